@@ -12,8 +12,12 @@ Within each class, part-time peers come last. Otherwise those that have passed s
 with the longer *service*. Service counts the rounds in which a peer has helped, and every record carries it. Unlike an
 identity, it cannot be had for free. A peer that has failed its spot checks neither votes nor gains service.
 
-With `quorum.spread`, an address that has no voter yet outranks all of that, because a power cut takes out a whole
-household. A large roster then gets five voters, three of them dialable, if it has full-time peers at five addresses.
+With `quorum.spread`, a peer at a *site* (a network address) that has no voter yet outranks all of that, because a power
+cut takes out a whole household. A large roster then gets five voters, three of them dialable, if it has full-time peers
+at five sites.
+
+Service also records penalties. An owner that has signed a *proof* that one of its means was wrong
+(`owner_statements.py`) is *barred* from owning chunks, and has a negative service until that ends.
 """
 
 from collections import Counter
@@ -36,7 +40,7 @@ MAX_VOTERS = 5
 LARGE_ROSTER = 10
 """From this many participants on, a roster may get `MAX_VOTERS`."""
 PROVEN_ROUNDS = 2
-"""The service from which a volunteer owns chunks. By its second round, guards keep mere noise out of most chunks."""
+"""The service that a volunteer needs in order to own chunks. By then, the guards would have noticed mere noise."""
 
 
 def choose_committee(roster: Roster, service: Service) -> list[Participant]:
@@ -151,7 +155,7 @@ def barred_owners(service: Service) -> dict[PeerId, int]:
 
 
 def refused_owners(roster: Roster, service: Service) -> frozenset[PeerId]:
-    """Return the peers, even of members, that own chunks only if not even an unproven volunteer can."""
+    """Return the barred owners and those that this roster reports as refused. They are the last choice of owner."""
     return frozenset((*barred_owners(service), *(statement.author for statement in roster.refused)))
 
 

@@ -7,6 +7,9 @@ newcomers, derive the same limits. They are relative to the *reach*, which is ho
     ratio   = a chunk's recent length / (reach x share of the warm-up)        idle chunks take the ratio of busy ones
     limit   = 8 x ratio x reach x share of the warm-up x sqrt(recent peers / peers in the mean)
 
+A chunk is *idle* if training hardly moves it, like the embedding of an unused language, and *busy* otherwise. The share
+of the warm-up is the fraction of `inner_lr` that the learning rate has reached so far.
+
 With the built-in trainer, no limit exceeds 4 x reach, whatever the history. An honest owner scales a longer mean down
 (`swarm.reduce.inspector`), so a wrong limit only shortens one outer step, and never costs a round or blames an owner.
 
@@ -30,6 +33,7 @@ from swarm.compat.charters import max_inner_lr
 MAX_RECENT = 8.0
 """A mean may be this many times as long as its chunk's recent means (`make lab NAME=lengths`)."""
 MAX_REACHES = 4.0
+"""No mean may be longer than this many times the reach."""
 ZERO_RMS = 1e-15
 """Shorter means count as zero, because their squares are near the limit of float32."""
 _MAX_CARRIED_REACHES = 0.25
@@ -45,7 +49,7 @@ _IDLE_SHARE = 1 / 8
 """A chunk is idle if its ratio is at most this share of that of busy chunks."""
 _QUARTER_OCTAVES = (1.0, 1.189207115, 1.414213562, 1.681792831)
 _RATIOS = (0.0, *(math.ldexp(_QUARTER_OCTAVES[code % 4], code // 4 - 36) for code in range(1, 256)))
-"""The ratio that each byte in `Lengths.ratios` stands for, on a logarithmic scale with four codes to an octave."""
+"""The ratio that each byte in `Lengths.ratios` stands for: 0 for code 0, and otherwise 2 ** (code / 4 - 36)."""
 
 
 class Lengths(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -55,7 +59,7 @@ class Lengths(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One code for each chunk of the model, or 0 if it has had only zeros. A shorter result lowers it by at most 1."""
     reach: float = 0.0
     peers: float = 0.0
-    """The largest recent reach and number of peers in a mean. Both halve in one pass over the fragments."""
+    """The largest recent reach and number of peers in a mean. Both roughly halve in one pass over the fragments."""
     tokens: int = 0
     """The tokens of all rounds, which show how far the warm-up has got."""
     epoch: int = 0
@@ -85,6 +89,7 @@ class MeanLimits:
         """The position in the whole model of each chunk of this round."""
         self._codes = before.ratios.ljust(fragments.whole.chunks, b"\0")
         self._has_few_layers = fragments.sweep_rounds > 1
+        """Whether a fragment holds only some of the layers, instead of a sample of chunks from all of them."""
         self._retention = 1 - 0.5 / fragments.count
         """The share of the recent reach and number of peers that lasts into the next round."""
         is_newly_amended = before.epoch != run.rules.epoch
@@ -155,7 +160,7 @@ class MeanLimits:
             claims = [min(self._roster.participants[index].tokens, self._max_claim) for index in indices]
             total_weight = max(1, sum(weights))
             mean_tokens = sum(weight * claim for weight, claim in zip(weights, claims, strict=True)) / total_weight
-            peers = total_weight * total_weight / max(1, sum(weight * weight for weight in weights))
+            peers = total_weight * total_weight / max(1, sum(weight * weight for weight in weights))  # Kish's formula
 
             # The steps of earlier rounds are still in the residuals, and in the other fragments.
             reach = max(self._reach(mean_tokens), self._before.reach * self._retention)

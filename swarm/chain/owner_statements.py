@@ -1,9 +1,16 @@
 """Reads the statements that owners sign about their means, and decides which of them prove a fault.
 
-With each mean, its owner signs a `wire.MeanMade`. That statement gives the mean's norm, the limits on that norm, and
-the mean's *agreement* with the updates, which is 1 for a true mean. If either figure is out of range, the statement is
-a *proof*: anybody can see the fault without the mean's bytes. Rosters carry such proofs, and records bar their authors
-from owning chunks.
+With each mean of a chunk, its owner signs a *statement* (`wire.MeanMade`). It gives the mean's root mean square `rms`,
+the minimum `least_rms` and maximum `most_rms` that the round allows, and the mean's *agreement* with the updates:
+
+    agreement = <weighted average of the updates, mean> / <mean, mean>
+
+This is 1 for the true mean, 2 for a mean that was halved, and 0.5 for one that was doubled. If either figure is out of
+range, the statement is a *proof* of a fault, which anybody can check without the mean's bytes. Proofs exist because an
+owner with faulty hardware still measures and signs what it has computed (`swarm.reduce.inspector`).
+
+A peer that has refused a mean passes the statement on in its next *join*, its signed request to enter a roster. The
+roster carries it into the round's record, which bars the owner that signed a proof from owning chunks for a while.
 """
 
 import math
@@ -16,13 +23,13 @@ from swarm.net import wire
 BARRED_ROUNDS = 256
 """For how many rounds a proof bars its author from owning chunks. That is 21 hours at 300 s per round."""
 MAX_REFUSED = 8
-"""The most statements that one join or roster may carry."""
+"""The maximum number of statements about refused means that one join or roster may carry."""
 MIN_AGREEMENT = 0.55
 MAX_AGREEMENT = 1.6
-"""The range of an honest mean's agreement. A halved mean has 2, a doubled one 0.5, noise 0 and a negated one -1
-(`make lab NAME=lengths`)."""
+"""The range of an honest mean's agreement. Noise has 0, and a negated mean has -1 (`make lab NAME=lengths`)."""
 _SCALED_FROM = 0.3
-"""A mean above this share of its maximum norm may have been scaled down to that limit, which raises its agreement."""
+"""An honest owner scales an overlong mean down to the limit, which raises its agreement. So `MAX_AGREEMENT` does not
+apply to a mean above this share of `most_rms`."""
 _MAX_STATEMENT_BYTES = 512
 
 

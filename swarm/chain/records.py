@@ -5,6 +5,10 @@ A `Record` is an encoded value together with the votes for it. Each value names 
 whole chain can be verified from the charter.
 
 A record's identity is the digest of its value alone, because two peers may hold different votes for the same value.
+
+Three terms recur. The *epoch* is the number of the charter's amendment in force. A *restart* is a document with which
+the founders name new voters for a run that has lost its quorum, and each one begins a new *term*. A *bitmap* is a set
+of participants, with one bit for each index in the roster.
 """
 
 from collections.abc import Callable, Sequence
@@ -74,7 +78,7 @@ class Value(wire.Frame, frozen=True):
     ranges: bytes = b""
     """The clipping ranges for this fragment's next secure sums, which follow from its mean. Otherwise it is empty."""
     service: Service = ()
-    """Each peer's rounds of service, including this one (`swarm.chain.committee`)."""
+    """For each peer, the count of rounds in which it has helped, including this one (`swarm.chain.committee`)."""
     lengths: Lengths = Lengths()
     """The recent norms of results, including this round's. It is empty with secure sums."""
     bitmap_of: tuple[int, ...] = ()
@@ -82,7 +86,7 @@ class Value(wire.Frame, frozen=True):
     seated_service: tuple[int, ...] = ()
     """Only in the encoding of `pack_value`: the service of the roster's peers, which `service` then omits."""
     step: OuterStep | None = None
-    """The latest outer step of an adaptive schedule, so that a replay needs no other record (`schedule.py`)."""
+    """The latest outer learning rate and momentum of an adaptive schedule, so that a replay needs no other record."""
 
     def __post_init__(self) -> None:
         """Expand the two packed fields, so that no reader meets them. `read_value` refuses any that do not expand."""
@@ -143,18 +147,18 @@ class Decided:
 
     @property
     def trained(self) -> frozenset[int]:
-        """Those of `counted` whose updates had tokens. A trainer that waits for memory delivers an update without."""
+        """Those of `counted` whose updates had tokens. A trainer that waits for memory delivers an empty update."""
         return frozenset(index for index in self.counted if self.roster.participants[index].tokens)
 
     @property
     def effective_peers(self) -> tuple[float, ...]:
-        """The effective number of peers in each chunk's mean, for the outer step."""
+        """For each chunk, how many equally weighted peers its mean is worth. The outer step may depend on that."""
         return self.roster.effective_peers(self.value.contributors)
 
     def has_left_out(self, peer: PeerId) -> bool:
         """Return whether no chunk has a participant's update, although others from its region were averaged.
 
-        If the whole region is missing, it was too small to cross the border, which says nothing against this update.
+        If the whole region is missing, it had too few members for its mean to leave it, which is not this peer's fault.
         """
         own_index = self.roster.index[peer]
         if own_index in self.averaged:
@@ -268,7 +272,7 @@ def _read_value(
         raise ProtocolError("a value with packed fields that do not fit its bitmaps or its roster")
     _check_ranges(run, value)
     roster.format.check_value(data, roster.weights)
-    # Service decides who votes next, so a leader must have no say in it.
+    # Service ranks the candidates for the next committee, so it is recomputed instead of taken from the leader.
     if value.service != roster.format.service(service_after(voter_set.origin.service, roster, value.contributors)):
         raise ProtocolError("a value with another service than follows from the last record")
 

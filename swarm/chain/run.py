@@ -26,11 +26,12 @@ from swarm.vector.weights import capped_members, capped_weights
 KEPT_ROUNDS = 8
 """For how many rounds of each fragment every peer keeps the results."""
 _MAX_CLAIMS = 16
-"""A claim of tokens counts for at most this many medians, roughly the ratio of the best accelerator to a common one."""
+"""A peer's claimed tokens count for at most this many times the median claim. That is roughly how much faster the best
+accelerator is than a common one."""
 _FULL_STEPS = 32
-"""With this many steps between two updates of a fragment, an update is long enough for the outer rate."""
+"""An update with this many inner steps is long enough for the outer rate, so `update_scale` leaves it alone."""
 _MAX_SLOWER = 10.0
-"""Limits the scaling of slow peers' updates. A higher inner rate would gain as much, but a large model may diverge."""
+"""`update_scale` treats no peer as more than this many times slower than the fastest, lest a large model diverge."""
 _CHUNKS_AHEAD = 16
 """How many chunks on other streams may travel ahead of one that was asked for."""
 _BEATS_PER_ROUND = 60
@@ -131,7 +132,7 @@ class Run:
 
     @cached_property
     def grid(self) -> Grid:
-        """The chunks of this view's fragment, or of the whole model."""
+        """The division into chunks of this view's fragment, or of the whole model."""
         if not self.round:
             return self.fragments.whole
         return self.fragments.grid(self.fragments.of_round(self.round))
@@ -143,7 +144,7 @@ class Run:
 
     @cached_property
     def coarseness(self) -> int:
-        """How many default-sized chunks one of this run's chunks spans. Limits for a single chunk grow by as much."""
+        """This run's chunk size as a multiple of the default, rounded up. Limits for a single chunk grow by as much."""
         default_elements = Reduce().chunk_elements
         return (self.charter.reduce.chunk_elements + default_elements - 1) // default_elements
 
@@ -159,7 +160,7 @@ class Run:
 
     @property
     def is_adaptive(self) -> bool:
-        """Whether each record states its own outer step (`swarm.chain.schedule`)."""
+        """Whether each record states the outer learning rate and momentum for its round (`swarm.chain.schedule`)."""
         return isinstance(self.charter.outer, Nesterov) and self.charter.outer.schedule == "adaptive"
 
     # --- aggregation --------------------------------------------------------------------------------------------------
@@ -227,6 +228,8 @@ class Run:
             raise ProtocolError("a chunk above the charter's norm bound (reduce.max_rms)")
 
     # --- sizes and times ----------------------------------------------------------------------------------------------
+    # If the charter names a slowest link (`deadlines.slowest_bps`), deadlines can be *scaled*: they then grow with the
+    # time that the model takes over that link. With *unscaled* deadlines, the transfer times below are 0.
 
     def encoded_bytes(self, chunk: int) -> int:
         """Return the size of a chunk's encoded result."""
@@ -254,7 +257,10 @@ class Run:
 
     @property
     def peer_bps(self) -> int:
-        """The rate that an owner needs for each peer, in order to carry one vector in half of `round_seconds`."""
+        """The rate that an owner needs for each peer, in order to carry one vector in half of `round_seconds`.
+
+        The charter must set `round_seconds`. The arithmetic is in integers, so that all peers get the same rate.
+        """
         vector_bits = 8 * max(self.encoded_bytes_total, self.part_bytes_total)
         round_ms = int(1000 * self.charter.training.round_seconds)
         return 2 * 1000 * vector_bits // round_ms + 1
@@ -303,7 +309,7 @@ class Run:
         return capped_members(self._claims(tokens), members, self.charter.weights.cap)
 
     def _claims(self, tokens: Sequence[int]) -> list[int]:
-        """Return each peer's weight before the cap. In a guarded run, none is more than `_MAX_CLAIMS` medians."""
+        """Return each peer's weight before the cap. With guards, none is more than `_MAX_CLAIMS` times the median."""
         if self.charter.weights.policy == "uniform":
             return [1] * len(tokens)
         claims = [max(1, count) for count in tokens]

@@ -26,12 +26,13 @@ from swarm.charter.manifest import Nesterov
 from swarm.vector.outer import NesterovRule, OuterStep
 
 _GAIN_BY_PEERS = 2.0
+"""The gain that P peers can use is 1 + this factor x sqrt(P - 1), which is 5 for five peers."""
 _MAX_GAIN = 10.0
 _MEMORY_BY_GAIN = 2.5
 """How many outer steps of memory each unit of gain adds. In Nesterov's method it adds one."""
 _STEPS_PER_GAIN = 10.0
 _STEPS_PER_MEMORY = 20.0
-"""A run must be many times as long as its momentum's memory, and longer still for more memory than Nesterov's."""
+"""A run needs this many outer steps for each unit of gain, and for each step of memory beyond Nesterov's."""
 _MAX_RISE = 1.0
 """How far the gain may rise in one outer step. The momentum that a few peers have built up is noisy, so it must be
 forgotten before the gain of a crowd multiplies it."""
@@ -63,17 +64,20 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
 
     fragments = run.fragments.count
     outer_steps = _planned_rounds(run, sum(tokens)) / fragments
-    max_memory = 1 / (1 - outer.momentum)
+    max_memory = 1 / (1 - outer.momentum)  # the charter's momentum is the upper limit
     gain_for_peers = 1 + _GAIN_BY_PEERS * math.sqrt(max(0.0, min(peers, len(tokens)) - 1))
     gain_for_length = max(1.0, outer_steps / _STEPS_PER_GAIN)
     wanted_gain = min(gain_for_peers, gain_for_length, max_memory, _MAX_GAIN)
 
-    # The level is the gain that the stored momentum can bear, and follows the wanted gain gradually. A round with few
-    # peers spoils only its own fragment's momentum, so the level falls by at most that share.
+    # The *level* is the highest gain that is safe with the momentum built up so far. It follows the wanted gain
+    # gradually. A round with few peers adds noise only to its own fragment's momentum, so the level falls by at most
+    # one fragment's share.
     last_level = before.level if before else wanted_gain
     level = min(max(wanted_gain, last_level - last_level / fragments), last_level + _MAX_RISE / fragments)
     gain = max(1.0, min(wanted_gain, level))
 
+    # The learning rate supplies whatever part of the charter's rate for these peers the gain does not. The memory is
+    # at least the gain, as in Nesterov's method, and the weight follows from gain = 1 + weight x memory.
     lr = max(1.0, rule.rate(peers) / gain)
     memory = max(gain, min(1 + _MEMORY_BY_GAIN * (gain - 1), outer_steps / _STEPS_PER_MEMORY, max_memory))
     weight = (gain - 1) / memory
@@ -86,7 +90,7 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
         lr=lr,
         momentum=1 - 1 / memory,
         momentum_weight=weight,
-        fade=run.rules.lr_decay.share(number + 1, total_tokens),
+        fade=run.rules.lr_decay.share(number + 1, total_tokens),  # what the decay leaves of the learning rate
         inner_lr_factor=inner_lr_factor,
         weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * memory)) / inner_lr_factor,
         most_inner_lag=_LAG_SHARE * _steps_between_syncs(run, tokens) / weight if weight else None,
@@ -104,7 +108,7 @@ def _planned_rounds(run: Run, tokens_per_round: int) -> float:
 
 
 def _steps_between_syncs(run: Run, tokens: Sequence[int]) -> float:
-    """Return the median peer's steps between two syncs of a fragment. No single claim can raise a median."""
+    """Return the median peer's inner steps between two averagings of a fragment. One peer cannot raise a median."""
     training = run.charter.training
     median_tokens = median_low(tokens)
     steps = median_tokens / (training.batch_size * training.sequence_length)
@@ -113,7 +117,8 @@ def _steps_between_syncs(run: Run, tokens: Sequence[int]) -> float:
 
     if training.waits or training.fragments > 1:
         return max(1, steps) * training.fragments
-    # Here a result arrives only shortly before the next sync, which is as unstable as having far fewer steps.
+    # With one fragment and a trainer that does not wait, a result arrives only shortly before the next averaging. That
+    # is as unstable as having far fewer steps.
     return max(1, steps) * 0.25
 
 

@@ -1,7 +1,9 @@
 """Packs and reads the verdicts of spot checks, and limits the tokens that count for a peer that has not passed one.
 
-A member's auxiliary peer that runs spot checks (`swarm.node.spot_checks`) states its verdicts in each of its joins. So
-every peer can derive the same weights from a roster alone.
+A spot check tests whether a peer's update comes from the text that it claims (`swarm.node.spot_checks`). The outcome so
+far is the peer's *standing*: failed, unchecked or checked. A member's auxiliary peer that runs these checks states its
+verdicts in each of its *joins*, the signed entries of a roster. So every peer can derive the same weights from a roster
+alone.
 """
 
 import struct
@@ -34,10 +36,10 @@ class Standing(IntEnum):
 
 
 class Verdict(NamedTuple):
-    """A server's finding about one peer. Verdicts compare by their serial number first."""
+    """A checking peer's finding about one peer. Verdicts compare by their serial number first."""
 
     serial: int = 0
-    """Counts the changes of the peer's standing, so that the newest verdict wins if several servers state one."""
+    """Counts the changes of the peer's standing, so that the newest verdict wins if several peers state one."""
     standing: Standing = Standing.UNCHECKED
 
 

@@ -2,6 +2,9 @@
 
 All of this follows from the last record, or from the charter for round 1, so every peer computes the same. A quorum is
 more than half of the total vote weight (`vote_weights.py`). All code that counts votes asks `VoterSet`.
+
+If a run loses its quorum for good, its founders can sign a *restart* that names new voters. Each restart begins a new
+*term*, whose ballots outrank all earlier ones.
 """
 
 import hashlib
@@ -35,6 +38,7 @@ class VoterSet:
     witnesses: frozenset[PeerId]
     """The voters that hold no model."""
     undialable: frozenset[PeerId] = frozenset()
+    """The voting peers that accept no incoming connections."""
     term: int = 0
     """The term of the founders' restart in force, or 0 if there has been none."""
     restarts: tuple[bytes, ...] = ()
@@ -48,7 +52,7 @@ class VoterSet:
     passports: frozenset[SignedPassport] = field(default=frozenset(), compare=False, repr=False)
     """The voters' passports in the last record. Voters that a charter or a restart names have none here."""
     service: Service = ()
-    """Every peer's service, as the last record states it. After a restart, read it from `origin`."""
+    """For each peer, the count of rounds in which it has helped (`committee.py`). After a restart, use `origin`'s."""
 
     @cached_property
     def voters(self) -> frozenset[PeerId]:
@@ -108,7 +112,10 @@ class VoterSet:
         return quorum
 
     def may_close(self, roster: Iterable[PeerId]) -> bool:
-        """Return whether a leader may close a roster of these peers. Witnesses never join, so they count as present."""
+        """Return whether these peers are enough for a leader to sign a roster and begin to average.
+
+        Witnesses never join a roster, so they count as present.
+        """
         if self.allows_minority:
             return not self.peers.isdisjoint(roster)
         return self.has_quorum(self.witnesses.union(roster))
@@ -161,7 +168,7 @@ class VoterSet:
         `voters` defaults to those in the charter. Only this method allows a minority, so even with the `available`
         quorum the first round needs a majority, and a run begins as one chain.
         """
-        # A roster from before the founders' restart consists of peers that they have given up, so it changes nothing.
+        # A roster from before a restart consists of the peers that the founders have replaced, so the voters stay.
         if voters is not None and roster.ballot.term < voters.term:
             return cls(voters.peers, voters.witnesses, term=voters.term, members=voters.members, service=service)
 
@@ -224,6 +231,8 @@ def build_roster(
     same_address: tuple[tuple[int, ...], ...] = (),
 ) -> wire.Roster:
     """Build the roster of these verified joins for the leader to sign, with compact entries wherever they are allowed.
+
+    A *join* is a peer's signed request to take part. A *compact entry* replaces it by a short, unsigned summary.
 
     Paxos and the choice of voters must rest on signatures alone. So this round's voters keep their signed joins, and so
     do the peers that would vote next if all updates counted.

@@ -1,10 +1,14 @@
 """Computes a robust weighted mean of one chunk, which scales down very long updates and leaves out contradicting ones.
 
-The *length* of an update is its Euclidean norm. An update of the usual weight counts for at most twice the median
-length, or for as much as moves the mean by a quarter of that median, and no residual keeps what is cut off. The updates
-of a peer that contradicts all others (`judge.py`) do not count at all, so they stay in its residual as if they were
-late. In every other respect this is the plain weighted mean. A group's mean is judged by the mean length of its
-updates, which travels with it, because averaging many updates makes it short.
+The *length* of an update is its Euclidean norm. The guards change the plain weighted mean in two ways:
+
+- A long update is scaled down. With the usual weight, it may be twice as long as the median update, or long enough to
+  move the mean by a quarter of that median, whichever is more. The part that is cut off is lost.
+- The updates of a peer that contradicts all others (`judge.py`) are left out. They stay in that peer's residual, as if
+  they were late.
+
+An input can also be the mean of a whole group of peers. Averaging makes such a mean short, so it is judged by the mean
+length of its updates, which travels with it.
 
 Most peers may leave a chunk *idle*, for example the embedding of a language that they do not train. The median there
 would silence the only peer that trained the chunk, and a median over busy peers alone would let a liar set its own
@@ -46,14 +50,15 @@ _SIGNIFICANT_DEVIATIONS = 3.0
 _UNRELATED_SHARE = 0.5
 """Magnitudes are unrelated to the others' below this share of the others' agreement. A negated update stays near 1."""
 _STRUCTURED_SHARE = 0.3
-"""The minimum share of the others' agreement that is credited to an update with structure. With this value, a peer is
-safe if a third of its chunks show structure."""
+"""An update with *structure* has rows and columns of different sizes, which noise lacks (`structure_score`). It is
+credited at least this share of the others' agreement, so a peer is safe if a third of its chunks show structure."""
 _TOLERATED_COSINE = -0.4
 """Down to this value, the cosine of an update with structure counts as 0. A peer raises the rows of its own tokens in
 the model's head while all other languages lower them, which gives about -0.2 when bytes are the tokens."""
 
 _Key = PeerId | int
-"""Identifies an input of the mean: a single update by its peer, or a group's mean by a serial number."""
+"""Identifies an input of the mean: a single update by its peer, or a group's mean by a serial number. A `PeerId` is a
+string, so `isinstance(key, str)` tests for a single update."""
 
 
 @dataclass(frozen=True)
@@ -253,8 +258,9 @@ class GuardedSum:
 
         counted: dict[_Key, _Input] = {}
         for key, update in inputs.items():
-            speed = max(1.0, update.weight / median_weight) if isinstance(key, str) else 1.0
-            max_ratio = max(MAX_LENGTHS * math.sqrt(speed), MAX_SHARE * self._round_weight / update.weight)
+            relative_weight = max(1.0, update.weight / median_weight) if isinstance(key, str) else 1.0
+            # The limit in median lengths. An update moves the round's mean by its length x weight / round weight.
+            max_ratio = max(MAX_LENGTHS * math.sqrt(relative_weight), MAX_SHARE * self._round_weight / update.weight)
             max_length = max_ratio * median_length
             factor = max_length / update.length if update.length > max_length else 1.0
             length = update.length
@@ -272,6 +278,7 @@ class GuardedSum:
                     self._judge.observe_length(key, length / usual_length, max_ratio)
             counted[key] = replace(update, factor=factor) if factor < 1 else update
 
+        # The running sum was made without limits. Redo it only if an input has dropped out or has a new factor.
         if self._summed_factors != {key: update.factor for key, update in counted.items()}:
             self._summed_factors.clear()
             for key, update in counted.items():
@@ -336,7 +343,8 @@ class GuardedSum:
                 if _TOLERATED_COSINE < cosine < 0:
                     directions[peer] = 0.0, cosine_among_others
 
-        # Nor is an update that points the same way as the others. In a model's head, languages share little else.
+        # An update that points the same way as the others is not noise either. In a model's output layer, different
+        # languages have little else in common. The cosine of two random vectors has the deviation 1 / sqrt(n).
         chance_cosine = _SIGNIFICANT_DEVIATIONS / self._length_per_rms
         for peer in magnitudes.keys() & directions.keys():
             agreement, among_others = magnitudes[peer]
@@ -399,10 +407,11 @@ class GuardedSum:
             own_pull = counted[key].pull if key in counted else 0.0
             other_pulls = all_pulls - own_pull
             other_pulls_squared = all_pulls_squared - own_pull * own_pull
-            other_pairs = other_pulls * other_pulls - other_pulls_squared
+            other_pairs = other_pulls * other_pulls - other_pulls_squared  # the sum of p_j p_k over j != k
             if other_pairs <= 1e-6 * all_pulls * all_pulls:
                 continue  # a single other update could only agree with itself
 
+            # projection = <u_i, S>, and other_sum_squared = |S - p_i u_i|^2.
             projection = float(np.dot(self._decode(update.values), self.sum_n)) / update.norm
             other_sum_squared = sum_squared - 2 * own_pull * projection + own_pull * own_pull
             with_others = (projection - own_pull) / other_pulls

@@ -1,5 +1,8 @@
 """Signs this peer's means, and checks those of other owners against the round's limits (`swarm.chain.lengths`).
 
+A mean is either a *result*, the final mean of a chunk, or a *sum*, a group's mean on its way to a higher owner. Its
+*length* is its size as a root mean square, or as a Euclidean norm where a name has `length` rather than `rms`.
+
 An honest owner scales its mean down to the limit, encodes it, measures the root mean square of the encoding, and signs
 a *statement* (`wire.MeanMade`) with these figures. A receiver verifies the signature, measures the same bytes, and
 refuses a mean of more than twice the limit. Quantising never doubles a vector's length, so no updates, however wrong,
@@ -163,7 +166,8 @@ class Inspector:
         Args:
             chunk: The chunk's number.
             closed: The mean.
-            residual: An auxiliary peer's residual, which is added to the mean.
+            residual: The quantisation error that an auxiliary peer has kept from its earlier means, or None for a peer
+                that trains. It is added to the mean.
             share: The mean's weight in the round's result.
             codec: The codec that will encode the mean. By default, that of results.
 
@@ -297,7 +301,7 @@ class Inspector:
             on_loop(self.on_disputed, result.made)
 
     def _may_own_result(self, peer: PeerId, chunk: int) -> bool:
-        """Return whether a peer is a chunk's first owner in the root group, or one of its heirs."""
+        """Return whether a peer is a chunk's first owner in the root group, or would take over if others failed."""
         plan = self.plan
         index = self.roster.index.get(peer)
         if index is None:
@@ -340,7 +344,7 @@ class Inspector:
         weights = [self.roster.weights[index] for index in self.roster.contributors(mean.contributors)]
         if not any(weights) or len(mean.products) != PRODUCT_BYTES * len(weights):
             return math.nan
-        rows_C2 = np.frombuffer(mean.products, _WIRE_FLOAT).reshape(-1, 2)
+        rows_C2 = np.frombuffer(mean.products, _WIRE_FLOAT).reshape(-1, 2)  # see `PRODUCT_BYTES` for the two columns
         if not np.isfinite(rows_C2).all():
             return math.nan
 

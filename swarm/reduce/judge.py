@@ -155,6 +155,8 @@ def magnitude_agreements(patterns: Mapping[PeerId, Pattern], counted: Set[PeerId
         if others < 2:
             continue
         projection = float(np.dot(pattern.magnitudes_s, sum_s))
+        # If the pattern u is in the sum S, the others' sum is S - u, and |S - u|^2 = |S|^2 - 2<u,S> + 1.
+        # Subtracting each other pattern's product with itself, which is 1, leaves the sum over all pairs.
         other_sum_squared = sum_squared - times_in_sum * (2 * projection - 1)
         with_others = abs(projection - times_in_sum) / others
         among_others = (other_sum_squared - others) / (others * (others - 1))
@@ -185,6 +187,7 @@ class Peaks:
 
         `sweep` is the round's number divided by `Fragments.sweep_rounds`. Counting in sweeps lets a peak outlast the
         rounds in which only idle layers are averaged.
+        Peaks are kept for the current and the previous *span*, which is `_PEAK_SPAN_SWEEPS` sweeps long.
         """
         self._training = training
         span = sweep // _PEAK_SPAN_SWEEPS

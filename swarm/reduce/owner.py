@@ -1,5 +1,10 @@
 """An owner's side of the all-reduce, which adds up the parts and sums for its chunks and passes on each mean.
 
+Peers average in a tree of groups (`plan.py`). An owner receives *parts*, which are chunks of single updates, from its
+own group, and *sums*, which are the means of other groups, from the owners below it. Both come on streams called
+*lanes*. Its *scope* for a chunk is the largest group in which it owns that chunk. To bound its memory, it accepts parts
+only within a *window* of its first few unfinished chunks. If an owner fails, its *heir* takes over its chunks.
+
 A sum closes when nothing is missing from it, or at its deadline. The root's owner then turns it into the chunk's
 result, and any other owner sends it one level up. Sums close in any order, so one that waits for a distant region does
 not delay the others. The streams are the concern of `reduction.py`, and the arithmetic that of `open_sums.py`.
@@ -286,7 +291,10 @@ class Owner:
         self._closer_count -= 1
 
     def _is_complete(self, chunk: int) -> bool:
-        """Count deferred frames that are due, and return whether an open sum is complete. Needs the chunk's lock."""
+        """Return whether an open sum is complete. The caller must hold the chunk's lock.
+
+        This first counts the frames that `BranchSenders` has held back and that are now due.
+        """
         if chunk not in self._open or self._attempt.delivery.is_over or self._attempt.is_closed:
             return False  # a committed round needs no more sums
         self.branch_senders.count_deferred(chunk, self._scope_indices(chunk))

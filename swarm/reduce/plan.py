@@ -10,8 +10,8 @@ group therefore also owns that chunk in its own child group. A peer sends its pa
 group, that owner sends its sum to the owner one level up, and the root's owner computes the result.
 
 Faster peers own more chunks. Among n peers, one that owns the share w of N bytes sends and receives
-N * (1 + (n - 2) * w) bytes, and `owner_shares` finds the shares that minimise the longest transfer. In timed rounds,
-each cohort is as large as its owners' links allow (see `cohorts.py`).
+N * (1 + (n - 2) * w) bytes, and `owner_shares` finds the shares that minimise the longest transfer. If the charter sets
+`round_seconds`, each cohort is as large as its owners' links allow (see `cohorts.py`).
 
 Every peer computes the plan for itself, so the choice of owners uses only integer arithmetic on data that all share.
 """
@@ -36,7 +36,7 @@ MAX_RATE_BPS = Deadlines().fastest_bps
 _EQUAL_RATES_PERCENT = 115
 """Rates within 15 % of each other count as equal, because smaller differences are measurement noise."""
 _BUSY_MS_PER_S = 750
-"""The share of `round_seconds` that owners may spend on transferring their chunks."""
+"""The milliseconds of each second of `round_seconds` that owners may spend on transferring their chunks."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class OwnerLimits:
     """Restrictions on who may own chunks, and how many. All rates are integers, so that all peers agree."""
 
     unproven: frozenset[PeerId]
-    """Peers without enough past service, which own chunks only if no other peer can."""
+    """Volunteers that have helped in too few rounds so far, and own chunks only if no other peer can."""
     vector_bps: int
     """The rate that transfers one encoded vector within a round, or 0 if rounds have no fixed duration."""
     unknown_bps: int
@@ -87,12 +87,13 @@ class OwnerLimits:
         spare_bps = [max(0, rate - self.vector_bps) for rate in capped_bps]
         spare_bps[largest] = 0
 
+        # By the formula at the top of this file, owning half of the chunks costs (peers - 2) / 2 vectors of traffic.
         has_over_half = 2 * weights[largest] > sum(weights)
         others_can_carry_half = 2 * sum(spare_bps) >= max(1, (peers - 2) * self.vector_bps)
         if not has_over_half or not others_can_carry_half:
             return weights
 
-        spare_bps[largest] = sum(spare_bps)
+        spare_bps[largest] = sum(spare_bps)  # as much as all others together, which is half
         return spare_bps
 
 

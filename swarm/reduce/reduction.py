@@ -1,7 +1,9 @@
 """Runs one peer's all-reduce in one attempt, in which owners average the chunks and all peers receive the same bytes.
 
-The plan (`plan.py`) says which peer owns which chunk. A peer opens a stream, called a *lane*, to each owner that gets
-its parts or sums, and receives the results on the same lane. As an owner, it also serves the lanes that others open.
+A *part* is one chunk of one peer's update, a *sum* is a group's mean of a chunk, and a *result* is its final mean. The
+plan (`plan.py`) arranges the peers in a tree of groups, and says which peer owns which chunk in each. A peer opens a
+stream, called a *lane*, to each owner that gets its parts or sums, and receives the results on the same lane. As an
+owner, it also serves the lanes that others open.
 
 Parts are quantised when they are sent and summed as they arrive, until the chunk is complete or its deadline passes.
 An owner adds its own part unquantised. An owner below the root quantises its group's mean once, and sends it up as a
@@ -215,7 +217,7 @@ class Reduction:
         own_chunks: list[int] = []
         for chunk in chunks:
             try:
-                upstream = self._attempt.upstream(chunk)
+                upstream = self._attempt.upstream(chunk)  # the owner to send to, or None if this peer makes the result
             except LookupError as error:
                 self._fail(StreamLostError(str(error)))
                 return
@@ -435,6 +437,7 @@ class Reduction:
             self._lose_sender(index, _SILENT_REASON)
 
     def _on_suspect(self, owner: int) -> None:
+        """Probe, only once, an owner in another group whose heir has sent a sum in its place."""
         if owner not in self._suspected:
             self._suspected.add(owner)
             self._spawn(self._lose_if_dead(owner))

@@ -7,6 +7,8 @@
         vote                durable votes -> certificate                       acceptor.py
         commit              the record is stored, and its state is the head    replica.py
 
+A *join* is a peer's signed request to take part in an attempt, and a *certificate* is a quorum of votes for one value.
+
 A round is one Paxos decision, and each attempt is one ballot with its own leader. An attempt ends in one of three ways:
 it is committed, it is aborted before this peer has voted, or it is in doubt, which means that this peer has voted but
 has no certificate. After a doubt the peer keeps its inputs, polls the other voters and tries again, and Paxos carries
@@ -289,8 +291,9 @@ def _handle_partition(ctx: Context, trainer: TrainerLink) -> None:
 def _is_offer_lost(ctx: Context, offer: Offer | None, outcome: Aborted | InDoubt) -> bool:
     """Return whether no later attempt can use this peer's update, so that the trainer must make a new one.
 
-    An update is lost once its self-mask has been revealed in a secure sum. It is also lost if it has diverged, because
-    the round would never end unless another peer had an update.
+    Under secure aggregation, an update is lost once this peer has revealed the mask that kept its sum unreadable (its
+    *self-mask*), because it must not enter a second sum. An update is also lost if it has diverged, because the round
+    would never end unless another peer had an update.
     """
     if offer is None:
         return False
@@ -312,6 +315,8 @@ def _backoff_s(me: PeerId, failures: int) -> float:
 
 async def take_restart(ctx: Context) -> bool:
     """Put the founders' restart in the inbox into force. Return False if it names another record than the head's.
+
+    A *restart* names new voters for a run that has lost its quorum, and begins a new *term* of ballots.
 
     This peer abandons its open votes. That is safe because a lost peer that returns follows the restart too, however
     far its own chain has grown.

@@ -5,8 +5,14 @@ vote, `compute_successor` takes the outer step on a copy-on-write snapshot of th
 fragment takes new space. A commit adopts that successor (`head_after`) without a second pass over the state, and a
 failed round just releases it.
 
-Every `Head` and `Successor` holds pins of its own on its vectors (`swarm.vector.chunk_store`). The caller of a function
-that returns one must release it.
+A *pin* is a reference that keeps one version of a vector unchanged until it is released (`swarm.vector.chunk_store`).
+Every `Head` and `Successor` holds pins of its own, so the caller of a function that returns one must release it.
+
+The state's hash is the root of a Merkle tree, with one *leaf* for each chunk of each vector. Leaves and checksums are
+stored in flat lists, at index `vector * grid.chunks + chunk`. So `[chunk :: grid.chunks]` selects the same chunk in
+every vector.
+
+Shapes: N elements of the model, n elements of a chunk, V vectors of the outer optimizer.
 """
 
 from collections.abc import Callable, Sequence
@@ -52,13 +58,13 @@ class Head(Pinned):
     """The Shared Base, followed by the outer optimizer's vectors."""
     state_digest: bytes
     rules: Rules
-    """The rules in force after this round's record."""
+    """The charter, amendments and revocations in force after this round's record."""
     leaves: tuple[bytes, ...] = ()
     """The Merkle leaves of the state. If they are unknown, this is empty, and they are computed when needed."""
     checksums: tuple[int | None, ...] = ()
     """For each leaf, a cheap checksum if this process has computed its chunk (see `has_checksums`)."""
     step: OuterStep | None = None
-    """This round's constants, if the schedule is adaptive (`Value.step`)."""
+    """The outer learning rate, momentum and related settings in this round's record, if the schedule is adaptive."""
 
     @classmethod
     def at(cls, position: ChainPosition, vectors: tuple[StoredVector, ...], leaves: tuple[bytes, ...] = ()) -> Self:
@@ -109,13 +115,14 @@ class Successor(Pinned):
     step_cpu_s: float = 0.0
     """The processor time that the outer step took."""
     ranges: bytes = b""
-    """The clipping ranges for the fragment's next secure sum (`Value.ranges`)."""
+    """The ranges to which the fragment's next secure sum clips its updates. Empty without secure aggregation."""
     peers: Sequence[float] = ()
-    """The effective number of peers in each result."""
+    """For each chunk, how many equally weighted peers its mean is worth. The outer learning rate may depend on this."""
     vectors: tuple[StoredVector, ...] = field(default=(), repr=False)
     """The new vectors, of which there are none if the round leaves the state unchanged."""
     checksums: tuple[int | None, ...] = ()
     step: OuterStep | None = None
+    """The settings with which the outer step was taken, as in `Head.step`."""
 
     @property
     def is_released(self) -> bool:
@@ -142,8 +149,8 @@ async def compute_successor(
         run: The run's settings for the next round.
         head: The current head.
         results: The encoded mean of each chunk of the round's fragment.
-        peers: The effective number of peers in each of these means (`Roster.effective_peers`).
-        step: The round's constants, if the schedule is adaptive.
+        peers: For each of these means, how many equally weighted peers it is worth (`Roster.effective_peers`).
+        step: The round's outer learning rate and momentum if the schedule is adaptive, and otherwise None.
 
     Raises:
         StateError: The disk refuses the new state.
@@ -158,6 +165,7 @@ def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> 
     return Head(
         round=decided.value.round,
         record_digest=decided.digest,
+        # `service` counts the rounds in which each peer has helped, and ranks the candidates for a voting committee.
         voter_set=VoterSet.after(run, decided.roster, decided.voters, decided.value.service),
         vectors=pin_all(vectors),
         state_digest=successor.state_digest,
@@ -196,7 +204,7 @@ async def is_intact(run: Run, head: Head, chunks: range) -> bool:
 
 
 async def has_checksums(run: Run, head: Head, chunks: range) -> bool:
-    """Return whether these chunks of the state still match `head.checksums`. False if any of those is unknown.
+    """Verify these chunks of the state against `head.checksums`. Return False if one differs or is unknown.
 
     This is eight times as fast as `is_intact`. It finds flipped bits, but not a change that was crafted to pass.
     """
@@ -238,7 +246,7 @@ async def _step_in_place(
     grid = fragments.whole
     vectors = head.vectors
     chunks = fragments.chunks(fragments.of_round(head.round + 1))
-    step_count = head.round // fragments.count + 1
+    step_count = head.round // fragments.count + 1  # how many rounds this fragment has had, including this one
 
     # The chunks of other fragments keep their leaves and checksums.
     leaf_count = grid.chunks * len(vectors)
@@ -261,14 +269,18 @@ async def _step_in_place(
         chunk_leaves, chunk_checksums = _step_chunk(
             run, vectors, chunk, result_by_chunk[chunk], mean_n, step_count, peers_by_chunk[chunk], step
         )
-        # Leaves are ordered by vector and then by chunk, so this slice is the same chunk in every vector.
+        # This slice is the same chunk in every vector.
         leaves[chunk :: grid.chunks] = chunk_leaves
         checksums[chunk :: grid.chunks] = chunk_checksums
 
-        rule = run.secure
-        if rule is not None:
-            statistics = max(0, run.charter.model.statistics - grid.bounds(chunk).start)
-            ranges[chunk] = run.secure_codes.next_ranges(mean_n, statistics, kappa=rule.kappa, floor_rms=rule.floor_rms)
+        # Secure sums clip each update to `kappa` times its expected size, which is estimated from this round's mean.
+        secure = run.secure
+        if secure is not None:
+            # Running statistics, such as BatchNorm's, are at the front of the vector and get ranges of their own.
+            statistic_elements = max(0, run.charter.model.statistics - grid.bounds(chunk).start)
+            ranges[chunk] = run.secure_codes.next_ranges(
+                mean_n, statistic_elements, kappa=secure.kappa, floor_rms=secure.floor_rms
+            )
         return thread_cpu_s() - began_cpu_s
 
     cpu_s = sum(await map_chunks(grid, process_chunk, chunks, *vectors))
@@ -299,7 +311,13 @@ def _step_chunk(
 ) -> tuple[list[bytes], list[int]]:
     """Apply the outer step to one chunk, and return its new leaf and checksum in each vector.
 
-    `mean_n` is scratch memory. Under secure aggregation it afterwards holds the decoded result, for the next ranges.
+    Args:
+        vectors: The Shared Base and the outer optimizer's vectors, which are changed in place.
+        result: The chunk's encoded mean.
+        mean_n: Scratch memory. Under secure aggregation it afterwards holds the decoded mean, for the next ranges.
+        step_count: The number of this round among those of its fragment, counted from 1.
+        peers: How many equally weighted peers the mean is worth.
+        step: The settings from an adaptive schedule, or None. The outer optimizer itself is `run.rule`.
     """
     codec = run.result_codec
     if isinstance(codec, BlockCodec) and run.secure is None:

@@ -1,8 +1,12 @@
 """Limits how often a peer saves its large vectors, so that a volunteer's SSD does not wear out.
 
-In a run with timed rounds, the checkpoints of the state and those of the inner optimizer may each write `BYTES_A_DAY`.
-A residual is stale after the next round, so it is saved either in every round or only when the peer leaves. Other runs
-have no budget, except that they too save a residual larger than `BYTES_A_DAY` only on leaving.
+The budget applies if the charter sets `training.round_seconds`, so that the number of rounds in a day is known:
+
+- Checkpoints of the state may write `BYTES_A_DAY`, and those of the inner optimizer may write as much again.
+- The residual changes in every round, so a copy from an earlier round is useless. It is therefore saved in every round
+  if that fits into `BYTES_A_DAY`, and otherwise only when the peer leaves.
+
+Other runs have no budget. Their only limit is that a residual larger than `BYTES_A_DAY` is saved only on leaving.
 
 The functions are pure, and this module does not import numpy.
 """
@@ -14,11 +18,12 @@ from swarm.charter.manifest import Charter
 BYTES_A_DAY = 16e9
 DAY_S = 86_400.0
 _MAX_STATES_REPLAYED = 2
-"""The limit on the results since the last checkpoint, which a restart must replay, in multiples of the state's size."""
+"""After a restart, a peer replays the results of all rounds since its last checkpoint. A checkpoint is due, even if it
+exceeds the budget, before those results add up to more than this many times the size of the state."""
 
 
 def pause_s(charter: Charter, size_bytes: float) -> float:
-    """Return the minimum time between two saves of this size."""
+    """Return the interval at which saves of this size use up the daily budget, or 0 if the run has no budget."""
     if not charter.training.round_seconds:
         return 0.0
     return DAY_S * size_bytes / BYTES_A_DAY
@@ -30,7 +35,11 @@ def fits_every_round(charter: Charter, size_bytes: float) -> bool:
 
 
 def checkpoint_rounds(charter: Charter, state_bytes: float, results_bytes: float) -> int:
-    """Return the minimum number of rounds between two checkpoints, given the size of one round's results."""
+    """Return how many rounds to leave between two checkpoints, or 0 if the run has no budget.
+
+    This is the interval that keeps within the budget, shortened if a restart would have too much to replay.
+    `results_bytes` is the size of one round's results.
+    """
     if not charter.training.round_seconds:
         return 0
     rounds_for_budget = math.ceil(pause_s(charter, state_bytes) / charter.training.round_seconds)

@@ -1,8 +1,13 @@
 """Serves commit records and pieces of the state to admitted peers that are catching up.
 
-A newcomer that follows the rounds gets its pieces straight from the head's vectors, until the next commit. Exports,
-older releases and newcomers to runs with short rounds need one state for longer. Such a state is pinned until `HELD_S`
-after the last request for it, however far the head moves meanwhile. A snapshot is served from its file.
+A *piece* is one chunk of one of the state's vectors. A downloader gets its pieces from one of three places:
+
+- The head's own vectors, if it sets `GetState.follows`. Such a newcomer keeps up with new rounds while it downloads, so
+  it can cope with the stream ending at the next commit.
+- A *pinned* state, which is a copy-on-write copy of a head that stays unchanged while rounds commit. This is for
+  downloaders that need all pieces from the same round: exports, older releases, and newcomers to runs with short
+  rounds. It is released `HELD_S` after the last request for it.
+- The file of a *snapshot*, which is a checkpoint of an earlier round on disk.
 
 Training has priority, so pieces wait for their turn on the uplink (`upload.py`), and the event loop is never blocked
 for more than one piece. Only as many newcomers as fill the uplink are served at once, and the others must ask
@@ -47,7 +52,9 @@ class _PinnedState:
     vectors: Sequence[Readable]
     leaves: tuple[bytes, ...]
     used_s: float
+    """When it was last requested, or a download of it last ended, on the monotonic clock."""
     users: int = 0
+    """The number of downloads in progress."""
 
     def release(self) -> None:
         release_all([vector_N for vector_N in self.vectors if isinstance(vector_N, StoredVector)])
@@ -67,10 +74,14 @@ class StateServer:
         self.on_damage: Callable[[], None] = lambda: None
         """Called when a piece that is about to be sent does not match its hash."""
         self.gave_s = -math.inf
-        """When a record or a piece was last sent to another peer."""
+        """The time on the monotonic clock at which a record or a piece was last sent to another peer."""
 
     async def give_records(self, stream: AuditedStream, request: wire.GetRecords) -> None:
-        """Send the records from the requested round on, followed by `Missing`."""
+        """Send the records from round `request.first` on, followed by `Missing` to mark the end.
+
+        A positive `request.count` asks for a batch of old records, which is throttled like a download. A count of 0
+        asks for the newest records, which are sent at once.
+        """
         if not 1 <= request.first <= wire.MAX_ROUND:
             raise ProtocolError(f"there is no round {request.first}")
 
@@ -87,7 +98,7 @@ class StateServer:
         await stream.send(wire.Missing())
 
     async def _record_turn(self, size_bytes: int) -> None:
-        """Wait for an old record's turn. Batches of them share the uplink with rounds, like the pieces of a state."""
+        """Wait until the uplink has room for an old record, so that a long batch does not slow down the rounds."""
         await self._upload.turn(size_bytes)
 
     async def give_state(self, stream: AuditedStream, request: wire.GetState, head: Head) -> None:
@@ -108,7 +119,7 @@ class StateServer:
                 return
             with head.pin() as pinned_head:  # The next round may commit meanwhile.
                 state = await self._pin_state(request.round, pinned_head)
-            if isinstance(state, wire.Frame):
+            if isinstance(state, wire.Frame):  # The state is unavailable, and this is the `Missing` or `Refusal`.
                 await stream.send(state)
                 return
 
@@ -139,8 +150,9 @@ class StateServer:
         """
         round_number = request.round
         asked = set[int]()
-        note_requested(request.wanted, asked, len(leaves), of="a state")
+        note_requested(request.wanted, asked, len(leaves), of="a state")  # Raises for unknown or repeated pieces.
         await stream.send(wire.StateIs(leaves))
+        # The timeout for one send is meant for chunks of the default size, and `coarseness` is this run's multiple.
         if stream.patience_s is not None:
             stream.patience_s *= self._run.coarseness
 
@@ -201,6 +213,7 @@ class StateServer:
             self._release_unused()
             state = self._pinned.get(digest)
             if state is None:
+                # At the limit, the least recently used idle state makes way, but only once the new one has loaded.
                 unused = [other for other, pinned in self._pinned.items() if not pinned.users]
                 if len(self._pinned) >= HELD_STATES and not unused:
                     return wire.Refusal(BUSY, f"this peer gives {HELD_STATES} other states just now")

@@ -1,9 +1,9 @@
 """Shares a peer's uplink between rounds and other peers' downloads, and limits how many peers download at once.
 
 Between rounds, downloads get the whole uplink. From a round's roster until its end, training comes first. On a home
-link the round needs everything, so downloads get a tenth. That is well below the fifth that a round can afford to lose,
-and lets newcomers make progress even if rounds never pause. A server spends most of a round waiting for slower peers,
-so its downloads get whatever the round leaves.
+link the round needs all of it, so downloads get only a tenth. A round can afford to lose a fifth, and a tenth lets
+newcomers make progress even if rounds never pause. A server with a fast link spends most of a round waiting for slower
+peers, so its downloads get whatever the round leaves.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ SHARE = 0.1
 _UNMEASURED_BPS = 10_000_000
 """The uplink that is assumed until a round has measured it."""
 _MARGIN = 1.5
-"""A round is left this many times the rate that it needs, so if downloads slow a round down, their share falls."""
+"""A round reserves this many times the rate that it needs."""
 _WINDOW_S = 20.0
 """The period over which downloads measure the uplink. It is long enough for their buffers to matter little."""
 _KEPT_WINDOWS = 30
@@ -62,7 +62,7 @@ class Upload:
 
     @property
     def places(self) -> int:
-        """The number of simultaneous downloads that keep this uplink busy, or 0 if that is unknown."""
+        """The number of download slots that keep this uplink busy, or 0 if that is unknown."""
         if self._run is None or not self._run.charter.deadlines.are_scaled:
             return 0
         slowest_bps = self._run.charter.deadlines.slowest_bps
@@ -183,7 +183,7 @@ class DownloadSlots:
 
 
 def note_requested(wanted: Collection[int], asked: set[int], pieces: int, *, of: str) -> None:
-    """Add the `wanted` indices to those already `asked` for on a stream.
+    """Validate the `wanted` indices of a request, and add them to those already `asked` for on its stream.
 
     Args:
         pieces: The number of pieces that exist.

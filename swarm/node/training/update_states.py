@@ -10,6 +10,10 @@ carried into the next round or dropped. After three such rounds in a row they ar
 updates that all owners have left out three times. If the model has several fragments, each has its own residual, and
 these limits count three rounds per fragment.
 
+Two terms recur. A *whole update* is an entire offer that no round took and that now waits in the residual, which
+otherwise holds only what quantisation has lost. An update is *spent* once this peer has revealed its *self-mask*, the
+random mask that kept a secure sum unreadable. A spent update must not enter a second sum, so it is never carried.
+
 Some actions are *requests*, which take time and are answered by another event. A request is always the last action.
 
     RoundEnded --> SubtractResidual --> ResidualSubtracted --+
@@ -26,6 +30,7 @@ from enum import Enum, auto
 from swarm.chain.run import Run
 
 MAX_MISSED = 3
+"""How many rounds per fragment may go by in a row before uncounted steps are dropped."""
 
 # The reasons that the user is given for an update that is late or lost.
 NOT_READY = "it was not ready when the round was committed"
@@ -83,6 +88,7 @@ class TrackerState:
     is_carried_over: bool = False
     """Whether the last record had no updates, and this peer's offer for it has gone into the residual."""
     is_idle: bool = False
+    """Whether the trainer has stopped making steps."""
     rounds_begun: int = 0
     """How many rounds this process has begun."""
     spent_round: int = 0
@@ -147,7 +153,7 @@ class RoundResult(Enum):
 
 
 class Origin(Enum):
-    """Why a whole update is left over."""
+    """Why an entire update is left over: it was late, its round had no updates, or the round went by without it."""
 
     LATE = auto()
     """It arrived when its round was over."""
@@ -176,11 +182,15 @@ class SpentRoundKnown:
 
 @dataclass(frozen=True)
 class IdlenessChanged:
+    """The trainer has stopped making steps, or has resumed."""
+
     is_idle: bool
 
 
 @dataclass(frozen=True)
 class RoundBegan:
+    """This peer begins to work on a round."""
+
     round: int
 
 
@@ -205,6 +215,8 @@ class UpdateMeasured:
 
 @dataclass(frozen=True)
 class OfferMade:
+    """The trainer's update and the residual were added up to the offer for a round."""
+
     round: int
 
 
@@ -218,12 +230,14 @@ class LateUpdateAdded:
 
 @dataclass(frozen=True)
 class OfferLost:
-    """No attempt can take the offer, because it is damaged, has diverged, or else was spent in a sum that failed."""
+    """No attempt can take the offer. If neither flag is set, the reason is that it was spent in a failed secure sum."""
 
     round: int
     tokens: int
     is_damaged: bool
+    """Whether a bit had flipped in the base from which it was trained."""
     has_diverged: bool
+    """Whether its values were refused as too large."""
 
 
 @dataclass(frozen=True)
@@ -267,8 +281,11 @@ class Settled:
     round: int
     tokens: int
     is_within_bound: bool
+    """Whether the offer was within the charter's norm bound."""
     is_left_out: bool
+    """Whether no chunk's mean includes it, although other updates from its region were averaged."""
     is_rejected: bool
+    """Whether the members' quality votes have rejected the round, which leaves the base unchanged."""
 
 
 @dataclass(frozen=True)
@@ -374,7 +391,7 @@ class Settle:
 
 @dataclass(frozen=True)
 class CheckNorm:
-    """Find out whether the gate would let an update out. One that is too large would spoil the residual."""
+    """Check an update against the charter's norm bound. One that is too large would spoil every offer that it joins."""
 
     leftover: Leftover
 
@@ -413,7 +430,8 @@ def advance(state: TrackerState, event: Event, run: Run) -> Transition:
         case UpdateMeasured():
             return replace(state, zero_updates=state.zero_updates + 1 if event.is_zero else 0), []
         case OfferMade():
-            # The repeated batches of a spent update have moved the other fragments too.
+            # A spent update repeats batches from before the restart. Those steps have also changed the weights of the
+            # other fragments, from where they must not reach a later sum.
             if event.round == state.spent_round and run.fragments.count > 1:
                 state = replace(state, steps=Steps.DROPPED)
             return state, []
@@ -500,7 +518,10 @@ def _on_empty_round(state: TrackerState, event: RoundEnded, run: Run) -> Transit
 
 
 def _on_earlier_process_counted(state: TrackerState, event: RoundEnded, run: Run) -> Transition:
-    """Handle a round that counted an earlier process's update. That had the saved residual, which must count once."""
+    """Handle a round that counted the update which this peer made before it restarted.
+
+    That update included the saved residual, so the residual must be removed here in order not to count twice.
+    """
     residual_tokens = state.carried_into(run, event.round)
     if event.offer is None:
         state, actions = _forget(state, run, event.round)
@@ -537,7 +558,10 @@ def _on_steps_missed(state: TrackerState, event: RoundEnded, run: Run) -> Transi
 def _on_offer_missed(
     state: TrackerState, run: Run, round_number: int, offer: OfferSummary, *, is_known: bool
 ) -> Transition:
-    """Handle an offer that its round has not taken. All of it goes into the residual, or is dropped."""
+    """Handle an offer that its round has not taken. All of it goes into the residual, or is dropped.
+
+    `is_known` says whether this peer has the round's record.
+    """
     state = replace(state, missed_rounds=state.missed_rounds + 1)
     if offer.is_spent:
         return _drop(state, run, round_number, offer.tokens, SPENT)
@@ -575,7 +599,7 @@ def _on_settled(state: TrackerState, event: Settled, run: Run) -> Transition:
     if not event.is_within_bound:
         state = replace(state, steps=Steps.DIVERGED)
     elif event.is_rejected:
-        state = replace(state, steps=Steps.DROPPED)  # the later steps began from weights that led nowhere
+        state = replace(state, steps=Steps.DROPPED)  # the later steps build on the rejected update
 
     left_out_rounds = state.left_out_rounds + 1 if event.is_left_out else 0
     if left_out_rounds < max_missed_rounds(run):
@@ -624,6 +648,7 @@ def _on_rolled_back(state: TrackerState, event: RolledBack, run: Run) -> Transit
 
 
 def _carries(run: Run) -> bool:
+    """Return whether the charter carries late work into the next round, instead of dropping it."""
     return run.charter.training.late == "carry"
 
 

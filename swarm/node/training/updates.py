@@ -1,13 +1,23 @@
 """Turns a trainer's updates into offers for the rounds, and keeps in the residual whatever no round has counted.
 
+An *offer* is the vector that this peer submits to a round. Every round has three steps:
+
     hand over   x = scale * update + residual       this offer stays unchanged until its round's record is known
     commit      the trainer moves to the new base, and reapplies the steps made since (`diloco/inner_steps.py`)
     settle      residual = x - the counted values   (`round/aggregation.py`)
 
-This file talks to the trainer and works on the vectors. The decisions about late and lost work are made by the state
-machine in `update_states.py`.
+After a normal round, the residual holds only what quantisation has lost. If a round goes by without the offer, the
+entire offer can become the residual instead. Such a *whole update* is *carried* into the next offer, with its tokens.
 
-Shapes: N is the number of elements in the model, and F the number in a round's fragment.
+Under secure aggregation, a peer hides its update with a random *self-mask*, which it reveals to let the sum be read.
+The update is then *spent*: it must not enter a second sum, because the difference between two sums could expose it.
+
+This file talks to the trainer and works on the vectors. The decisions about late and lost work are made by the state
+machine in `update_states.py`. `UpdateTracker._apply` sends it an event, and may get back a *request* for work on a
+vector, whose outcome is then sent as the next event.
+
+Shapes: N is the number of elements in the model, and F the number in a round's fragment. The trainer's buffer has room
+for N elements, but a round uses only the first F, so `update_N`, `x_N` and `x_F` all refer to that one buffer.
 """
 
 import asyncio
@@ -33,7 +43,15 @@ from swarm.vector.grid import Readable
 
 
 class UpdateTracker:
-    """Drives a trainer from round to round. In each round, call `begin` and `next_offer`, then `ended` and `end`."""
+    """Drives a trainer from round to round.
+
+    The calls in each round are, in order:
+
+    1. `begin` plans how long the trainer may take.
+    2. `next_offer` runs as a task beside the round, which may end before the offer is ready.
+    3. `ended` finds out, once the round is over, whether there is an offer to settle.
+    4. `end` updates the residual according to the round's record.
+    """
 
     def __init__(
         self,
@@ -44,7 +62,7 @@ class UpdateTracker:
         sink: events.Sink,
         carried_tokens: int = 0,
     ) -> None:
-        """Take over the residual of earlier rounds, which includes whole updates with `carried_tokens` tokens."""
+        """Take over the residual of earlier rounds. `carried_tokens` counts the tokens of the whole updates in it."""
         self._rulebook = rulebook
         self._me = me
         self._trainer = trainer
@@ -80,7 +98,10 @@ class UpdateTracker:
         return self._state.carried_into(self.run, round_number)
 
     def set_spent_round(self, round_number: int) -> None:
-        """Note the last round in which an earlier process revealed a self-mask. A new update for it is spent too."""
+        """Note the last round in which this peer, before it restarted, revealed a self-mask.
+
+        A new update for that round would repeat the same batches, so it counts as spent too.
+        """
         self._apply(states.SpentRoundKnown(round_number))
 
     def set_idle(self, *, is_idle: bool) -> None:
@@ -90,7 +111,7 @@ class UpdateTracker:
     # --- making an offer ----------------------------------------------------------------------------------------------
 
     def begin(self, head: Head, last: Roster | None, due_in_s: float = 0.0) -> None:
-        """Plan the round after `head`, whose record has the roster `last`."""
+        """Plan the round after `head`. `last` is the roster in the head's record, or None if there is none."""
         self._apply(states.RoundBegan(head.round + 1))
         self._budget.plan(self.run.charter.training, head, last, due_in_s)
         if last is not None and self._me in last.index:
@@ -122,6 +143,7 @@ class UpdateTracker:
         steps = self._state.steps
         is_late = self._state.is_late(self.run, round_number)
         seconds = self._budget.seconds(is_late=is_late, has_carried=self.carried_into(round_number) > 0)
+        # `keeps` reapplies the trainer's uncounted steps to the new base, and `is_fresh` resets its optimizer.
         self._requested = self._trainer.begin(
             head, seconds, keeps=steps is Steps.KEPT, is_fresh=steps is Steps.DIVERGED
         )
@@ -131,6 +153,7 @@ class UpdateTracker:
         # If the round ends first, this task is cancelled. The shield lets the next round pick up the late update.
         update = await asyncio.shield(self._requested)
         if is_late:
+            # Joining ahead of the planned time would start the leader's deadline, and make the other peers late.
             await self._budget.wait_out()
         self._budget.restart()
         self._budget.step_s = update.step_s
@@ -146,6 +169,7 @@ class UpdateTracker:
             return 0
         elements = self.run.fragments.grid(self._fragment(round_number)).elements
         self._apply(states.UpdateMeasured(is_zero=await threads.is_zero(update.update_N, elements)))
+        # One fragment may hold only frozen weights, so wait for as many zero updates as it takes to cover all layers.
         if self._state.zero_updates < self.run.fragments.sweep_rounds:
             return update.tokens
 
@@ -179,7 +203,7 @@ class UpdateTracker:
 
     def hurry(self) -> None:
         """Ask the trainer for its update now, because the other peers are ready."""
-        self._budget.run_out()  # in case the trainer does not have this round's base yet
+        self._budget.run_out()  # a trainer that does not have this round's base yet gets no more time either
         if self._state.activity is Activity.ASKED and self._requested is not None and not self._requested.done():
             self._trainer.finish()
 
@@ -194,9 +218,13 @@ class UpdateTracker:
     # --- ending a round -----------------------------------------------------------------------------------------------
 
     async def ended(self, pending: "asyncio.Future[Offer]", offer: Offer | None) -> Offer | None:
-        """Return the offer that the ended round took, or else the one that `pending` has completed since, if any.
+        """Return the offer to pass to `end`, or None if the trainer delivered none for the round that has ended.
 
-        The caller may cancel `pending` right afterwards, because no sum of vectors is half done then.
+        The caller may cancel `pending` right afterwards, because this waits until no vector addition is half done.
+
+        Args:
+            pending: The task that runs `next_offer`. Its result is returned if it finished too late for the round.
+            offer: The offer that the round saw, if any.
         """
         async with self._adding:
             is_ready = pending.done() and not pending.cancelled() and pending.exception() is None
@@ -208,7 +236,9 @@ class UpdateTracker:
         """Settle this peer's offer for a round that is over, and report what becomes of any steps it has not counted.
 
         Args:
+            offer: The result of `ended`.
             decided: The round's record, or None if nobody can say what the round counted.
+            reduction: This peer's all-reduce in that round, if it has one.
             tokens: The tokens of the trainer's steps since its last update.
         """
         result = self._classify(offer, decided)
@@ -218,6 +248,10 @@ class UpdateTracker:
             is_counted = decided.roster.index[self._me] in decided.counted
         request = self._apply(states.RoundEnded(round_number, result, summary, tokens, is_counted))
 
+        # The state machine asks for one of three things, or for nothing if it has dropped the offer:
+        #   SubtractResidual  the round counted an update from before a restart, which already included the residual
+        #   Settle            the roster has this peer's update, so only the part that was not counted is kept
+        #   CheckNorm         the round went by without the offer, which may be carried as a whole
         if offer is not None:
             if isinstance(request, states.SubtractResidual):
                 await self._residual.subtract_from(self._fragment(round_number), offer.x_N)
@@ -233,15 +267,21 @@ class UpdateTracker:
             self._apply(states.RoundClosed(round_number, tokens))
 
     def _classify(self, offer: Offer | None, decided: Decided | None) -> RoundResult:
-        """Return what a round's record says about this peer and its offer."""
+        """Return what a round's record says about this peer and its offer.
+
+        A *contributor* has announced an update in the roster. That update is *averaged* if it is in the mean of at
+        least one chunk, and *counted* if, in addition, no quality vote has rejected the round.
+        """
         if decided is None:
             return RoundResult.UNKNOWN
         if decided.value.is_empty:
             return RoundResult.EMPTY
         if not decided.roster.is_contributor(self._me):
             return RoundResult.ABSENT
-        took_offer = offer is not None and decided.roster.ballot in offer.ballots
-        if not took_offer and decided.roster.index[self._me] in decided.averaged:
+        # An offer can be in the mean only if it entered the attempt that made this roster. Otherwise the mean holds an
+        # earlier update of this peer, such as one from before a restart.
+        was_in_attempt = offer is not None and decided.roster.ballot in offer.ballots
+        if not was_in_attempt and decided.roster.index[self._me] in decided.averaged:
             return RoundResult.AVERAGED_ANOTHER
         return RoundResult.LISTED
 
@@ -252,14 +292,17 @@ class UpdateTracker:
             with self._residual.replacing(self._fragment(round_number)) as new_residual:
                 is_within_bound = await settle(self.run, self._me, offer, decided, reduction, new_residual)
         except StateError as error:
-            is_within_bound = True  # otherwise nothing would have been written
+            is_within_bound = True  # the write failed, and only an offer within the norm bound is written at all
             text = f"round {round_number}: what is left over of this peer's update is dropped: {error}"
             self._sink(events.Note(text=text, is_warning=True))
         is_left_out = decided.has_left_out(self._me)
         return states.Settled(round_number, offer.tokens, is_within_bound, is_left_out, decided.value.is_rejected)
 
     async def _store_leftover(self, request: states.Request | None, x_F: Readable) -> None:
-        """Answer the requests, if there are any, by which a whole update becomes the residual."""
+        """Save an offer that no round has taken as the new residual, if the state machine requests that.
+
+        It first requests `CheckNorm`, and then `Store` unless it decides to drop the offer. None does nothing.
+        """
         if isinstance(request, states.CheckNorm):
             run = self.run.of_round(request.leftover.round)
             is_within_bound = await threads.largest_rms_async(x_F, run.grid) <= run.charter.reduce.max_rms
@@ -275,12 +318,13 @@ class UpdateTracker:
 
     def drop_all(self, round_number: int, tokens: int) -> None:
         """Drop all uncounted steps, because the head has jumped far from the base on which they were made."""
-        # Where rounds are due after steps or tokens, the uncounted steps are few, and `training.late` decides.
+        # Only rounds that are due by the clock let a cut-off trainer make steps without limit. In other runs the
+        # uncounted steps are few, so the charter's `training.late` decides about them as usual.
         if self._budget.is_open_ended:
             self._apply(states.HeadJumped(round_number, tokens))
 
     def give_up(self, round_number: int, tokens: int) -> None:
-        """Drop all the trainer's work and its optimizer's state, because the founders have rolled their bases back."""
+        """Drop all the trainer's work and its optimizer's state, because the founders have undone the last rounds."""
         self._apply(states.RolledBack(round_number, tokens))
 
     def leave(self, round_number: int, tokens: int) -> None:
