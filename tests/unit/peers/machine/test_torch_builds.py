@@ -272,7 +272,7 @@ def test_a_card_that_torch_sees_is_named_without_asking_the_driver(monkeypatch: 
     assert (found.verdict, found.found) == (Verdict.GOOD, "NVIDIA H200, 150 GB, bf16")
 
 
-def test_an_accelerator_that_does_not_start_stands_in_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accelerator_that_does_not_start_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(choice: str, root: Path) -> Device:
         raise AcceleratorError("it does not start", "mend it")
 
@@ -281,7 +281,7 @@ def test_an_accelerator_that_does_not_start_stands_in_the_way(monkeypatch: pytes
     assert (found.verdict, found.found, found.remedy) == (Verdict.WRONG, "it does not start", "mend it")
 
 
-def test_an_environment_without_pip_gets_a_command_of_uv(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_without_pip_gets_a_uv_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.runtime.install_commands.find_spec", lambda name: None)
     monkeypatch.setattr("sys.executable", "/my env/python")
     assert torch_builds.command("cpu").startswith("uv pip install --python '/my env/python' torch==2.13.0+cpu ")

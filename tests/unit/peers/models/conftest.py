@@ -1,4 +1,4 @@
-"""Fixtures: one small checkpoint folder for all tests, and a copy of it to spoil."""
+"""Fixtures: one small checkpoint folder for all tests, and a copy that a test may modify."""
 
 import shutil
 from pathlib import Path

@@ -65,7 +65,7 @@ def _short_spans(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("_short_spans")
 @pytest.mark.parametrize("kind", KINDS)
-def test_loss_and_gradients_are_those_of_the_mask_and_no_square_is_made(kind: str) -> None:
+def test_loss_and_gradients_match_a_dense_mask_without_building_one(kind: str) -> None:
     with Operations() as masked:
         wanted = of_documents(with_mask(kind), packed())
     model = model_of(kind)
@@ -122,13 +122,13 @@ def test_padding_and_a_cache_keep_their_meaning() -> None:
 
 
 @pytest.mark.parametrize("kind", ["mixtral", "gemma3"])
-def test_saved_configs_name_nothing_of_ours(kind: str, tmp_path: Path) -> None:
+def test_saved_configs_do_not_mention_tapestry(kind: str, tmp_path: Path) -> None:
     model_of(kind).save_pretrained(tmp_path)
     assert "tapestry" not in (tmp_path / "config.json").read_text()
 
 
 @pytest.mark.parametrize("kind", ["llama", "mistral"])
-def test_it_runs_on_fake_tensors(kind: str) -> None:
+def test_document_attention_runs_on_fake_tensors(kind: str) -> None:
     with FakeTensorMode(allow_non_fake_inputs=True):
         model = model_of(kind, num_hidden_layers=1)
         with Operations() as seen:

@@ -1,4 +1,4 @@
-"""Open-weights folders that a run can begin from, or not, and the charter's words on them."""
+"""Which open-weights folders a run can adopt, and what the charter records about them."""
 
 import json
 from collections.abc import Callable
@@ -23,7 +23,7 @@ OUTER = Nesterov()
 REDUCE = Reduce()
 
 
-def test_a_checkpoint_becomes_state_0_weight_for_weight(checkpoint: Path) -> None:
+def test_checkpoint_becomes_the_initial_weights_exactly(checkpoint: Path) -> None:
     adopted = adopt(checkpoint, OUTER, REDUCE)
     model = build(adopted.config_json)
     load_vector(model, adopted.state.base)
@@ -35,7 +35,7 @@ def test_a_checkpoint_becomes_state_0_weight_for_weight(checkpoint: Path) -> Non
     assert "transformers_version" not in json.loads(adopted.config_json)
 
 
-def test_its_digest_is_of_content_and_not_of_place(checkpoint: Path, copy: Path) -> None:
+def test_checkpoint_digest_depends_on_content_and_not_on_path(checkpoint: Path, copy: Path) -> None:
     first = adopt(checkpoint, OUTER, REDUCE)
     second = adopt(copy, OUTER, REDUCE)
     assert first.digest == second.digest
@@ -128,7 +128,7 @@ def larger_tokenizer(folder: Path) -> None:
         (larger_tokenizer, "its tokenizer has 325 tokens"),
     ],
 )
-def test_what_is_not_whole_or_not_safe_is_refused(copy: Path, spoil: Callable[[Path], object], cause: str) -> None:
+def test_incomplete_or_unsafe_checkpoint_is_refused(copy: Path, spoil: Callable[[Path], object], cause: str) -> None:
     spoil(copy)
     with pytest.raises(ModelError, match=cause):
         adopt(copy, OUTER, REDUCE)
@@ -161,7 +161,7 @@ def test_the_command_line_refuses_pickles_in_one_sentence(copy: Path, tmp_path: 
     assert not list(tmp_path.glob("run*")), "nothing is left of the attempt"
 
 
-def test_a_folder_that_is_not_there_is_wrong_usage(tmp_path: Path) -> None:
+def test_missing_folder_is_a_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         adopt(tmp_path / "nowhere", OUTER, REDUCE)
 

@@ -73,7 +73,7 @@ def test_the_new_text_decides_the_length_of_the_run() -> None:
     assert [each["epochs"] for each in corpora] == pytest.approx([2, 12])
 
 
-def test_the_recipe_is_printed_with_its_dangers() -> None:
+def test_hyperparameters_are_printed_with_their_warnings() -> None:
     said = tapestry(*FOUND, *ADOPT, "--corpus", "de", "--tokens", "20k", "--inner-lr", 0.002, "--batch-size", 3)
     for words in ("continue model (licence apache-2.0)", "3 x 64 = 192 tokens", "last 4,000 tokens"):
         assert words in said
@@ -99,7 +99,7 @@ def test_the_recipe_is_printed_with_its_dangers() -> None:
         ("--config heads.json", 1, "forward pass fails"),
     ],
 )
-def test_what_cannot_work_is_refused_with_a_remedy(words: str, code: int, remedy: str) -> None:
+def test_impossible_options_are_refused_with_a_remedy(words: str, code: int, remedy: str) -> None:
     Path("bert.json").write_text(json.dumps(CONFIGS["gpt_neox"] | {"model_type": "bert"}))
     Path("heads.json").write_text(json.dumps(CONFIGS["qwen3"] | {"model_type": "qwen3", "num_key_value_heads": 3}))
     mpt = {"model_type": "mpt", "vocab_size": 256, "d_model": 16, "n_heads": 2, "n_layers": 1, "max_seq_len": 64}
@@ -177,7 +177,7 @@ def test_a_given_chat_template_becomes_a_model_file() -> None:
         (CHATML, ("--corpus", "de"), "folder or id in --adopt"),
     ],
 )
-def test_a_chat_template_that_cannot_serve_is_refused(template: str, words: tuple[str, ...], cause: str) -> None:
+def test_unusable_chat_template_is_refused(template: str, words: tuple[str, ...], cause: str) -> None:
     Path("t.jinja").write_text(template)
     assert cause in " ".join(tapestry(*FOUND, *words, "--chat-template", "t.jinja", code=2).split())
     assert not Path("run").exists()

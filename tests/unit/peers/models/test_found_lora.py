@@ -36,7 +36,7 @@ def charter(model: Path) -> Charter:
     return files.read(model.with_name("run") / "charter.toml").charter
 
 
-def test_state_0_is_an_adapter_that_changes_nothing(model: Path, charter: Charter) -> None:
+def test_initial_adapter_leaves_the_model_unchanged(model: Path, charter: Charter) -> None:
     base_N = load_file(model.with_name("run") / "charter.state0.safetensors")["base"].numpy()
     peers = load_adapted(model, charter.model.adapter)
     load_vector(peers, base_N)
@@ -85,7 +85,7 @@ def test_an_adapter_needs_open_weights(tmp_path: Path) -> None:
     assert "give --adopt" in tapestry("found", tmp_path / "run", "--name", "x", "--lora", 4, code=2)
 
 
-def test_the_recipe_follows_the_frozen_model(charter: Charter) -> None:
+def test_hyperparameters_follow_the_frozen_model(charter: Charter) -> None:
     config = json.dumps({"model_type": "llama", "max_position_embeddings": 131_072})
     adapter = replace(charter.model.adapter, frozen_parameters=8 * 10**9)
     large = replace(charter, model=replace(charter.model, config_json=config, adapter=adapter))

@@ -86,7 +86,7 @@ def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: Frozen
     try_step(load_adapted(tmp_path, adapter, form).eval(), 8)
 
 
-def test_falcon_s_own_linear_layers_take_nf4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_falcons_custom_linear_layers_support_nf4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(CONFIGS, "falcon", CONFIGS["gpt_neox"] | {"bias": True})
     adapter = adapter_for(make_model("falcon", tmp_path))
     model = load_adapted(tmp_path, adapter, "nf4")
@@ -111,7 +111,7 @@ def test_autograd_keeps_no_converted_weights(name: str, form: FrozenFormat, tmp_
 @pytest.mark.parametrize(
     ("stored", "held"), [(torch.float32, torch.bfloat16), (torch.float16, torch.float16), (torch.bfloat16,) * 2]
 )
-def test_matrices_have_16_bits_whatever_the_files_have(
+def test_frozen_matrices_use_16_bits_whatever_the_stored_dtype(
     stored: torch.dtype, held: torch.dtype, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(frozen, "MOVED_AT_ONCE", 192)
@@ -126,7 +126,7 @@ def test_matrices_have_16_bits_whatever_the_files_have(
         assert each.equal(wanted[key].to(each.dtype))
 
 
-def test_pieces_change_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_converting_weights_in_pieces_gives_the_same_gradients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     adapter = adapter_for(make_model("llama", tmp_path))
     wanted = gradients_of(load_adapted(tmp_path, adapter, "nf4"))
     monkeypatch.setattr(frozen, "MOVED_AT_ONCE", 192)
@@ -146,7 +146,7 @@ def test_a_compiled_pass_has_the_same_gradients_and_keeps_no_converted_weights(t
     torch.testing.assert_close(*(torch.autograd.grad(each.square().sum(), inputs) for each in (outputs, layer(inputs))))
 
 
-def test_a_cut_file_is_named(tmp_path: Path) -> None:
+def test_truncated_weights_file_is_reported(tmp_path: Path) -> None:
     path = make_model("llama", tmp_path) / "model.safetensors"
     path.write_bytes(path.read_bytes()[:-10])
     with pytest.raises(ModelError, match=r"model\.safetensors is damaged"):
@@ -165,7 +165,7 @@ def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.
 
 @LAB
 @pytest.mark.parametrize("name", ["llama", "mixtral"])
-def test_a_step_goes_on_after_compiling(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_adapter_trains_after_compiling(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
     model = frozen.map_adapted(tmp_path, adapter_for(make_model(name, tmp_path)))
     weights = FrozenWeights(model, AdapterLayout("nf4", "fp32", computes_twice=False), cpu())
@@ -176,7 +176,7 @@ def test_a_step_goes_on_after_compiling(name: str, tmp_path: Path, monkeypatch: 
 
 
 @LAB
-def test_bitsandbytes_says_nothing_and_fetches_no_kernel(tmp_path: Path) -> None:
+def test_bitsandbytes_prints_nothing_and_fetches_no_kernel(tmp_path: Path) -> None:
     (tmp_path / "kernels.py").write_text("print('the fetcher of kernels was imported')")
     code = "from peers.models.lora.nf4 import *; quantise_nf4(torch.ones(64))"
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)

@@ -40,7 +40,7 @@ def in_shards(hub: Hub, *names: str) -> None:
     hub.files[INDEX_NAME] = json.dumps({"weight_map": dict(enumerate(names))}).encode()
 
 
-def test_only_needed_files_come_and_only_once(hub: Hub, capfd: pytest.CaptureFixture[str]) -> None:
+def test_only_needed_files_are_downloaded_and_only_once(hub: Hub, capfd: pytest.CaptureFixture[str]) -> None:
     found = resolve(REPO, weights=False)
     assert sorted(hub.downloaded) == sorted(SMALL)
     assert find_cached_snapshot(ORIGIN) is None
@@ -62,13 +62,13 @@ def test_only_needed_files_come_and_only_once(hub: Hub, capfd: pytest.CaptureFix
         (Path(f"https://huggingface.co/{REPO}/blob/v1/config.json"), "v1"),
     ],
 )
-def test_spellings_of_an_id(typed: str | Path, revision: str) -> None:
+def test_all_spellings_of_a_model_id_resolve(typed: str | Path, revision: str) -> None:
     found = resolve(typed)
     assert found.origin == ORIGIN
     assert find_cached_snapshot(f"{REPO}@{revision}") == found.folder
 
 
-def test_shards_come_by_their_index(hub: Hub) -> None:
+def test_shards_are_downloaded_by_their_index(hub: Hub) -> None:
     in_shards(hub, "a.safetensors", "b.safetensors")
     folder = resolve(REPO).folder
     assert hub.downloaded[len(SMALL) :] == [INDEX_NAME, "a.safetensors", "b.safetensors"]
@@ -77,13 +77,13 @@ def test_shards_come_by_their_index(hub: Hub) -> None:
 
 
 @pytest.mark.parametrize("name", ["../a.safetensors", "pytorch_model.bin"])
-def test_an_index_brings_no_other_files(hub: Hub, name: str) -> None:
+def test_index_cannot_name_other_files(hub: Hub, name: str) -> None:
     in_shards(hub, name)
     with pytest.raises(ModelError, match="no list of safetensors"):
         resolve(REPO)
 
 
-def test_a_rate_limit_is_waited_out_unless_the_cache_will_do(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limit_is_waited_out_unless_the_model_is_cached(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.utils._http.time", clock := Mock())
     hub.limited = 5
     with pytest.raises(ModelError, match="answers 429"):
@@ -94,7 +94,7 @@ def test_a_rate_limit_is_waited_out_unless_the_cache_will_do(hub: Hub, monkeypat
     assert clock.sleep.call_count == 4
 
 
-def test_without_a_network_the_cache_will_do(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_model_is_used_without_a_network(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     found = resolve(REPO)
     monkeypatch.setattr(hub_download, "ANSWER_S", 0.05)
     hub.shutdown()  # its port stays open, and silent
@@ -106,13 +106,13 @@ def test_without_a_network_the_cache_will_do(hub: Hub, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize(("typed", "said"), [("maker/tyni", "check the spelling"), (f"{REPO}@v2", "no revision v2")])
-def test_mistyped_ids(typed: str, said: str) -> None:
+def test_mistyped_id_is_refused(typed: str, said: str) -> None:
     with pytest.raises(UsageError, match=said):
         resolve(typed)
 
 
 @pytest.mark.parametrize("typed", ["", "model", "./a/b", "/a/b", "a/b/c", "a/b/", "a/b@x/../../y", "x" * 300, __file__])
-def test_the_hub_hears_of_no_path(hub: Hub, typed: str) -> None:
+def test_local_paths_are_never_sent_to_the_hub(hub: Hub, typed: str) -> None:
     with pytest.raises(UsageError, match="Hugging Face id"):
         resolve(typed)
     assert find_cached_snapshot(typed) is None
@@ -129,7 +129,7 @@ def test_the_hub_hears_of_no_path(hub: Hub, typed: str) -> None:
         ("damaged", "arrived damaged"),
     ],
 )
-def test_a_fault_leaves_nothing_in_the_way(hub: Hub, fault: str, said: str) -> None:
+def test_failed_download_can_be_retried(hub: Hub, fault: str, said: str) -> None:
     hub.fault = fault
     with pytest.raises(ModelError, match=said):
         resolve(REPO)
@@ -138,7 +138,7 @@ def test_a_fault_leaves_nothing_in_the_way(hub: Hub, fault: str, said: str) -> N
     assert (resolve(REPO).folder / WEIGHTS_NAME).read_bytes() == hub.files[WEIGHTS_NAME]
 
 
-def test_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_download, "hf_hub_download", Mock(side_effect=OSError(errno.ENOSPC, "full")))
     with pytest.raises(ModelError, match=r"the disk is full.*HF_HUB_CACHE"):
         resolve(REPO)
@@ -168,7 +168,7 @@ def test_a_trainers_folder_gives_its_final_model_or_else_its_newest(tmp_path: Pa
     assert resolve(tmp_path) == LocatedModel(tmp_path, "")
 
 
-def test_a_look_into_the_cache_loads_nothing_slow() -> None:
+def test_cache_lookup_imports_nothing_slow() -> None:
     code = f"import sys, peers.models.hub as hub; hub.find_cached_snapshot('{ORIGIN}'); print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {"torch", "transformers", "huggingface_hub.hf_api"} & set(loaded)

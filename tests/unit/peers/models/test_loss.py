@@ -1,4 +1,4 @@
-"""The loss in pieces is the loss, with its gradients: in every precision, sharded, compiled and on fake tensors."""
+"""Computing the loss in pieces gives the plain loss and gradients: in every precision, sharded and compiled."""
 
 import json
 from collections.abc import Iterator
@@ -50,7 +50,7 @@ def test_pieces_give_the_same_loss_and_gradients(kind: str) -> None:
         assert torch.equal(causal_loss(model, TOKENS_BL), before["loss"]), "the model still gives its logits"
 
 
-def test_it_is_chosen_by_what_the_logits_would_take() -> None:
+def test_loss_in_pieces_is_chosen_by_the_size_of_the_logits() -> None:
     model = model_of("tied")
     assert loss_for(model, tokens=1000, memory_bytes=2**30) is causal_loss
     assert loss_for(model, tokens=1000, memory_bytes=2**24) is causal_loss_in_pieces
@@ -59,7 +59,7 @@ def test_it_is_chosen_by_what_the_logits_would_take() -> None:
 
 
 @pytest.mark.parametrize("change", [torch.relu, lambda logits: logits[..., :-8], lambda logits: logits + 1])
-def test_a_model_that_does_more_to_its_logits_keeps_its_own_way(change: Any) -> None:
+def test_model_that_postprocesses_its_logits_keeps_the_plain_loss(change: Any) -> None:
     model = model_of("tied")
     forward = model.forward
 
@@ -95,7 +95,7 @@ def test_small_gradients_survive_fp16_by_the_scalers_factor() -> None:
 
 
 @LONG
-def test_no_weights_are_needed_to_choose_it_or_to_count_its_memory() -> None:
+def test_loss_is_chosen_and_its_memory_counted_without_weights() -> None:
     with weightless():
         assert has_plain_head(model_of("capped"))
     with FakeTensorMode(allow_non_fake_inputs=True):
@@ -143,7 +143,7 @@ def test_a_sharded_model_gets_the_same_loss_and_gradients(mesh: Any, kind: str, 
 @LONG
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # Inductor imports it
 @pytest.mark.parametrize(("kind", "backend"), [("capped", "aot_eager"), pytest.param("biased", "inductor", marks=LAB)])
-def test_compiled_it_gives_the_same_gradients_and_keeps_no_logits(kind: str, backend: str) -> None:
+def test_compiled_loss_gives_the_same_gradients_and_keeps_no_logits(kind: str, backend: str) -> None:
     model = model_of(kind)
     loss = loss_for(model, tokens=1000, memory_bytes=2**24)
     compiled = compiled_by(backend, loss, model)

@@ -84,7 +84,7 @@ def test_a_routers_term_is_added_to_the_mean_over_targets(loss: Any) -> None:
     torch.testing.assert_close(whole(model, loss)(model, tokens_BL), wanted)
 
 
-def test_plain_text_gives_the_bits_of_a_plain_mean_weighted_by_sequences() -> None:
+def test_plain_text_loss_is_bit_identical_to_a_mean_weighted_by_sequences() -> None:
     model = model_of()
     tokens_BL = torch.randint(40, (7, 14), generator=torch.Generator().manual_seed(0))
     for piece_bL in tokens_BL.split(3):

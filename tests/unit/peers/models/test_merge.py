@@ -87,7 +87,7 @@ def test_a_checkpoint_without_the_prefix_is_merged_in_shards(tmp_path: Path, mon
     assert logits_of(load_model(tmp_path / "shards")).equal(logits_of(load_model(tmp_path / "whole")))
 
 
-def test_other_factors_and_another_scale_are_told_from_the_base(tmp_path: Path) -> None:
+def test_adapter_with_other_factors_or_scale_does_not_match_the_base(tmp_path: Path) -> None:
     frozen = make_model("llama", tmp_path / "frozen")
     model, base_N = _trained(frozen)
     save_adapter(model, base_N, None, tmp_path / "peft")

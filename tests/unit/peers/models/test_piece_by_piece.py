@@ -1,4 +1,4 @@
-"""Founding and export never hold a model, and still give the bits that `transformers` gives with a whole one."""
+"""Founding and export never hold a whole model in memory, yet give the same bits as `transformers`."""
 
 import json
 import re
@@ -47,7 +47,7 @@ def model_of(config_json: str) -> Model:
 
 
 @pytest.mark.parametrize("kind", CONFIGS)
-def test_a_seed_gives_the_weights_of_transformers_and_an_export_its_bytes(kind: str, tmp_path: Path) -> None:
+def test_seeded_weights_and_exported_bytes_match_transformers(kind: str, tmp_path: Path) -> None:
     config = config_of(kind)
     whole: Any = build(config, 3)
     base_N = initial_state(config, 3, OUTER, REDUCE).base
@@ -73,7 +73,7 @@ def test_shards_with_stacked_experts_are_loaded_adopted_and_verified(
     assert not is_base(tmp_path, made.base)
 
 
-def test_an_export_that_stops_leaves_no_weights_that_can_be_loaded(tmp_path: Path) -> None:
+def test_interrupted_export_leaves_no_loadable_weights(tmp_path: Path) -> None:
     config = config_of("llama", tie_word_embeddings=False)
     base_N = initial_state(config, 0, OUTER, REDUCE).base
     reads = iter(range(10))
@@ -105,7 +105,7 @@ def test_a_head_that_should_be_tied_and_is_not_is_neither_adopted_nor_verified(t
         adopt(tmp_path, OUTER, REDUCE)
 
 
-def test_data_that_a_model_replaces_or_swaps_still_reaches_its_place() -> None:
+def test_weights_that_a_model_replaces_or_swaps_reach_the_right_offset() -> None:
     def make() -> torch.nn.Module:
         torch.manual_seed(0)
         made: Any = torch.nn.Sequential(*(torch.nn.Linear(3, 3) for _ in range(3)))
@@ -120,9 +120,7 @@ def test_data_that_a_model_replaces_or_swaps_still_reaches_its_place() -> None:
     assert np.array_equal(base_N, flatten_parameters(make()))
 
 
-def test_a_disk_without_room_is_refused_before_any_weight_is_made(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_is_reported_before_any_weight_is_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     usage = shutil.disk_usage(tmp_path)._replace(free=10**8)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     with (
@@ -164,7 +162,7 @@ class Watched:
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="reads Linux's count of anonymous memory")
 @LONG
-def test_founding_export_adoption_and_verification_take_a_fraction_of_the_model_s_memory(
+def test_founding_export_adoption_and_verification_use_a_fraction_of_the_models_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(model, "_QUICK_ELEMENTS", 0)

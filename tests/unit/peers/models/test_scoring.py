@@ -42,11 +42,11 @@ class Halves(nn.Module):
 
 
 @pytest.mark.parametrize(("size", "window"), [(1000, 16), (16, 16), (2, 64), (1001, 10), (17, 16)])
-def test_a_model_that_knows_nothing_needs_eight_bits(size: int, window: int) -> None:
+def test_uniform_model_scores_eight_bits_per_byte(size: int, window: int) -> None:
     assert bits_per_byte(Uniform(), bytes(size), window, size) == pytest.approx(8.0, abs=1e-6)
 
 
-def test_a_model_that_knows_the_answer_needs_none() -> None:
+def test_perfect_model_scores_zero_bits_per_byte() -> None:
     assert bits_per_byte(Counter(), bytes(i % 256 for i in range(5000)), 100, 5000) == 0.0
 
 
@@ -59,7 +59,7 @@ def test_first_bytes_of_windows_are_context_and_the_rest_is_averaged() -> None:
 
 
 @pytest.mark.parametrize("training", [True, False])
-def test_the_mode_is_restored(training: bool) -> None:
+def test_training_mode_is_restored_after_scoring(training: bool) -> None:
     model = Uniform().train(training)
     bits_per_byte(model, bytes(8), 4, 8)
     assert model.training == training

@@ -1,4 +1,4 @@
-"""The tokenizer of an adopted checkpoint in a state folder: kept once it is known to be the run's, and found there."""
+"""An adopted model's tokenizer is stored in the state folder once it matches the charter, and is found there."""
 
 import json
 from pathlib import Path
@@ -21,7 +21,7 @@ def change(folder: Path) -> None:
     path.write_text(json.dumps({**json.loads(path.read_text()), "version": "1.0 "}))
 
 
-def test_the_runs_tokenizer_is_kept_and_no_other(state: Path, checkpoint: Path, copy: Path) -> None:
+def test_only_the_runs_tokenizer_is_stored(state: Path, checkpoint: Path, copy: Path) -> None:
     digest = tokenizer_digest_of(checkpoint)
     change(copy)
     keep_tokenizer(state, copy, digest)
@@ -38,13 +38,13 @@ def test_the_runs_tokenizer_is_kept_and_no_other(state: Path, checkpoint: Path, 
     assert has_tokenizer(state / "tokenizer", digest), "what was damaged is kept anew"
 
 
-def test_where_tokens_are_bytes_nothing_is_kept(state: Path, checkpoint: Path) -> None:
+def test_no_tokenizer_is_stored_for_byte_tokens(state: Path, checkpoint: Path) -> None:
     keep_tokenizer(state, checkpoint, "")
     assert list(state.iterdir()) == []
 
 
 @pytest.mark.parametrize("name", ["tokenizer", "shared-base", "shared-base.before-1"])
-def test_it_is_found_wherever_a_state_folder_has_it(name: str, state: Path, copy: Path) -> None:
+def test_tokenizer_is_found_in_any_of_its_locations(name: str, state: Path, copy: Path) -> None:
     digest = tokenizer_digest_of(copy)
     (state / "shared-base").mkdir()
     with pytest.raises(ModelError, match=r"does not hold the tokenizer .* copy its files .* to .*/state/tokenizer$"):

@@ -48,7 +48,7 @@ def test_bits_per_byte_are_those_of_the_whole_text(checkpoint: Path) -> None:
         bits_per_byte_of_tokens(model, words, BOUNDARY, b"", window)
 
 
-def test_the_boundary_is_what_the_model_ends_texts_with(checkpoint: Path) -> None:
+def test_boundary_is_the_eos_token_or_else_bos(checkpoint: Path) -> None:
     config = AutoModelForCausalLM.from_pretrained(checkpoint).config
     assert boundary_of(config) == 0
     config.eos_token_id = [7, 8]
@@ -58,7 +58,7 @@ def test_the_boundary_is_what_the_model_ends_texts_with(checkpoint: Path) -> Non
     assert boundary_of(config) == 3
 
 
-def test_a_tokenizer_that_is_none_is_refused(tmp_path: Path) -> None:
+def test_invalid_tokenizer_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "tokenizer.json").write_text("{}")
     with pytest.raises(ModelError, match="cannot be read"):
         read_tokenizer(tmp_path)

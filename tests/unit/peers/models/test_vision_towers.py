@@ -112,7 +112,7 @@ def test_merged_adapters_have_the_original_layout(name: str, tmp_path: Path) -> 
     assert (merged_LV - wanted_LV).norm() < 0.1 * (frozen_LV - wanted_LV).norm()
 
 
-def test_a_run_that_kept_no_tower_exports_its_language_model_and_says_so(
+def test_run_without_a_stored_tower_exports_its_language_model_with_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The model files of release 0.10 lack the untrained tensors."""

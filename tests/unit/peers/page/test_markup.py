@@ -56,7 +56,7 @@ def test_a_file_loads_nothing_and_its_policy_allows_only_its_own_style() -> None
         assert not [tag for tag, attrs in parsed.tags if tag == "script" or {"src", "style"} & attrs.keys()]
 
 
-def test_two_peers_with_one_name_stay_apart() -> None:
+def test_two_peers_with_the_same_name_are_distinguished() -> None:
     texts = Parsed(render_files(figures(2, 9, names=("pc", "pc")))["index.html"]).texts
     assert texts.count(("bdi", "pc")) == 2
     assert all(("code", peer_id(number)[-8:]) in texts for number in (0, 1))
@@ -101,7 +101,7 @@ def test_every_curve_stays_inside_its_chart(losses: tuple[float, ...], tokens: i
     assert 'class="left"' in drawn
 
 
-def test_numbers_are_short_and_never_claim_too_much() -> None:
+def test_numbers_are_abbreviated_without_overstating_progress() -> None:
     assert [format_short_number(count).replace("\xa0", " ") for count in (0, 999, 999_999, 1_234e6)] == [
         "0",
         "999",
@@ -125,7 +125,7 @@ def test_numbers_are_short_and_never_claim_too_much() -> None:
         ([3.85] * 8, "training", "has stopped falling"),
     ],
 )
-def test_the_loss_names_its_round_and_its_troubles(losses: list[float | None], state: State, shown: str) -> None:
+def test_loss_is_shown_with_its_round_and_warnings(losses: list[float | None], state: State, shown: str) -> None:
     chain = Chain()
     sums = Sums("")
     for loss in losses:
@@ -135,7 +135,7 @@ def test_the_loss_names_its_round_and_its_troubles(losses: list[float | None], s
     assert shown in render_files(made)["index.html"].decode()
 
 
-def test_the_page_leads_to_a_peer_and_the_founders_text_stays_text() -> None:
+def test_page_shows_how_to_join_and_escapes_the_founders_text() -> None:
     told = replace(figures(3, 9), install_from="https://example.org/t.git", has_text=True)
     told = replace(told, needs=Machine(7 * 10**9, 9 * 10**9, 30 * 10**9, 1e7))
     plain = Parsed(render_files(replace(told, description="a", contact="b"))["index.html"])

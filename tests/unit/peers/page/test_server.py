@@ -1,4 +1,4 @@
-"""The page's server gives only its files, and slow or wrong clients do not hold it up."""
+"""The page's server serves only its own files, and slow or faulty clients do not block it."""
 
 import asyncio
 import gzip
@@ -65,7 +65,7 @@ def test_files_are_served_whole_compressed_and_only_when_changed() -> None:
     with_server(test)
 
 
-def test_everything_else_is_refused_and_never_quoted() -> None:
+def test_other_requests_are_refused_without_being_echoed() -> None:
     async def test(serving: Server, port: int) -> None:
         serving.show(FILES)
         wrong = {
@@ -83,7 +83,7 @@ def test_everything_else_is_refused_and_never_quoted() -> None:
     with_server(test)
 
 
-def test_silent_clients_lose_their_place_and_their_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_clients_are_evicted_and_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 3)
 
     async def test(serving: Server, port: int) -> None:

@@ -1,4 +1,4 @@
-"""The kept sums equal those of a fresh reading, and cost only the new rounds."""
+"""The page's cached totals equal a fresh reading of the chain, and updating them reads only new rounds."""
 
 import random
 from collections import Counter

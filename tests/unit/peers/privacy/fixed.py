@@ -1,4 +1,4 @@
-"""Random bytes that are the same in every test run, in the operating system's place."""
+"""A deterministic replacement for the operating system's random bytes."""
 
 import hashlib
 from collections.abc import Callable

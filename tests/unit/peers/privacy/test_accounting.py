@@ -1,4 +1,4 @@
-"""Epsilon against dp-accounting, and the account that outlives kills and restores."""
+"""Epsilon agrees with dp-accounting, and the privacy account survives kills and restores."""
 
 import subprocess
 import sys
@@ -54,7 +54,7 @@ def test_an_account_outlives_its_process_and_only_grows(tmp_path: Path) -> None:
     assert Account(path).steps == 5
 
 
-def test_asking_what_a_step_would_cost_spends_nothing(tmp_path: Path) -> None:
+def test_previewing_the_cost_of_a_step_spends_nothing(tmp_path: Path) -> None:
     account = Account(tmp_path / ACCOUNT)
     assert account.with_step(1.0, 0.1) == (Charge(1.0, 0.1, 1),)
     assert account.steps == 0
@@ -88,7 +88,7 @@ def test_a_kill_in_the_middle_of_writing_leaves_the_old_account(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b'{"version":2,"charges":[]}', b'{"version":1,"charges":[[1,1,1]]}'])
-def test_an_account_that_cannot_be_read_allows_nothing(tmp_path: Path, data: bytes) -> None:
+def test_unreadable_account_is_an_error_and_is_left_unchanged(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / ACCOUNT
     path.write_bytes(data)
     with pytest.raises(StateError, match="privacy account"):
@@ -103,7 +103,7 @@ def test_a_charge_of_negative_steps_is_refused(tmp_path: Path) -> None:
         Account(path)
 
 
-def test_a_disk_that_refuses_leaves_the_step_uncharged_and_unmade(tmp_path: Path) -> None:
+def test_step_is_not_charged_if_the_account_cannot_be_written(tmp_path: Path) -> None:
     account = Account(tmp_path / "missing" / ACCOUNT)
     with pytest.raises(StateError):
         account.charge(1.0, 0.1)

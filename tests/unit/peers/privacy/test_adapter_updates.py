@@ -87,7 +87,7 @@ def test_secure_sums_keep_uniform_weights_and_waiting_trainers(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("typed", ["--weights tokens", "--no-wait", "--quorum committee"])
-def test_typed_contradictions_are_refused_by_name(tmp_path: Path, typed: str) -> None:
+def test_options_that_contradict_secure_sums_are_refused_by_name(tmp_path: Path, typed: str) -> None:
     assert f"{typed.removesuffix(' 2')} does not go with secure sums" in new(tmp_path, *typed.split(), code=1)
 
 
@@ -107,7 +107,7 @@ def test_secure_means_are_near_the_true_ones_from_round_1_on(
 
 
 @LONG
-def test_guards_count_members_of_other_languages_and_a_private_one(
+def test_guards_keep_updates_from_other_languages_and_from_a_private_member(
     founded: tuple[Path, Charter, str], updates_RPN: NDArray[np.float32]
 ) -> None:
     said: list[str] = []

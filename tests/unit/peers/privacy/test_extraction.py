@@ -1,4 +1,4 @@
-"""Exposure by rank: for an unseen canary, for a remembered one, and the gate's verdict on each."""
+"""Canary exposure by rank, for unseen and memorised canaries, and the verdict on each."""
 
 import math
 import random
@@ -29,7 +29,7 @@ def by_hash(texts: Sequence[str]) -> Sequence[float]:
     return [random.Random(text).random() for text in texts]
 
 
-def test_a_remembered_canary_has_the_highest_exposure() -> None:
+def test_memorised_canary_has_the_highest_exposure() -> None:
     def remembers(texts: Sequence[str]) -> Sequence[float]:
         return [0.5 if text == CANARY.text else 1.0 + each for text, each in zip(texts, by_hash(texts), strict=True)]
 
@@ -47,7 +47,7 @@ def test_rank_counts_the_references_that_are_likelier() -> None:
     assert found.bits == pytest.approx(math.log2(64) - 2)
 
 
-def test_a_model_that_tells_nothing_apart_does_not_pass() -> None:
+def test_model_that_scores_all_texts_equally_does_not_pass() -> None:
     (found,) = measure(lambda texts: [1.0] * len(texts), [CANARY], 255, random.Random(1))
     assert not judge([found], 255, 8.0).passed
 

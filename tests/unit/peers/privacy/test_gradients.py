@@ -95,7 +95,7 @@ def test_no_single_sample_moves_the_sum_by_more_than_the_bound(per_sample: PerSa
     assert np.linalg.norm(with_all - without_last) <= max_norm * (1 + 1e-5)
 
 
-def test_no_record_changes_the_dropout_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_example_changes_the_dropout_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
     model = model_of(GPT2 | {"resid_pdrop": 0.5})
     per_sample = PerSample(model, single_sequence_loss(model))
     rows = batch(12)
@@ -156,13 +156,13 @@ class Normed(nn.Module):
         return type("Output", (), {"logits": self.head(mixed_BLD)})
 
 
-def test_a_model_that_keeps_statistics_of_records_is_refused() -> None:
+def test_model_that_keeps_statistics_of_examples_is_refused() -> None:
     with pytest.raises(ModelError, match=r"no noise protects its buffer norm\.running_mean"):
         PerSample(Normed(nn.BatchNorm1d(4)), causal_loss).require_stateless_passes()
     PerSample(Normed(nn.Identity()), causal_loss).require_stateless_passes()
 
 
-def test_frequencies_that_follow_the_length_are_no_statistics() -> None:
+def test_length_dependent_rotary_frequencies_are_allowed() -> None:
     factors = {"short_factor": [1.0] * 4, "long_factor": [2.0] * 4, "original_max_position_embeddings": 12}
     model = model_of(LLAMA | {"rope_parameters": {"rope_type": "longrope", "factor": 2.0, **factors}})
     per_sample = PerSample(model, single_sequence_loss(model))
@@ -204,7 +204,7 @@ def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Pat
 
 
 @LONG
-def test_the_step_that_would_pass_the_budget_is_not_made(tmp_path: Path, model: nn.Module) -> None:
+def test_step_that_would_exceed_the_budget_is_not_made(tmp_path: Path, model: nn.Module) -> None:
     text = bytes(range(256)) * 4  # 61 sequences
     steps = steps_on(tmp_path, model, text)
     assert steps.steps_left == 24
@@ -236,7 +236,7 @@ def test_a_step_that_fails_after_its_charge_stays_charged(
     assert Account(tmp_path / ACCOUNT).steps == 1
 
 
-def test_steps_on_sequences_are_never_stated_as_steps_on_documents(tmp_path: Path, model: nn.Module) -> None:
+def test_steps_on_sequences_are_never_accounted_as_steps_on_documents(tmp_path: Path, model: nn.Module) -> None:
     steps_on(tmp_path, model, bytes(range(256))).gradient()
     Account(tmp_path / ACCOUNT).count_in("conversation")
     with pytest.raises(PolicyError, match='write unit = "sequence"'):
@@ -245,9 +245,7 @@ def test_steps_on_sequences_are_never_stated_as_steps_on_documents(tmp_path: Pat
 
 @LONG
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
-def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointing(
-    tmp_path: Path, form: FrozenFormat
-) -> None:
+def test_per_example_gradients_of_an_adapter_work_with_checkpointing(tmp_path: Path, form: FrozenFormat) -> None:
     folder = make_model("llama", tmp_path)
     model = load_adapted(folder, Adapter(rank=2, alpha=4, targets=("q_proj", "down_proj")), form).train()
     factors = list(trained_parameters(model).values())
@@ -272,14 +270,14 @@ def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointin
     assert frozen == {name: each.dtype for name, each in model.named_parameters() if each.grad is None}
 
 
-def test_a_delta_that_would_let_a_record_be_published_is_refused(tmp_path: Path, model: nn.Module) -> None:
+def test_delta_that_would_allow_publishing_an_example_is_refused(tmp_path: Path, model: nn.Module) -> None:
     with pytest.raises(PolicyError, match="delta"):
         steps_on(tmp_path, model, bytes(range(256)) * 100, delta=1e-3)
     with pytest.raises(DataError, match="empty"):
         steps_on(tmp_path, model, b"")
 
 
-def test_what_goes_by_whole_gradients_is_off_and_named() -> None:
+def test_features_that_use_whole_gradients_are_disabled_and_reported() -> None:
     recipe = Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, max_grad_norm=1.0, warmup_steps=3)
     training, told = private_hyperparameters(Training(recipe=recipe, router_loss=True))
     assert training.recipe == Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, warmup_steps=3)

@@ -1,4 +1,4 @@
-"""Records in a tokenizer's tokens: each depends on itself alone, and the unit must fit the data."""
+"""Tokenizing examples for differential privacy: each is independent of the others, and the unit must fit the data."""
 
 import json
 import os
@@ -48,7 +48,7 @@ def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return chat_tokenizer(tmp_path_factory.mktemp("tokenizer"))
 
 
-def test_a_conversation_is_one_record_whatever_stands_beside_it(tmp_path: Path, tokenizer: Path) -> None:
+def test_conversation_is_one_example_independent_of_its_neighbours(tmp_path: Path, tokenizer: Path) -> None:
     short = [chat("what is it?", "here"), chat("and this?", "the answer")]
     odd = [chat("no answer"), chat("x " * 99, "too late"), chat("cut", "y " * 99)]
     alone = reader_of(tokenizer).read([rows(tmp_path / "a.jsonl", short)], "conversation")
@@ -102,7 +102,7 @@ def test_a_unit_that_does_not_fit_is_refused_with_one_that_does(
     assert len({tuple(each) for each in drawn(reader_of(tokenizer).read(files, remedy))}) == len(names)
 
 
-def test_nothing_to_learn_and_a_missing_template_are_named(tmp_path: Path, tokenizer: Path) -> None:
+def test_no_usable_conversation_and_a_missing_template_are_reported(tmp_path: Path, tokenizer: Path) -> None:
     with pytest.raises(DataError, match=r"no conversation to train on; .* no answer: 1"):
         reader_of(tokenizer).read([rows(tmp_path / "a.jsonl", [chat("no answer")])], "conversation")
     without = chat_tokenizer(tmp_path / "without", template="")

@@ -1,4 +1,4 @@
-"""Records, Poisson batches and noise, from a fixed source in the operating system's place."""
+"""Examples, Poisson sampling and noise for differential privacy, with a deterministic source of randomness."""
 
 import os
 from pathlib import Path
@@ -42,21 +42,21 @@ def test_documents_are_files_and_the_texts_of_rows_and_give_one_piece_each(tmp_p
     assert list(batch[1]) == [*b"one\n"]
 
 
-def test_windows_of_a_document_begin_everywhere(tmp_path: Path) -> None:
+def test_document_windows_can_start_at_any_offset(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes(bytes(range(L + 4)))
     records = find_examples([tmp_path / "a.txt"], "document", L)
     sampler = PoissonSampler(records, 1.0, Keystream(fixed_entropy("windows")))
     assert {int(sampler.draw()[0][0]) for _ in range(60)} == {0, 1, 2, 3}
 
 
-def test_an_empty_file_has_no_record_and_a_missing_one_is_refused(tmp_path: Path) -> None:
+def test_empty_file_has_no_example_and_a_missing_one_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.txt").touch()
     assert not len(find_examples([tmp_path / "a.txt"], "sequence", L))
     with pytest.raises(DataError, match="read"):
         find_examples([tmp_path / "none.txt"], "sequence", L)
 
 
-def test_every_record_is_drawn_with_the_rate_whatever_the_others_do(tmp_path: Path) -> None:
+def test_every_example_is_drawn_independently_at_the_sample_rate(tmp_path: Path) -> None:
     records = 40
     steps = 6000
     rate = 0.05
@@ -99,7 +99,7 @@ def test_noise_is_gaussian_of_the_asked_deviation() -> None:
     assert abs(np.corrcoef(scaled[:-1], scaled[1:])[0, 1]) < 4 / np.sqrt(count)
 
 
-def test_noise_leaves_nothing_finer_than_its_grid() -> None:
+def test_noisy_values_are_rounded_to_a_fixed_grid() -> None:
     noisy = Keystream(fixed_entropy("grid")).add_noise(np.linspace(0, 1, 1000, dtype=np.float32), 1.0)
     assert np.array_equal(noisy * 2.0**20, np.rint(noisy * 2.0**20))
 
@@ -119,7 +119,7 @@ def test_keys_come_from_the_operating_system_and_are_never_used_twice(monkeypatc
     assert not np.array_equal(Keystream().words(4), Keystream().words(4))
 
 
-def test_a_key_gives_all_its_numbers_whatever_the_operating_system_says() -> None:
+def test_keystream_does_not_repeat_and_matches_rfc_8439() -> None:
     highest = Keystream(lambda count: b"\xff" * count).words(3 * 65_536)
     assert len(np.unique(highest)) == len(highest)
     first = Keystream(bytes).words(2).tobytes()

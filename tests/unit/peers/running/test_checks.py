@@ -1,4 +1,4 @@
-"""A peer's start names all that it lacks in one message, before slow imports, with a policy text that works."""
+"""A starting peer reports everything that is missing in one message, before slow imports, and suggests a policy."""
 
 import os
 import subprocess
@@ -71,7 +71,7 @@ def test_everything_that_is_missing_is_in_one_message(texts: Path, credentials: 
     assert not (credentials / "never").exists()
 
 
-def test_who_types_nothing_is_told_all(tmp_path: Path) -> None:
+def test_empty_command_line_lists_every_missing_option(tmp_path: Path) -> None:
     code, lines = refused("--state", tmp_path / "never")
     assert code == 2
     assert lines[0] == "version = 2"
@@ -79,7 +79,7 @@ def test_who_types_nothing_is_told_all(tmp_path: Path) -> None:
         assert option in lines[-1]
 
 
-def test_the_text_to_paste_labels_the_folder(texts: Path) -> None:
+def test_suggested_policy_labels_the_folder(texts: Path) -> None:
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
     labelled = label_folder(texts, read_policy(texts / "policy.toml"))
     assert [file.path.name for file in labelled] == ["a.txt", "b.jsonl"]
@@ -87,7 +87,7 @@ def test_the_text_to_paste_labels_the_folder(texts: Path) -> None:
     assert labelled[0].dataset.residency == "FR"
 
 
-def test_text_that_leaves_the_law_open_is_not_taken_as_it_is(texts: Path) -> None:
+def test_suggested_policy_without_a_country_is_refused_until_edited(texts: Path) -> None:
     (texts / "policy.toml").write_text(suggested_policy(texts, None))
     code, lines = refused("--join", JOIN, "--data", texts)
     assert code == 1
@@ -107,7 +107,7 @@ def test_all_keys_that_a_policy_lacks_are_named(texts: Path) -> None:
     ("identity", "jurisdiction", "cause"),
     [("other.key", None, "wrong peer"), (None, None, "--identity"), ("peer.key", "DE", "says jurisdiction FR")],
 )
-def test_a_passport_that_does_not_fit(
+def test_mismatched_passport_is_refused(
     texts: Path, credentials: Path, identity: str | None, jurisdiction: str | None, cause: str
 ) -> None:
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
@@ -127,7 +127,7 @@ def test_a_passport_that_does_not_fit(
         check_ready(typed(identity, jurisdiction))
 
 
-def test_nothing_slow_is_loaded_to_say_so(texts: Path) -> None:
+def test_refusal_imports_nothing_slow(texts: Path) -> None:
     script = (
         "import sys; sys.argv = ['tapestry', 'peer', '--data', sys.argv[1]]\n"
         "from peers.cli import main\n"
@@ -141,7 +141,7 @@ def test_nothing_slow_is_loaded_to_say_so(texts: Path) -> None:
     assert "policy.toml" in done.stderr, done.stderr
 
 
-def test_a_single_cause_is_the_sentence_alone(texts: Path) -> None:
+def test_single_problem_is_reported_without_a_list(texts: Path) -> None:
     check_ready(PeerOptions(join=[JOIN]))  # the run may provide the text
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
     with pytest.raises(TapestryError, match=r"^give an invite, or --join") as refusal:

@@ -79,7 +79,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @WAYS_IN
-def test_a_policy_is_enough_and_all_its_data_sets_bind(host: Any, way_in: str) -> None:
+def test_gateway_needs_only_a_policy_and_is_bound_by_all_its_data_sets(host: Any, way_in: str) -> None:
     exams = table(name="exams", label="sovereign", residency="FR", uses='["evaluation"]')
     label('isolation = "site"', table(uses='["shared-base"]', privacy="secagg"), exams)
     result = host.type(f"{way_in} --cluster folder --data site/text --threads 2")
@@ -140,7 +140,9 @@ def test_options_that_cannot_work_are_refused_at_once(host: Any, more: str, caus
         (("dataset = []",), "name the text"),
     ],
 )
-def test_a_policy_that_no_job_can_keep_is_refused_at_once(host: Any, policy: tuple[str, ...], cause: str) -> None:
+def test_policy_that_no_cluster_job_can_satisfy_is_refused_at_once(
+    host: Any, policy: tuple[str, ...], cause: str
+) -> None:
     label(*policy)
     result = host.type(LINE)
     assert result.exit_code == 1, result.output

@@ -1,4 +1,4 @@
-"""A peer sums the run up and asks once. If its vectors go to files, it says so, and starts with that placement."""
+"""A peer summarises the run and asks for consent once. It reports if its vectors will be stored in files."""
 
 import io
 import shutil
@@ -102,7 +102,7 @@ def test_a_shared_machine_watches_only_the_cards_of_its_ranks(pc: Any, monkeypat
 
 
 @WAYS_IN
-def test_with_enough_memory_it_names_the_memory_mode(pc: Any, way_in: str) -> None:
+def test_summary_names_the_memory_mode_if_memory_suffices(pc: Any, way_in: str) -> None:
     said = pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
     assert "in lean mode" in said
     assert "its vectors are kept in memory" in said
@@ -111,7 +111,9 @@ def test_with_enough_memory_it_names_the_memory_mode(pc: Any, way_in: str) -> No
 
 @WAYS_IN
 @pytest.mark.parametrize(("is_terminal", "option"), [(False, ""), (True, "--yes")])
-def test_unattended_it_says_the_writes_and_goes_on(pc: Any, way_in: str, is_terminal: bool, option: str) -> None:
+def test_unattended_peer_reports_the_disk_writes_and_continues(
+    pc: Any, way_in: str, is_terminal: bool, option: str
+) -> None:
     pc.is_terminal = is_terminal
     for starts in (1, 2):  # the second start knows the charter
         said = pc.type(f"{way_in} --memory-gb 6 {option}").stdout
@@ -122,7 +124,7 @@ def test_unattended_it_says_the_writes_and_goes_on(pc: Any, way_in: str, is_term
 
 
 @WAYS_IN
-def test_a_terminal_is_asked_and_the_default_is_no(pc: Any, way_in: str) -> None:
+def test_terminal_prompt_defaults_to_no(pc: Any, way_in: str) -> None:
     pc.is_terminal = True
     declined = pc.type(f"{way_in} --memory-gb 6", "\n")
     assert "a day to this disk? [y/N]" in declined.stdout
@@ -159,7 +161,7 @@ def test_files_that_are_left_out_are_named_once_before_the_question(pc: Any, way
     assert len(pc.started) == 1
 
 
-def test_a_service_names_them_before_the_question_too(pc: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_service_reports_left_out_files_before_the_question(pc: Any, capsys: pytest.CaptureFixture[str]) -> None:
     Path("data/report.odt").write_bytes(bytes(10**6))
     credentials = {"identity": Path("key"), "passport": Path("pass"), "state": Path("state")}
     options = PeerOptions(invite=INVITE, data=Path("data"), memory_gb=64, **credentials)
@@ -168,7 +170,9 @@ def test_a_service_names_them_before_the_question_too(pc: Any, capsys: pytest.Ca
     assert "report.odt" in before
 
 
-def test_a_weak_sandbox_and_a_wrong_clock_are_told_first(pc: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_weak_sandbox_and_wrong_clock_are_reported_before_the_question(
+    pc: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pc.type(line := f"{INVITE} --memory-gb 64")
     weak = replace(HIGHEST, level="system call filter")
     monkeypatch.setattr("peers.running.configs.choose_level", lambda *_, **__: weak)
@@ -203,7 +207,7 @@ def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batc
 
 
 @WAYS_IN
-def test_of_several_small_cards_one_streams(pc: Any, way_in: str) -> None:
+def test_one_of_several_small_cards_trains_in_streamed_mode(pc: Any, way_in: str) -> None:
     pc.card = replace(pc.card, memory_bytes=4 * 10**9, count=2)
     assert "in streamed mode" in pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
     assert pc.started == [(IN_MEMORY, "streamed", 1)]
@@ -227,7 +231,7 @@ def test_options_that_cannot_work_are_refused_at_once(pc: Any, line: str, cause:
     assert not Path("state").exists()
 
 
-def test_a_volunteer_reads_of_a_step_down_once(tmp_path: Path) -> None:
+def test_memory_mode_fallback_is_shown_once(tmp_path: Path) -> None:
     output = io.StringIO()
     screen = Screen(Console(file=output, width=200), Totals(tmp_path), is_detailed=False)
     screen.memory_mode = "lean"

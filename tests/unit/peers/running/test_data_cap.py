@@ -1,4 +1,4 @@
-"""`--monthly-gb`: the node counts, and the peer rests until old days drop out."""
+"""`--monthly-gb`: the node counts its traffic, and the peer pauses until old days leave the window."""
 
 import asyncio
 from datetime import datetime, timedelta
@@ -19,7 +19,7 @@ def reason(cap: DataCap) -> str:
     return Schedule(cap.state, None, print, "", cap).reason_to_idle()
 
 
-def test_no_month_passes_the_cap_whenever_it_begins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_31_day_window_exceeds_the_cap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cap = DataCap(tmp_path, 1000 * 10**9)
     reasons = list[str]()
     for day in range(70):
@@ -38,6 +38,6 @@ def test_a_damaged_count_is_not_taken_for_zero(tmp_path: Path, text: bytes) -> N
 
 
 @pytest.mark.parametrize("typed", ["0", "-1", "nan", "inf"])
-def test_a_senseless_cap_is_refused(typed: str) -> None:
+def test_invalid_cap_is_refused(typed: str) -> None:
     with pytest.raises(UsageError, match="--monthly-gb"):
         monthly_bytes(float(typed))

@@ -1,4 +1,4 @@
-"""A peer's search for the frozen weights on its machine and at the hub, and that of commands."""
+"""How peers and commands obtain an adapter run's frozen weights: from this machine, the hub or other peers."""
 
 import errno
 import fcntl
@@ -130,7 +130,7 @@ def test_an_index_cannot_name_other_files(machine: Machine, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(("is_right", "fault"), [(True, ""), (False, ""), (True, "whole")])
-def test_the_hub_goes_on_with_an_unfinished_file(machine: Machine, is_right: bool, fault: str) -> None:
+def test_hub_download_resumes_an_unfinished_file(machine: Machine, is_right: bool, fault: str) -> None:
     begun = machine.hub.files[FIRST][: 3 * PIECE_BYTES]
     (machine.folder.path / f"{FIRST}.part").write_bytes(begun if is_right else begun[::-1])
     machine.hub.fault = fault
@@ -175,13 +175,13 @@ def test_only_the_bytes_that_the_hub_sends_count_against_a_data_cap(machine: Mac
     assert DataCap(machine.state, 1).used_bytes() == round(1.1 * FIRST_BYTES)
 
 
-def test_a_silent_hub_is_left(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_hub_is_abandoned(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolver, "SILENT_S", 0.05)
     machine.hub.shutdown()  # its port still takes connections
     assert "it cannot be reached: check the network, or HTTPS_PROXY" in machine.start()
 
 
-def test_a_slow_hub_is_left_and_asked_again_when_peers_have_nothing(
+def test_slow_hub_is_abandoned_and_retried_if_peers_have_nothing(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resolver, "QUICK_S", 1e-9)
@@ -242,7 +242,7 @@ def test_estimates_leave_out_what_the_machine_has(machine: Machine) -> None:
     assert estimate_local_bytes(machine.state, None, machine.model) == (machine.model.adapter.frozen_bytes,) * 2
 
 
-def test_a_model_folder_in_place_of_the_peers_own_is_left_as_it_is(machine: Machine) -> None:
+def test_model_folder_linked_in_place_of_the_peers_own_is_not_modified(machine: Machine) -> None:
     (machine.weights / "tokenizer.json").write_text("{}")
     machine.fill_cache()
     shutil.rmtree(machine.folder.path)

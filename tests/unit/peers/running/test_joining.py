@@ -1,4 +1,4 @@
-"""`tapestry join`: its decisions before and beside the peer that it runs."""
+"""`tapestry join`: guessing the country, checking the machine, estimating costs and showing progress."""
 
 import io
 from dataclasses import replace
@@ -59,14 +59,14 @@ def system(root: Path, zone: str) -> Path:
         ((), "UTC", "C.UTF-8", None),
     ],
 )
-def test_a_guess_of_the_law_rests_on_a_sign_and_on_the_charter(
+def test_country_is_guessed_from_local_hints_and_the_charter(
     residency: tuple[str, ...], zone: str, language: str, code: str | None, tmp_path: Path
 ) -> None:
     found = jurisdiction.guess_jurisdiction(CHARTER, residency, system(tmp_path, zone), {"LANG": language})
     assert (found and found.code) == code
 
 
-def test_a_run_for_the_whole_world_takes_a_machine_that_tells_no_country(tmp_path: Path) -> None:
+def test_worldwide_run_accepts_a_machine_with_no_known_country(tmp_path: Path) -> None:
     world = (*CHARTER.regions, Region(name="elsewhere", jurisdictions=(UNNAMED_JURISDICTION,)))
     charter = msgspec.structs.replace(CHARTER, regions=world)
     found = jurisdiction.guess_jurisdiction(charter, (), system(tmp_path, "UTC"), {"LANG": "C.UTF-8"})
@@ -80,7 +80,7 @@ def estimated(found: Found) -> str:
     return "\n".join(by_invite.estimate_lines(PeerOptions(state=Path("/state")), CHARTER, found, device, planned))
 
 
-def test_a_machine_that_is_too_small_is_told_what_would_do(tmp_path: Path) -> None:
+def test_too_small_machine_is_refused_with_a_remedy(tmp_path: Path) -> None:
     plenty = Resources(memory_bytes=10**11, disk_bytes=10**11, link_bps=1e9)
     charter = written(tmp_path, CHARTER)
     assert check_fit(charter, PlannedPeer(room=plenty)) == []
@@ -105,7 +105,7 @@ def test_a_returning_machine_is_only_warned_of_its_link(tmp_path: Path) -> None:
         check_fit(charter, PlannedPeer(room=replace(slow, memory_bytes=10**8), is_returning=True))
 
 
-def test_a_person_reads_what_it_takes() -> None:
+def test_estimate_lists_what_taking_part_costs() -> None:
     text = estimated(Found(peer_id=ME, peers=3, round=8, tokens_per_s=1e4, up_bps=2e7))
     for word in (
         "3 peers train it, at round 8",
@@ -120,7 +120,7 @@ def test_a_person_reads_what_it_takes() -> None:
     ("how", "no_trainer", "sent", "received"),
     [("behind NAT", False, 1, 1), ("direct", False, 5.5, 5), ("direct", True, 5, 5)],
 )
-def test_the_traffic_follows_from_role_peers_and_clock(
+def test_traffic_estimate_depends_on_role_peers_and_round_length(
     how: str, no_trainer: bool, sent: float, received: float
 ) -> None:
     """Nine trainers behind NAT and a server are there. A vector has 10 MB, and a day 240 rounds."""
@@ -149,7 +149,7 @@ def committed(number: int, *peers: str) -> events.RoundCommitted:
     )
 
 
-def test_what_was_given_is_counted_once_and_kept(tmp_path: Path) -> None:
+def test_contribution_is_counted_once_and_survives_restarts(tmp_path: Path) -> None:
     def node_life(tally: Totals, first: int) -> None:
         def see(event: events.AnyEvent) -> None:
             tally.see(events.Stamped(at=0.0, event=event))
@@ -195,7 +195,7 @@ def shown(tmp_path: Path, *story: tuple[float, events.AnyEvent], is_terminal: bo
     return output.getvalue().splitlines()
 
 
-def test_where_the_screen_cannot_change_rounds_failures_and_peers_are_lines(tmp_path: Path) -> None:
+def test_plain_output_prints_a_line_for_rounds_failures_and_peer_changes(tmp_path: Path) -> None:
     story = (
         (0, samples_started()),
         (1, events.TrainingProgress(round=1, step=1, loss=2.0, tokens=10, tokens_per_s=1.0)),
@@ -221,7 +221,7 @@ def test_where_the_screen_cannot_change_rounds_failures_and_peers_are_lines(tmp_
     assert len(shown(tmp_path, *story, is_terminal=True)) == 1, "the checkpoint's warning"
 
 
-def test_where_the_screen_cannot_change_the_work_is_a_line_each_minute(tmp_path: Path) -> None:
+def test_plain_output_prints_progress_once_a_minute(tmp_path: Path) -> None:
     def trained(tokens: int) -> events.TrainingProgress:
         return events.TrainingProgress(round=1, step=1, tokens=tokens, tokens_per_s=1.0)
 
@@ -232,7 +232,7 @@ def test_where_the_screen_cannot_change_the_work_is_a_line_each_minute(tmp_path:
     ]
 
 
-def test_a_machine_takes_part_in_a_run_once(tmp_path: Path) -> None:
+def test_only_one_peer_can_use_a_state_folder(tmp_path: Path) -> None:
     with state_folders.lock(tmp_path):
         assert state_folders.is_in_use(tmp_path)
         with pytest.raises(StateError, match="takes part in this run already"):
@@ -240,7 +240,7 @@ def test_a_machine_takes_part_in_a_run_once(tmp_path: Path) -> None:
     assert not state_folders.is_in_use(tmp_path)
 
 
-def test_typing_the_line_again_ends_a_pause(tmp_path: Path) -> None:
+def test_starting_the_peer_again_ends_a_pause(tmp_path: Path) -> None:
     pausing.pause(tmp_path)
     assert pausing.is_paused(tmp_path)
     pausing.reset_for_start(tmp_path)
@@ -266,7 +266,7 @@ INVITE = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{OTHER}",)))
     ],
 )
 @pytest.mark.parametrize("command", ["join", "peer"])
-def test_what_is_mistyped_is_said_before_anything_is_made(
+def test_usage_errors_are_reported_before_any_file_is_made(
     command: str, words: tuple[str, ...], cause: str, tmp_path: Path
 ) -> None:
     result = CliRunner().invoke(app, [command, *words, "--state", str(tmp_path / "state")])
@@ -276,7 +276,7 @@ def test_what_is_mistyped_is_said_before_anything_is_made(
     assert not (tmp_path / "state").exists()
 
 
-def test_text_without_a_policy_is_refused_with_one_to_save(tmp_path: Path) -> None:
+def test_text_without_a_policy_is_refused_with_a_suggested_one(tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/a.txt").write_text("Guten Tag")
     result = CliRunner().invoke(app, ["join", INVITE, "--data", str(tmp_path / "mine"), "--state", str(tmp_path / "s")])
@@ -285,7 +285,7 @@ def test_text_without_a_policy_is_refused_with_one_to_save(tmp_path: Path) -> No
     assert "save the text above" in result.stderr
 
 
-def test_a_run_that_has_ended_is_no_run_to_join() -> None:
+def test_ended_run_cannot_be_joined() -> None:
     over = msgspec.structs.replace(CHARTER.run, expires=CHARTER.run.created + 1)
     with pytest.raises(CharterError, match="ended on 20"):
         check_not_ended(Run(msgspec.structs.replace(CHARTER, run=over)))

@@ -119,7 +119,7 @@ def test_the_labels_and_the_typed_level_reach_the_trainer(machine: Any) -> None:
     assert "none, system-call-filter, network-namespace" in refused.stderr
 
 
-def test_a_policy_that_changes_while_the_peer_waits_counts(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_policy_changed_while_the_peer_waits_takes_effect(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     policy = Path("data/policy.toml")
     before = read_policy(policy).digest
 

@@ -1,4 +1,4 @@
-"""`pause`, `resume` and `--hours` say what is true."""
+"""`pause`, `resume` and `--hours` work, and report the peer's real state."""
 # ruff: noqa: RUF001 - other scripts are the subject
 
 import json
@@ -26,7 +26,7 @@ from tests.processes.processes import in_process
         ("20-24", ["20:00", "23:59"], ["00:00", "19:59"]),
     ],
 )
-def test_hours_are_local_and_may_pass_midnight(span: str, allowed: list[str], refused: list[str]) -> None:
+def test_hours_are_local_and_may_span_midnight(span: str, allowed: list[str], refused: list[str]) -> None:
     hours = parse_hours(span)
     assert all(hours.includes(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in allowed)
     assert not any(hours.includes(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in refused)
@@ -40,7 +40,7 @@ def test_hours_are_read_as_people_write_them(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "22", "22-", "7-7", "25-3", "22-31", "12:60-13", "9-5pm", "13pm-1am", "night"])
-def test_what_is_no_span_of_the_day_is_refused(text: str) -> None:
+def test_invalid_hours_are_refused(text: str) -> None:
     with pytest.raises(UsageError, match="--hours"):
         parse_hours(text)
 
@@ -56,7 +56,7 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("word", ["pause", "resume"])
-def test_a_peer_that_has_ended_while_paused_does_not_go_on(word: str, state: Path) -> None:
+def test_pause_and_resume_fail_for_a_peer_that_ended_while_paused(word: str, state: Path) -> None:
     pausing.reset_for_start(state)
     pausing.pause(state)
     plain = in_process(word)
@@ -68,7 +68,7 @@ def test_a_peer_that_has_ended_while_paused_does_not_go_on(word: str, state: Pat
     assert in_process(word, "--state", state / "none").returncode == 2
 
 
-def test_a_peer_outside_its_hours_does_not_go_on(state: Path) -> None:
+def test_resume_does_not_start_a_peer_outside_its_hours(state: Path) -> None:
     with state_folders.lock(state):
         pausing.reset_for_start(state)
         Schedule(state, parse_hours("22-7"), print, "").reason_to_idle()
@@ -101,7 +101,7 @@ def test_the_gpu_is_left_alone_during_a_suspend(state: Path) -> None:
     assert not schedule.is_off_duty()
 
 
-def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
+def test_resume_does_not_start_a_peer_at_its_data_cap(state: Path) -> None:
     with (cap := DataCap(state, 1000)).counting() as add:
         add(900)
     with state_folders.lock(state):
@@ -116,7 +116,7 @@ def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
 
 
 @pytest.mark.parametrize(("sign", "said"), [("_is_on_battery", "on battery"), ("_until_s", "uses the GPU")])
-def test_a_game_or_the_battery_outlasts_a_pause(state: Path, sign: str, said: str) -> None:
+def test_resume_reports_that_a_game_or_the_battery_still_pauses_the_peer(state: Path, sign: str, said: str) -> None:
     with state_folders.lock(state):
         pausing.pause(state)
         schedule = Schedule(state, None, print, "")
@@ -126,7 +126,7 @@ def test_a_game_or_the_battery_outlasts_a_pause(state: Path, sign: str, said: st
         assert said in in_process("resume").stderr
 
 
-def test_the_advised_lines_reach_a_peer_with_its_own_state_folder(
+def test_suggested_commands_reach_a_peer_with_a_custom_state_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def advised(text: str) -> list[str]:

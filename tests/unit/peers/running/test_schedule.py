@@ -1,4 +1,4 @@
-"""When a joined peer runs: it leaves for a pause and outside its hours, and comes back by itself."""
+"""A peer stops for a pause and outside its hours, and restarts by itself afterwards."""
 
 import threading
 from datetime import datetime
@@ -71,7 +71,7 @@ def test_a_pause_ends_the_trainer_soon_and_resuming_starts_another_peer(
     assert second.limits == [None]
 
 
-def test_a_peer_works_at_its_hours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_runs_only_during_its_hours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine(tmp_path, monkeypatch, "22-7")
     first, second, third = machine.peers
     assert first.begun.wait(LIMIT_S)
@@ -95,7 +95,7 @@ def test_a_peer_that_has_ended_by_itself_is_not_started_again(tmp_path: Path, mo
     assert not machine.peers[1].begun.is_set()
 
 
-def test_a_stop_during_a_rest_names_the_export_of_the_last_peer(tmp_path: Path) -> None:
+def test_stop_during_a_pause_returns_the_last_export(tmp_path: Path) -> None:
     peer = Peer()
     peer.exported = tmp_path / "shared-base"
     pausing.pause(tmp_path)

@@ -26,7 +26,7 @@ def progress(pieces: int) -> events.Stamped:
     return events.Stamped(at=0.0, event=event)
 
 
-def test_elsewhere_each_tenth_is_a_line(tmp_path: Path) -> None:
+def test_without_a_terminal_each_tenth_of_a_download_prints_a_line(tmp_path: Path) -> None:
     written = io.StringIO()
     view = Screen(Console(file=written, force_terminal=False, width=200), Totals(tmp_path), is_detailed=True)
     for pieces in range(0, 401, 5):
@@ -44,7 +44,7 @@ def test_elsewhere_each_tenth_is_a_line(tmp_path: Path) -> None:
     ],
     ids=["StateReady", "CaughtUp"],
 )
-def test_on_a_terminal_it_is_the_live_line_until_the_state_is_here(end: events.AnyEvent, tmp_path: Path) -> None:
+def test_terminal_shows_live_progress_until_the_download_ends(end: events.AnyEvent, tmp_path: Path) -> None:
     view = Screen(Console(file=io.StringIO(), force_terminal=True, width=200), Totals(tmp_path), is_detailed=True)
     view.see(progress(100))
     assert str(view._lines().renderables[0]).startswith("downloading the Shared Base of round 7: 105.0 of 420.0 MB")

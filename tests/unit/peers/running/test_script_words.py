@@ -1,4 +1,4 @@
-"""`tapestry peer --trainer CMD`: the words of a command, and the program they name."""
+"""Parsing the command in `tapestry peer --trainer CMD`, and finding its program."""
 
 import sys
 from pathlib import Path
@@ -10,7 +10,7 @@ from swarm.errors import UsageError
 
 
 @pytest.mark.parametrize("python", ["python", "python3"])
-def test_a_bare_python_is_the_one_that_runs_tapestry_whatever_the_path_says(
+def test_bare_python_means_the_interpreter_that_runs_tapestry(
     python: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = tmp_path / python
@@ -21,7 +21,7 @@ def test_a_bare_python_is_the_one_that_runs_tapestry_whatever_the_path_says(
     assert parse_trainer_command(f"{other} train.py") == (str(other), "train.py")
 
 
-def test_no_command_is_no_words() -> None:
+def test_no_command_gives_an_empty_argv() -> None:
     assert parse_trainer_command(None) == ()
 
 

@@ -1,4 +1,4 @@
-"""A supervisor puts files into the state folder: the tokenizer once the run is known, the Shared Base at the end."""
+"""The supervisor stores the tokenizer and the exported Shared Base in the state folder, and limits a stop's time."""
 
 import subprocess
 from collections.abc import Iterator
@@ -54,7 +54,7 @@ def test_a_signed_base_stays_when_the_peer_ends_again(scratch: Path) -> None:
     assert [path.read_text() for path in weights] == ["first", "second"]
 
 
-def test_an_unsigned_base_makes_room(scratch: Path) -> None:
+def test_unsigned_base_is_replaced(scratch: Path) -> None:
     state = scratch.parent
     for text in ("first", "second"):
         wrote(scratch, text)
@@ -63,7 +63,7 @@ def test_an_unsigned_base_makes_room(scratch: Path) -> None:
     assert (state / "shared-base" / "model.safetensors").read_text() == "second"
 
 
-def test_without_a_base_the_older_one_stays(scratch: Path) -> None:
+def test_older_base_stays_if_no_new_one_was_exported(scratch: Path) -> None:
     state = scratch.parent
     wrote(scratch, "first")
     take_export(scratch, state)

@@ -100,7 +100,7 @@ def test_a_cause_stays_until_the_wait_is_over(
     assert cause not in shown.after(end)
 
 
-def test_a_pause_ends_all_waits_and_a_cause_cannot_steer_the_terminal(tmp_path: Path) -> None:
+def test_pause_clears_all_waits_and_causes_are_escaped(tmp_path: Path) -> None:
     shown = Shown(tmp_path)
     assert shown.after(events.Note(text="a\x1b[2J", holds_up="peer")) == "a?[2J"
     shown.after(STEP)

@@ -35,7 +35,7 @@ def watched(*story: events.AnyEvent) -> str:
         (events.LossJumped(round=44, loss=5.1, good_round=40, good_loss=2.8), "--identity KEY --before 41`"),
     ],
 )
-def test_every_screen_warns(event: events.AnyEvent, words: str, tmp_path: Path) -> None:
+def test_both_screens_show_each_warning(event: events.AnyEvent, words: str, tmp_path: Path) -> None:
     shown = io.StringIO()
     Screen(Console(file=shown, width=400), Totals(tmp_path), is_detailed=False).see(events.Stamped(at=1.0, event=event))
     assert words in shown.getvalue()
@@ -52,5 +52,5 @@ def test_a_record_without_updates_can_end_the_warning() -> None:
     assert "hangs" not in text
 
 
-def test_a_clock_that_is_hours_off_is_said_in_hours() -> None:
+def test_large_clock_offset_is_shown_in_hours() -> None:
     assert "5.0 hours behind" in describe_event(events.ClockWrong(ahead_s=-5 * 3600, peers=1))[0][0]

@@ -1,4 +1,4 @@
-"""`join` asks for a country until it has one of the run's, and prints an `admit` line that is true."""
+"""`join` asks for a country until it gets one that the run allows, and prints a correct `admit` command."""
 
 import io
 from pathlib import Path
@@ -29,7 +29,7 @@ def screen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Screen:
     return Screen(Console(width=400), Totals(tmp_path), is_detailed=True)
 
 
-def test_the_question_comes_again(
+def test_country_question_repeats_until_the_answer_is_allowed(
     screen: Screen, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("Korea\nNorwya\nFrance\nnorge\n"))
@@ -50,7 +50,9 @@ def test_the_question_comes_again(
 
 
 @pytest.mark.parametrize(("codes", "code"), [(("GB", "DE"), "GB"), (("UK", "DE"), "UK")])
-def test_uk_is_what_the_charter_calls_it(codes: tuple[str, ...], code: str, screen: Screen, tmp_path: Path) -> None:
+def test_uk_resolves_to_the_code_that_the_charter_uses(
+    codes: tuple[str, ...], code: str, screen: Screen, tmp_path: Path
+) -> None:
     assert by_invite._jurisdiction(PeerOptions(state=tmp_path, jurisdiction="uk"), with_codes(*codes), screen) == code
 
 

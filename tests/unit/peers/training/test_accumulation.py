@@ -77,7 +77,7 @@ def test_a_micro_batch_that_does_not_fit_is_halved_and_the_gradient_is_that_of_t
     assert set(small.tried) == {micro_batch}  # the smaller size is kept
 
 
-def test_gradients_of_the_batch_before_are_gone() -> None:
+def test_gradients_of_the_previous_batch_are_cleared() -> None:
     one = model()
     accumulator = Accumulator(one, Small(8), CPU, 3, lambda *_: None)
     accumulator.backward(TOKENS_BL.flip(1))
@@ -91,7 +91,7 @@ def test_a_batch_that_does_not_divide_weighs_every_sequence_alike() -> None:
     assert Accumulator(one, Small(8), CPU, 3, lambda *_: None).backward(TOKENS_BL) == pytest.approx(whole()[0])
 
 
-def test_not_even_one_sequence_is_a_sentence() -> None:
+def test_clear_error_if_not_even_one_sequence_fits() -> None:
     with pytest.raises(DeviceError, match="one sequence of 4 tokens does not fit into the memory of a small machine"):
         Accumulator(model(), Small(0), CPU, 8, lambda *_: None).backward(TOKENS_BL)
 
@@ -103,7 +103,7 @@ def test_other_errors_are_not_taken_for_a_lack_of_memory() -> None:
         )
 
 
-def test_what_counts_as_out_of_memory() -> None:
+def test_out_of_memory_errors_are_recognised() -> None:
     assert is_out_of_memory(InductorError(torch.OutOfMemoryError("CUDA out of memory."), None))
     assert not is_out_of_memory(InductorError(RuntimeError("no compiler"), None))
     assert is_out_of_memory(torch.OutOfMemoryError("CUDA out of memory."))
@@ -123,7 +123,7 @@ def test_what_counts_as_out_of_memory() -> None:
         "MPS backend out of memory (MPS allocated: 17.9 GiB, other allocations: 384 KiB, max allowed: 18.1 GiB)",
     ],
 )
-def test_libraries_that_ask_the_driver_themselves_say_it_in_plain_errors(words: str) -> None:
+def test_plain_out_of_memory_errors_from_driver_libraries_are_recognised(words: str) -> None:
     assert is_out_of_memory(RuntimeError(words))
     sentence = "the model does not fit into the memory of a small machine"
 

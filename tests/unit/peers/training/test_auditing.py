@@ -1,4 +1,4 @@
-"""The built-in trainer claims the very sequences of its steps, and its gradients tell them from other text."""
+"""Spot checks: the trainer claims exactly the sequences it trained on, and its update tells them from other text."""
 
 import json
 from collections import deque
@@ -41,7 +41,9 @@ def shard(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @LONG
 @pytest.mark.parametrize("memory_mode", ["float32", "lean"])
-def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: Path, memory_mode: MemoryMode) -> None:
+def test_update_passes_its_spot_check_and_the_previous_update_does_not(
+    shard: Path, tmp_path: Path, memory_mode: MemoryMode
+) -> None:
     torch.manual_seed(0)
     model = model_for(json.dumps(MODEL | {"vocab_size": 512, "hidden_size": 64, "intermediate_size": 256}))
     run = Run(

@@ -1,4 +1,4 @@
-"""Compiled steps: the faster way is kept, and a machine that cannot compile trains all the same."""
+"""Compiled steps are kept only if they are faster, and a machine that cannot compile still trains."""
 
 import json
 import sys
@@ -50,7 +50,7 @@ def attempted(monkeypatch: pytest.MonkeyPatch, compiled: Callable[..., Any]) -> 
     return said, step.accumulator.compiled is not None
 
 
-def test_the_faster_way_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compiled_steps_are_kept_only_if_faster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.training.compiling.median", lambda taken: next(medians))
     medians = iter([2.0, 1.0])
     assert attempted(monkeypatch, lambda *words: causal_loss(*words)) == (
@@ -63,7 +63,7 @@ def test_the_faster_way_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not is_kept
 
 
-def test_a_machine_that_slows_down_does_not_decide(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machine_that_slows_down_does_not_bias_the_timing(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     passes = 0
 
@@ -86,7 +86,7 @@ def test_a_machine_that_slows_down_does_not_decide(monkeypatch: pytest.MonkeyPat
         (InductorError(torch.OutOfMemoryError("out of memory"), None), "that needs more memory (out of memory)"),
     ],
 )
-def test_a_machine_that_cannot_compile_trains_all_the_same(
+def test_machine_that_cannot_compile_still_trains(
     monkeypatch: pytest.MonkeyPatch, error: Exception, words: str
 ) -> None:
     def broken(*_: object) -> None:
@@ -277,7 +277,7 @@ def test_a_bf16_residual_stream_gives_the_embeddings_their_gradient(
     assert model.get_input_embeddings()(tokens_BL).dtype == torch.float32, "held-out text is scored as before"
 
 
-def test_sums_begin_anew_after_a_step_an_audit_and_a_failed_pass(summing_step: Any) -> None:
+def test_gradient_sums_reset_after_a_step_a_spot_check_and_a_failed_pass(summing_step: Any) -> None:
     step = summing_step(model := model_with(tie_word_embeddings=True))
     step(tokens_BL := torch.randint(256, (4, 9)))
     step.accumulator.backward(tokens_BL[:1])
@@ -290,7 +290,7 @@ def test_sums_begin_anew_after_a_step_an_audit_and_a_failed_pass(summing_step: A
 
 
 @pytest.mark.lab  # tests/unit/sandbox/test_libraries.py compiles in CI
-def test_torch_compiles_inside_the_walls() -> None:
+def test_torch_compiles_inside_the_sandbox() -> None:
     script = (
         "import torch; f = torch.compile(lambda x: (x.sin() * 2 + x).sum()); "
         "x = torch.ones(64, requires_grad=True); f(x).backward(); print(round(float(x.grad[0]), 3))"

@@ -1,4 +1,4 @@
-"""Tokens ahead of the step: in order, in the sizes that steps want, and with the reader's own errors."""
+"""Prefetching tokens: they arrive in order and in the requested sizes, and the reader's errors are passed on."""
 
 import threading
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ def test_steps_of_any_size_get_every_sequence_once_and_in_order() -> None:
     assert feed.taken == 7 + sum(sizes)
 
 
-def test_what_the_reader_finds_is_raised_in_the_step_that_wants_it() -> None:
+def test_reader_error_is_raised_in_the_step_that_needs_the_batch() -> None:
     with Feed(counting(4, last=8), CPU) as feed:
         assert len(feed.take(4)) == 4
         for _ in range(2):
@@ -50,7 +50,7 @@ def test_no_thread_is_left() -> None:
     assert threading.active_count() == before
 
 
-def test_a_step_that_waits_for_text_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_that_waits_for_text_reports_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.training.feed._PATIENCE_S", 0.01)
     is_told = threading.Event()
     late = (batch for batch in counting(4) if is_told.wait())

@@ -1,4 +1,4 @@
-"""Which parameters the inner optimizer treats how, and that its state survives a restart."""
+"""How the inner optimizer groups parameters, and that its state survives a restart."""
 
 import copy
 import json
@@ -98,7 +98,7 @@ def test_muons_steps_are_as_long_as_adamws() -> None:
     assert 0.5 < moved[1] / moved[0] < 2
 
 
-def test_muon_multiplies_in_the_quickest_type_with_units() -> None:
+def test_muon_multiplies_in_the_fastest_dtype_that_the_device_supports() -> None:
     moved: list[Tensor] = []
     for kind, precisions, dtype in (
         ("cuda", ("fp32", "bf16", "fp16"), torch.bfloat16),
@@ -118,7 +118,7 @@ def test_muon_multiplies_in_the_quickest_type_with_units() -> None:
     assert all((each - moved[2]).norm() < 0.05 * moved[2].norm() for each in moved)
 
 
-def test_stacked_experts_are_muons_in_runs_by_the_clock() -> None:
+def test_muon_takes_stacked_experts_only_in_runs_with_timed_rounds() -> None:
     experts = {"num_local_experts": 3, "num_experts_per_tok": 2, "head_dim": 8}
     model = build(json.dumps({"model_type": "gpt_oss", **CONFIG, **experts}), seed=1)
 
@@ -130,7 +130,7 @@ def test_stacked_experts_are_muons_in_runs_by_the_clock() -> None:
     assert of_experts(MUON) == {"gate_up_proj_bias", "down_proj_bias"}, "as in the releases"
 
 
-def test_a_state_of_torchs_muon_goes_on(tmp_path: Path) -> None:
+def test_saved_state_of_torchs_muon_is_resumed(tmp_path: Path) -> None:
     """The releases stored those."""
     old = llama()
     new = llama()
@@ -172,7 +172,7 @@ def test_embeddings_keep_states_of_32_bits() -> None:
     assert inner.state[model.get_parameter("lm_head.weight")]["state2"].dtype == torch.uint8
 
 
-def test_a_released_state_of_8_bits_for_embeddings_goes_on(tmp_path: Path) -> None:
+def test_8_bit_embedding_state_from_an_earlier_release_is_resumed(tmp_path: Path) -> None:
     from bitsandbytes.optim.adamw import AdamW8bit
 
     old = llama()
@@ -192,7 +192,7 @@ def test_a_released_state_of_8_bits_for_embeddings_goes_on(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("training", "states"), [(PLAIN, "full"), (ADAMW, "full"), (MUON, "full"), (PLAIN, "8bit"), (MUON, "8bit")]
 )
-def test_a_restart_goes_on_with_the_state(training: Training, states: States, tmp_path: Path) -> None:
+def test_restart_resumes_the_optimizer_state_exactly(training: Training, states: States, tmp_path: Path) -> None:
     whole = llama()
     inner = inner_optimizer(whole, training, states)
     kept = InnerState(tmp_path, whole, inner, "these")
@@ -211,7 +211,7 @@ def test_a_restart_goes_on_with_the_state(training: Training, states: States, tm
         assert torch.equal(one, other)
 
 
-def test_a_state_that_does_not_fit_is_dropped_and_said(tmp_path: Path) -> None:
+def test_mismatched_or_damaged_state_is_dropped_and_reported(tmp_path: Path) -> None:
     model = llama()
     path = tmp_path / STATE_FILE
 
@@ -253,7 +253,7 @@ def test_a_state_belongs_to_its_model_recipe_and_data() -> None:
     assert len(others) == 2
 
 
-def test_keeping_takes_a_fiftieth_of_the_time_and_a_full_disk_is_said(
+def test_saving_takes_at_most_a_fiftieth_of_the_time_and_a_full_disk_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = 100.0
@@ -286,7 +286,7 @@ def test_keeping_takes_a_fiftieth_of_the_time_and_a_full_disk_is_said(
     assert not kept.keep(5, 1) and written == 2, "a trainer may not complain all the time"
 
 
-def test_a_large_state_is_saved_after_its_pause_over_restarts_and_at_the_end(
+def test_large_state_is_saved_at_intervals_across_restarts_and_at_the_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = 0.0
@@ -313,7 +313,7 @@ def test_a_large_state_is_saved_after_its_pause_over_restarts_and_at_the_end(
     assert not saves_at(InnerState(tmp_path, model, inner, "these"), 4000, is_last=True), "runs without a clock"
 
 
-def test_states_of_8_bits_work_or_say_why_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_8_bit_state_is_refused_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     from bitsandbytes.optim import adamw
 
     def refuse(*_: object, **__: object) -> None:
@@ -324,7 +324,7 @@ def test_states_of_8_bits_work_or_say_why_not(monkeypatch: pytest.MonkeyPatch) -
         inner_optimizer(llama(), ADAMW, "8bit")
 
 
-def test_an_empty_matrix_is_no_matrix_for_muon() -> None:
+def test_muon_tolerates_an_empty_matrix() -> None:
     """A mixture of experts without a shared expert has such matrices."""
     model = nn.ParameterDict({"empty": nn.Parameter(torch.zeros(0, 4)), "full": nn.Parameter(torch.ones(4, 4))})
     optimizer = inner_optimizer(model, MUON)

@@ -29,7 +29,7 @@ def run(of_rank_1: str, of_rank_0: str = SLEEPS) -> int:
         os.close(control_fd)
 
 
-def test_all_that_end_well_are_a_trainer_that_ended_well() -> None:
+def test_launcher_succeeds_if_all_ranks_do() -> None:
     assert run("pass", "pass") == 0
 
 

@@ -1,4 +1,4 @@
-"""Muon beside torch's own, in every type, and within its scratch memory."""
+"""Our Muon compared with torch's, in every dtype, and within its scratch memory."""
 
 import pytest
 import torch
@@ -32,7 +32,7 @@ def torchs(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
 
 @pytest.mark.parametrize("size", [1e-6, 1e5])
 @pytest.mark.parametrize("dtype", TYPES, ids=str)
-def test_it_steps_as_torchs_muon(dtype: torch.dtype, size: float) -> None:
+def test_steps_match_torchs_muon(dtype: torch.dtype, size: float) -> None:
     """Up to the rounding of torch's bf16, also with gradients that fp16 cannot hold."""
     ours = matrices(SHAPES)
     theirs = matrices(SHAPES)
@@ -43,7 +43,7 @@ def test_it_steps_as_torchs_muon(dtype: torch.dtype, size: float) -> None:
         assert (one - other).norm() < 0.05 * (other - before).norm()
 
 
-def test_in_float32_it_is_torchs_muon_without_the_rounding(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_float32_steps_match_torchs_muon_without_its_rounding(monkeypatch: pytest.MonkeyPatch) -> None:
     # Torch 2.13 rounds with `tensor.bfloat16()`, and 2.16 with `tensor.to(torch.bfloat16)`.
     monkeypatch.setattr(Tensor, "bfloat16", Tensor.clone)
     monkeypatch.setattr(torch, "bfloat16", torch.float32)

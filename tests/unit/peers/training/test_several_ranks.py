@@ -1,4 +1,4 @@
-"""The built-in trainer on several devices: as one process would do it, and gone on with on fewer or more of them."""
+"""The built-in trainer on several devices matches a single process, and resumes on fewer or more devices."""
 
 import json
 import os
@@ -136,7 +136,7 @@ def test_two_ranks_train_as_one_process(tmp_path_factory: pytest.TempPathFactory
 
 @LONG
 @pytest.mark.parametrize("split", lab_after(1, ["parts", "whole"]))
-def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split, alone: list[Trained]) -> None:
+def test_state_saved_by_two_ranks_resumes_on_one_device(tmp_path: Path, split: Split, alone: list[Trained]) -> None:
     first = train(tmp_path, 2, split)
     assert first.tokens == alone[0].tokens
     assert alike(first.updates, alone[0].updates)
@@ -147,14 +147,14 @@ def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split
 
 
 @LAB
-def test_a_restart_goes_on_on_more_devices(tmp_path: Path, alone: list[Trained]) -> None:
+def test_restart_resumes_on_more_devices(tmp_path: Path, alone: list[Trained]) -> None:
     train(tmp_path, 1)
     then = train(tmp_path, 2, "parts")
     assert any("resumes from round 1" in said for said in then.said)
     assert alike(then.updates, alone[1].updates)
 
 
-def test_all_accelerators_train_unless_somebody_says_otherwise() -> None:
+def test_all_accelerators_train_by_default() -> None:
     eight = Device("cuda", "Accelerator 9", 2**34, ("fp32", "bf16"), 8)
     assert [devices_to_use(eight, wanted) for wanted in (None, 1, 8)] == [8, 1, 8]
     assert devices_to_use(eight, None, is_own_script=True) == 1, "a script of an earlier release knows of no other"

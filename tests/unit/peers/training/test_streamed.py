@@ -61,7 +61,7 @@ def test_gradients_are_those_of_the_plain_pass(name: str) -> None:
     require_same_gradients(step_of(name, "streamed", **config), step_of(name, "lean", **config))
 
 
-def test_gradients_add_up_over_passages_and_only_targets_count() -> None:
+def test_gradients_add_up_over_streamed_passes_and_only_targets_count() -> None:
     rows = [
         sequence_of([mask_prompts(row.tolist(), [at > 4 * n for at in range(17)])], 16)
         for n, row in enumerate(TOKENS_BL)
@@ -70,7 +70,7 @@ def test_gradients_add_up_over_passages_and_only_targets_count() -> None:
     require_same_gradients(step_of("llama", "streamed", room_bytes=1), step_of("llama", "lean"), chats_BL)
 
 
-def test_the_backward_pass_drops_out_what_the_forward_pass_did() -> None:
+def test_backward_pass_reuses_the_dropout_of_the_forward_pass() -> None:
     require_same_gradients(step_of("gpt2", "streamed"), step_of("gpt2", "lean"), TOKENS_BL[:1])
 
 
@@ -92,13 +92,13 @@ def test_scorers_call_a_streamed_model_like_any_other() -> None:
         ({"hidden_size_per_layer_input": 0}, "a layer does not simply take the output of the one before it"),
     ],
 )
-def test_layers_that_are_no_chain_are_refused(config: dict[str, Any], why: str) -> None:
+def test_non_sequential_layers_are_refused(config: dict[str, Any], why: str) -> None:
     with pytest.raises(NotStreamableError, match=f"Gemma4ForCausalLM cannot be streamed, since {why}.* lean mode"):
         step_of("gemma4_text", "streamed", **config)
 
 
 @given(st.integers(1, 40), st.integers(1, 9), st.integers(0, 999), st.integers(0, 999))
-def test_a_plan_has_the_fewest_passages_that_fit(count: int, layers: int, on_device: int, on_host: int) -> None:
+def test_plan_has_the_fewest_streamed_passes_that_fit(count: int, layers: int, on_device: int, on_host: int) -> None:
     def fits(at_once: int, moved: int) -> bool:
         return 2 * at_once * (layers - moved + IN_USE) <= on_device and 2 * at_once * moved <= on_host
 

@@ -131,7 +131,7 @@ def by_hand(shard: Path, step: Callable[[nn.Module, Tensor, int], None]) -> list
     return updates
 
 
-def test_under_a_charter_of_the_first_release_each_step_is_as_it_was(shard: Path, tmp_path: Path) -> None:
+def test_steps_under_a_first_release_charter_are_unchanged(shard: Path, tmp_path: Path) -> None:
     """The steps are the same bit for bit: one AdamW over all parameters, at one rate, whose moments live on."""
     optimizers: dict[int, torch.optim.Optimizer] = {}
 
@@ -172,7 +172,7 @@ def test_a_recipe_clips_warms_up_and_decays(shard: Path, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
-def test_a_step_without_a_finite_loss_changes_nothing_and_is_said(
+def test_step_without_a_finite_loss_is_skipped_and_reported(
     shard: Path, tmp_path: Path, value: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = 0
@@ -190,7 +190,7 @@ def test_a_step_without_a_finite_loss_changes_nothing_and_is_said(
     assert said[1:] == ["1 left out", "2 left out"]
 
 
-def test_many_steps_in_a_row_are_said_with_what_to_do() -> None:
+def test_many_skipped_steps_in_a_row_are_reported_with_a_remedy() -> None:
     said: list[events.StepsSkipped] = []
     skipped = SkippedSteps(lambda steps, row: said.append(events.StepsSkipped(round=1, steps=steps, in_a_row=row)))
     for was_made in (False, True, *[False] * 40, True, False):
@@ -200,7 +200,7 @@ def test_many_steps_in_a_row_are_said_with_what_to_do() -> None:
     assert advised == [False, False, False, False, True, True]
 
 
-def test_a_restarted_trainer_goes_on_with_its_moments(shard: Path, tmp_path: Path) -> None:
+def test_restarted_trainer_resumes_with_its_moments(shard: Path, tmp_path: Path) -> None:
     first, _ = trained(NEW, shard, tmp_path)
     again, said = trained(NEW, shard, tmp_path)
     assert said[0].startswith("as this machine was found; the inner optimizer resumes from round ")

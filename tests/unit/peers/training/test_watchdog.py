@@ -1,4 +1,4 @@
-"""A supervisor's watch over its trainer: no process hangs on a full pipe, and a trainer that makes progress goes on."""
+"""The supervisor's watchdog: no process blocks on a full pipe, and a trainer that makes progress is not killed."""
 
 import os
 import subprocess
@@ -25,7 +25,7 @@ def any_kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(launcher, "_LISTS_CHILDREN", request.param)
 
 
-def test_a_process_that_says_much_ends_and_its_last_words_are_kept() -> None:
+def test_verbose_process_does_not_block_and_its_stderr_tail_is_kept() -> None:
     talk = "import sys; sys.stderr.write('x' * 1_000_000 + '\\nno such optimizer\\n')"
     process = subprocess.Popen([sys.executable, "-c", talk], stderr=subprocess.PIPE)
     assert process.stderr is not None
@@ -78,7 +78,7 @@ class Exporting:
     ],
     ids=["hangs in the end", "never ends", "only prints"],
 )
-def test_an_export_is_ended_when_it_does_not_get_on(
+def test_export_is_ended_when_it_stops_making_progress(
     name: str, pieces: int, waited_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Clock(monkeypatch)
@@ -94,7 +94,7 @@ def test_an_export_is_ended_when_it_does_not_get_on(
     assert trainer.waited_s == waited_s
 
 
-def test_a_second_ctrl_c_ends_at_once_and_the_same_one_twice_does_not(
+def test_second_ctrl_c_ends_at_once_but_a_duplicated_signal_does_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Clock(monkeypatch)
@@ -113,7 +113,7 @@ def test_a_second_ctrl_c_ends_at_once_and_the_same_one_twice_does_not(
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.usefixtures("any_kernel")
-def test_work_on_a_processor_counts_where_it_is_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_use_counts_as_progress_only_when_requested(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     busy = subprocess.Popen(["sh", "-c", f"{sys.executable} -c 'while True: pass' & wait"])
     try:

@@ -1,4 +1,4 @@
-"""The dashboard's door and its answers: strangers' hosts and origins, headers, the view, and a stream of it."""
+"""The dashboard's server: it refuses foreign hosts and origins, sets safe headers, and serves and streams the view."""
 
 import asyncio
 from typing import Any
@@ -78,7 +78,7 @@ async def ask(path: str, headers: dict[str, str], made: Scene | None = None, par
     ],
 )
 @pytest.mark.parametrize("path", ["/", "/view", "/events", "/static/app.js", "/nowhere"])
-def test_a_browser_from_elsewhere_is_refused_with_a_sentence(headers: dict[str, str], words: str, path: str) -> None:
+def test_request_from_a_foreign_host_or_origin_is_refused(headers: dict[str, str], words: str, path: str) -> None:
     status, got, body = asyncio.run(ask(path, headers))
     text = body.decode()
     assert status == 403
@@ -92,12 +92,12 @@ def test_a_browser_from_elsewhere_is_refused_with_a_sentence(headers: dict[str, 
 
 @pytest.mark.parametrize("host", [HERE, f"localhost:{PORT}", f"LOCALHOST:{PORT}", f"[::1]:{PORT}"])
 @pytest.mark.parametrize("origin", [None, f"http://{HERE}"])
-def test_its_own_page_is_answered(host: str, origin: str | None) -> None:
+def test_same_origin_request_is_accepted(host: str, origin: str | None) -> None:
     headers = {"host": host, "sec-fetch-site": "same-origin"} | ({} if origin is None else {"origin": origin})
     assert refusal(headers, hosts_of(PORT)) is None
 
 
-def test_what_a_stranger_wrote_is_quoted_harmlessly() -> None:
+def test_untrusted_header_is_quoted_harmlessly() -> None:
     cause = refusal({"host": "<script>\x1b[2J" + "a" * 500}, hosts_of(PORT))
     assert cause is not None
     assert "<" not in cause
@@ -158,6 +158,6 @@ def test_a_stream_sends_the_view_again_when_something_has_changed() -> None:
     assert views[-1].totals.refused > views[0].totals.refused
 
 
-def test_a_port_in_use_is_a_sentence() -> None:
+def test_port_in_use_gives_a_clear_error() -> None:
     with open_port(0) as taken, pytest.raises(NetworkError, match="choose another --port"):
         open_port(taken.getsockname()[1])

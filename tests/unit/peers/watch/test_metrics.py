@@ -45,12 +45,12 @@ def test_loopback_is_the_default() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "localhost", "127.0.0.1:", "127.0.0.1:0", "127.0.0.1:65536", "1:x", "1:٣"])
-def test_what_is_no_endpoint_is_a_sentence(text: str) -> None:
+def test_invalid_endpoint_gives_a_clear_error(text: str) -> None:
     with pytest.raises(UsageError, match="--metrics"):
         parse_endpoint(text)
 
 
-def test_a_port_in_use_is_a_sentence() -> None:
+def test_port_in_use_gives_a_clear_error() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

@@ -24,7 +24,7 @@ def scene_of(shown: Figures) -> Scene:
     return scene
 
 
-def test_the_loss_has_its_round_and_its_age_in_the_words_of_the_page() -> None:
+def test_loss_is_labelled_with_its_round_and_age_as_on_the_page() -> None:
     for rounds, label, words in ((9, "Held-out", "in round 8, from"), (12, "Old held-out", "in round 8; the run is")):
         shown = figures(2, rounds)
         text = as_text(scene_of(shown).view, "run")
@@ -50,7 +50,7 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
     assert scene.view.remarks == ("the observer's",)
 
 
-def test_checked_credit_and_failed_audits_are_shown() -> None:
+def test_checked_credit_and_failed_spot_checks_are_shown() -> None:
     shown = figures(8, 900, is_damaged=True)
     labels = re.findall(r"<small>([^<]*)</small><td class=share>", render_files(shown)[INDEX].decode())
     assert (labels[3], labels[6]) == ("unchecked", "fails spot checks")

@@ -78,7 +78,7 @@ def test_without_a_terminal_the_present_state_is_plain_text(options: tuple[str, 
     assert len({line.index(word) for line, word in zip(peers, ("region", "asia", "eu", "eu"), strict=True)}) == 1
 
 
-def test_one_look_at_a_swarm_ends_and_a_failure_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_once_exits_and_reports_a_failure_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(1).peer_id}"
 
     async def observe(join: object, take: Callable[[Seen], None], *, looks: int | None, **credentials: object) -> None:
@@ -101,7 +101,7 @@ def test_one_look_at_a_swarm_ends_and_a_failure_is_one_line(monkeypatch: pytest.
     assert (result.exit_code, result.stdout, result.stderr) == (1, "", f"tapestry: cannot reach {address}\n")
 
 
-def test_a_swarm_that_cannot_be_reached_is_a_sentence(tmp_path: Path) -> None:
+def test_invalid_source_options_are_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="MULTIADDR"):
         Source(None, None, run_id=None, passport=None, identity=None)
     with pytest.raises(UsageError, match="MULTIADDR"):
@@ -112,7 +112,7 @@ def test_a_swarm_that_cannot_be_reached_is_a_sentence(tmp_path: Path) -> None:
         _source(tmp_path / "nothing")
 
 
-def test_it_says_what_it_does_until_it_is_connected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_view_shows_its_status_until_it_is_connected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The view also says why figures are missing: a peer's own key cannot ask that peer."""
     peer_identity(0).save(tmp_path / "key")
     (tmp_path / "passport").write_text("read by who observes")
@@ -138,7 +138,7 @@ def test_it_says_what_it_does_until_it_is_connected(tmp_path: Path, monkeypatch:
     assert source.scene.view.remarks == (OWN_KEY,)
 
 
-def test_logs_are_read_as_they_grow_and_torn_lines_wait(tmp_path: Path) -> None:
+def test_logs_are_read_as_they_grow_and_incomplete_lines_wait(tmp_path: Path) -> None:
     told = story()
     seen: list[Seen] = []
     logs = Logs(tmp_path, seen.append)
@@ -161,7 +161,7 @@ def test_logs_are_read_as_they_grow_and_torn_lines_wait(tmp_path: Path) -> None:
     assert "1 lines are no events" in [each for each in seen if isinstance(each, Remark)][-1].text
 
 
-def test_what_happened_before_a_log_named_its_peer_is_that_peers(tmp_path: Path) -> None:
+def test_events_before_a_log_names_its_peer_belong_to_that_peer(tmp_path: Path) -> None:
     told = [each for each in story() if each.peer == story()[0].peer]
     first = told[0]
     path = tmp_path / LOG_NAME
@@ -195,7 +195,7 @@ def test_a_state_folder_gives_the_figures_of_the_page(tmp_path: Path) -> None:
     assert source.scene.view.tiles[0][0] == "Tokens", "without shared text, there is no held-out loss to show"
 
 
-def test_records_that_do_not_hold_are_said_and_not_shown(tmp_path: Path) -> None:
+def test_invalid_records_are_reported_and_not_shown(tmp_path: Path) -> None:
     state = tmp_path / "peer"
     make_state(state, rounds=3, elements=600)
     data = bytearray((state / "records" / "000000001").read_bytes())
@@ -210,9 +210,9 @@ def test_records_that_do_not_hold_are_said_and_not_shown(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("count", "text"), [(0, "0 bytes"), (999, "999 bytes"), (1500, "1.5 kB"), (26_200_000, "26.2 MB"), (None, "-")]
 )
-def test_bytes_in_words(count: int | None, text: str) -> None:
+def test_bytes_are_formatted_readably(count: int | None, text: str) -> None:
     assert format_bytes(count) == text
 
 
-def test_ages_in_words() -> None:
+def test_ages_are_formatted_readably() -> None:
     assert [format_age(value) for value in (1, 60, 600, 7200, None)] == ["now", "60 s", "10 min", "2 h", "-"]

@@ -30,7 +30,7 @@ MIXTURE = {"model_type": "mixtral", "num_local_experts": 3}
         (training_with("muon", inner_lr=3e-5), MIXTURE),
     ],
 )
-def test_steps_follow_those_in_float32(
+def test_lean_steps_track_float32_steps(
     training: Training, config: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stepping, "CPU_ELEMENTS", 3000)
@@ -56,7 +56,7 @@ def test_no_bit_of_a_weight_moves_at_a_rate_of_zero(optimizer: str) -> None:
 
 
 @pytest.mark.parametrize(("optimizer", "most"), [("adamw", 7.1), ("muon", 6.3)])
-def test_bytes_a_parameter(optimizer: str, most: float) -> None:
+def test_bytes_per_parameter_stay_within_the_bound(optimizer: str, most: float) -> None:
     model, inner = made("lean", training_with(optimizer), hidden_size=256, intermediate_size=512)
     states = (each for state in inner.state.values() for each in state.values())
     held = [*model.parameters(), *model.parameters(), *map(corrected.correction_of, model.parameters()), *states]
@@ -96,7 +96,7 @@ def test_small_gradients_beside_large_ones_get_steps_of_the_right_size() -> None
     assert ours.abs().max() < 1.3 * right.abs().max()
 
 
-def test_a_weight_whose_gradient_has_ceased_comes_to_rest() -> None:
+def test_weight_stops_moving_after_its_gradient_becomes_zero() -> None:
     def gradient(step: int) -> Tensor:
         return torch.randn(16, 256) * (torch.arange(256) < (256 if step < 10 else 128))
 
@@ -124,7 +124,7 @@ def test_a_long_sum_of_gradients_keeps_growing() -> None:
     assert float(parameter.grad.float().mean()) == pytest.approx(600, rel=0.01)
 
 
-def test_rounding_keeps_what_is_not_finite() -> None:
+def test_rounding_preserves_nan_and_infinity() -> None:
     all_bits = torch.tensor([0x7FFFFFFF], dtype=torch.int32).view(torch.float32)  # CUDA's NaN
     values = torch.cat([all_bits, torch.tensor([torch.inf, -torch.inf, 0.0])]).repeat(64)
     rounded = torch.empty(256, dtype=torch.bfloat16)

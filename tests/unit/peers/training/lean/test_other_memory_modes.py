@@ -1,4 +1,4 @@
-"""The optimizer's state goes on after a restart in any memory mode, and after a step down."""
+"""The optimizer's state is preserved across a restart in any memory mode, and a fallback to a smaller mode."""
 
 import itertools
 import json
@@ -34,7 +34,9 @@ def next_move(model: torch.nn.Module, inner: torch.optim.Optimizer) -> torch.Ten
 @LONG
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 @pytest.mark.parametrize(("old", "new"), list(itertools.permutations(FORMS, 2)))
-def test_a_restart_in_another_form_goes_on(old: str, new: str, optimizer: str, tmp_path: Path) -> None:
+def test_restart_in_another_memory_mode_resumes_the_optimizer(
+    old: str, new: str, optimizer: str, tmp_path: Path
+) -> None:
     first, second = (made(form, training_with(optimizer)) for form in (old, new))
     for seed in range(4):
         step_randomly(*first, seed)
@@ -44,7 +46,7 @@ def test_a_restart_in_another_form_goes_on(old: str, new: str, optimizer: str, t
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
-def test_a_lean_restart_goes_on_with_the_same_bits(optimizer: str, tmp_path: Path) -> None:
+def test_lean_restart_resumes_bit_for_bit(optimizer: str, tmp_path: Path) -> None:
     first, second = (made("lean", training_with(optimizer)) for _ in range(2))
     for group in first[1].param_groups:
         group["lr"] = 0.0
@@ -67,7 +69,7 @@ def test_a_state_of_other_shapes_is_dropped(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("form", "optimizer"), [("full", "adamw"), ("full", "muon"), ("8bit", "adamw"), ("lean", "muon")]
 )
-def test_a_step_down_keeps_weights_states_rates_and_their_holders(form: str, optimizer: str) -> None:
+def test_mode_fallback_keeps_weights_states_rates_and_object_identities(form: str, optimizer: str) -> None:
     training = training_with(optimizer)
     (model, old), staying = made(form, training), made(form, training)
     for each in ((model, old), staying):

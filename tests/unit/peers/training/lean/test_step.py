@@ -77,7 +77,7 @@ def test_clipped_steps_follow_those_in_float32(config: dict[str, Any], optimizer
     assert distance(*moved) < 0.1
 
 
-def test_gradients_are_unscaled_and_clipped_and_an_overflow_is_made_again() -> None:
+def test_gradients_are_unscaled_and_clipped_and_an_overflow_is_retried() -> None:
     norms: list[float] = []
     for most in (0.0, 0.01):
         training = Training(batch_size=2, sequence_length=16, recipe=Recipe(max_grad_norm=most))

@@ -1,4 +1,4 @@
-"""An audit on one small card."""
+"""A spot check on one small card."""
 
 from collections import deque
 from pathlib import Path
@@ -18,7 +18,7 @@ from swarm.node.spot_checks.trainer_side import SpotCheck, SpotCheckFiles, chunk
 from tests.unit.peers.training.on_device.common import TOKENS_BL, TRAINING, failing, step_on
 
 
-def test_an_audit_gives_the_cosines_of_the_cpu_and_is_dropped_without_memory(tmp_path: Path) -> None:
+def test_spot_check_matches_the_cpu_and_is_dropped_when_out_of_memory(tmp_path: Path) -> None:
     def audit(device: Device, failing_allocation: int | None = None) -> tuple[wire.Cosines, list[str]]:
         (folder := tmp_path / f"{device.kind}-{failing_allocation}").mkdir()
         step = step_on(device, StepOptions(precision="fp32"))

@@ -94,7 +94,7 @@ def test_a_step_that_runs_out_of_memory_half_way_leaves_sound_weights_and_states
     assert first_moments_of(step.model, step.inner).isfinite().all()
 
 
-def test_a_full_card_steps_down_to_lean_and_then_to_the_host() -> None:
+def test_full_card_falls_back_to_lean_and_then_to_host_memory() -> None:
     training = training_with("adamw")
     model, inner = made("full", training)
     inner = inner_optimizer(model.to("sim"), training, device=CARD)

@@ -47,7 +47,7 @@ def test_lean_replicas_keep_the_same_bits_also_if_one_runs_out_of_memory() -> No
     assert is_same_on_both(step)
 
 
-def test_states_go_from_lean_replicas_to_parts_and_back(tmp_path: Path) -> None:
+def test_optimizer_state_converts_from_lean_replicas_to_shards_and_back(tmp_path: Path) -> None:
     folder = Path(RANKS.broadcast_bytes(lambda: bytes(tmp_path)).decode())
     lean = lean_step(TRAINING)
     cut = step_on(CARDS, replace(PARTS, precision=None))
@@ -67,7 +67,7 @@ def test_states_go_from_lean_replicas_to_parts_and_back(tmp_path: Path) -> None:
     assert {int(state["step"]) for state in again.inner.state.values()} == {1}
 
 
-def test_replicas_take_a_new_base_in_the_middle_of_a_step_down() -> None:
+def test_replicas_load_a_new_base_in_the_middle_of_a_mode_fallback() -> None:
     """A step down that ran out of memory has not come equally far on all ranks."""
     training = training_with("adamw", batch_size=4, inner_steps=4)
     step = lean_step(training)

@@ -114,7 +114,7 @@ def test_updates_are_those_of_the_cpu(changes: dict[str, Any], tmp_path_factory:
 
 
 @pytest.mark.parametrize(("precision", "dtype"), [("bf16", torch.bfloat16), ("fp16", torch.float16)])
-def test_products_have_the_precision(precision: Precision, dtype: torch.dtype) -> None:
+def test_matrix_products_use_the_chosen_precision(precision: Precision, dtype: torch.dtype) -> None:
     exact = step_on(CARD, EXACT)
     step = step_on(CARD, StepOptions(precision=precision))
     exact(TOKENS_BL)
@@ -183,7 +183,7 @@ def test_a_trainer_waits_while_a_game_fills_the_card_and_follows_its_node(tmp_pa
     np.testing.assert_array_equal(vector_of(step.model), 2 * BASE_N, "a base is loaded without any free memory")
 
 
-def test_what_does_not_fit_a_free_card_is_refused() -> None:
+def test_step_that_does_not_fit_an_idle_card_is_refused() -> None:
     step = step_on(CARD)
     said = list[str]()
     long_BL = torch.zeros(1, DRIVER.card.memory_bytes // 256, dtype=torch.int64)
@@ -205,7 +205,7 @@ def test_the_set_up_waits_for_memory_too() -> None:
 
 
 @pytest.mark.parametrize("recipe", [Recipe(), TRAINING.recipe, Recipe(optimizer="muon")], ids=str)
-def test_a_step_goes_on_after_its_optimizer_ran_out_of_memory(recipe: Recipe) -> None:
+def test_training_continues_after_the_optimizer_ran_out_of_memory(recipe: Recipe) -> None:
     step = step_on(CARD, StepOptions(precision="fp16"), msgspec.structs.replace(TRAINING, recipe=recipe))
     first = float(step(TOKENS_BL))
     loss = step.accumulator.backward(TOKENS_BL)
@@ -219,7 +219,7 @@ def test_a_step_goes_on_after_its_optimizer_ran_out_of_memory(recipe: Recipe) ->
     assert step.updater.were_made() == [True] * 3
 
 
-def test_a_kept_state_is_loaded_without_any_free_memory(tmp_path: Path) -> None:
+def test_saved_optimizer_state_is_loaded_without_any_free_memory(tmp_path: Path) -> None:
     step = step_on(CARD)
     again = step_on(CARD)
     step(TOKENS_BL)

@@ -1,4 +1,4 @@
-"""The streamed mode on one card, and the steps down to it."""
+"""The streamed memory mode on one card, and falling back to it."""
 
 import gc
 import json
@@ -91,7 +91,7 @@ def test_each_layer_is_uploaded_twice_for_all_micro_batches(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("forgotten", [(streams.Event, "synchronize"), (streams.Stream, "wait_stream"), None])
-def test_a_missing_wait_shows(forgotten: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_wait_for_a_copy_yields_nans(forgotten: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     copies = DeviceCopier(CARD.kind, 0)
     arrived = torch.zeros(9)
     if forgotten is None:
@@ -103,7 +103,7 @@ def test_a_missing_wait_shows(forgotten: Any, monkeypatch: pytest.MonkeyPatch) -
     assert arrived.isnan().all()
 
 
-def test_it_goes_on_and_says_so_if_pinned_memory_is_refused(
+def test_training_continues_with_a_warning_if_pinned_memory_is_refused(
     right_N: torch.Tensor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(DRIVER, "machine", replace(DRIVER.machine, cards=[replace(DRIVER.card, pinnable_bytes=0)]))
@@ -116,7 +116,7 @@ def test_it_goes_on_and_says_so_if_pinned_memory_is_refused(
 @pytest.mark.parametrize(
     ("host_bytes", "words"), [(2**20, "4 of 4 sequences in one passage, and the inputs of"), (0, "2 of 4 sequences")]
 )
-def test_inputs_that_do_not_fit_go_to_the_host_or_to_another_passage(
+def test_layer_inputs_that_do_not_fit_move_to_the_host_or_to_another_pass(
     host_bytes: int, words: str, right_N: torch.Tensor
 ) -> None:
     small = replace(CARD, free_bytes=151_000)
@@ -127,7 +127,7 @@ def test_inputs_that_do_not_fit_go_to_the_host_or_to_another_passage(
     assert distance(gradient(step), right_N) < 0.01
 
 
-def test_a_passage_that_does_not_fit_is_made_smaller() -> None:
+def test_streamed_pass_that_does_not_fit_is_made_smaller() -> None:
     deep = {"num_hidden_layers": 5, "intermediate_size": 16}
     step = step_on(CARD, replace(STREAMED, host_bytes=2**20), said=(said := []), **deep)
     step.accumulator.setting = (1, True)
@@ -147,7 +147,7 @@ def test_a_card_that_holds_a_quarter_of_the_weights_makes_their_gradient() -> No
     assert distance(ours, right) < 0.01
 
 
-def test_a_pass_that_fails_anywhere_is_made_again(right_N: torch.Tensor) -> None:
+def test_pass_that_fails_at_any_allocation_is_retried(right_N: torch.Tensor) -> None:
     step = step_on(CARD, STREAMED)
     with failing(None) as callers:
         gradient(step)
@@ -183,7 +183,7 @@ def squeeze(step: InnerStep, free_bytes: int | None) -> None:
     leave(free_bytes)
 
 
-def test_both_steps_down_in_one_round_keep_its_steps_and_the_optimizer_state(tmp_path: Path) -> None:
+def test_two_mode_fallbacks_in_one_round_keep_its_steps_and_the_optimizer_state(tmp_path: Path) -> None:
     base_N = vector_of(build(json.dumps(MODEL | HEAVY)))
     updates = list[np.ndarray]()
 
@@ -219,7 +219,7 @@ def test_both_steps_down_in_one_round_keep_its_steps_and_the_optimizer_state(tmp
     assert distance(*map(torch.from_numpy, updates)) < 0.1
 
 
-def test_it_steps_down_at_set_up_unless_the_memory_mode_was_asked_for_or_the_host_is_too_small() -> None:
+def test_setup_falls_back_unless_the_mode_is_fixed_or_host_memory_is_too_small() -> None:
     leave(2 * 10**6)
     for choices in ({"memory_mode": "float32"}, {"memory_bytes": 10**9}):
         with pytest.raises(NoMemoryError):
@@ -233,7 +233,7 @@ def test_it_steps_down_at_set_up_unless_the_memory_mode_was_asked_for_or_the_hos
     assert step.accumulator.backward(TOKENS_BL[:1, :9]).isfinite()
 
 
-def test_it_waits_on_its_memory_mode_for_a_game_that_takes_all() -> None:
+def test_trainer_waits_instead_of_falling_back_if_a_game_takes_all_memory() -> None:
     step = step_on(CARD, StepOptions(mode_selector=available_memory_modes(MODEL)), SHORT)
     machine.fill(Path(machine.__file__).parent, CARD.memory_bytes, 0)
     with pytest.raises(NoMemoryError):
@@ -243,7 +243,7 @@ def test_it_waits_on_its_memory_mode_for_a_game_that_takes_all() -> None:
     assert step.memory_mode == "float32"
 
 
-def test_a_step_down_that_runs_out_of_memory_is_finished_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mode_fallback_that_runs_out_of_memory_is_finished_later(monkeypatch: pytest.MonkeyPatch) -> None:
     mode_selector = available_memory_modes(MODEL)
     tokens_BL = TOKENS_BL[:1, :9]
     step = step_on(CARD, StepOptions(mode_selector=mode_selector), SHORT)

@@ -155,7 +155,7 @@ def test_no_rank_holds_the_whole_model_in_a_pass() -> None:
     assert extra_bytes(forward) < parameters, "a copy in fp16 has two bytes a parameter"
 
 
-def test_shards_go_on_with_less_wherever_one_rank_runs_out_of_memory() -> None:
+def test_shards_shrink_the_micro_batch_wherever_one_rank_runs_out_of_memory() -> None:
     said: list[str] = []
     step = step_on(CARDS, PARTS, said=said)
     with failing(on_second(0)):  # before FSDP's first pass
@@ -197,7 +197,7 @@ def test_all_ranks_wait_for_one_full_card_and_grow_again() -> None:
     assert "continues" in said[1]
 
 
-def test_shards_are_scored_with_less_or_not_at_all() -> None:
+def test_sharded_scoring_uses_less_memory_or_is_skipped() -> None:
     step = step_on(CARDS, PARTS)
     alone = step_on(cpu())
     said = list[str]()
@@ -220,7 +220,7 @@ def test_shards_are_scored_with_less_or_not_at_all() -> None:
     [(WHOLE, Recipe()), (PARTS, Recipe()), (WHOLE, Recipe(optimizer="muon"))],
     ids=["whole", "parts", "muon"],
 )
-def test_ranks_go_on_together_after_one_optimizer_ran_out_of_memory(options: StepOptions, recipe: Recipe) -> None:
+def test_ranks_continue_together_after_one_optimizer_ran_out_of_memory(options: StepOptions, recipe: Recipe) -> None:
     step = step_on(CARDS, options, msgspec.structs.replace(TRAINING, recipe=recipe))
     first = float(step(OURS_BL))
     loss = step.accumulator.backward(OURS_BL)
@@ -263,7 +263,7 @@ def test_no_rank_compiles_if_one_cannot(monkeypatch: pytest.MonkeyPatch) -> None
     assert is_same_on_both(step)
 
 
-def test_all_ranks_take_the_first_ones_timing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_ranks_use_the_first_ranks_timing(monkeypatch: pytest.MonkeyPatch) -> None:
     medians = iter([2.0, 1.0 if RANKS.is_first else 3.0])
     monkeypatch.setattr("peers.training.compiling.median", lambda taken: next(medians))
     monkeypatch.setattr("torch.compile", lambda loss, **_: loss)
