@@ -1,4 +1,4 @@
-"""A small run by the clock: peer 0 is the member's auxiliary peer, and all others are volunteers."""
+"""Helpers for a small run with timed rounds: peer 0 is the member's auxiliary peer, and the others are volunteers."""
 
 import asyncio
 from collections.abc import Callable, Collection, Generator
@@ -27,7 +27,7 @@ async def home_run(
 
 @contextmanager
 def narrow_tree(fan_out: int, few: int = 1) -> Generator[None]:
-    """Makes leaders of more than `few` guests pass all their frames along a tree."""
+    """Make leaders with more than `few` followers send all their frames along a forwarding tree."""
     with (
         patch("swarm.round.broadcast.FEW", few),
         patch("swarm.round.broadcast.SHORT_BYTES", 0),
@@ -48,7 +48,7 @@ def voters(sim: Simulation, number: int) -> set[int]:
 
 
 def counted(sim: Simulation, number: int, round_number: int | None = None) -> set[int]:
-    """The peers whose updates a round has counted, by one peer's record; its last one if left out."""
+    """Return the peers whose updates a round counted, by peer `number`'s record. The default is its last round."""
     decided = sim.decided(number, round_number or sim.committed(number))
     ids = {decided.roster.peers[participant] for participant in decided.counted}
     return {each for each, peer in sim.peers.items() if peer.id in ids}

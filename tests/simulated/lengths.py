@@ -48,7 +48,7 @@ LAPTOP, GPU, FOREIGNER, CROWD = 3, 4, 5, 6
 
 class Learner(Protocol):
     base_N: Vector
-    """State 0."""
+    """The initial weights."""
 
     def train(self, number: int, weights_N: Vector, rates: Sequence[float]) -> None:
         """Makes one step of a peer for each rate, in place."""

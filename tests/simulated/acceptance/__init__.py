@@ -1,1 +1,1 @@
-"""Cases of data governance and of bad input, by name."""
+"""Acceptance tests for data governance and for bad input."""

@@ -1,4 +1,4 @@
-"""Ledgers that are opened in a test are closed after it."""
+"""A fixture that closes the ledgers which a test has opened."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

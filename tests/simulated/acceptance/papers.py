@@ -1,4 +1,4 @@
-"""A member's data folder, and its peer's gate and ledger under the policy in it, put together as a node does."""
+"""Helpers that write a member's data folder, and build a gate and a ledger from its policy as a node does."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -22,7 +22,7 @@ from tests.simulation import peer_identity
 
 AT_S = 1_750_000_000.0
 HERE, NEAR, FAR = (peer_identity(number).peer_id for number in range(3))
-"""This peer, one of its own region, and one of another."""
+"""The ids of this peer, of a peer in the same region, and of a peer in another region."""
 LETTERS = {
     "name": "letters",
     "files": '["letters/*.txt"]',
@@ -35,7 +35,7 @@ LETTERS = {
 
 
 def table(**changed: str) -> str:
-    """One `[[dataset]]`; keys that are not given are those of open letters that may be used for the Shared Base."""
+    """Return one `[[dataset]]` table, by default for open letters that may be used for the Shared Base."""
     fields = {**LETTERS, **changed}
     lines = [f"{key} = {value if value.startswith('[') else repr(value)}" for key, value in fields.items()]
     return "\n".join(("[[dataset]]", *lines, ""))

@@ -1,6 +1,6 @@
-"""Bad input, by name: faulty policy files, ledgers and privacy accounts. Each has its reason code.
+"""Acceptance tests: faulty policy files, ledgers and privacy accounts are refused, each with its reason code.
 
-Misdeeds of other peers in a round are in test_bad_peers.py.
+Misbehaviour of other peers during a round is tested in test_bad_peers.py.
 """
 
 import json
@@ -41,7 +41,9 @@ def tapestry(*words: object) -> tuple[int, str, str]:
         ("key of a newer version", lambda text: text + "embargo = 2030\n", "unknown_key"),
     ],
 )
-def test_policy_file(name: str, bend: Callable[[str], str], code: str, tmp_path: Path) -> None:
+def test_faulty_policy_file_is_refused_with_its_code(
+    name: str, bend: Callable[[str], str], code: str, tmp_path: Path
+) -> None:
     """The policy is refused before anything starts: there is not even a state folder, so nothing was sent."""
     data = write_data(tmp_path / "data", table())
     text = (data / "policy.toml").read_text()
@@ -66,7 +68,7 @@ LEDGERS: dict[str, tuple[Callable[[list[bytes]], list[bytes]], str]] = {
 
 
 @pytest.mark.parametrize("name", LEDGERS)
-def test_ledger(name: str, tmp_path: Path) -> None:
+def test_tampered_ledger_is_refuted_with_its_code(name: str, tmp_path: Path) -> None:
     """The fault is found offline, from the file and the heads that its owner signed."""
     ada = Machine(tmp_path / "ada", ADA)
     ada.send(BO.peer_id, 8)
@@ -81,7 +83,7 @@ def test_ledger(name: str, tmp_path: Path) -> None:
     assert code in cause.rsplit("[", 1)[-1]
 
 
-def test_ledger_rewritten_and_signed_anew(tmp_path: Path) -> None:
+def test_rewritten_and_resigned_ledger_is_exposed_by_a_notary(tmp_path: Path) -> None:
     """The new ledger is consistent, but it contradicts the head that an honest peer was shown."""
     ada = Machine(tmp_path / "ada", ADA)
     bo = Machine(tmp_path / "bo", BO)
@@ -102,7 +104,9 @@ def test_ledger_rewritten_and_signed_anew(tmp_path: Path) -> None:
     ("epsilon", "update_steps", "code"),
     [(1.9, 3, "allowed"), (1.9, 0, "privacy_budget_spent"), (2.1, 3, "privacy_budget_exceeded")],
 )
-def test_epsilon_exhausted(epsilon: float, update_steps: int, code: str, tmp_path: Path) -> None:
+def test_gate_denies_updates_once_the_privacy_budget_is_exhausted(
+    epsilon: float, update_steps: int, code: str, tmp_path: Path
+) -> None:
     """The gate gives no permit, so nothing can be sent. The denial is on record before anybody is told."""
     data = write_data(tmp_path / "data", table(privacy="dp", label="sovereign"))
     (data / "policy.toml").write_text((data / "policy.toml").read_text() + DP)

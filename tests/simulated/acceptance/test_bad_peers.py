@@ -1,6 +1,6 @@
-"""Bad input, by name: misdeeds of other peers, and their faulty documents, while a swarm runs.
+"""Acceptance tests with misbehaving peers and faulty documents in a running swarm.
 
-Each case is refused or aborted with a reason code. A tap on the wire shows that no frame went out that should not.
+Each case is refused or aborted with a reason code. A tap on the network checks that no forbidden frame was sent.
 """
 
 import asyncio
@@ -59,8 +59,8 @@ def causes(sim: Simulation, numbers: Iterable[int]) -> set[str]:
     return {event.reason for number in numbers for event in sim.peers[number].of(events.FrameRefused)}
 
 
-def test_expired_passport_mid_round() -> None:
-    """The peer serves until its group ends. From the next group on everybody refuses it."""
+def test_peer_is_refused_after_its_passport_expires_mid_round() -> None:
+    """The peer takes part until the current round ends, and everybody refuses it afterwards."""
 
     async def main() -> None:
         sim = Simulation(make_charter(4, members=4, regions=REGIONS[:1]), seed=8)
@@ -84,7 +84,7 @@ def test_expired_passport_mid_round() -> None:
     run_virtual(main())
 
 
-def test_revoked_member_as_part_owner() -> None:
+def test_chunk_owner_of_a_revoked_member_receives_no_more_training_data() -> None:
     """The peer owned chunks. Once the others have revoked its member, it owns none and gets nothing more."""
 
     async def main() -> None:
@@ -133,7 +133,7 @@ def forged(sim: Simulation) -> dict[str, bytes]:
     }
 
 
-def test_forged_amendment() -> None:
+def test_forged_amendment_is_refused_and_not_forwarded() -> None:
     """The amendment is refused by each peer that gets it, and no peer passes it on. The rules stay as they were."""
 
     async def main() -> None:
@@ -162,7 +162,7 @@ def test_forged_amendment() -> None:
     run_virtual(main())
 
 
-def test_equivocating_roster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_that_signs_conflicting_rosters_gets_no_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader that signs several rosters of one attempt gets no quorum in it. The next leader's attempt decides."""
     tell = FollowerConnection.send
     told = set[PeerId]()
@@ -201,7 +201,7 @@ def test_equivocating_roster(monkeypatch: pytest.MonkeyPatch) -> None:
     run_virtual(main())
 
 
-def test_wrong_mask_within_the_range_of_a_sum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_mask_that_passes_the_range_check_is_rejected_by_quality_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     """No range check finds the mask, and nobody can tell whose it was. The members' votes leave the base as it was."""
     masked = MaskedParts.masked
 
@@ -238,7 +238,7 @@ def test_wrong_mask_within_the_range_of_a_sum(monkeypatch: pytest.MonkeyPatch) -
     run_virtual(main())
 
 
-def test_the_tap_sees_what_leaves() -> None:
+def test_tap_sees_parts_and_results() -> None:
     """Shows that the tap works: otherwise the other tests of this file would show nothing."""
 
     async def main() -> None:

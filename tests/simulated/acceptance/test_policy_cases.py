@@ -1,4 +1,7 @@
-"""Five of the six acceptance cases of data governance, by name, through the real policy, gate, ledger and export."""
+"""Five acceptance cases of data governance, run through the real policy, gate, ledger and export.
+
+The sixth case, the withdrawal of a data set, is in test_withdrawal.py.
+"""
 
 import asyncio
 import json

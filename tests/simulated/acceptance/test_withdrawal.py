@@ -1,4 +1,4 @@
-"""The sixth case: a data set is withdrawn, the report names the last clean base, and the run restarts from it."""
+"""Acceptance test of withdrawing a data set: the report names the last clean base, and the run restarts from it."""
 
 import asyncio
 import json

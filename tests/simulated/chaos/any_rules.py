@@ -50,7 +50,7 @@ class AnyRulesSchedule(ClockedSchedule):
         self.is_secure = draw.random() < 0.35
         self.quorum = "majority" if self.is_secure else self.draw_quorum()
         shape = Shape.draw(draw)
-        if self.is_secure:  # circles need three members each
+        if self.is_secure:  # a masking group needs three members
             return with_values(shape, codec="int8", result_codec="", levels=2, group_peers=None, chunk_elements=256)
         shape = shape.streamed(draw) if draw.random() < 0.1 else shape
         return with_values(shape, waits=shape.waits and draw.random() < 0.6)
@@ -97,7 +97,7 @@ class AnyRulesSchedule(ClockedSchedule):
         self.newcomers += range(peers, max(least) + 1)
         peers = max(peers, max(least) + 1)
         self.auxiliary = {n for n in range(peers) if n not in least and self.random.random() < (0.15 if n else 0.4)}
-        self.undialable -= least  # a region without a dialable peer gives to no sum
+        self.undialable -= least  # a region without a dialable peer contributes to no sum
 
     async def spoil_means(self) -> None:
         if not self.is_secure:  # nothing checks the lengths of secure sums
@@ -183,7 +183,7 @@ def _head(sim: Simulation, number: int) -> bytes | int:
 
 
 def _has_rounds(sim: Simulation, began: dict[int, int]) -> bool:
-    """Whether each peer has committed a few rounds of updates since, and had a seat in one."""
+    """Return whether each peer has since committed a few rounds of updates, and been in one's roster."""
     for number, first in began.items():
         peer = sim.peers[number]
         rounds = [event for event in peer.seen[first:] if isinstance(event, events.RoundCommitted)]

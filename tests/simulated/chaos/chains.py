@@ -1,4 +1,4 @@
-"""Reads rounds and electorates from the disks of a simulation."""
+"""Helpers that read rounds and voter sets from the disks of a simulation."""
 
 from collections.abc import Sequence
 
@@ -16,7 +16,7 @@ def last_round(sim: Simulation, number: int) -> int:
 
 
 def voter_set_after(sim: Simulation, number: int, head: int) -> VoterSet:
-    """The electorate after round `head`, by the record on a machine's disk."""
+    """Return the voter set after round `head`, according to the record on a machine's disk."""
     if head == 0:
         return VoterSet.genesis(sim.run_info)
     decided = sim.decided(number, head)

@@ -167,7 +167,7 @@ def _states(peer: "SimPeer") -> Iterator[AcceptorState]:
 
 
 def is_majority(voter_set: VoterSet, peers: set[str]) -> bool:
-    """Whether these are a quorum, counted the slow obvious way: one voice for each member and for each witness."""
+    """Return whether `peers` are a quorum, by a simple count of one vote for each member and each witness."""
     member_of = dict(voter_set.members)
     groups: dict[str, set[str]] = {}
     for peer in voter_set.peers - voter_set.witnesses:

@@ -1,4 +1,4 @@
-"""Chunk stores that show wrong lifetimes: no garbage collector helps them, and freed slots hold NaN."""
+"""Chunk stores that expose lifetime bugs: garbage collection frees no slots, and freed slots are filled with NaN."""
 
 import tempfile
 from array import array

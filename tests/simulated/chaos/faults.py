@@ -159,7 +159,7 @@ class Schedule:
             await self.start(WITNESS)
 
     async def recover(self, live: list[int]) -> int:
-        """Waits for some more rounds, with a seat for each live peer. Returns the round that all have reached."""
+        """Wait for more rounds, until each live peer was in a roster. Return the round that all have reached."""
         sim = self.sim
         target = max(last_round(sim, number) for number in sim.peers) + MORE_ROUNDS
         await sim.until_round(target, *live)
@@ -346,9 +346,9 @@ class Schedule:
     # --- the end ------------------------------------------------------------------------------------------------------
 
     async def end_faults(self) -> None:
-        """Ends all faults. Some dead peers may stay dead, as long as every electorate keeps a quorum.
+        """End all faults. Some dead peers may stay dead, as long as every voter set keeps a quorum.
 
-        From now on a peer that gives up is a failure.
+        From now on, the schedule fails if a peer gives up.
         """
         sim = self.sim
         sim.may_give_up = False
@@ -378,10 +378,10 @@ class Schedule:
                 alive.add(number)
 
     def _can_go_on(self, alive: set[int]) -> bool:
-        """Whether each electorate that is in force, or may come into force, keeps a quorum and a dialable peer.
+        """Return whether each current or possible voter set keeps a quorum and a dialable peer.
 
-        That peer must also hold the last round, and the bytes of every value voted for since. Peers that cannot be
-        dialled cannot give them to others.
+        That peer must also hold the last round, and the bytes of every value voted for since, because peers that
+        cannot be dialled cannot serve them to others.
         """
         sim = self.sim
         ids = {peer_identity(number).peer_id for number in alive}
@@ -404,9 +404,10 @@ class Schedule:
 
 
 class ClockedSchedule(Schedule):
-    """Rounds by the clock, mostly under a committee. Adds auxiliary peers, goodbyes, flipped bits and faulty owners.
+    """A schedule with timed rounds, mostly under a committee.
 
-    Committees with one region have short seats.
+    It adds auxiliary peers, clean departures, flipped bits and faulty owners. Committees with one region use compact
+    roster entries.
     """
 
     async def run(self) -> Outcome:

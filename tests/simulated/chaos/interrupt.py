@@ -1,4 +1,4 @@
-"""Ctrl+C in virtual time, in the order in which a node ends."""
+"""Simulates Ctrl+C in virtual time, in the same order of steps as a real node's shutdown."""
 
 import asyncio
 

@@ -12,7 +12,7 @@ from swarm.vector import threads
 
 @contextmanager
 def late_threads(seed: int, most_s: float = 0.01) -> Generator[None]:
-    """Chunks of any size go to threads meanwhile, so faults also strike while a sum is in a thread's hands."""
+    """Send chunks of any size to simulated threads, so that faults also strike while a thread works on a sum."""
     chance = random.Random(seed)
 
     def delay_s() -> float:

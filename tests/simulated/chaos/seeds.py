@@ -42,7 +42,7 @@ def chained(digest: str, text: str) -> str:
 
 
 class OverdueError(KeyboardInterrupt):
-    """A seed has no end. Event loops let no other exception out of their tasks."""
+    """A seed has exceeded its time limit. It is a KeyboardInterrupt, so that it escapes the event loop's tasks."""
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The charter of one random schedule, and how its peers lie in groups: a function of its seed."""
+"""Derives the charter of a random schedule, and the grouping of its peers, from its seed."""
 
 import random
 from collections.abc import Generator
@@ -99,7 +99,7 @@ class Shape:
         )
         if self.is_founded:
             made = with_pacing(made, _SLOW_LINK)
-            # State 0 holds the outer rule's vectors, and that rule is another one now.
+            # The initial state includes the outer rule's vectors, and that rule has changed.
             run = Run(made)
             zeros_VN = run.rule.zero_state(self.elements)
             digest = state_digest(run.grid, base_zero(self.elements), zeros_VN).hex()

@@ -1,7 +1,7 @@
-"""Misdeeds of one admitted peer in a round: each is refused or outlived, counted, and seen in the events.
+"""Tests that a swarm refuses or outlasts one misbehaving admitted peer, and reports it in its events.
 
-Four peers, one of them rogue. The others commit round after round and hold the same base. While the rogue misbehaves,
-its update is in none of these rounds.
+One of four peers is the rogue. The others must keep committing rounds and hold the same base, without accepting the
+rogue's bad parts.
 """
 
 import asyncio
@@ -128,14 +128,12 @@ REFUSED: dict[str, tuple[str, Misdeed, str]] = {
 }
 
 
-def test_the_scale_in_the_table_is_what_it_says() -> None:
+def test_huge_scale_constant_equals_1e38() -> None:
     assert np.uint32(SCALE_1E38_BF16 << 16).view(np.float32) == pytest.approx(1e38, rel=0.01)
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_may_not_be_sent_is_refused_and_the_round_goes_on_without_it(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invalid_part_is_refused_and_the_round_continues_without_it(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     codec, misdeed, reason = REFUSED[name]
     honest = exchanges._send_parts
     rogue = peer_identity(ROGUE).peer_id
@@ -202,7 +200,7 @@ async def check_without_rogue(sim: Simulation, *, least: int = 4) -> None:
 
 @dataclass
 class Silence:
-    """The rogue joins, and gives nothing while this lasts; perhaps it does not answer as an owner either."""
+    """Settings of a rogue that joins but sends no parts while `lasts`. It answers as an owner only if `serves`."""
 
     serves: bool = True
     lasts: bool = True
@@ -229,7 +227,7 @@ def silence(monkeypatch: pytest.MonkeyPatch, **how: bool) -> Silence:
     return made
 
 
-def test_a_peer_that_joins_and_gives_nothing_for_ever_costs_a_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_that_joins_but_never_sends_parts_costs_one_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     silence(monkeypatch)
 
     async def main() -> None:
@@ -289,7 +287,7 @@ def test_silence_costs_no_more_in_the_fortieth_round_than_in_the_first(
     lab_after(1, [((2,), 1, False), ((0, 1, 2, 3), 1, True), ((0, 1, 2, 3), 1, False), ((0, 1, 2, 3), 2, False)]),
 )
 @LONG
-def test_links_that_became_slower_are_learnt(
+def test_deadlines_adapt_to_links_that_became_slower(
     slower: Sequence[int], levels: int, is_one_silent: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Parts then come after the deadline. If that counted as silence, their senders would never be counted again."""
@@ -331,7 +329,7 @@ def missed_in(sim: Simulation, number: int) -> int:
 
 
 @pytest.mark.parametrize("floor_s", [1.0, 5.0])
-def test_a_peer_that_announces_itself_and_never_comes_costs_a_deadline_and_is_shown(floor_s: float) -> None:
+def test_announced_peer_that_never_joins_costs_a_deadline_and_is_reported(floor_s: float) -> None:
     async def main() -> None:
         charter = make_charter(3)
         deadlines = msgspec.structs.replace(charter.deadlines, floor_s=floor_s)
@@ -385,7 +383,7 @@ def test_a_peer_that_announces_itself_and_never_comes_costs_a_deadline_and_is_sh
         run_virtual(main())
 
 
-def test_a_peer_that_joins_twice_has_one_seat() -> None:
+def test_peer_that_joins_twice_appears_once_in_the_roster() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(3), seed=1)
         for number in HONEST:
@@ -447,9 +445,7 @@ def test_frames_of_another_round_change_nothing() -> None:
 
 
 @pytest.mark.parametrize(("value", "code"), [(np.nan, "out_of_range"), (np.inf, "out_of_range"), (1e6, "norm_bound")])
-def test_an_update_that_diverged_stops_at_its_own_gate(
-    value: float, code: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_diverged_update_is_stopped_by_its_own_gate(value: float, code: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its next sound updates are counted, since nothing of the bad ones is carried on."""
     honest = FakeTrainer.made
     rogues = list[FakeTrainer]()
@@ -489,7 +485,7 @@ def test_an_update_that_diverged_stops_at_its_own_gate(
 
 
 @pytest.mark.parametrize("policy", ["uniform", "tokens"])
-def test_a_claim_of_a_thousand_million_tokens_buys_no_more_than_the_cap(
+def test_claim_of_a_billion_tokens_gets_no_more_weight_than_the_cap(
     policy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     honest = FakeTrainer.made
@@ -527,7 +523,9 @@ def test_a_claim_of_a_thousand_million_tokens_buys_no_more_than_the_cap(
 
 @pytest.mark.parametrize("levels", [1, 2])
 @LONG
-def test_a_silent_peer_takes_nobody_elses_parts_out_with_it(levels: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_peer_does_not_cause_other_peers_parts_to_be_dropped(
+    levels: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Owners hold senders back while their first chunks wait for the silent peer. Parts held back are not late."""
     silence(monkeypatch)
     monkeypatch.setattr("swarm.reduce.attempt.WINDOW_CHUNKS", 3)

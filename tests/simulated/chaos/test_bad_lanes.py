@@ -1,4 +1,4 @@
-"""Misdeeds of a peer with whole lanes, and with results as an owner: each is seen in the events of the others."""
+"""Tests that honest peers refuse and report a peer that misuses all-reduce streams (lanes) or sends bad results."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -18,7 +18,7 @@ from tests.simulation import Simulation, make_charter, peer_identity
 
 
 def refused_by(sim: Simulation) -> set[tuple[str, str]]:
-    """The peers that honest peers refused something, and the reasons."""
+    """Return each peer whose frames an honest peer refused, together with the reason."""
     return {(event.peer, event.reason) for n in HONEST for event in sim.peers[n].of(events.FrameRefused)}
 
 
@@ -50,7 +50,7 @@ async def a_part_with_a_weight(reduction: Reduction) -> None:
 @pytest.mark.parametrize(
     ("misdeed", "reason"), [(one_chunk_over_two_lanes, "was sent before"), (a_part_with_a_weight, "unknown field")]
 )
-def test_what_a_sender_may_not_do_is_refused_and_seen(
+def test_misuse_of_a_lane_is_refused_and_reported(
     misdeed: Callable[[Reduction], Awaitable[None]], reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     honest = Reduction.run
@@ -103,7 +103,7 @@ def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_ov
         run_virtual(main())
 
 
-def test_a_lane_for_a_past_round_is_late_if_its_peer_was_in_it_and_refused_if_not() -> None:
+def test_lane_for_a_past_round_is_tolerated_only_from_its_participants() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(3), seed=1)
         for number in HONEST:

@@ -1,4 +1,4 @@
-"""Captured frames at a border: sums and results of enough members, few bytes, never a single part."""
+"""Tests of what crosses a region's border: only sums and results of enough members, and never a single part."""
 
 import asyncio
 from collections import Counter
@@ -168,7 +168,7 @@ def test_two_peers_of_one_member_are_one_member_at_the_border() -> None:
     ("codes", "crossed"),
     [(("DE", "DE", "JP"), "single"), (("DE", "DE", "JP", "JP"), "few")],
 )
-def test_where_the_charter_lets_smaller_sums_cross_the_report_says_so(codes: tuple[str, ...], crossed: str) -> None:
+def test_commit_event_reports_when_the_charter_let_a_small_sum_cross(codes: tuple[str, ...], crossed: str) -> None:
     async def main() -> None:
         made = make_charter(len(codes), min_contributors=3)
         reduce = msgspec.structs.replace(made.reduce, single_update_may_cross=True)
@@ -185,10 +185,8 @@ def test_where_the_charter_lets_smaller_sums_cross_the_report_says_so(codes: tup
     run_virtual(main())
 
 
-def test_what_a_small_region_could_not_send_waits_and_goes_when_it_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two peers of a region wait for a third. Each one's residual is then all that it has trained, and all of it is
-    sent.
-    """
+def test_small_region_keeps_its_updates_in_the_residual_until_it_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two peers wait for a third. Their residuals collect all their training, which is sent once it arrives."""
     left: dict[str, float] = {}
     """The norm of each peer's residual after its last round."""
     honest = working.settle

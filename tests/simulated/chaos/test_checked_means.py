@@ -1,4 +1,4 @@
-"""Means of the right length and the wrong content, and senders that accuse an honest owner."""
+"""Tests of checked means: wrong means of a plausible length are caught, and false accusations do no harm."""
 
 from collections.abc import Iterator
 from unittest.mock import patch
@@ -39,7 +39,7 @@ def checked(peers: int = 1, kind: str = "committee") -> Charter:
 
 @LONG
 @pytest.mark.parametrize(("leads", "factor"), [(False, -1.0), (True, 0.5)])
-def test_a_wrong_mean_is_a_proof_and_never_reaches_the_base(leads: bool, factor: float, fault: Fault) -> None:
+def test_wrong_mean_convicts_its_owner_and_never_reaches_the_base(leads: bool, factor: float, fault: Fault) -> None:
     async def step(factor: float) -> np.ndarray:
         sim = await home_run(3, charter=checked())
         number = victim(sim, leads=leads)

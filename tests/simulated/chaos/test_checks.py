@@ -1,4 +1,4 @@
-"""Checks of the checker: each test plants one bug, and the checks must see it."""
+"""Tests of the invariant checks in checks.py: each test plants one bug, which the checks must detect."""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -49,7 +49,7 @@ def test_a_sound_swarm_passes() -> None:
     run_virtual(main())
 
 
-def test_a_vote_below_a_promise_is_seen() -> None:
+def test_vote_below_a_promise_is_detected() -> None:
     low = wire.Ballot(1, PeerId("a"))
     high = wire.Ballot(2, PeerId("b"))
     states = [AcceptorState(1, high), AcceptorState(1, low, wire.Accepted(low, b"value"))]
@@ -57,7 +57,7 @@ def test_a_vote_below_a_promise_is_seen() -> None:
         check_promises(with_promises(states))
 
 
-def test_two_votes_in_one_ballot_are_seen() -> None:
+def test_two_votes_in_one_ballot_are_detected() -> None:
     ballot = wire.Ballot(1, PeerId("a"))
     states = [AcceptorState(1, ballot, wire.Accepted(ballot, value)) for value in (b"one", b"other")]
     with pytest.raises(AssertionError, match="voted twice"):
@@ -70,7 +70,7 @@ def with_promises(states: list[AcceptorState]) -> Simulation:
     return sim
 
 
-def test_two_values_in_one_ballot_are_seen() -> None:
+def test_two_values_in_one_ballot_are_detected() -> None:
     sim = swarm()
     ballot = wire.Ballot(1, PeerId("a"))
     for number, value in enumerate((b"one", b"other")):
@@ -80,7 +80,7 @@ def test_two_values_in_one_ballot_are_seen() -> None:
         check_agreement(sim, [])
 
 
-def test_a_later_vote_against_a_decision_is_seen() -> None:
+def test_later_vote_against_a_decision_is_detected() -> None:
     sim = swarm()
     for number, attempt, value in ((0, 1, b"one"), (1, 1, b"one"), (2, 2, b"other")):
         ballot = wire.Ballot(attempt, PeerId("a"))
@@ -90,7 +90,7 @@ def test_a_later_vote_against_a_decision_is_seen() -> None:
         check_agreement(sim, [])
 
 
-def test_an_acceptor_that_forgets_on_restart_is_seen() -> None:
+def test_acceptor_that_forgets_on_restart_is_detected() -> None:
     """Peers are killed and restarted all the time, with empty acceptors. Sooner or later two values have votes."""
 
     async def main(seed: int) -> None:
@@ -113,7 +113,7 @@ def test_an_acceptor_that_forgets_on_restart_is_seen() -> None:
 
 
 @LONG
-def test_a_commit_with_too_few_votes_is_seen() -> None:
+def test_commit_with_too_few_votes_is_detected() -> None:
     """The protocol commits with one vote; the checks, which count with the right quorum, must not accept it."""
 
     async def main() -> list[Exception]:
@@ -129,7 +129,7 @@ def test_a_commit_with_too_few_votes_is_seen() -> None:
     assert len(run_virtual(main())) == 2
 
 
-def test_results_that_are_not_checked_are_seen() -> None:
+def test_applying_unverified_results_is_detected() -> None:
     """An owner gives every peer other bytes, and peers apply them without looking at the digest."""
     honest = Reduction.send_result
     put = gathered.ChunkResults.put

@@ -1,4 +1,4 @@
-"""The state takes room for itself and one fragment, in memory and in files, and outlasts a full disk."""
+"""Tests that a peer needs space only for its state and one fragment, and recovers from a full disk or a kill."""
 
 import errno
 import os
@@ -41,7 +41,9 @@ def stores(sim: Simulation, number: int) -> StrictStores:
 
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
-def test_room_for_one_more_fragment_is_all_that_stays(placement: Placement, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_keeps_space_for_the_state_and_at_most_one_more_fragment(
+    placement: Placement, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("swarm.sync.state_server.HELD_S", ROUND_S)
 
     async def main() -> None:
@@ -91,7 +93,7 @@ def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(monkeypa
 
 @pytest.mark.parametrize("number", [0, 1])
 @pytest.mark.parametrize("fault", ["full disk", "kill"])
-def test_a_peer_goes_on_after_a_fault_in_the_middle_of_an_outer_step(
+def test_peer_resumes_after_a_fault_in_the_middle_of_an_outer_step(
     fault: str, number: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:

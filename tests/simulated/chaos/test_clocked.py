@@ -1,4 +1,4 @@
-"""Rounds by the clock, auxiliary peers and the committee, while PCs come and go."""
+"""Tests of timed rounds, auxiliary peers and the committee of voters while volunteers' PCs come and go."""
 
 import asyncio
 import dataclasses
@@ -18,7 +18,7 @@ from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_
 from tests.simulation import MEMBER_KEYS, Simulation, clocked, make_charter, peer_identity
 
 
-def test_trainers_behind_nat_train_together_by_the_clock_and_a_run_without_them_rests() -> None:
+def test_trainers_behind_nat_share_timed_rounds_and_the_run_pauses_without_them() -> None:
     async def main() -> None:
         sim = await home_run(3, behind_nat={1, 2, 3}, rounds=1)
         times: list[float] = []
@@ -74,7 +74,7 @@ def test_volunteers_who_take_turns_train_one_model() -> None:
 
 @LONG
 @pytest.mark.parametrize("says_goodbye", [True, False])
-def test_rounds_go_on_without_the_server_which_votes_again_when_it_is_back(says_goodbye: bool) -> None:
+def test_rounds_continue_without_the_server_which_votes_again_on_its_return(says_goodbye: bool) -> None:
     async def main() -> None:
         sim = await home_run(4, behind_nat={3, 4})
         await say_goodbye(sim, 0) if says_goodbye else sim.kill(0)
@@ -144,7 +144,7 @@ def test_a_pc_that_is_cut_off_commits_nothing_and_comes_back() -> None:
 
 
 @pytest.mark.parametrize(("step_s", "helps"), [(1.5 * ROUND_S, True), (5 * ROUND_S, False)])
-def test_a_slow_machine_counts_now_and_then_or_is_told_that_it_cannot_help(step_s: float, helps: bool) -> None:
+def test_slow_machine_counts_occasionally_or_is_told_that_it_is_too_slow(step_s: float, helps: bool) -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=1)
         await sim.start(2, training_s=lambda: step_s)
@@ -159,7 +159,7 @@ def test_a_slow_machine_counts_now_and_then_or_is_told_that_it_cannot_help(step_
 
 
 @LONG
-def test_a_laptop_that_sleeps_in_a_vote_is_named_and_counts_again_when_it_wakes() -> None:
+def test_laptop_that_sleeps_during_a_vote_is_reported_and_counts_again_on_waking() -> None:
     async def main() -> None:
         sim = await home_run(3)
         await until(lambda: any(context(sim, n).open_round.proposed for n in voters(sim, 0) - {0}), 0.001)
@@ -178,7 +178,7 @@ def test_a_laptop_that_sleeps_in_a_vote_is_named_and_counts_again_when_it_wakes(
     run_virtual(main())
 
 
-def test_a_goodbye_that_is_cut_off_is_said_and_the_others_go_on() -> None:
+def test_interrupted_handover_is_reported_and_the_others_continue() -> None:
     async def main() -> None:
         sim = await home_run(2)
         engine = sim.peers[2].engine
@@ -194,7 +194,7 @@ def test_a_goodbye_that_is_cut_off_is_said_and_the_others_go_on() -> None:
     run_virtual(main())
 
 
-def test_a_clock_that_is_hours_off_is_said_and_changes_no_round() -> None:
+def test_clock_that_is_hours_off_is_reported_and_affects_no_round() -> None:
     async def main() -> None:
         sim = await home_run(1)
         await sim.start(2, skew_s=5 * 3600.0)
@@ -207,7 +207,7 @@ def test_a_clock_that_is_hours_off_is_said_and_changes_no_round() -> None:
     run_virtual(main())
 
 
-def test_members_under_a_majority_hand_over_too() -> None:
+def test_leaving_members_hand_over_their_votes_under_a_majority_quorum() -> None:
     async def main() -> None:
         sim = Simulation(clocked(make_charter(5), ROUND_S, kind="majority"))
         for number in range(5):

@@ -1,7 +1,7 @@
-"""Under any faults no inner step is in two committed means, and none is lost without a word.
+"""Tests that under faults no inner step is in two committed means, and that every lost step is reported.
 
-Step i of a trainer adds 1 to element i of its updates. The tests note the updates given to each attempt, and the
-records say which of them were counted.
+Step i of a trainer adds 1 to element i of its updates. The tests note the updates offered to each attempt, and the
+records show which of them were counted.
 """
 
 import asyncio
@@ -237,7 +237,7 @@ def test_no_step_is_counted_twice_if_residuals_are_saved_only_at_a_stop(
             sim.network.partition([IDS[number]], [peer for peer in IDS if peer != IDS[number]])
             await asyncio.sleep(rng.uniform(4, 8))
             sim.network.heal()
-            for _ in range(100):  # until a whole update lies in its residual
+            for _ in range(100):  # until its residual holds a whole update
                 await asyncio.sleep(0.05)
                 if sim.peers[number].engine.training.updates.carried_tokens:
                     break

@@ -1,4 +1,4 @@
-"""A round in which every update has diverged is trained for again."""
+"""Tests that peers train again for a round in which every update has diverged."""
 
 import numpy as np
 import pytest
@@ -13,7 +13,9 @@ from tests.simulation import FakeTrainer, Simulation, make_charter
 
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize("value", [np.nan, 1e6])
-def test_the_run_goes_on(peers: int, value: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_continues_after_every_update_of_a_round_diverges(
+    peers: int, value: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class Diverging(FakeTrainer):
         has_diverged = False
 

@@ -118,7 +118,7 @@ class Strike:
 
 
 def participants_of(plan: ReducePlan, leader: int, chunks: int) -> dict[str, int]:
-    """A seat for each role but the sender's, none of them the leader's own."""
+    """Return a roster index for each role except the sender. Only the role "leader" gets the leader's index."""
     found = {"leader": leader}
     for chunk in range(chunks):
         root = plan.owner(plan.root, chunk, set())

@@ -1,4 +1,4 @@
-"""Rules that change while a swarm runs: documents dropped on one peer are followed by all, and the bases stay equal."""
+"""Tests of changing rules in a running swarm: a document given to one peer reaches all, and the bases stay equal."""
 
 import asyncio
 
@@ -30,7 +30,7 @@ def in_force(sim: Simulation, number: int) -> Rules:
     return engine.ctx.run.rules
 
 
-def test_an_amendment_and_a_revocation_take_effect_between_rounds_and_records_verify_from_the_charter() -> None:
+def test_amendment_and_revocation_apply_between_rounds_and_verify_from_the_charter() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(5, members=5), seed=3)
         genesis = sim.run_info.rules
@@ -68,7 +68,7 @@ def test_an_amendment_and_a_revocation_take_effect_between_rounds_and_records_ve
         assert mark.round >= at + 4
         assert mark.rules == in_force(sim, 2)
         assert mark.rules.epoch == 1
-        # The revoked peer takes along all it has: its own chain verifies without the others.
+        # The revoked peer keeps what it has, and its chain verifies without the others.
         assert last_position(sim.run_info, sim.peers[4].store.load_record).round >= at
         sim.check()
         await sim.finish()
@@ -119,7 +119,7 @@ def test_a_second_amendment_of_one_epoch_is_refused_and_its_signers_are_named() 
 
 
 @pytest.mark.parametrize("first", [0, 2])
-def test_rules_that_only_one_peer_holds_when_a_round_forms_are_exchanged_and_the_round_commits(first: int) -> None:
+def test_amendment_held_by_only_one_peer_spreads_when_a_round_forms(first: int) -> None:
     """The peer's push is lost. The others learn of the document from its join, or when they join it."""
 
     async def main() -> None:
@@ -139,7 +139,7 @@ def test_rules_that_only_one_peer_holds_when_a_round_forms_are_exchanged_and_the
     run_virtual(main())
 
 
-def test_passports_that_lapsed_together_and_were_renewed_stop_nobody() -> None:
+def test_run_resumes_after_all_passports_expired_and_were_renewed() -> None:
     """The last record names the old passports. A peer that announces itself with a new one may lead again."""
 
     async def main() -> None:
@@ -160,7 +160,7 @@ def test_passports_that_lapsed_together_and_were_renewed_stop_nobody() -> None:
     run_virtual(main())
 
 
-def test_a_passport_that_expires_within_a_group_serves_until_the_group_ends_and_not_in_the_next() -> None:
+def test_passport_that_expires_mid_round_is_refused_in_later_rounds() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(4, members=4, regions=REGIONS[:1]), seed=8)
         for number in range(3):

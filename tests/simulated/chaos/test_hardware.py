@@ -1,4 +1,4 @@
-"""A flipped bit in a leader or a follower stops nobody: the machine is named, and repairs itself."""
+"""Tests that a flipped bit in a leader or a follower stops nobody: the machine is reported and repairs itself."""
 
 import asyncio
 from collections.abc import Sequence
@@ -42,7 +42,7 @@ def miscompute(monkeypatch: pytest.MonkeyPatch, sim: Simulation, number: int, ti
 @pytest.mark.parametrize("where", ["memory", "processor"])
 @pytest.mark.parametrize("leads", [True, False])
 @pytest.mark.parametrize("voting", [1, 3])
-def test_a_flipped_bit_is_named_and_repaired(
+def test_flipped_bit_is_reported_and_repaired(
     voting: int, leads: bool, where: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -72,7 +72,7 @@ def test_a_leader_that_is_always_wrong_stops_nobody(monkeypatch: pytest.MonkeyPa
     run_virtual(main())
 
 
-def test_followers_take_their_one_outer_step_while_the_leader_takes_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_followers_compute_one_outer_step_in_parallel_with_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     began_s: dict[int, list[float]] = {}
     step_s = 1.0
 
@@ -97,7 +97,7 @@ def test_followers_take_their_one_outer_step_while_the_leader_takes_its_own(monk
         assert max(times_s) - min(times_s) < step_s, times_s
 
 
-def test_a_lone_peer_computes_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lone_peer_detects_its_own_miscomputed_outer_step(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         sim = Simulation(clocked(make_charter(1), ROUND_S))
         await sim.start(0)
@@ -125,7 +125,7 @@ def test_a_leader_under_a_released_charter_repairs_its_memory_too() -> None:
     run_virtual(main())
 
 
-def test_one_faulty_guest_does_not_stop_a_sole_voter(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_faulty_follower_does_not_stop_a_sole_voter(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         sim = Simulation(clocked(make_charter(1), ROUND_S))
         for number in range(2):

@@ -1,4 +1,4 @@
-"""Parts that are too late to count are still received, so that deadlines learn from them. They must change nothing."""
+"""Tests that parts which arrive too late to count change nothing. They are received so that deadlines can adapt."""
 
 import asyncio
 from typing import Any
@@ -19,7 +19,7 @@ from tests.simulation import Simulation, make_charter
 SLOW = 2
 
 
-def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypatch: pytest.MonkeyPatch) -> None:
     """No part of an update goes out under a permit for the one before it."""
     send = AuditedStream.send
     end = UpdateTracker.end
@@ -73,7 +73,7 @@ def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeyp
         run_virtual(main())
 
 
-def test_an_attempt_ends_with_its_round_unless_it_is_the_one_that_was_committed(
+def test_uncommitted_attempt_is_discarded_when_its_round_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An attempt may go on elsewhere, as beyond a partition. It would then count this peer's empty parts."""

@@ -1,7 +1,7 @@
-"""Leaders that leave quality votes out: the members' votes decide all the same.
+"""Tests that a leader cannot override the members' quality votes by omitting some of them.
 
-One peer accepts every candidate and the others find each one worse, so no candidate may ever become the base. The rogue
-tries to change that whenever it leads; rounds go on.
+One peer accepts every candidate and the others find each one worse, so no candidate may ever become the base. The
+rogue peer tries to change that whenever it leads, and rounds must continue.
 """
 
 import asyncio
@@ -95,7 +95,9 @@ WAYS: dict[str, tuple[dict[str, bool], str]] = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_rejection_that_a_leader_leaves_out_is_a_rejection(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_candidate_is_rejected_even_if_the_leader_omits_the_rejections(
+    way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     made, (options, reason) = hurried(charter(3)), WAYS[way]
     rogue = Rogue(made, monkeypatch, **options)
     others = [number for number in range(3) if number != rogue.number]
@@ -116,8 +118,8 @@ def test_a_rejection_that_a_leader_leaves_out_is_a_rejection(way: str, monkeypat
     run_virtual(main())
 
 
-def test_the_silent_peers_of_a_member_hear_the_one_that_rejects(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two of three members say no, each through one of its two peers: half of their voices could not stop it."""
+def test_non_scoring_peers_of_a_member_respect_its_rejection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two of three members reject, each through one of its two peers. Those two peers alone could not block it."""
     made = hurried(charter(6, members=3))  # peers n and n + 3 are of one member
     rogue = Rogue(made, monkeypatch)
     others = [number for number in range(6) if number % 3 != rogue.number % 3]
@@ -139,7 +141,7 @@ def test_the_silent_peers_of_a_member_hear_the_one_that_rejects(monkeypatch: pyt
 
 
 def test_witnesses_make_no_quorum_for_a_value_without_the_rejections(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With two witnesses the rogue has three of five voices, if the witnesses take its word when it leads again."""
+    """With two witnesses, the rogue would have three of five votes if they trusted it when it leads again."""
     watching = (peer_identity(8).peer_id, peer_identity(9).peer_id)
     made = hurried(charter(3, witnesses=watching))
     rogue = Rogue(made, monkeypatch)
@@ -162,7 +164,7 @@ def test_witnesses_make_no_quorum_for_a_value_without_the_rejections(monkeypatch
     run_virtual(main())
 
 
-def test_a_dead_member_costs_a_leader_the_least_deadline_and_no_attempt() -> None:
+def test_dead_member_costs_the_leader_only_the_minimum_deadline() -> None:
     """The member dies while it scores. The others wait for its vote as long as every leader waits for it."""
 
     async def main() -> None:
@@ -192,7 +194,7 @@ def test_a_dead_member_costs_a_leader_the_least_deadline_and_no_attempt() -> Non
 
 
 @pytest.mark.parametrize("bad", ["another's", "another run", "impossible"])
-def test_a_word_that_is_not_its_authors_is_refused_and_keeps_nobody_from_voting(bad: str) -> None:
+def test_invalid_quality_vote_is_refused(bad: str) -> None:
     async def main() -> None:
         sim = await three_peers()
         ctx = ctx_of(sim, 0)
@@ -213,9 +215,7 @@ def test_a_word_that_is_not_its_authors_is_refused_and_keeps_nobody_from_voting(
 @pytest.mark.parametrize(
     ("label", "votes"), [(Label.OPEN, True), (Label.PRIVATE, True), (Label.PRIVATE, False)], ids=str
 )
-def test_a_private_members_vote_counts_if_its_policy_lets_it_out_and_says_nothing_else(
-    label: Label, votes: bool
-) -> None:
+def test_private_member_votes_only_if_its_policy_allows_and_reveals_no_figure(label: Label, votes: bool) -> None:
     """The member's training and held-out text are private. It gives no update, and no figure with its verdict."""
 
     async def main() -> None:

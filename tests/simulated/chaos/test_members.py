@@ -1,4 +1,4 @@
-"""Members count, never peers, in a whole swarm: passports that a member mints commit no round and hold none up."""
+"""Tests that quorums count members and not peers, so a member gains no power by issuing more passports."""
 
 import asyncio
 
@@ -18,15 +18,15 @@ def charter(owners: tuple[int, ...]) -> Charter:
     return msgspec.structs.replace(made, genesis=genesis)
 
 
-def test_a_member_with_most_peers_commits_nothing_alone_and_two_small_ones_go_on_without_it() -> None:
-    """Member 0 has four of six peers: cut off it is one voice of three; the other two members are a quorum."""
+def test_member_with_most_peers_is_no_quorum_but_two_small_members_are() -> None:
+    """Member 0 has four of the six peers but only one of three votes, so the other two members are a quorum."""
 
     async def main() -> None:
         sim = Simulation(charter((0, 1, 2)), seed=2)
         for number in (0, 1, 2):
             await sim.start(number)
         await sim.until_round(1)
-        for number in (3, 6, 9):  # minted: three more peers of member 0
+        for number in (3, 6, 9):  # three more peers of member 0
             await sim.start(number)
         async with asyncio.timeout(60):
             while not any(len(event.peers) == 6 for event in sim.peers[1].of(events.RoundCommitted)):  # noqa: ASYNC110

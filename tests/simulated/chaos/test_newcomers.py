@@ -1,4 +1,4 @@
-"""Newcomers in a swarm that goes on: killed in the middle of a download, and told by a peer that lies about pieces."""
+"""Tests of newcomers and of peers with unequal speeds in a running swarm, including interrupted downloads."""
 
 import asyncio
 from functools import partial
@@ -85,7 +85,7 @@ def test_a_kill_does_not_lose_an_update_that_a_round_was_committed_without() -> 
 
 @pytest.mark.parametrize("fast_s", [5.0, 50.0])
 @LONG
-def test_a_newcomer_that_is_ready_minutes_before_the_others_waits_at_their_table(fast_s: float) -> None:
+def test_newcomer_that_is_ready_minutes_early_waits_for_the_others(fast_s: float) -> None:
     """The wait is longer than its patience with a leader that could close its roster and does not."""
 
     async def main() -> None:
@@ -106,7 +106,7 @@ def test_a_newcomer_that_is_ready_minutes_before_the_others_waits_at_their_table
 
 @pytest.mark.parametrize("seed", lab_after(1, range(3)))
 @LONG
-def test_electors_that_are_ready_long_before_the_quorum_miss_nobody(seed: int) -> None:
+def test_voting_peers_that_are_ready_early_report_nobody_as_missing(seed: int) -> None:
     """Under every leader no attempt fails and no peer is said to be missing. A later death costs no more than usual."""
 
     async def main() -> None:
@@ -173,7 +173,7 @@ async def unequal(times_s: list[float], charter: Charter, rounds: int, within_s:
     return sim
 
 
-def test_a_leader_with_a_quorum_at_its_table_closes_at_its_deadline_and_aborts_nothing() -> None:
+def test_leader_with_a_quorum_closes_the_roster_at_its_deadline() -> None:
     async def main() -> None:
         sim = await unequal([10.0, 60.0, 100.0], make_charter(3, ceiling_s=30.0), 1, 95.0)
         assert [event.attempt for event in sim.peers[0].of(events.RoundCommitted)] == [1]
@@ -206,7 +206,7 @@ def test_a_death_among_slow_peers_makes_no_attempt_fail_and_nobody_late() -> Non
 def test_trainers_that_hang_hold_up_one_round_and_not_for_ever(
     peers: int, kind: Literal["majority", "available"]
 ) -> None:
-    """Half of the voices have such trainers. Their nodes live, answer, and announce inner steps."""
+    """Half of the voters have such trainers. Their nodes stay alive, answer, and announce inner steps."""
 
     async def main() -> None:
         made = make_charter(peers, ceiling_s=10.0)
@@ -252,7 +252,7 @@ def test_a_newcomer_killed_in_its_download_comes_back_and_takes_part() -> None:
 
 
 @pytest.mark.parametrize("liar", [0, 2])
-def test_a_donor_that_bends_every_piece_is_dropped_while_it_goes_on_in_rounds(
+def test_source_that_corrupts_every_piece_is_dropped_from_the_download(
     liar: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send = AuditedStream.send

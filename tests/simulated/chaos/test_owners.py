@@ -1,4 +1,4 @@
-"""A wrong mean is refused, its owner is named and replaced, and the round goes on."""
+"""Tests that a wrong mean is refused, that its owner is reported and replaced, and that the round continues."""
 
 import asyncio
 import math
@@ -137,7 +137,7 @@ def test_unproven_volunteers_replace_the_only_proven_owner_in_the_first_round(fa
     run_virtual(main())
 
 
-def test_the_only_dialable_peer_commits_nothing_wrong_and_all_say_so(fault: Fault) -> None:
+def test_faulty_sole_dialable_owner_commits_nothing_and_all_peers_warn(fault: Fault) -> None:
     async def main() -> None:
         sim = await home_run(2, behind_nat={1, 2})
         server = sim.peers[0].id

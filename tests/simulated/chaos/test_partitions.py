@@ -87,7 +87,7 @@ def test_no_round_ever_has_two_results_whatever_is_cut_off_from_what(first: int)
             run_virtual(main(seed))
 
 
-def test_the_side_without_the_quorum_commits_nothing_and_says_what_to_do() -> None:
+def test_side_without_a_quorum_commits_nothing_and_reports_the_partition() -> None:
     async def main() -> None:
         sim = await started(make_charter(5, ceiling_s=6.0), 5)
         split(sim, (0, 1), (2, 3, 4))
@@ -118,7 +118,7 @@ def test_the_side_without_the_quorum_commits_nothing_and_says_what_to_do() -> No
 
 
 @LONG
-def test_who_is_cut_off_with_its_update_in_a_roster_trains_on_beside_it() -> None:
+def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
     async def main() -> None:
         sim = await started(make_charter(4, ceiling_s=6.0), 4)
         closed = asyncio.Event()
@@ -147,7 +147,7 @@ def test_who_is_cut_off_with_its_update_in_a_roster_trains_on_beside_it() -> Non
     run_virtual(main())
 
 
-def test_electors_that_cannot_be_dialled_are_missed_once_they_announce_nothing() -> None:
+def test_undialable_voting_peers_are_reported_missing_once_they_stop_announcing() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(5, ceiling_s=6.0), seed=2)
         for number in range(5):
@@ -172,7 +172,7 @@ def test_electors_that_cannot_be_dialled_are_missed_once_they_announce_nothing()
 
 
 async def healed_to_one(sim: Simulation, within_s: float = 60.0) -> None:
-    """Waits until all stand on one chain, and for two rounds more."""
+    """Wait until all peers are on one chain, and then for two more rounds."""
     async with asyncio.timeout(within_s):
         while len({tuple(records_of(sim, number).values())[: shared(sim)] for number in tops(sim)}) > 1:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
@@ -188,7 +188,7 @@ def weight_on_disk(sim: Simulation, number: int, since: int) -> int:
     return sum(weight_of(sim.run_info, item) for item in found)
 
 
-def test_both_sides_go_on_and_the_heavier_chain_wins() -> None:
+def test_both_sides_continue_and_the_heavier_chain_wins() -> None:
     async def main() -> None:
         sim = await started(available(5), 5)
         split(sim, (0, 1), (2, 3, 4))
@@ -213,8 +213,8 @@ def test_both_sides_go_on_and_the_heavier_chain_wins() -> None:
     run_virtual(main())
 
 
-def test_those_whose_passports_ran_out_are_not_waited_for() -> None:
-    """Half of the voices belong to expired passports. The other peers go on without them."""
+def test_peers_with_expired_passports_are_not_waited_for() -> None:
+    """Half of the votes belong to peers with expired passports. The other peers continue without them."""
 
     async def main() -> None:
         sim = Simulation(available(4, members=4), seed=2)
@@ -281,7 +281,7 @@ def test_volunteers_that_stay_together_outweigh_one_that_is_quicker_alone() -> N
 
 
 @LONG
-def test_a_chain_that_lost_long_ago_is_left_too() -> None:
+def test_lighter_chain_is_abandoned_even_after_a_long_partition() -> None:
     async def main() -> None:
         sim = await started(available(5), 5)
         split(sim, (0, 1), (2, 3, 4))
@@ -325,7 +325,7 @@ def test_any_schedule_of_partitions_ends_on_one_chain(first: int) -> None:
             run_virtual(main(seed))
 
 
-def test_a_heavier_chain_whose_state_is_withheld_pauses_nobody_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heavier_chain_with_a_withheld_state_pauses_nobody_permanently(monkeypatch: pytest.MonkeyPatch) -> None:
     async def give_nothing(*_: object) -> None:
         return
 

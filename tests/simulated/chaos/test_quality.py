@@ -1,4 +1,4 @@
-"""The quality floor under faults: a rejection is a record like any other, and everybody stands on the same base."""
+"""Tests of the quality floor under faults: a rejection is an ordinary record, and all peers keep the same base."""
 
 import asyncio
 from collections.abc import Callable
@@ -44,7 +44,7 @@ async def swarm(scores: dict[int, Callable[[np.ndarray], float | None]], made: C
     return sim
 
 
-def test_a_candidate_that_most_members_find_worse_leaves_the_base_and_takes_its_number() -> None:
+def test_rejected_candidate_keeps_the_base_and_uses_up_its_round_number() -> None:
     async def main() -> None:
         sim = await swarm({0: rises, 1: rises, 2: falls}, charter(3))
         await sim.until_round(3)
@@ -67,7 +67,7 @@ def test_a_candidate_that_most_members_find_worse_leaves_the_base_and_takes_its_
     run_virtual(main())
 
 
-def test_a_candidate_that_is_good_enough_for_half_of_them_is_committed_with_the_votes() -> None:
+def test_candidate_accepted_by_half_of_the_members_is_committed_with_the_votes() -> None:
     async def main() -> None:
         sim = await swarm({0: falls, 1: rises}, charter(2))
         await sim.until_round(3)
@@ -117,7 +117,7 @@ def test_a_model_that_diverged_is_rejected() -> None:
 
 
 def test_members_are_counted_and_not_their_peers() -> None:
-    """Three peers of one member say no, one each of two others says yes. If peers had the voices, no would win."""
+    """Three of five peers reject, but once each member's vote is split among its peers, the members are tied."""
 
     async def main() -> None:
         made = charter(5, members=3)  # peer n is of member n mod 3: 0 and 3, 1 and 4, 2
@@ -264,7 +264,7 @@ def test_without_a_floor_a_value_carries_no_votes() -> None:
     run_virtual(main())
 
 
-def test_the_tally_splits_a_members_voice_among_those_who_voted() -> None:
+def test_tally_splits_a_members_vote_among_its_peers_that_voted() -> None:
     members = {PeerId("a1"): "a", PeerId("a2"): "a", PeerId("a3"): "a", PeerId("b"): "b", PeerId("c"): "c"}
     found = tally(members, {PeerId("a1"): True, PeerId("a2"): False, PeerId("b"): False}, RULE)
     assert (float(found.accepting), float(found.rejecting), found.silent, found.is_rejected) == (0.5, 1.5, 1, False)

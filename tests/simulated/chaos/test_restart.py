@@ -1,4 +1,4 @@
-"""The founders' restart: a majority dies for good, k founders name a new electorate, and the run goes on from there."""
+"""Tests of the founders' restart: after a majority is lost, enough founders name a new voter set to resume with."""
 
 import asyncio
 
@@ -67,7 +67,7 @@ def give(peer: SimPeer, *documents: bytes) -> None:
 
 
 async def thinned(sim: Simulation, dead: tuple[int, ...]) -> None:
-    """Five peers commit two rounds. Then some die for good, and the rest has stood still for a while."""
+    """Commit two rounds, kill the peers in `dead` for good, and let the rest wait for a while."""
     for number in range(len(sim.charter.genesis.peers)):
         await sim.start(number)
     await sim.until_round(2)
@@ -76,7 +76,7 @@ async def thinned(sim: Simulation, dead: tuple[int, ...]) -> None:
     await asyncio.sleep(30)
 
 
-def test_a_lost_majority_comes_back_by_the_founders_and_not_without_them() -> None:
+def test_run_that_lost_its_majority_resumes_only_after_a_founders_restart() -> None:
     async def main() -> None:
         sim = Simulation(charter())
         await thinned(sim, (2, 3, 4))
@@ -99,7 +99,7 @@ def test_a_lost_majority_comes_back_by_the_founders_and_not_without_them() -> No
     run_virtual(main())
 
 
-def test_what_the_dead_may_have_decided_is_given_up() -> None:
+def test_restart_abandons_a_value_that_dead_voters_may_have_decided() -> None:
     """A quorum has voted, and no peer has the certificate. All voters but one die, and the next term begins anew."""
 
     async def main() -> None:
@@ -172,7 +172,7 @@ def test_the_higher_term_wins_over_a_majority_that_was_only_away() -> None:
     run_virtual(main())
 
 
-def test_a_round_that_founders_take_back_is_not_the_next_one_again() -> None:
+def test_rolled_back_round_is_not_committed_again_in_the_new_term() -> None:
     """All peers have voted for the round, and none brings that vote into the new term."""
 
     async def main() -> None:
@@ -195,7 +195,7 @@ def test_a_round_that_founders_take_back_is_not_the_next_one_again() -> None:
     run_virtual(main())
 
 
-def test_a_witness_that_was_away_while_founders_took_a_round_back_votes_again() -> None:
+def test_witness_that_missed_a_rollback_votes_again() -> None:
     async def main() -> None:
         sim = Simulation(charter(2, witnesses=(IDS[7],)))
         for number in range(2):
@@ -218,7 +218,7 @@ def test_a_witness_that_was_away_while_founders_took_a_round_back_votes_again() 
     run_virtual(main())
 
 
-def test_two_restarts_of_one_record_and_a_witness_of_the_founders() -> None:
+def test_second_restart_of_the_same_record_can_add_a_witness() -> None:
     async def main() -> None:
         sim = Simulation(charter())
         await thinned(sim, (2, 3, 4))
@@ -238,7 +238,7 @@ def test_two_restarts_of_one_record_and_a_witness_of_the_founders() -> None:
     run_virtual(main())
 
 
-def test_what_is_refused_and_why() -> None:
+def test_invalid_restarts_are_refused_with_a_reason() -> None:
     async def main() -> None:
         sim = Simulation(charter())
         await thinned(sim, (2, 3, 4))

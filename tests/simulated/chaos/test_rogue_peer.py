@@ -1,4 +1,4 @@
-"""An admitted peer sends well-formed frames with impossible numbers: its stream closes, and nothing else changes."""
+"""Tests that well-formed frames with impossible numbers from an admitted peer close its stream at most."""
 
 import asyncio
 from collections.abc import Callable
@@ -195,7 +195,7 @@ def test_useless_requests_change_nothing_and_cost_little(request_of: Make, aband
     run_virtual(main())
 
 
-def test_rounds_go_on_after_all_of_it() -> None:
+def test_rounds_continue_after_all_bad_requests_at_once() -> None:
     """Sends all requests at once, against three peers at work."""
 
     async def main() -> None:

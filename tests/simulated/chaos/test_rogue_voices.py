@@ -1,4 +1,4 @@
-"""Admitted peers that lie, leaders that hang, peers that give nothing: rounds go on all the same."""
+"""Tests that rounds continue despite admitted peers that lie, leaders that hang and peers that send no update."""
 
 import asyncio
 from collections.abc import Callable
@@ -112,7 +112,7 @@ def invented(sim: Simulation, ctx: Context, rogue: Rogue) -> wire.Accepted:
 
 
 @pytest.mark.parametrize("is_readable", [True, False])
-def test_a_newcomers_word_on_votes_is_not_proposed(is_readable: bool) -> None:
+def test_vote_reported_by_a_newcomer_is_not_proposed(is_readable: bool) -> None:
     async def main() -> None:
         sim = await three_peers()
         rogue = Rogue(sim)
@@ -130,7 +130,7 @@ def test_a_newcomers_word_on_votes_is_not_proposed(is_readable: bool) -> None:
     run_virtual(main())
 
 
-def test_a_voters_vote_that_nobody_can_have_cast_is_no_promise() -> None:
+def test_impossible_reported_vote_is_refused() -> None:
     async def main() -> None:
         sim = await three_peers()
         rogue = Rogue(sim)
@@ -149,7 +149,7 @@ def test_a_voters_vote_that_nobody_can_have_cast_is_no_promise() -> None:
     run_virtual(main())
 
 
-def test_only_its_leader_calls_to_an_attempt_and_only_a_limited_number_ahead() -> None:
+def test_only_the_leader_can_call_an_attempt_and_the_jump_is_bounded() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(3), seed=1)
         sim.training_s = lambda: 1000.0
@@ -169,7 +169,7 @@ def test_only_its_leader_calls_to_an_attempt_and_only_a_limited_number_ahead() -
     run_virtual(main())
 
 
-def test_a_peer_far_behind_in_attempts_comes_to_the_others() -> None:
+def test_peer_far_behind_in_attempts_catches_up_with_the_others() -> None:
     async def main() -> None:
         sim = await three_peers()
         for number in (0, 1):
@@ -182,7 +182,7 @@ def test_a_peer_far_behind_in_attempts_comes_to_the_others() -> None:
     run_virtual(main())
 
 
-def test_a_leader_that_lives_and_hangs_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_but_hanging_leader_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
     hung: list[str] = []
     reduce = leading.reduce
 
@@ -208,7 +208,7 @@ def test_a_leader_that_lives_and_hangs_is_left(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize(("peers", "private"), [(2, (1,)), (3, (1, 2))])
-def test_peers_that_give_nothing_do_not_stop_the_rounds(peers: int, private: tuple[int, ...]) -> None:
+def test_non_contributors_do_not_stop_the_rounds(peers: int, private: tuple[int, ...]) -> None:
     async def main() -> None:
         sim = Simulation(make_charter(peers), seed=1)
         for number in range(peers):
@@ -281,7 +281,7 @@ def test_a_mean_of_too_few_members_is_not_committed_where_states_cross_borders()
     run_virtual(main())
 
 
-def test_a_witness_that_was_asked_about_rounds_that_are_far_still_votes() -> None:
+def test_witness_still_votes_after_requests_for_far_future_rounds() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(2, witnesses=(peer_identity(9).peer_id,)), seed=1)
         await sim.start_witness(9)

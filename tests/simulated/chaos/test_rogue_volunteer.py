@@ -1,4 +1,4 @@
-"""One volunteer sends whatever its own key can sign, and the run goes on."""
+"""Tests that the run continues when one volunteer sends whatever its own key can sign."""
 
 from collections.abc import Callable
 from typing import Any
@@ -44,7 +44,7 @@ JOINS: dict[str, Callable[[Context], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("fault", JOINS)
-def test_a_join_that_would_spoil_the_roster_gets_no_seat(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_that_would_invalidate_the_roster_is_left_out(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         sim, rogue = await with_rogue()
         honest = follow.make_signed_join

@@ -24,10 +24,12 @@ SEEDS = 130
 IN_CI = range(5, 15)
 PER_TEST = 5
 FOUND = (*faults.UNSTREAMED, 31)
-"""Further seeds, each of which has found a fault: an owner that failed when its heir had just made its result; a value
-that was proposed again and had the votes of more electors than it has seats; a newcomer that stayed one round behind a
-quick elector that was alone; the last peer of a region, which cannot be dialled and whose sum no owner would take;
-a peer that never caught up with rounds that follow each other without a pause.
+"""Regression seeds, each of which has found a bug.
+
+The bugs involved an owner that failed just after its replacement had made the result; a value that was proposed
+again with more voters than participants; a newcomer that stayed one round behind a fast lone voter; the last peer of
+a region, which was not dialable and whose sum no owner accepted; and a peer that never caught up with back-to-back
+rounds.
 """
 
 
@@ -45,7 +47,7 @@ def test_a_schedule_that_once_failed_does_not_fail_again(seed: int) -> None:
 
 
 @pytest.mark.parametrize("offset", long_after(1, (0, 3, 5, 31, 48, 662)))
-def test_schedules_with_rounds_by_the_clock_keep_one_state_and_recover(offset: int) -> None:
+def test_schedules_with_timed_rounds_keep_one_state_and_recover(offset: int) -> None:
     assert play(schedules.CLOCKED + offset).rounds >= faults.MORE_ROUNDS
 
 
@@ -67,11 +69,11 @@ def test_schedules_with_late_threads_end_on_one_chain(offset: int) -> None:
 @LONG
 @pytest.mark.skipif(not has_history(), reason="the sources of earlier releases come from git")
 @pytest.mark.parametrize("offset", range(4))
-def test_a_run_that_an_earlier_release_left_in_the_middle_of_a_vote_goes_on(offset: int) -> None:
+def test_run_that_an_earlier_release_left_mid_vote_resumes(offset: int) -> None:
     assert play(schedules.UPGRADED + offset).rounds >= faults.MORE_ROUNDS
 
 
-def test_the_seeds_of_ci_draw_what_found_writes_and_its_parts() -> None:
+def test_ci_seeds_cover_the_settings_that_found_writes_and_mixes_of_them() -> None:
     async def charters() -> list[Charter]:
         return [Schedule(seed, print).sim.charter for seed in IN_CI]
 
@@ -97,7 +99,7 @@ def test_a_seed_means_the_same_run_in_every_process() -> None:
     assert len(texts) == 1
 
 
-def test_what_fails_is_printed_with_the_command_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_is_printed_with_the_command_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(faults, "RECOVERY_LIMIT_S", 0.0)
     with pytest.raises(AssertionError, match="no progress") as failure:
         play(12)
@@ -105,7 +107,7 @@ def test_what_fails_is_printed_with_the_command_that_replays_it(monkeypatch: pyt
     assert f"PYTHONHASHSEED={hash_seed} python -m tests.simulated.chaos.schedules --seed 12 -v" in str(failure.value)
 
 
-def test_a_schedule_without_an_end_fails_with_its_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_schedule_fails_with_its_command(monkeypatch: pytest.MonkeyPatch) -> None:
     async def loop(_schedule: Schedule) -> Outcome:
         while True:  # noqa: ASYNC110 - it must not end
             await asyncio.sleep(0)
@@ -116,7 +118,7 @@ def test_a_schedule_without_an_end_fails_with_its_command(monkeypatch: pytest.Mo
         play(12)
 
 
-def test_no_end_is_what_is_said_when_its_alarm_breaks_something_else() -> None:
+def test_timeout_is_reported_even_if_its_alarm_causes_another_error() -> None:
     with pytest.raises(OverdueError, match=r"no end after 0\.1 s"), at_most(0.1):
         try:
             while True:

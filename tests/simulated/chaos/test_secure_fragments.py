@@ -79,7 +79,7 @@ class Swarm(Simulation):
         self.position = Counter[int]()
         """Each peer's next batch."""
         self.opened: dict[tuple[int, bytes], np.ndarray] = {}
-        """By round and roster, how often each batch is in the updates that were spent."""
+        """How often each batch occurs in spent updates (those whose self-mask is revealed), by round and roster."""
         self.doomed: dict[int, int] = {}
         """By round, a peer that dies when it has noted its update as spent. The others reveal their self-masks."""
 
@@ -151,7 +151,7 @@ def test_the_sum_after_a_failed_one_has_nothing_of_the_spent_updates(layout: Lay
 
 
 @pytest.mark.parametrize("is_back_at_once", lab_after(1, [False, True]))
-def test_a_restarted_loop_that_repeats_its_batch_gives_it_to_no_later_sum(is_back_at_once: bool) -> None:
+def test_batch_repeated_by_a_restarted_trainer_enters_no_later_sum(is_back_at_once: bool) -> None:
     """A record without updates ends the spent round. The loop returns before it, or in the next fragment's round."""
 
     async def main() -> None:
@@ -171,7 +171,7 @@ def test_a_restarted_loop_that_repeats_its_batch_gives_it_to_no_later_sum(is_bac
     run_virtual(main())
 
 
-def test_a_restarted_loop_repeats_nothing_when_only_other_fragments_have_changed() -> None:
+def test_repeated_batch_is_also_dropped_when_only_other_fragments_have_changed() -> None:
     async def main() -> None:
         swarm = Swarm(4)
         swarm.scores = dict.fromkeys(range(3), lambda _: 2.0 if swarm.committed(0) == 3 else 1.0)

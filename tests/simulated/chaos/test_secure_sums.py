@@ -1,7 +1,7 @@
-"""Secure sums in a simulated swarm: exact, equal everywhere, and safe if any peer dies in any phase.
+"""Tests that secure sums in a simulated swarm are exact, equal everywhere, and safe if a peer dies in any phase.
 
-A tap on the wire sees every frame. Under any faults it demands: no self-mask before all givers of its sum have given
-their word, one sum for every self-mask, and parts that tell nothing of the update they hide.
+A tap on the network sees every frame. The tests demand that no self-mask is revealed before all contributors have
+acknowledged its sum, that each self-mask belongs to one sum, and that masked parts look uniformly random.
 """
 
 import asyncio
@@ -170,7 +170,7 @@ def test_a_death_in_any_phase_costs_at_most_an_update(
     spent = watch_spending(monkeypatch)
 
     async def main() -> None:
-        sim = Simulation(wide_charter(across), seed=5, rounds=3)  # four to a region: three that are left make a sum
+        sim = Simulation(wide_charter(across), seed=5, rounds=3)  # four peers a region, so three survivors suffice
         await started(sim, WIDE_PEERS)
         await sim.until_round(1)
         tap = Tap(sim, kind, sim.peers[1].id, nth)
@@ -213,7 +213,7 @@ def watch_spending(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]
 
 
 @pytest.mark.parametrize("seed", long_after(1, [11, 12]))
-def test_peers_that_die_and_come_back_by_seed(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_deaths_and_restarts_never_reuse_a_spent_update(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     watch_spending(monkeypatch)
 
     async def main() -> None:
@@ -264,7 +264,7 @@ def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch
     run_virtual(main())
 
 
-def test_what_a_gate_keeps_from_everybody_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_update_denied_by_its_gate_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A gate keeps an update back, as with a spent privacy budget. The others sum without it in the first attempt, and
     the denial is on record.
     """
@@ -300,7 +300,7 @@ def test_what_a_gate_keeps_from_everybody_is_not_waited_for(monkeypatch: pytest.
 
 
 def test_a_leader_that_signs_two_rosters_gets_no_self_mask(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Half of its guests get a roster without one of the joins: no sum of either is ever opened."""
+    """Some followers get a roster that lacks one join, so no sum of either roster is ever opened."""
 
     async def main() -> None:
         sim = Simulation(wide_charter(True), seed=17, rounds=2)
@@ -338,7 +338,7 @@ def test_a_leader_that_signs_two_rosters_gets_no_self_mask(monkeypatch: pytest.M
     run_virtual(main())
 
 
-def test_a_region_with_too_few_members_gives_nothing_and_the_others_go_on() -> None:
+def test_region_with_too_few_members_contributes_nothing_and_the_others_continue() -> None:
     async def main() -> None:
         sim = Simulation(charter(False), seed=7, rounds=2)
         for number in range(PEERS):
@@ -385,7 +385,7 @@ def test_a_region_in_which_nobody_can_be_dialled_keeps_its_updates(across: bool)
     run_virtual(main())
 
 
-def test_clipped_updates_come_with_the_next_ones() -> None:
+def test_clipped_part_of_an_update_is_carried_into_later_rounds() -> None:
     """Ranges far too small at first: they grow with the mean, and nothing is lost on the way (error feedback)."""
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Rounds of models whose vectors take minutes: every part counts, with the deadlines that `charter new` writes."""
+"""Tests that every part counts under the deadlines of `charter new`, even if sending a vector takes minutes."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Faults that strike while a sum is in a thread's hands."""
+"""Tests of faults that strike while a worker thread is processing a sum."""
 
 import msgspec
 import pytest
@@ -11,7 +11,7 @@ from tests.simulated.chaos.test_speakers import WHERE
 from tests.simulation import Simulation, make_charter
 
 
-def test_an_heir_makes_the_result_from_the_sum_that_it_was_closing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fallback_owner_computes_the_result_from_the_sum_it_was_closing(monkeypatch: pytest.MonkeyPatch) -> None:
     pass_up = Owner._pass_up
     struck = list[tuple[Owner, int]]()
 

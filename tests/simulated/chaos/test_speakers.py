@@ -1,4 +1,4 @@
-"""Only the owner of a chunk in a region speaks for that region, however early another peer tries."""
+"""Tests that only a chunk's owner in a region can send that region's sum, however early another peer tries."""
 
 from collections.abc import Callable
 
@@ -29,7 +29,7 @@ def nothing(reduction: Reduction, chunk: int, victims: bytes) -> wire.GetReduced
 
 
 async def speak_for_all(reduction: Reduction, word: Word) -> None:
-    """Sends such a sum to every owner abroad, for each chunk that another peer owns in this region."""
+    """Send `word`'s frame to the other regions' owners, for each chunk that another peer owns in this region."""
     roster = reduction.roster
     plan = reduction.plan
     attempt = reduction._attempt
@@ -53,7 +53,7 @@ async def speak_for_all(reduction: Reduction, word: Word) -> None:
 
 
 @pytest.mark.parametrize("word", [forged_sum, nothing])
-def test_a_member_that_speaks_first_for_its_region_changes_nothing(word: Word, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_early_sum_from_a_non_owner_changes_nothing(word: Word, monkeypatch: pytest.MonkeyPatch) -> None:
     honest = Reduction.run
     rogue = peer_identity(ROGUE).peer_id
     spoken: list[int] = []

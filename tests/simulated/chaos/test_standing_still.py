@@ -1,4 +1,4 @@
-"""No callback of a peer's event loop goes through a whole vector at once: others would take the peer for dead."""
+"""Tests that no event loop callback processes a whole vector at once, which would make the peer seem dead."""
 
 import asyncio
 import gc
@@ -33,7 +33,7 @@ from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 
 ROUNDS = 10
 ELEMENTS = 64 * 2**20
-"""So many that the limit is well above one turn of a long pass, which takes the same time for every size."""
+"""Large enough that the limit is well above one slice of a long pass, whose duration is the same at any size."""
 CHUNK_ELEMENTS = 131_072
 LIMIT_S = 0.05 * ELEMENTS / (256 * 2**20)
 """50 ms for a vector of a gigabyte, in proportion."""
@@ -106,7 +106,7 @@ def test_no_callback_of_a_round_grows_with_the_vector() -> None:
 
 
 @LONG
-def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
+def test_base_is_sent_to_the_trainer_without_blocking_the_loop(tmp_path: Path) -> None:
     """This holds for every base, and later messages stay behind it."""
     rules = SimpleNamespace(charter=SimpleNamespace(lr_decay=RateDecay()), lr_decay=RateDecay(), epoch=0)
     rules.scoring_round = 0

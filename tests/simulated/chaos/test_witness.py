@@ -1,4 +1,4 @@
-"""A vote-only witness: with it two electors survive one death, at any instant of a round."""
+"""Tests that a witness, which only votes, lets two voting peers survive one death at any moment of a round."""
 
 import asyncio
 
@@ -26,7 +26,7 @@ async def begin(sim: Simulation) -> None:
 
 @pytest.mark.parametrize("victim", [0, 1])
 @pytest.mark.parametrize("frame", long_after(5, sorted(range(1, 40, 3), key=lambda frame: frame % 9)))
-def test_two_electors_and_a_witness_survive_one_death(victim: int, frame: int) -> None:
+def test_two_voting_peers_and_a_witness_survive_one_death(victim: int, frame: int) -> None:
     async def main() -> None:
         sim = make_swarm(witness=True)
         await begin(sim)
@@ -53,7 +53,7 @@ def test_two_electors_and_a_witness_survive_one_death(victim: int, frame: int) -
     run_virtual(main())
 
 
-def test_without_a_witness_they_do_not() -> None:
+def test_two_voting_peers_without_a_witness_stall_after_one_death() -> None:
     async def main() -> None:
         sim = make_swarm(witness=False)
         await begin(sim)
@@ -69,7 +69,7 @@ def test_without_a_witness_they_do_not() -> None:
     run_virtual(main())
 
 
-def test_a_witness_that_dies_forgets_nothing_and_is_not_needed_by_two() -> None:
+def test_witness_is_not_needed_by_two_peers_and_votes_again_after_a_restart() -> None:
     async def main() -> None:
         sim = make_swarm(witness=True)
         await begin(sim)

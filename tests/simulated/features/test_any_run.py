@@ -1,4 +1,4 @@
-"""Auxiliary peers and steering work in every run: under secure sums too, and with any rule for when a round is due."""
+"""Tests that auxiliary peers and steering work in every kind of run, including with secure sums or untimed rounds."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -108,10 +108,10 @@ def test_members_under_secure_sums_raise_the_rate_roll_back_and_finish(
     run_virtual(main())
 
 
-def test_an_auxiliary_peer_owns_chunks_of_secure_sums_and_gets_masked_parts_only(
+def test_auxiliary_peer_owns_chunks_of_secure_sums_and_sees_only_masked_parts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Every trainer gives the same number in every place, so a part without masks would have few different words."""
+    """All updates are constant, so an unmasked part would contain few distinct 16-bit values."""
     monkeypatch.setattr(FakeTrainer, "made", _constant(FakeTrainer.made))
 
     async def main() -> None:
@@ -147,7 +147,7 @@ def _constant(made: Callable[[FakeTrainer, Head], Update]) -> Callable[[FakeTrai
     return constant
 
 
-def test_a_member_that_is_ten_times_slower_is_in_every_secure_sum_and_the_wait_names_it() -> None:
+def test_ten_times_slower_member_is_in_every_secure_sum_and_named_in_the_wait() -> None:
     async def main() -> None:
         sim = Simulation(secure(ceiling_s=5.0), seed=1)
         for number in MEMBERS:
@@ -163,7 +163,7 @@ def test_a_member_that_is_ten_times_slower_is_in_every_secure_sum_and_the_wait_n
     run_virtual(main())
 
 
-def test_the_third_member_dies_after_its_self_mask_and_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_recovers_when_the_third_member_dies_after_spending_its_update(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may give nothing more to that round, and two members make no sum. A record without updates ends the round."""
     spent = watch_spending(monkeypatch)
 
@@ -186,7 +186,7 @@ def test_the_third_member_dies_after_its_self_mask_and_returns(monkeypatch: pyte
     run_virtual(main())
 
 
-def test_a_trainer_that_repeats_its_spent_update_after_a_record_without_updates_gives_it_to_no_sum(
+def test_spent_update_repeated_after_an_empty_record_enters_no_sum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A restarted trainer draws the same batches, and such a record leaves the base as it was."""
@@ -211,7 +211,7 @@ def test_a_trainer_that_repeats_its_spent_update_after_a_record_without_updates_
     run_virtual(main())
 
 
-def test_a_member_is_cut_off_with_the_only_vote_for_a_secure_sum_and_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_recovers_when_the_only_voter_for_a_secure_sum_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     """The others give that value up, and this member has no second update for the round."""
     watch_spending(monkeypatch)
 
@@ -240,7 +240,7 @@ def test_a_member_is_cut_off_with_the_only_vote_for_a_secure_sum_and_returns(mon
     run_virtual(main())
 
 
-def test_an_update_without_tokens_is_not_the_third_of_a_secure_sum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_update_without_tokens_does_not_count_towards_a_secure_sums_minimum(monkeypatch: pytest.MonkeyPatch) -> None:
     """Everybody knows that it is zero, so each of the other two members could subtract its own update."""
     spent = watch_spending(monkeypatch)
     made = FakeTrainer.made
@@ -263,7 +263,7 @@ def test_an_update_without_tokens_is_not_the_third_of_a_secure_sum(monkeypatch: 
 
 
 @LONG
-def test_an_auxiliary_newcomer_gets_a_seat_in_rounds_that_are_quicker_than_its_questions() -> None:
+def test_auxiliary_newcomer_joins_the_roster_even_if_rounds_are_very_fast() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(3), seed=1)
         for number in MEMBERS:
@@ -277,7 +277,7 @@ def test_an_auxiliary_newcomer_gets_a_seat_in_rounds_that_are_quicker_than_its_q
     run_virtual(main())
 
 
-def test_a_rollback_to_round_0_is_refused_if_that_state_has_been_discarded_since_the_plan() -> None:
+def test_rollback_to_round_0_is_refused_if_its_state_was_discarded_after_planning() -> None:
     async def main() -> None:
         sim = await started(without_older_peers(make_charter(3)))
         await sim.until_round(2)
@@ -374,7 +374,7 @@ def test_a_join_of_an_earlier_release_is_told_to_upgrade() -> None:
     run_virtual(main())
 
 
-def test_a_trainer_that_repeats_its_spent_update_after_a_rejected_round_gives_it_to_no_sum(
+def test_spent_update_repeated_after_a_rejected_round_enters_no_sum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     spent = watch_spending(monkeypatch)
@@ -394,7 +394,7 @@ def test_a_trainer_that_repeats_its_spent_update_after_a_rejected_round_gives_it
     run_virtual(main())
 
 
-def test_more_text_without_an_auxiliary_peer_is_copied_by_hand_or_refused() -> None:
+def test_corpus_upload_without_an_auxiliary_peer_is_manual_or_refused() -> None:
     """Only runs with `round_seconds` are sure to have a server that takes it."""
 
     async def main(charter: Charter) -> Outcome:

@@ -1,4 +1,4 @@
-"""Newcomers arrive while rounds go on, and no peer trains on a base that it knows to be stale."""
+"""Tests that newcomers catch up while rounds continue, and that no peer trains on a base it knows to be stale."""
 
 import asyncio
 from collections import Counter
@@ -101,7 +101,7 @@ def test_a_peer_waits_for_the_state_of_a_verified_record_and_does_not_train(
         run_virtual(main())
 
 
-def test_donors_include_voters_and_auxiliary_peers_and_in_time_everybody() -> None:
+def test_sources_include_voters_auxiliary_peers_and_eventually_everybody() -> None:
     peers = [peer_identity(number).peer_id for number in range(20)]
     entry = wire.Announcement("", peers[0], "", b"", (), 1, 0, 0.0, "training", 0.0, False, ())
     known = {peer: replace(entry, dialable=number < 8) for number, peer in enumerate(peers)}

@@ -1,4 +1,7 @@
-"""Audits between real engines. A sequence's gradient is a random vector, and an update is the sum of some."""
+"""Tests of spot checks between real engines.
+
+The model is a stand-in: a sequence's gradient is a random vector, and an update is the sum of such gradients.
+"""
 
 import asyncio
 import math
@@ -54,7 +57,7 @@ def gradient(start: int) -> np.ndarray:
 
 
 class Text:
-    """Each sequence spells its own place."""
+    """A corpus in which each sequence encodes its own offset."""
 
     def shard_bytes(self, corpus: str, shard: int) -> int:
         return 0 if shard else 2**40
@@ -101,7 +104,7 @@ class Pc:
 
 
 class Town:
-    """Peer 0 is the server."""
+    """A simulated run in which peer 0 is the server, and the other peers are volunteers' PCs."""
 
     def __init__(self) -> None:
         self.sim = Simulation(charter())
@@ -144,7 +147,7 @@ class Town:
 
 
 def play(story: Callable[[Town], Awaitable[None]], share: float = 2.0) -> None:
-    """These rounds have so few tokens that the usual share would pay for hardly any audit."""
+    """Run a scenario with a raised budget share, because the usual one would pay for hardly any spot check here."""
 
     async def main() -> None:
         await story(town := Town())
@@ -176,7 +179,7 @@ def test_weight_and_votes_are_earned_lost_and_earned_again() -> None:
 
 @LONG
 @pytest.mark.parametrize("fault", ["slanders", "nan", "torn", "hangs"])
-def test_a_household_of_broken_auditors_fails_nobody_and_delays_no_round(fault: str) -> None:
+def test_household_of_broken_checkers_fails_nobody_and_delays_no_round(fault: str) -> None:
     async def story(town: Town) -> None:
         await town.start("", "", "", fault, fault)
         ids = [town.sim.peers[number].id for number in (4, 5)]
@@ -221,13 +224,13 @@ def test_a_restarted_server_takes_its_verdicts_from_the_records() -> None:
 
 @LONG
 @pytest.mark.parametrize(("pcs", "audits"), [(3, range(1)), (5, range(2, 4))])
-def test_audits_keep_to_their_share_and_leave_three_friends_alone(pcs: int, audits: range) -> None:
+def test_spot_checks_keep_to_their_budget_and_skip_a_run_of_three(pcs: int, audits: range) -> None:
     async def story(town: Town) -> None:
         await town.start("boasts", *[""] * (pcs - 1))
         await town.after(15)
         assert len(town.sim.peers[0].of(events.Audited)) in audits
         assert (town.weights()[0] == 1) == (pcs > 3)
-        with pytest.raises((StreamLostError, ProtocolError)):  # a volunteer is no examiner
+        with pytest.raises((StreamLostError, ProtocolError)):  # only the coordinator may ask for a claim
             await town.sim.peers[2].engine.caller.ask(town.sim.peers[1].id, wire.GetClaim(9), wire.Claim, 2**20, 5)
 
     play(story, coordinator.BUDGET_SHARE)

@@ -1,4 +1,4 @@
-"""Contiguous fragments that look nothing like each other, and rounds of more chunks than one turn takes."""
+"""Tests of contiguous fragments with very different update sizes, and of rounds with many chunks."""
 
 import asyncio
 from collections.abc import Callable
@@ -55,7 +55,7 @@ def means(
         return run_virtual(main())
 
 
-def test_a_lone_peer_that_wakes_idle_layers_counts_in_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lone_peer_that_trains_previously_idle_layers_counts_in_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the first of ten fragments is busy, until one peer brings the tokens of the last."""
 
     def size(number: int, peer: int) -> float:
@@ -79,7 +79,7 @@ def test_each_fragment_of_a_secure_sum_has_its_own_ranges(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("rule", [GUARDED, SECURE])
-def test_a_round_of_many_turns_survives_an_owner_with_few_events(
+def test_round_of_many_chunks_survives_an_owners_death_with_few_events(
     monkeypatch: pytest.MonkeyPatch, rule: Aggregation
 ) -> None:
     monkeypatch.setattr("swarm.vector.threads._MIN_PIECE", 2**20)

@@ -1,4 +1,4 @@
-"""Voters are spread over IP addresses, so that no household's power cut stops the run."""
+"""Tests that voters are spread over IP addresses, so that a power cut in one household does not stop the run."""
 
 import asyncio
 import dataclasses
@@ -26,7 +26,7 @@ def charter(*, spread: bool = True) -> Charter:
 
 
 @pytest.mark.parametrize("spread", [True, False])
-def test_rounds_go_on_when_the_household_of_the_oldest_pcs_loses_power(spread: bool) -> None:
+def test_spread_voters_survive_a_power_cut_in_the_oldest_household(spread: bool) -> None:
     async def main() -> None:
         sim = await home_run(2, behind_nat={2}, charter=charter(spread=spread))
         sim.network.households = {sim.peers[number].id: 1 for number in (1, 2)}
@@ -75,7 +75,7 @@ def test_a_large_run_survives_the_loss_of_its_server_and_another_voter() -> None
         ([""] * 2 + ["nat"] * 8, [], "012"),
     ],
 )
-def test_the_choice(kinds: list[str], groups: list[tuple[int, ...]], chosen: str) -> None:
+def test_committee_is_spread_over_households(kinds: list[str], groups: list[tuple[int, ...]], chosen: str) -> None:
     roster = roster_of(*kinds)
     roster = dataclasses.replace(roster, sites=sites_of(Run(charter()), roster.participants, groups))
     assert "".join(participant.peer for participant in choose_committee(roster, ())) == chosen
@@ -96,5 +96,5 @@ def test_a_roster_with_impossible_groups_is_refused(groups: list[tuple[int, ...]
         ("/dns/example.org/tcp/1", ["2a00:1:1:1::1", "2a00:1:1:2::1", "2a00:1:1:1:9::9"], ((1, 3),)),
     ],
 )
-def test_groups_by_address(own: str, hosts: list[str], groups: tuple[tuple[int, ...], ...]) -> None:
+def test_peers_are_grouped_by_ip_address(own: str, hosts: list[str], groups: tuple[tuple[int, ...], ...]) -> None:
     assert group_by_address({str(number): host for number, host in enumerate(hosts, 1)}, "0", [own]) == groups

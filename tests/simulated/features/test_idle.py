@@ -1,4 +1,4 @@
-"""A peer whose trainer is idle, like a gateway without a job, keeps seat and vote and holds no round up."""
+"""Tests that a peer with an idle trainer, such as a gateway without a job, keeps voting and delays no round."""
 
 import asyncio
 from unittest.mock import patch
@@ -73,7 +73,7 @@ def test_a_long_load_holds_the_run_up_only_once() -> None:
 
 @pytest.mark.parametrize("number", lab_after(1, range(4)))
 @pytest.mark.parametrize("after_s", lab_after(2, [2.9, 1.7, 0.1, 1.0, 2.3]))
-def test_a_job_dies_and_a_slower_one_comes_at_any_time_of_a_round(number: int, after_s: float) -> None:
+def test_slower_job_can_replace_a_dead_one_at_any_time_in_a_round(number: int, after_s: float) -> None:
     async def main() -> None:
         rule = SecureSum(block_elements=64, initial_rms=0.1)
         charter = make_charter(4, members=4, aggregation=rule, regions=REGIONS[:1])

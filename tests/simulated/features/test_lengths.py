@@ -1,4 +1,4 @@
-"""The limits on means cost an honest run nothing, and hold against a majority of broken trainers and a slow fault."""
+"""Tests that the limits on the length of means never hinder an honest run, but do contain broken peers."""
 
 from collections.abc import Callable, Sequence
 
@@ -53,7 +53,7 @@ def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled(outer: Outer) -> N
 
 
 @LAB
-def test_the_same_run_with_an_idle_contiguous_fragment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_honest_run_with_an_idle_contiguous_fragment_stays_within_the_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     def contiguous(charter: Charter) -> Charter:
         return with_needs(replace(charter, training=replace(charter.training, fragment_layout="contiguous")))
 
@@ -84,7 +84,7 @@ class Bent(Walker):
         return float(np.mean(np.abs(context(fleet.sim, 0).head.base_N[:] - self.goal_N)))
 
 
-def test_peers_are_not_named_for_one_round_of_useless_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_round_of_useless_updates_does_not_mark_peers_as_broken(monkeypatch: pytest.MonkeyPatch) -> None:
     useless: set[int] = set()
 
     async def main() -> None:
@@ -112,7 +112,7 @@ def test_peers_are_not_named_for_one_round_of_useless_updates(monkeypatch: pytes
         *(pytest.param(kind, marks=LAB) for kind in BENDS),
     ],
 )
-def test_six_broken_peers_beside_five_leave_one_model_that_learns(kinds: str) -> None:
+def test_model_still_learns_with_six_broken_and_five_honest_peers(kinds: str) -> None:
     faults = dict(zip(BROKEN, kinds.split() * 6, strict=False))
 
     async def main() -> None:
@@ -144,7 +144,7 @@ def test_six_broken_peers_beside_five_leave_one_model_that_learns(kinds: str) ->
                     assert not owned(sim, number)
             for number in (0, *HONEST):
                 assert named(sim, number) == fault.struck
-                # Guards cannot tell a majority of noise, as long as honest updates, from those. It only slows the run.
+                # Guards cannot detect a majority of noise with the honest updates' length. It only slows the run.
                 assert warned(sim, number, "left out as broken") == (kinds not in ("noise", "means"))
             await end(sim)
 

@@ -1,4 +1,4 @@
-"""The adaptive outer schedule in real nodes: through the fade, under a quality floor, and against a wrong leader."""
+"""Tests of the adaptive outer schedule in real nodes: during its fade, under a quality floor, with a wrong leader."""
 
 import asyncio
 from itertools import pairwise
@@ -40,7 +40,7 @@ async def amend(sim: Simulation, **tables: dict[str, int]) -> None:
 
 
 @LONG
-def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jump(
+def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jump(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The trainers descend a quadratic with noise, at a rate that decays."""
@@ -129,7 +129,7 @@ def test_a_quality_floor_does_not_reject_the_same_momentum_for_ever() -> None:
     run_virtual(main())
 
 
-def test_no_step_of_a_leaders_own_choice_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outer_step_chosen_by_the_leader_itself_is_not_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         sim = await swarm({}, adaptive(make_charter(3)))
         await sim.until_round(2)

@@ -1,4 +1,4 @@
-"""Observers on the in-memory network: the answers to observers and strangers, and that no update leaves."""
+"""Tests of what peers show to observers and strangers, and that no update is among it."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
@@ -54,7 +54,7 @@ FORBIDDEN = [
 
 
 class Watched:
-    """A door that shows the records of a run of three rounds, and a caller that watches it."""
+    """A server that shows the records of a run of three rounds, and a client that observes it."""
 
     def __init__(self, simulation: Simulation, label: Label = Label.OPEN, head: int = 3) -> None:
         self.run = Run(simulation.charter)
@@ -162,7 +162,7 @@ def test_an_observer_sees_verified_records_and_figures() -> None:
 
 @pytest.mark.parametrize("role", ["observer", "stranger"])
 @pytest.mark.parametrize("request_", FORBIDDEN, ids=lambda request: type(request).__name__)
-def test_an_observer_gets_nothing_that_training_made(request_: wire.Frame, role: str) -> None:
+def test_observer_gets_no_training_results(request_: wire.Frame, role: str) -> None:
     async def main() -> None:
         simulation = Simulation(make_charter(3), rounds=1)
         await simulation.start(0)
@@ -180,7 +180,7 @@ def test_an_observer_gets_nothing_that_training_made(request_: wire.Frame, role:
 
 
 @pytest.mark.parametrize("role", ["peer", "observer"])
-def test_an_observer_has_no_seat_in_a_round_and_no_place_in_the_directory(role: Literal["peer", "observer"]) -> None:
+def test_observer_can_neither_join_a_round_nor_announce_itself(role: Literal["peer", "observer"]) -> None:
     run = Run(make_charter(3))
     shown = credentials(run.charter, role=role)
     join = wire.Join(
@@ -223,7 +223,7 @@ def test_an_observer_has_no_seat_in_a_round_and_no_place_in_the_directory(role: 
 
 
 def test_only_an_observer_with_a_passport_is_let_through_to_peers_behind_relays() -> None:
-    """Peers behind relays have doors of their own, which tests/unit/net/test_relayed.py checks."""
+    """Peers behind relays do their own admission checks, which tests/unit/net/test_relayed.py covers."""
 
     async def script(door: Watched) -> None:
         asked = wire.RelayTo(peer_identity(2).peer_id)
@@ -239,8 +239,8 @@ def test_only_an_observer_with_a_passport_is_let_through_to_peers_behind_relays(
     watching(script)
 
 
-def test_a_passport_of_a_peer_is_served_like_one() -> None:
-    """The refusal above is the role's, not the identity's."""
+def test_same_identity_with_a_peer_passport_is_served_as_a_peer() -> None:
+    """Shows that the refusals above depend on the passport's role, and not on the identity."""
 
     async def script(door: Watched) -> None:
         stream = await door.caller(credentials(door.run.charter, role="peer")).open(
@@ -265,7 +265,7 @@ def test_a_members_run_tells_a_stranger_why_it_sees_little() -> None:
     watching(script)
 
 
-def test_an_open_run_shows_strangers_all_but_who_sent_to_whom() -> None:
+def test_open_run_shows_strangers_everything_except_traffic_between_peers() -> None:
     charter = replace(make_charter(3), admission=Admission(kind="open"))
 
     async def script(door: Watched) -> None:
@@ -288,7 +288,7 @@ def test_the_loss_on_private_data_is_not_published() -> None:
     watching(script, label=Label.PRIVATE)
 
 
-def test_who_asks_too_often_is_told_to_wait() -> None:
+def test_client_that_asks_too_often_is_told_to_wait() -> None:
     async def script(door: Watched) -> None:
         caller = door.caller(credentials(door.run.charter))
         answers: list[str] = []
@@ -305,7 +305,7 @@ def test_who_asks_too_often_is_told_to_wait() -> None:
     watching(script)
 
 
-def test_a_record_that_does_not_hold_is_not_taken() -> None:
+def test_invalid_record_is_not_accepted() -> None:
     async def script(door: Watched) -> None:
         shown = credentials(door.run.charter)
 
@@ -338,7 +338,7 @@ def test_a_record_that_does_not_hold_is_not_taken() -> None:
         {"round": 2**90},
     ],
 )
-def test_figures_that_cannot_be_are_refused(changes: dict[str, Any]) -> None:
+def test_impossible_figures_are_refused(changes: dict[str, Any]) -> None:
     summary = wire.Summary(
         run_id="",
         at=1.0,

@@ -1,4 +1,4 @@
-"""The chain that an observer follows: through amendments, rejections and restarts, and never a false chain."""
+"""Tests that an observer follows the chain through amendments, rejections and restarts, and refuses false chains."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -56,7 +56,7 @@ class Watching:
         assert not await self.follow(giving(records_of(sim, number)))
 
     async def until_level(self, sim: Simulation, number: int) -> None:
-        """Asks until there is nothing to ask."""
+        """Ask peer `number` for records until the observer has reached that peer's head."""
         for _ in range(20):
             await self.ask(sim, number)
             if self.chain.position.digest == sim.decided(number, sim.committed(number)).digest:
@@ -100,7 +100,7 @@ def test_amended_rules_are_followed() -> None:
     played(script, make_charter(3))
 
 
-def test_a_rejected_round_says_so_and_counts_nobody() -> None:
+def test_rejected_round_is_shown_with_its_votes_and_no_contributors() -> None:
     def grows(base_N: np.ndarray) -> float:
         return 1.0 / float(np.dot(base_N, base_N))
 
@@ -126,7 +126,7 @@ def restart(sim: Simulation, round_number: int, number: int, *peers: int) -> byt
     return restarts.encode(restarts.sign_restart(SignedRestart(restart=payload), sim.charter, MEMBER_KEYS[0]))
 
 
-def test_a_restart_by_the_founders_is_gone_over_to_whatever_was_seen_before() -> None:
+def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> None:
     """The founders restart the smaller side of a partition, while the observed larger side goes on."""
 
     async def script(sim: Simulation) -> None:
@@ -172,7 +172,7 @@ def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
     played(script, make_charter(3))
 
 
-def test_of_two_sides_of_a_partition_the_heavier_one_is_watched() -> None:
+def test_observer_follows_the_heavier_side_of_a_partition() -> None:
     async def script(sim: Simulation) -> None:
         sim.network.partition([IDS[0], IDS[1]], [IDS[2], IDS[3], IDS[4]])
         await asyncio.sleep(20)
@@ -194,7 +194,7 @@ def test_of_two_sides_of_a_partition_the_heavier_one_is_watched() -> None:
     played(script, msgspec.structs.replace(make_charter(5), quorum=Quorum(kind="available")))
 
 
-def test_what_follows_nothing_is_refused_after_looking_back() -> None:
+def test_records_that_extend_no_known_record_are_refused() -> None:
     async def script(sim: Simulation) -> None:
         await sim.until_round(4)
         watching = Watching(Run(sim.charter))
@@ -213,7 +213,7 @@ def test_what_follows_nothing_is_refused_after_looking_back() -> None:
     played(script, make_charter(3))
 
 
-def test_old_records_are_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_records_are_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(sim: Simulation) -> None:
         await sim.until_round(6)
         watching = Watching(Run(sim.charter))

@@ -1,4 +1,4 @@
-"""The public page of simulated peers: real records, real names on the wire, a ban and a rollback."""
+"""Tests of the public page of a simulated run, with real records, peers' display names, a ban and a rollback."""
 
 import asyncio
 import os
@@ -46,7 +46,7 @@ def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Named:
-    """Gives simulated peers their part in names, as the node process does."""
+    """Runs the service for display names in simulated peers, as the node process does."""
 
     def __init__(self, sim: Simulation, folder: Path) -> None:
         self.sim = sim
@@ -77,7 +77,7 @@ class Named:
             task.cancel()
 
 
-def test_keepers_hold_the_newest_name_of_each_peer_that_has_counted(tmp_path: Path) -> None:
+def test_auxiliary_peers_keep_the_newest_name_of_each_contributor(tmp_path: Path) -> None:
     async def main() -> None:
         sim = await home_run(2, behind_nat={2}, rounds=1)
         await sim.start(3, trains=False)
@@ -109,7 +109,7 @@ def test_keepers_hold_the_newest_name_of_each_peer_that_has_counted(tmp_path: Pa
     run_virtual(main())
 
 
-def test_a_name_bans_only_if_it_fits_one_peer_and_all_keepers_answer(tmp_path: Path) -> None:
+def test_ban_by_name_needs_a_unique_match_and_all_name_keepers_online(tmp_path: Path) -> None:
     async def main() -> None:
         sim = await home_run(3, rounds=1)
         await sim.start(4, trains=False)
@@ -167,7 +167,7 @@ class Copy:
             number += 1
 
 
-def test_a_finished_run_says_so(tmp_path: Path) -> None:
+def test_page_shows_a_finished_run_as_finished(tmp_path: Path) -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=1)
         copy = Copy(sim, tmp_path)

@@ -1,4 +1,4 @@
-"""The public page says so when its source cannot know how far the run is."""
+"""Tests that the public page warns that it may be out of date when its source cannot know the latest round."""
 
 import asyncio
 import json
@@ -48,7 +48,7 @@ async def page_of(sim: Simulation, folder: Path, heard: SourceStatus) -> tuple[d
     return json.loads(made[FIGURES]), made[INDEX].decode()
 
 
-def test_a_page_that_reaches_only_the_bootstrap_node_says_so_and_keeps_its_rounds(tmp_path: Path) -> None:
+def test_page_that_reaches_only_the_bootstrap_node_warns_and_keeps_its_rounds(tmp_path: Path) -> None:
     async def main() -> None:
         sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
         peers = [peer.id for peer in sim.peers.values()]
@@ -72,7 +72,7 @@ def test_a_page_that_reaches_only_the_bootstrap_node_says_so_and_keeps_its_round
     run_virtual(main())
 
 
-def test_a_page_that_reaches_only_a_peer_that_was_off_says_so(tmp_path: Path) -> None:
+def test_page_that_reaches_only_a_partitioned_peer_warns(tmp_path: Path) -> None:
     async def main() -> None:
         sim = Simulation(make_charter(3, regions=REGIONS[:1]))
         late, *others = await asyncio.gather(*map(sim.start, range(3)))
@@ -87,7 +87,7 @@ def test_a_page_that_reaches_only_a_peer_that_was_off_says_so(tmp_path: Path) ->
     run_virtual(main())
 
 
-def test_the_page_of_a_consortiums_own_folder_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_built_from_a_consortiums_run_folder_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     (tmp_path / "run").mkdir()
     files.write(tmp_path / "run/charter.toml", sign_charter(SignedCharter(charter=make_charter(3)), MEMBER_KEYS[0]))

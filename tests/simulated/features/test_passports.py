@@ -60,7 +60,7 @@ def test_volunteers_and_the_server_lose_no_round_in_a_run_that_is_extended() -> 
     run_virtual(main())
 
 
-def test_a_volunteer_that_slept_past_its_passport_and_the_first_end_of_the_run_is_counted_again() -> None:
+def test_volunteer_that_slept_past_its_passports_expiry_counts_in_an_extended_run() -> None:
     async def main() -> None:
         sim = await run_of(40)
         sim.network.partition([sim.peers[3].id], [sim.peers[number].id for number in range(3)])
@@ -79,7 +79,7 @@ def test_a_volunteer_that_slept_past_its_passport_and_the_first_end_of_the_run_i
     run_virtual(main())
 
 
-def test_a_ban_outlasts_renewals_and_starts() -> None:
+def test_ban_outlasts_passport_renewals_and_restarts() -> None:
     async def main() -> None:
         sim = await run_of(90)
         keys = [sim.peers[number].id for number in (2, 3)]
@@ -107,7 +107,7 @@ def test_a_ban_outlasts_renewals_and_starts() -> None:
     run_virtual(main())
 
 
-def test_all_peers_end_with_the_run_and_say_where_the_model_is() -> None:
+def test_all_peers_stop_when_the_run_expires_and_give_the_reason() -> None:
     async def main() -> None:
         sim = await run_of(40, 100.0)
         sim.skipped_s += 40 * DAY_S

@@ -60,7 +60,7 @@ async def signs(at: Visit, name: str = "") -> Outcome:
 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("count", [6, pytest.param(200, marks=LAB)])
-def test_a_proposal_reaches_every_screen_and_the_last_signature_enacts_it(count: int) -> None:
+def test_proposal_reaches_every_peer_and_the_last_signature_enacts_it(count: int) -> None:
     async def main() -> None:
         charter = clocked(make_charter(count, members=count), 300 if count > 100 else 20, kind="majority")
         sim = await started(charter, count, behind_nat=count - 1)

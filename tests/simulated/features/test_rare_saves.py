@@ -1,4 +1,4 @@
-"""A trainer whose vectors exceed the budget of writes saves rarely, and loses nothing but its residual in a crash."""
+"""Tests that a peer whose state exceeds the disk write budget saves rarely, and loses only its residual in a crash."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A founder recovers a run by the clock, and every peer ends on one chain."""
+"""Tests that a founder can recover a run with timed rounds, and that every peer ends on one chain."""
 
 import asyncio
 from collections.abc import Collection
@@ -118,7 +118,7 @@ def test_a_record_whose_state_is_gone_is_given_up() -> None:
     run_virtual(main())
 
 
-def test_a_restart_whose_record_nobody_gives_holds_until_the_next() -> None:
+def test_restart_from_an_unavailable_record_blocks_the_run_until_the_next_restart() -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=1)
         stood = sim.committed(0)
@@ -132,7 +132,7 @@ def test_a_restart_whose_record_nobody_gives_holds_until_the_next() -> None:
     run_virtual(main())
 
 
-def test_peers_behind_nat_alone_cannot_go_on() -> None:
+def test_recovery_fails_if_only_peers_behind_nat_remain() -> None:
     async def main() -> None:
         sim = await home_run(1, behind_nat=[1], rounds=1)
         sim.kill(0)
@@ -186,7 +186,7 @@ def test_of_two_restarts_of_one_term_all_follow_the_same(later_wins: bool) -> No
 
 
 @pytest.mark.parametrize(("kind", "most"), [("committee", 1), ("majority", 6)])
-def test_a_point_long_after_a_restart_is_read_from_few_records(kind: str, most: int) -> None:
+def test_position_long_after_a_restart_is_read_from_few_records(kind: str, most: int) -> None:
     async def main() -> None:
         sim = Simulation(clocked(make_charter(1), 2.0, kind=kind))
         store = (await sim.start(0)).store

@@ -1,4 +1,4 @@
-"""A founder takes a run by the clock back to an earlier round, and every peer ends on one chain."""
+"""Tests that a founder can roll a run with timed rounds back, and that every peer ends on one chain."""
 
 import asyncio
 from collections.abc import Callable
@@ -82,7 +82,7 @@ def ban(sim: Simulation, number: int) -> None:
 
 
 @LONG
-def test_a_run_goes_back_while_half_of_its_peers_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rollback_succeeds_while_half_of_the_peers_are_offline(monkeypatch: pytest.MonkeyPatch) -> None:
     fresh = set[FakeTrainer]()
     begin = FakeTrainer.begin
 
@@ -101,7 +101,7 @@ def test_a_run_goes_back_while_half_of_its_peers_sleep(monkeypatch: pytest.Monke
         restart = await roll_back(sim, 8, or_earlier=True)
         assert (restart.round, restart.peers, restart.undoes) == (6, (sim.peers[0].id,), 14)
         assert sim.decided(0, 7).value.base_digest == old
-        # The sleepers are a quorum of the old committee, and go on by themselves.
+        # The offline peers are a quorum of the old committee, and continue by themselves.
         sim.network.partition(
             [sim.peers[n].id for n in asleep], [p.id for n, p in sim.peers.items() if n not in asleep]
         )
@@ -121,7 +121,7 @@ def test_a_run_goes_back_while_half_of_its_peers_sleep(monkeypatch: pytest.Monke
 
 
 @LONG
-def test_a_peer_that_stopped_while_catching_up_asks_for_no_state_that_was_taken_back() -> None:
+def test_peer_stopped_while_catching_up_requests_no_rolled_back_state() -> None:
     async def main() -> None:
         sim = await long_run(4)
         (late, *_) = {1, 2, 3, 4} - voters(sim, 0)
@@ -143,7 +143,7 @@ def test_a_peer_that_stopped_while_catching_up_asks_for_no_state_that_was_taken_
     run_virtual(main())
 
 
-def test_nothing_that_was_made_on_a_lost_base_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_update_made_on_a_rolled_back_base_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """After one lost round the head is near enough for late updates to be carried."""
     made = FakeTrainer.made
     is_first_time = [True]
@@ -198,7 +198,7 @@ def test_only_sound_states_are_offered_and_exported() -> None:
     run_virtual(main())
 
 
-def test_a_later_signer_delivers_a_rollback_unless_it_would_suspend_a_new_amendment() -> None:
+def test_later_signer_delivers_a_rollback_unless_it_would_suspend_a_new_amendment() -> None:
     async def main() -> None:
         sim = await long_run(1, rounds=5)
         stale = await (await visit(sim)).plan(0)
@@ -217,7 +217,7 @@ def test_a_later_signer_delivers_a_rollback_unless_it_would_suspend_a_new_amendm
 
 
 @LONG
-def test_bans_and_amendments_outlast_two_rollbacks_and_all_processes() -> None:
+def test_bans_and_amendments_outlast_two_rollbacks_and_a_restart_of_all_peers() -> None:
     async def main() -> None:
         sim = await long_run(3, rounds=14)
         banned = min(voters(sim, 0) - {0})
@@ -251,7 +251,7 @@ def test_bans_and_amendments_outlast_two_rollbacks_and_all_processes() -> None:
 def test_a_voter_that_stops_with_the_restart_on_disk_keeps_its_state(
     is_killed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only the voter has state 0, and a third checkpoint replaces it: one at a goodbye, or one before a kill."""
+    """Only the voter has the initial state, which a third checkpoint replaces at a clean stop or before a kill."""
     begin_term = Acceptor.begin_term
     prepare = Restorer.prepare
     is_reached = asyncio.Event()
@@ -315,7 +315,7 @@ def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
 
 
 @pytest.mark.parametrize("wanted", [(0, 3), pytest.param((3, 0), marks=LAB)])
-def test_of_two_rollbacks_at_once_one_wins_and_the_other_says_so(wanted: tuple[int, int]) -> None:
+def test_one_of_two_simultaneous_rollbacks_wins_and_the_other_reports_it(wanted: tuple[int, int]) -> None:
     async def main() -> None:
         sim = await long_run(2, rounds=5)
         founders = [await visit(sim, FOUNDER), await visit(sim, OTHER_FOUNDER)]
@@ -357,7 +357,7 @@ def test_two_rollbacks_on_both_sides_of_a_partition_end_in_one_model(deeper_wins
 
 @LONG
 @pytest.mark.parametrize("trainers", [7, pytest.param(24, marks=LAB)])
-def test_more_peers_than_a_donor_serves_download_the_old_state(trainers: int) -> None:
+def test_more_peers_than_a_source_serves_at_once_all_download_the_old_state(trainers: int) -> None:
     async def main() -> None:
         sim = await long_run(1, rounds=19, round_s=40.0)
         for number in range(2, trainers + 1):
@@ -398,7 +398,7 @@ def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
 
 
 @LONG
-def test_a_small_budget_keeps_hourly_checkpoints_and_the_last_before_a_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_budget_keeps_hourly_checkpoints_and_the_last_before_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.storage.history.HOUR_S", 2 * ROUND_S)
     monkeypatch.setattr(
         "swarm.round.joining._held_out", lambda ctx, _: (9.0 if ctx.head.round > 6 else 5 - ctx.head.round / 9, 0)
@@ -421,7 +421,7 @@ def test_a_small_budget_keeps_hourly_checkpoints_and_the_last_before_a_damage(mo
 
 
 @LONG
-def test_members_with_a_witness_go_back() -> None:
+def test_run_of_members_with_a_witness_rolls_back() -> None:
     async def main() -> None:
         sim = Simulation(clocked(make_charter(3, witnesses=(peer_identity(9).peer_id,)), ROUND_S, kind="majority"))
         await sim.start_witness(9)

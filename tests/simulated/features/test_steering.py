@@ -41,7 +41,7 @@ def has_ended(sim: Simulation, number: int) -> bool:
 
 
 def refusal_of(sim: Simulation, number: int) -> str:
-    """The error with which a peer's node would end; empty while it goes on."""
+    """Return the passport error that would end a peer's node, or an empty string while it keeps running."""
     engine = sim.peers[number].engine
     errors = [task.exception() for task in engine.background_tasks if task.done()] if engine else []
     return next((str(error) for error in errors if isinstance(error, PassportError)), "")
@@ -66,7 +66,7 @@ def test_new_values_count_from_the_round_that_the_command_names() -> None:
     run_virtual(main())
 
 
-def test_slips_that_would_harm_the_run_are_refused() -> None:
+def test_harmful_mistakes_are_refused() -> None:
     async def main() -> None:
         sim = await home_run(2, rounds=2)
         await command(sim, partial(set_values, SetOptions(inner_lr=1e-9)))
@@ -85,7 +85,7 @@ def test_slips_that_would_harm_the_run_are_refused() -> None:
     run_virtual(main())
 
 
-def test_of_two_commands_at_once_one_wins_and_the_other_says_so() -> None:
+def test_one_of_two_simultaneous_commands_wins_and_the_other_reports_it() -> None:
     async def main() -> None:
         sim = await home_run(2, rounds=2)
         typed = [partial(set_values, SetOptions(inner_lr=rate)) for rate in (0.001, 0.003)]
@@ -102,7 +102,7 @@ def test_of_two_commands_at_once_one_wins_and_the_other_says_so() -> None:
 
 
 @LONG
-def test_three_voters_with_three_amendments_of_one_epoch_agree_and_forget_the_losers() -> None:
+def test_peers_with_rival_amendments_agree_on_one_and_forget_the_others() -> None:
     async def main() -> None:
         sim = await home_run(3, rounds=2)
         rules = sim.run_info.rules
@@ -120,7 +120,7 @@ def test_three_voters_with_three_amendments_of_one_epoch_agree_and_forget_the_lo
 
 
 @pytest.mark.parametrize("obeying", [pytest.param(1, marks=LONG), pytest.param(6, marks=LAB)])
-def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold(obeying: int) -> None:
+def test_ban_succeeds_even_if_the_banned_peers_hold_a_quorum(obeying: int) -> None:
     """The others ignore the ban, and go on committing among themselves."""
 
     async def main() -> None:
@@ -185,7 +185,7 @@ def test_closing_a_run_ends_its_volunteers_and_leaves_a_quorum() -> None:
     run_virtual(main())
 
 
-def test_a_finish_promises_no_download_if_the_invite_leads_to_no_server_with_the_model() -> None:
+def test_finish_promises_no_download_if_the_invite_has_no_server_with_the_model() -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=2)
         promise = (await command(sim, partial(finish_run, 4), through=1)).lines[-1]
@@ -196,7 +196,7 @@ def test_a_finish_promises_no_download_if_the_invite_leads_to_no_server_with_the
     run_virtual(main())
 
 
-def test_a_finish_ends_every_peer_on_one_round_and_a_late_one_gets_that_model() -> None:
+def test_finish_stops_all_peers_on_one_round_and_a_late_peer_gets_that_model() -> None:
     async def main() -> None:
         sim = await home_run(3, behind_nat=[3], rounds=2)
         sim.kill(3)
@@ -221,7 +221,7 @@ def test_a_finish_ends_every_peer_on_one_round_and_a_late_one_gets_that_model() 
     run_virtual(main())
 
 
-def test_a_finish_keeps_its_clock_without_trainers_and_can_be_called_off() -> None:
+def test_finish_proceeds_on_time_without_trainers_and_can_be_cancelled() -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=1)
         now_s = asyncio.get_running_loop().time
@@ -328,7 +328,7 @@ def test_a_ban_by_several_members_collects_the_founders_restart_too(
 
 @LONG
 @pytest.mark.parametrize("is_over", [False, True])
-def test_two_founders_roll_a_finishing_run_back_and_it_ends_again(
+def test_finishing_run_that_is_rolled_back_finishes_again(
     is_over: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def goes_on(sim: Simulation) -> None:

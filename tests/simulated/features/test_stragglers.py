@@ -1,4 +1,4 @@
-"""One slow link does not lengthen rounds by the clock, and an owner that is slow itself leaves nobody out."""
+"""Tests that one slow link does not lengthen timed rounds, and that a slow owner gives up its chunks."""
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ PEERS = 4
 
 @LONG
 @pytest.mark.parametrize("slow", [(3,), (0,)])
-def test_rounds_go_on_without_a_straggler(slow: tuple[int, ...]) -> None:
+def test_rounds_continue_without_a_straggler(slow: tuple[int, ...]) -> None:
     async def main() -> None:
         made = clocked(make_charter(1, elements=64 * 2048, chunk_elements=2048, regions=REGIONS[:1]), ROUND_S)
         charter = with_needs(replace(made, deadlines=replace(made.deadlines, slowest_bps=50_000)))  # 21 s for an update

@@ -1,4 +1,4 @@
-"""Many peers: short seats, and a leader's frames along a tree of forwarders that may fail or lie."""
+"""Tests of large rounds, with compact roster entries and a tree of forwarders that may fail or lie."""
 
 import asyncio
 from collections import Counter
@@ -120,7 +120,7 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> N
 
 
 @LONG
-def test_if_all_forwarders_lie_the_leader_gives_a_few_copies_and_rounds_go_on() -> None:
+def test_leader_serves_a_few_copies_if_all_forwarders_lie() -> None:
     async def main() -> None:
         sim = await crowd(12)
         liars = [number for number in (0, 3, 6, 9, 12) if sim.peers[number].id != context(sim, 0).ballot(1).leader]
@@ -139,7 +139,7 @@ def test_if_all_forwarders_lie_the_leader_gives_a_few_copies_and_rounds_go_on() 
 
 
 @LONG
-def test_peers_without_a_seat_get_the_record_from_seats() -> None:
+def test_peers_outside_the_roster_get_the_record_from_participants() -> None:
     async def main() -> None:
         sim = await crowd(12)
         before = sim.committed(0)
@@ -160,7 +160,7 @@ def test_peers_without_a_seat_get_the_record_from_seats() -> None:
 
 
 @LONG
-def test_many_voters_report_their_votes_by_digest_and_the_value_is_proposed_again() -> None:
+def test_many_voters_report_votes_by_digest_and_the_value_is_proposed_again() -> None:
     async def main() -> None:
         sim = await crowd(9, dialable_every=2, kind="majority")
         ctx = context(sim, 1)
@@ -190,7 +190,7 @@ def test_many_voters_report_their_votes_by_digest_and_the_value_is_proposed_agai
 
 @LONG
 @pytest.mark.parametrize("lie", [{"tokens": 1}, {"dialable": True}])
-def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie: dict[str, Any]) -> None:
+def test_volunteer_sends_no_update_if_its_roster_entry_differs_from_its_join(lie: dict[str, Any]) -> None:
     async def main() -> None:
         sim = await home_run(5, behind_nat={3, 4, 5})
         victim = max({3, 4, 5} - voters(sim, 0))

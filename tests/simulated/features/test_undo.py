@@ -1,4 +1,4 @@
-"""A rollback takes a raised rate back, the final model is scored, and the founder's hook hears of trouble."""
+"""Tests of undoing a raised learning rate by rollback, scoring the final model, and notifying the founder."""
 
 import asyncio
 from collections.abc import Iterator
@@ -198,7 +198,7 @@ def test_a_run_that_older_peers_can_join_finishes_as_they_expect() -> None:
     run_virtual(main())
 
 
-def test_the_founder_hears_of_a_stall_the_decay_a_pause_and_the_expiry() -> None:
+def test_founder_is_notified_of_a_stall_the_decay_a_pause_and_the_expiry() -> None:
     async def main() -> None:
         charter = with_text(clocked(PLAIN, ROUND_S))
         sim = await home_run(1, behind_nat=[1], rounds=2, charter=charter)

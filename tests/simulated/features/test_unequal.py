@@ -1,7 +1,7 @@
-"""Unequal peers in one swarm: real engines on the in-memory network, trainers that make tokens at their own pace.
+"""Tests of peers with unequal speeds, using real engines and trainers that make tokens at their own pace.
 
-A trainer steps as the built-in one does: in sequences, until no more fits. The bars: a peer ten times slower
-costs at most 5 % of the swarm's tokens per second, and nobody waits more than 5 % of a round for others.
+Like the built-in trainer, each one makes sequences until no more fit into the round. A peer that is ten times slower
+may cost at most 5 % of the swarm's tokens per second, and nobody may wait for more than 5 % of a round.
 """
 
 import asyncio
@@ -192,7 +192,7 @@ def test_a_peer_ten_times_slower_costs_next_to_nothing_and_nobody_waits(fast: in
 
 
 def test_without_a_token_target_everybody_waits_for_the_slowest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the rule, a swarm must miss the bars: this shows that their measures work."""
+    """Without the rule a swarm must miss those limits, which shows that the measurements work."""
     monkeypatch.setitem(play.__globals__, "FIRST_STEPS", 20)
     unequal = play([PACE, PACE, PACE / 10], Training())
     assert max(waits_of_fast(unequal)) > 0.05
@@ -211,7 +211,7 @@ def test_rounds_meet_the_swarms_target_whoever_is_in_it() -> None:
     assert unequal.seen(0, events.RoundPlanned) == unequal.seen(2, events.RoundPlanned)
 
 
-def test_in_the_first_round_half_that_are_ready_call_the_rest() -> None:
+def test_slow_peer_ends_its_first_round_early_once_half_of_the_peers_are_ready() -> None:
     """No pace is known yet: the fast peers make their inner steps, and the slow peer ends its own soon after."""
     unequal = play([PACE, PACE, PACE / 100], TOKENS, rounds=2)
     first = [trainer.spans[0] for trainer in unequal.trainers]
@@ -237,7 +237,7 @@ def test_weights_follow_the_tokens_where_the_charter_says_so() -> None:
 
 @pytest.mark.parametrize("late", ["carry", "drop"])
 @LONG
-def test_steps_longer_than_a_round_are_late_and_go_where_the_charter_says(late: str) -> None:
+def test_late_updates_are_carried_or_dropped_as_the_charter_says(late: str) -> None:
     training = msgspec.structs.replace(TOKENS, late=late)
     unequal = play([PACE, PACE, PACE / 900], training)  # one of its sequences takes 90 s, a round 50 s
     events_late = unequal.seen(2, events.UpdateLate)
@@ -256,10 +256,10 @@ def test_steps_longer_than_a_round_are_late_and_go_where_the_charter_says(late: 
 
 @pytest.mark.parametrize(("late", "has_auxiliary"), [("carry", False), ("drop", True)])
 @LONG
-def test_a_newcomer_that_gets_every_base_late_gets_a_seat_and_costs_nobody_theirs(
+def test_newcomer_that_gets_every_base_late_joins_the_roster_and_displaces_nobody(
     late: str, has_auxiliary: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a seat it fetches each result after the commit, so its planned steps would always end too late."""
+    """Outside the roster it fetches each result after the commit, so its planned steps would always end too late."""
     trainers = [PacedTrainer(PACE) for _ in range(4)]
     monkeypatch.setattr(simulation, "FakeTrainer", lambda number, _seconds: trainers[number])
 

@@ -1,4 +1,4 @@
-"""Rounds whose updates, residuals and results lie in files lead where rounds in memory do."""
+"""Tests that rounds give nearly the same base whether updates, residuals and results are in files or in memory."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -52,7 +52,9 @@ def moved_by_rounds(charter: Charter, placement: Placement = IN_MEMORY) -> np.nd
 
 
 @pytest.mark.parametrize("name", CHARTERS)
-def test_only_the_updates_bfloat16_differs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_differ_from_memory_only_by_bfloat16_rounding_of_updates(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     in_memory_N = moved_by_rounds(CHARTERS[name])
     made = FakeTrainer.made
 

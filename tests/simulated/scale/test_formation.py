@@ -1,4 +1,4 @@
-"""Eight peers, 100 ms round trips, virtual time: how long forming takes, and the cost of a peer that does not come."""
+"""Tests of how long eight peers with 100 ms round trips take to form a roster, and of what an absent peer costs."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -26,7 +26,7 @@ TRAINING_S = 1.0
 
 
 def play(story: Callable[[Simulation], Awaitable[None]]) -> Simulation:
-    """Eight peers that train equally long, up to a learnt state; then the story; then the checks."""
+    """Run eight equally fast peers until their deadlines have adapted, then the scenario `story`, then the checks."""
 
     async def run() -> Simulation:
         sim = Simulation(make_charter(PEERS), link=HUNDRED_MS)
@@ -70,7 +70,7 @@ async def nothing(sim: Simulation) -> None:
 
 @cache
 def undisturbed() -> Simulation:
-    """A play without a story. Every other play is like this one up to its story."""
+    """Return a run without faults. Every other run here is identical to it until its scenario begins."""
     return play(nothing)
 
 
@@ -160,7 +160,7 @@ async def boasting(sim: Simulation, rounds: int) -> None:
 
 
 @LONG
-def test_a_peer_that_says_it_is_ready_and_never_joins_costs_two_deadlines_and_is_shown() -> None:
+def test_ready_peer_that_never_joins_is_reported_and_soon_no_longer_awaited() -> None:
     rounds = 10
     sim = play(lambda sim: boasting(sim, rounds))
     boaster = peer_identity(PEERS).peer_id
@@ -175,7 +175,7 @@ def test_a_peer_that_says_it_is_ready_and_never_joins_costs_two_deadlines_and_is
 
 
 async def boasting_by_turns(sim: Simulation, rounds: int) -> None:
-    """The same, but it falls silent for some rounds after every few, for so long that its word is forgotten."""
+    """Like `boasting`, but the newcomer regularly falls silent for long enough that its announcement expires."""
     peer = await sim.start(PEERS, training_s=lambda: 1e6)
     put = sim.dht.put
     sim.dht.put = lambda author, *entry: None if author == peer.id else put(author, *entry)
@@ -191,7 +191,7 @@ async def boasting_by_turns(sim: Simulation, rounds: int) -> None:
 
 
 @LONG
-def test_who_pauses_between_empty_words_is_waited_for_no_more_often() -> None:
+def test_pausing_between_false_announcements_earns_no_more_waiting() -> None:
     sim = play(lambda sim: boasting_by_turns(sim, 50))
     boaster = peer_identity(PEERS).peer_id
     waited = {event.round for event in lost(sim, "expected") if event.peer == boaster}
@@ -213,7 +213,7 @@ async def joining_twice(sim: Simulation) -> None:
     await sim.until_round(WARM_ROUNDS + 3)
 
 
-def test_a_peer_that_joins_twice_has_one_seat_and_is_shown() -> None:
+def test_peer_that_joins_twice_is_listed_once_and_reported() -> None:
     sim = play(joining_twice)
     assert {event.reason for event in lost(sim, "guest")} >= {"it joined again, so its older stream is closed"}
     for event in closings(sim):
@@ -222,7 +222,7 @@ def test_a_peer_that_joins_twice_has_one_seat_and_is_shown() -> None:
 
 
 async def joining_and_leaving(sim: Simulation) -> None:
-    """A newcomer sits down at a leader's table and gets up again, before the roster is closed."""
+    """A newcomer joins a leader and disconnects again before the roster is closed."""
     leader = leader_of(sim, WARM_ROUNDS + 1)
     ctx = leader.engine.ctx
     visitor = await sim.start(PEERS, training_s=lambda: 1e6)
@@ -237,7 +237,7 @@ async def joining_and_leaving(sim: Simulation) -> None:
     await sim.until_round(WARM_ROUNDS + 4, *range(PEERS))
 
 
-def test_a_peer_that_joins_and_leaves_is_not_waited_for_and_is_shown() -> None:
+def test_peer_that_joins_and_leaves_is_reported_and_not_waited_for() -> None:
     sim = play(joining_and_leaving)
     visitor = peer_identity(PEERS).peer_id
     assert [event.reason for event in lost(sim, "guest") if event.peer == visitor] == [
@@ -247,7 +247,7 @@ def test_a_peer_that_joins_and_leaves_is_not_waited_for_and_is_shown() -> None:
 
 
 @pytest.mark.parametrize("skew_s", long_after(2, [-2 * MAX_CLOCK_SKEW_S, -200.0, 200.0, 2 * MAX_CLOCK_SKEW_S]))
-def test_a_peer_whose_clock_is_wrong_takes_part_and_says_so_if_it_is_very_wrong(skew_s: float) -> None:
+def test_peer_with_a_wrong_clock_takes_part_and_warns_if_the_skew_is_large(skew_s: float) -> None:
     async def run() -> Simulation:
         sim = Simulation(make_charter(PEERS), link=HUNDRED_MS)
         sim.training_s = lambda: TRAINING_S

@@ -14,7 +14,7 @@ PCS = WHOLE_ENTRIES + 8
 
 
 @LONG
-def test_peers_that_read_samples_find_their_owners_and_keep_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peers_that_sample_the_dht_find_their_owners_and_keep_rounds_on_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Volunteers own chunks from round 3 on. The simulated network connects only peers whose entries were read."""
     read_all = set[PeerId]()
     announcements = HomeDHT.announcements
@@ -34,7 +34,7 @@ def test_peers_that_read_samples_find_their_owners_and_keep_the_clock(monkeypatc
     assert len(read_all) <= 5, "the server and the voters"
 
 
-def test_a_late_round_or_a_missing_pc_ends_a_row_of_full_rounds() -> None:
+def test_late_round_or_missing_pc_ends_a_streak_of_full_rounds() -> None:
     assert longest_streak([True] * 5, [True] * 4) == 5
     assert longest_streak([True] * 5, [True, False, True, True]) == 3
     assert longest_streak([True, False, True, True, False], [True] * 4) == 2

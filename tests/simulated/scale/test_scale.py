@@ -15,7 +15,7 @@ ROUNDS = 5
 
 
 @LAB
-def test_nearly_all_who_live_are_in_the_committed_rounds_of_a_swarm_under_churn(
+def test_nearly_all_live_peers_are_in_the_committed_rounds_under_churn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     depths: set[int] = set()
@@ -47,11 +47,11 @@ def make_round(present: int, counted: int, catching_up: int = 0) -> Round:
     return Round(1, 1, present, present, counted, catching_up, 1.0, 2.0, 3, 4, 5)
 
 
-def test_a_share_counts_those_present_and_the_other_everybody() -> None:
+def test_shares_are_computed_over_present_peers_and_over_all_live_peers() -> None:
     assert make_round(100, 99).share == 0.99
     assert make_round(100, 99, 10).share_of_live == 0.9
     assert total_share([make_round(100, 100), make_round(300, 297)]) == 0.9925
 
 
-def test_a_spread_names_the_ends_of_a_distribution() -> None:
+def test_spread_gives_the_extremes_and_percentiles_of_a_distribution() -> None:
     assert Spread.of([float(value) for value in range(100, -1, -1)]) == Spread(0.0, 1.0, 50.0, 99.0, 100.0)
