@@ -1,1 +1,1 @@
-"""Promises to users of earlier releases: their programs, their stored files and their runs."""
+"""Compatibility with earlier releases: their users' programs, stored files and runs must keep working."""

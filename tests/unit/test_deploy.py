@@ -55,7 +55,7 @@ def test_both_kinds_of_nodes_have_a_unit() -> None:
     assert [path.name for path in UNITS] == ["tapestry-bootstrap.service", "tapestry-peer@.service"]
 
 
-def test_a_peers_unit_leaves_the_trainer_what_its_walls_are_made_of() -> None:
+def test_peer_unit_allows_what_the_trainers_sandbox_needs() -> None:
     unit = service(DEPLOY / "systemd" / "tapestry-peer@.service")
     assert set(unit["RestrictNamespaces"].split()) == NEEDED_NAMESPACES
     assert not OVERMOUNTS_PROC & unit.keys()
@@ -80,7 +80,7 @@ def test_a_unit_is_hardened(path: Path) -> None:
     assert unit["Restart"] == "on-failure"
 
 
-def test_the_containers_filter_lets_the_trainer_build_its_walls() -> None:
+def test_container_seccomp_filter_allows_what_the_trainers_sandbox_needs() -> None:
     profile = json.loads((DEPLOY / "container" / "seccomp.json").read_text())
     assert profile["defaultAction"] == "SCMP_ACT_ALLOW"
     refused = {name for rule in profile["syscalls"] for name in rule["names"]}
@@ -88,7 +88,7 @@ def test_the_containers_filter_lets_the_trainer_build_its_walls() -> None:
     assert refused >= {"bpf", "init_module", "kexec_load", "ptrace", "keyctl", "io_uring_setup", "perf_event_open"}
 
 
-def test_the_container_is_nobody_special_and_starts_the_command() -> None:
+def test_container_runs_tapestry_as_an_unprivileged_user() -> None:
     lines = (DEPLOY / "container" / "Containerfile").read_text().replace("\\\n", " ").splitlines()
     last = {line.split()[0]: line.partition(" ")[2] for line in lines if line.strip()}
     assert last["USER"] == "31337:31337"

@@ -89,7 +89,7 @@ def read(path: Path) -> Source:
     return Source(frozenset(imports), tuple(attributes), tuple(calls))
 
 
-def test_there_is_something_to_guard() -> None:
+def test_guards_find_the_shipped_modules() -> None:
     assert len(SHIPPED) > 60
     assert {name_of(path) for path in SHIPPED} >= HIVEMIND_ADAPTERS
 
@@ -138,7 +138,7 @@ SECRETS = sorted(
 
 
 @pytest.mark.parametrize("path", SECRETS, ids=name_of)
-def test_secrets_are_drawn_from_no_generator_that_a_seed_could_repeat(path: Path) -> None:
+def test_secrets_are_not_drawn_from_a_seedable_generator(path: Path) -> None:
     assert not read(path).imports & {"random", "torch"} or name_of(path) == "peers/training/private_loop.py"
     for _, name, line in read(path).attributes:
         assert name not in ("random", "manual_seed", "default_rng", "randn"), f"{name_of(path)}:{line}"
@@ -152,23 +152,23 @@ def loaded_by(code: str) -> list[str]:
     return json.loads(done.stderr.splitlines()[-1])
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
+def test_there_are_no_import_cycles() -> None:
     graph = grimp.build_graph("swarm", "peers", "bootstrap", "benchmarks", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     assert len(list(TopologicalSorter(imports).static_order())) == len(SHIPPED)  # CycleError names a circle
 
 
-def test_importing_the_library_is_light() -> None:
+def test_importing_the_library_loads_no_heavy_module() -> None:
     assert loaded_by("import swarm") == []
 
 
-def test_help_is_light() -> None:
+def test_help_loads_no_heavy_module() -> None:
     code = "import sys\nfrom peers.cli import main\nsys.argv = ['tapestry', '--help']\n"
     code += "try:\n    main()\nexcept SystemExit as end:\n    assert not end.code, end.code"
     assert loaded_by(code) == []
 
 
-def test_the_public_names_are_these() -> None:
+def test_public_names_are_pinned() -> None:
     import swarm
 
     assert set(swarm.__all__) == PUBLIC

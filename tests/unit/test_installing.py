@@ -1,4 +1,4 @@
-"""The declared Pythons and lower bounds are the tested ones, and native Windows gets one sentence."""
+"""Installation: declared Python versions and lower bounds are the tested ones, and native Windows is refused."""
 
 import ast
 import os
@@ -77,7 +77,7 @@ def test_make_and_pip_take_the_same_pythons() -> None:
     assert check in (ROOT / "Makefile").read_text()
 
 
-def test_shared_memory_needs_no_help_from_python(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_memory_works_without_os_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "memfd_create", raising=False)
     with open(make_shared_fd(), "rb") as file:
         assert os.readlink(f"/proc/self/fd/{file.fileno()}").startswith("/memfd:")
@@ -93,7 +93,7 @@ def test_shared_memory_needs_no_help_from_python(monkeypatch: pytest.MonkeyPatch
         ("from setuptools import build_meta", "build_meta.get_requires_for_build_wheel()"),  # pip's first question
     ],
 )
-def test_native_windows_gets_one_sentence(before: str, line: str) -> None:
+def test_native_windows_gets_a_one_sentence_error_that_names_wsl(before: str, line: str) -> None:
     program = "\n".join((before, AS_WINDOWS, line))
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (1, "")

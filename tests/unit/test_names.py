@@ -1,4 +1,4 @@
-"""Names in every script are taken, and none can break a terminal, a table or a page."""
+"""Peers' display names: any script is accepted, and no name can break a terminal, a table or a page."""
 
 import asyncio
 from pathlib import Path
@@ -89,12 +89,12 @@ def test_a_statement_needs_its_author_its_run_and_a_country() -> None:
     assert NameVerifier(RUN).newest(bad) == {}
 
 
-def test_the_newest_statement_of_any_keeper_wins() -> None:
+def test_newest_name_statement_of_each_peer_wins() -> None:
     found = NameVerifier(RUN).newest([stated(0, "", 9), stated(0, "old", 5), stated(1, "a", 1), stated(1, "b", 2)])
     assert [found[peer_identity(number).peer_id].name for number in (0, 1)] == ["", "b"]
 
 
-def test_a_full_book_drops_the_peer_with_the_fewest_rounds(tmp_path: Path) -> None:
+def test_full_name_registry_drops_the_peer_with_the_fewest_rounds(tmp_path: Path) -> None:
     (tmp_path / NAMES_FILE).write_bytes(b"damaged")
     book = NameRegistry(tmp_path, max_names=3)
     ids = [peer_identity(number).peer_id for number in range(9)]

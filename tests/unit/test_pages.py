@@ -1,4 +1,4 @@
-"""No command line of the README or of a getting-started page is without a test."""
+"""Every command line in the README and the getting-started pages is covered by a test."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The line that a decoder's complaint is about."""
+"""Finding the line of a TOML file that a decoding error refers to."""
 
 import msgspec
 import pytest
@@ -38,7 +38,7 @@ x = 1
         ("", None),
     ],
 )
-def test_the_line_of_a_place_is_that_of_its_key_or_of_what_it_lies_in(place: str, line: int | None) -> None:
+def test_line_is_that_of_the_key_or_of_its_enclosing_table(place: str, line: int | None) -> None:
     assert find_line(TEXT, place) == line
 
 
@@ -60,7 +60,7 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
         ("stages = 1\n", "line 1: Object contains unknown field `stages`"),
     ],
 )
-def test_a_complaint_begins_with_its_line(text: str, said: str) -> None:
+def test_error_message_begins_with_its_line(text: str, said: str) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.toml.decode(text, type=_File)
     assert describe_error(text, caught.value) == said

@@ -1,4 +1,4 @@
-"""Text as people's systems save it: marked encodings are read, others are refused with the likely code page."""
+"""Decoding text files: encodings with a byte order mark are read, and others are refused with the likely code page."""
 
 # ruff: noqa: RUF001 - letters of many scripts look alike
 import pytest
@@ -56,14 +56,14 @@ def test_noise_has_no_code_page() -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 @pytest.mark.parametrize("size", [1, 3, 64, 1000])
-def test_a_character_that_a_chunk_cuts_is_whole(encoding: str, size: int) -> None:
+def test_character_split_across_chunks_is_decoded_intact(encoding: str, size: int) -> None:
     text = "Größe 三つ目 👩‍🔬\r\n" * 20
     data = text.encode(encoding)
     assert "".join(decode_chunks(data[start : start + size] for start in range(0, len(data), size))) == text
 
 
 @pytest.mark.parametrize("encoding", ["cp1250", "cp932", "gb18030", "utf-16-le", "utf-16"])
-def test_a_given_code_page_is_used_for_text_without_a_mark(encoding: str) -> None:
+def test_given_code_page_is_used_for_text_without_a_byte_order_mark(encoding: str) -> None:
     text = "三つ目 テスト\n" * 5 if encoding in ("cp932", "gb18030") else "Zażółć gęślą jaźń\n" * 5
     data = text.encode("utf-16-le" if encoding == "utf-16" else encoding)
     assert "".join(decode_chunks((data[n : n + 1] for n in range(len(data))), encoding)) == text
@@ -85,12 +85,12 @@ def test_a_given_code_page_is_used_for_text_without_a_mark(encoding: str) -> Non
         (b"version https://git-lfs.github.com/spec/v1\noid sha256:0", "", "git lfs pull"),
     ],
 )
-def test_what_is_not_certain_is_refused_with_its_cause(data: bytes, encoding: str, cause: str) -> None:
+def test_text_of_uncertain_encoding_is_refused_with_the_cause(data: bytes, encoding: str, cause: str) -> None:
     with pytest.raises(NotTextError) as refusal:
         list(decode_chunks([data], encoding))
     assert cause in str(refusal.value)
 
 
-def test_names_of_encodings() -> None:
+def test_only_text_encodings_are_accepted_by_name() -> None:
     assert all(map(is_encoding, ("cp1250", "Windows-1250", "latin-1", "ISO-8859-2", "shift_jis", "utf-16")))
     assert not any(map(is_encoding, ("", "cp99999", "rot13", "hex", "idna", "unicode_escape", "a\0b")))

@@ -1,1 +1,1 @@
-"""Holds that signed, sent and stored types keep everything that a release had."""
+"""Checks that signed, sent and stored types keep every field that a release had."""

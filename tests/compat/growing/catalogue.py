@@ -1,4 +1,4 @@
-"""All types that are signed, hashed, sent or stored, with their fields, as the code that this runs in has them."""
+"""Lists all types that are signed, hashed, sent or stored, with their fields in the current code."""
 
 import importlib
 import json

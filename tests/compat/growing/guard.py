@@ -1,4 +1,4 @@
-"""Compares types with those of a release: `broken` names every field that breaks the rule for growing."""
+"""Compares types with those of a release. `broken` names every field whose change is not backward compatible."""
 
 from tests.compat.growing.catalogue import Field
 

@@ -34,7 +34,7 @@ REDUCE = "swarm.charter.manifest.Reduce"
         ({"codec": {"type": "words", "default": "int8", "words": ["int8"]}}, "released with the words"),
     ],
 )
-def test_a_field_that_breaks_the_rule_is_named_with_what_to_do(change: dict[str, Any], cause: str) -> None:
+def test_incompatible_field_change_is_reported_with_a_remedy(change: dict[str, Any], cause: str) -> None:
     released = {REDUCE: RELEASES["0.1"][REDUCE]}
     fields = {field: said for field, said in (released[REDUCE] | change).items() if said is not None}
     (fault,) = broken(released, {REDUCE: fields})
@@ -42,7 +42,7 @@ def test_a_field_that_breaks_the_rule_is_named_with_what_to_do(change: dict[str,
     assert cause in fault
 
 
-def test_a_new_field_with_a_default_a_new_word_and_a_new_member_of_a_union_are_fine() -> None:
+def test_new_defaulted_field_new_literal_and_new_union_member_are_compatible() -> None:
     released = {REDUCE: RELEASES["0.1"][REDUCE], "a.B": {"c": {"type": "int | none"}}}
     codec = released[REDUCE]["codec"]
     grown = released[REDUCE] | {
@@ -58,5 +58,5 @@ def test_a_type_that_is_gone_is_named() -> None:
     assert "releases.json" in fault
 
 
-def test_the_release_is_the_one_that_is_installed() -> None:
+def test_current_release_matches_the_package_version() -> None:
     assert version.RELEASE.startswith(f"{serialization.CURRENT_RELEASE}.")

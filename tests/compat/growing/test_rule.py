@@ -1,4 +1,4 @@
-"""Adds a field of each kind, here alone: earlier values stay the same, byte for byte, on both sides."""
+"""Adding a field to a signed, sent or stored type leaves the encoding of earlier values unchanged, byte for byte."""
 
 from collections.abc import Callable
 from typing import Any
@@ -63,7 +63,7 @@ def grown(value: msgspec.Struct, **more: object) -> Any:
 
 
 @pytest.mark.parametrize(("value", "encode"), KINDS, ids=lambda each: type(each).__name__)
-def test_a_field_more_changes_nothing_that_was_written_before(
+def test_new_field_at_its_default_does_not_change_the_encoding(
     value: msgspec.Struct, encode: Callable[[Any], bytes]
 ) -> None:
     wider = grown(value)
@@ -80,7 +80,7 @@ def test_an_older_reader_refuses_a_rule_that_it_does_not_know(value: msgspec.Str
     assert msgspec.json.decode(serialization.to_json(grown(value)), type=type(value)) == value
 
 
-def test_figures_of_a_newer_release_are_passed_over() -> None:
+def test_unknown_status_fields_of_a_newer_release_are_ignored() -> None:
     status = wire.Status(3, b"", 1, "")
     assert wire.decode(wire.encode(grown(status, newer=1)), wire.Status) == status
 
@@ -100,14 +100,14 @@ def test_a_charter_says_which_release_it_needs() -> None:
         samples.signed_charter(newer, *samples.FOUNDERS)
 
 
-def test_a_released_word_needs_nothing_and_a_newer_one_its_release() -> None:
+def test_newer_literal_value_requires_the_release_that_added_it() -> None:
     assert serialization.required_release(Reduce(codec="int4")) == serialization.FIRST_RELEASE
     assert serialization.required_release(Reduce(codec="int2")) == "0.7"
     assert serialization.required_release(Reduce(codec="newer")) == serialization.CURRENT_RELEASE  # type: ignore[arg-type]
 
 
-def test_a_value_comes_back_with_its_roster_in_the_bytes_it_was_made_of() -> None:
-    """This holds for a value of a newer release, too, whose other fields this release cannot read."""
+def test_removing_and_restoring_a_roster_gives_the_original_bytes() -> None:
+    """This is also true for a value of a newer release, whose other fields this release cannot read."""
     newer = grown(VALUE, newer=7)
     brief = without_roster(wire.encode(newer))
     assert with_roster(brief, VALUE.roster) == wire.encode(newer)
@@ -133,6 +133,6 @@ def test_a_charter_of_a_later_release_is_refused_by_name() -> None:
         decode_toml(text.replace("99.1", "soon"))
 
 
-def test_a_charter_passes_through_types_of_all_its_parts() -> None:
+def test_charter_round_trips_through_builtin_types() -> None:
     """`Charter` itself has grown. Its content is written field by field, and reads back the same."""
     assert msgspec.convert(serialization.to_builtins(CHARTER), Charter) == CHARTER

@@ -1,4 +1,4 @@
-"""Breaks that are accepted, because the release itself gave something wrong: each by its place, with the reason."""
+"""Compatibility breaks that are accepted because the release itself was wrong, each with its location and reason."""
 
 CORRECTED: dict[str, str] = dict.fromkeys(
     ("tapestry join --threads", "tapestry peer --threads"),

@@ -1,4 +1,4 @@
-"""All that the code at hand offers to programs, as one document."""
+"""Collects everything that the current code offers to programs in one document."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""The comparison itself: what the first release promised, changed in one place."""
+"""Tests of `compare.py`: each changes the first release's pinned interface in one place."""
 
 import json
 from copy import deepcopy
@@ -88,7 +88,7 @@ def broken_by(*changes: tuple[str, Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("message", BREAKS)
-def test_less_or_different_is_a_break_that_says_what_was_promised_what_there_is_and_what_to_do(message: str) -> None:
+def test_removal_or_change_is_reported_with_old_value_new_value_and_remedy(message: str) -> None:
     (found,) = broken_by(BREAKS[message])
     said, _, remedy = found.partition("; ")
     assert said.startswith(message)
@@ -96,7 +96,7 @@ def test_less_or_different_is_a_break_that_says_what_was_promised_what_there_is_
 
 
 @pytest.mark.parametrize("addition", ADDITIONS)
-def test_more_is_fine(addition: str) -> None:
+def test_additions_are_not_breaks(addition: str) -> None:
     assert broken_by(ADDITIONS[addition]) == []
 
 
@@ -112,7 +112,7 @@ def test_a_new_table_of_a_file_may_have_keys_without_a_default() -> None:
     assert broken_by(table, ("files/policy.toml/corpus.name", {"type": "str"})) == []
 
 
-def test_a_command_that_fails_says_how() -> None:
+def test_failing_command_is_reported_with_its_error() -> None:
     cause = "tapestry: the charter is malformed"
     (found,) = broken_by(("printed/charter verify", GONE), ("failed", {"charter verify": cause}))
     assert f"now {cause};" in found
@@ -130,7 +130,7 @@ def test_types_are_compared_by_the_values_they_hold() -> None:
     assert not gives("str", "str | None")
 
 
-def test_fields_are_those_of_all_documents_together() -> None:
+def test_json_fields_are_merged_over_all_documents() -> None:
     documents = [{"a": 1, "b": [{"c": "x"}, {}], "model.safetensors": None}, {"a": None, "b": []}]
     fields = {"*": "null", "a": "integer | null", "b": "array", "b[]": "object", "b[].c": "absent | string"}
     assert json_fields(documents) == fields

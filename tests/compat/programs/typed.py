@@ -1,4 +1,4 @@
-"""Types commands as a user does, in this process and in a folder with a release's files, and keeps what they print."""
+"""Runs commands in this process, in a folder with a release's files, and captures what they print."""
 
 import contextlib
 import io

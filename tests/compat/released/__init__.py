@@ -1,1 +1,1 @@
-"""Files that earlier releases stored, and tests that open them and go on from them."""
+"""Files that earlier releases stored, and tests that open them and resume from them."""

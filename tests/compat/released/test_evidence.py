@@ -1,4 +1,4 @@
-"""A member's evidence of a release's run: the ledger, the origin of models, and the bundle that a peer left with."""
+"""Evidence from an earlier release still verifies: its ledger, the lineage of its models and its exit bundle."""
 
 import json
 from pathlib import Path
@@ -36,7 +36,7 @@ def _with_current_wording(report: dict[str, Any]) -> dict[str, Any]:
     return json.loads(text)
 
 
-def test_the_audit_finds_what_it_found(stored: Stored, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_gives_the_same_result_as_the_release(stored: Stored, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(stored.folder)  # the output has paths in it
     found = said("audit", "verify", "state1/ledger.jsonl", "--witness", "state2")
     expected = _with_current_wording(stored.expected("audit"))
@@ -45,7 +45,7 @@ def test_the_audit_finds_what_it_found(stored: Stored, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize(("model", "kind"), [("state1", "shared-base"), ("build", "build")])
-def test_a_model_comes_from_where_it_came_from(stored: Stored, model: str, kind: str) -> None:
+def test_lineage_of_a_released_model_verifies(stored: Stored, model: str, kind: str) -> None:
     """The lineage is checked down to the charter, with every mean replayed."""
     found = said("lineage", "verify", stored.folder / model, "--state", stored.folder / "state1")
     committed = stored.committed("state1")
@@ -58,7 +58,7 @@ def test_a_model_comes_from_where_it_came_from(stored: Stored, model: str, kind:
     assert found["signer"] == stored.peers["state1"].peer_id
 
 
-def test_the_record_of_a_build_says_what_it_said(stored: Stored) -> None:
+def test_build_manifest_reads_as_the_release_wrote_it(stored: Stored) -> None:
     build = stored.folder / "build"
     then = json.loads((build / BUILD_MANIFEST_NAME).read_text())
     record = read_manifest(build)
@@ -79,7 +79,7 @@ def contains(now: Any, then: Any) -> bool:
             return now == then
 
 
-def test_a_bundle_is_believed_by_its_run_id_and_restores_all_that_was_left_with(stored: Stored, tmp_path: Path) -> None:
+def test_exit_bundle_verifies_by_run_id_and_restores_the_state_folder(stored: Stored, tmp_path: Path) -> None:
     back = tmp_path / "back"
     committed = stored.committed("state1")
     found = said("exit", "restore", stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)

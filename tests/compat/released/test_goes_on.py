@@ -1,8 +1,8 @@
-"""A run that began under a release goes on under today's code: real processes in the folders that it left.
+"""A run that began under an earlier release continues with the current code, in real processes and its own folders.
 
 The bootstrap node and three peers are started as their owners would: with the same keys, data and state folders. One of
-the peers was killed in the middle of a round, and now keeps its vectors in files. Then a build is put on the newer
-Shared Base, and in another copy of the run a peer goes on from the bundle that it had left with.
+the peers was killed in the middle of a round, and now keeps its vectors in files. Then a build is rebased onto the
+newer Shared Base, and in another copy of the run a peer resumes from its exit bundle.
 """
 
 import json
@@ -58,8 +58,8 @@ def fleet(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 
 @pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
-def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tmp_path: Path) -> None:
-    """The peer and the witness alone are a quorum. It runs before `crew` starts, or it would join those peers."""
+def test_peer_resumes_from_its_exit_bundle(stored: Stored, tmp_path: Path) -> None:
+    """The peer and the witness alone are a quorum. This runs before `fleet` starts, or the peer would join it."""
     back = tmp_path / "back"
     words = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
     assert in_process("exit", "restore", *words).returncode == 0
@@ -72,7 +72,7 @@ def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tm
         assert peer.end(signal.SIGINT) == 0
 
 
-def test_peers_go_on_at_their_rounds_and_on_one_base(fleet: Fleet, stored: Stored) -> None:
+def test_peers_resume_at_their_rounds_and_agree_on_the_base(fleet: Fleet, stored: Stored) -> None:
     """No peer loses a round, and all reach one chain, whichever of them starts first."""
     committed = stored.committed("state1")
     last = max(committed)
@@ -92,7 +92,7 @@ def test_peers_go_on_at_their_rounds_and_on_one_base(fleet: Fleet, stored: Store
     assert vector_files(fleet["state3"])
 
 
-def test_the_ledger_goes_on_under_the_heads_of_then(fleet: Fleet, stored: Stored) -> None:
+def test_ledger_continues_from_the_heads_that_the_release_signed(fleet: Fleet, stored: Stored) -> None:
     state = fleet.folder / "state1"
     witness = fleet.folder / "state2"
     entries = stored.expected("audit")["entries"]
@@ -113,8 +113,8 @@ def test_the_ledger_goes_on_under_the_heads_of_then(fleet: Fleet, stored: Stored
 
 
 @pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
-def test_a_build_is_put_on_the_newer_shared_base(fleet: Fleet, stored: Stored, tmp_path: Path) -> None:
-    """The record of a build names its owner's data by absolute paths. Here the data lies elsewhere."""
+def test_build_is_rebased_onto_the_newer_shared_base(fleet: Fleet, stored: Stored, tmp_path: Path) -> None:
+    """A build's manifest names its owner's data by absolute paths. The test rewrites them, as the data has moved."""
     fleet["state1"].end(signal.SIGINT)
     record = fleet.folder / "build" / "build.json"
     then = str(Path(json.loads(record.read_text())["data_folder"]).parent)

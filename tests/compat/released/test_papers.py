@@ -1,4 +1,4 @@
-"""Signed documents of a release: the same run, the same people, the same rules."""
+"""The signed documents of an earlier release still verify, and give the same run id, members and rules."""
 
 import json
 
@@ -24,7 +24,7 @@ def under_its_documents(stored: Stored) -> Rules:
     return rules
 
 
-def test_the_charter_is_that_of_the_same_run(stored: Stored) -> None:
+def test_charter_verifies_and_encodes_as_in_the_release(stored: Stored) -> None:
     result = CliRunner().invoke(app, ["charter", "verify", str(stored.charter_path), "--json"])
     assert result.exit_code == 0, result.output
     expected = stored.expected("charter")
@@ -45,7 +45,7 @@ def test_amendment_and_revocation_are_in_force_as_they_were(stored: Stored) -> N
     assert rules.charter != stored.run.charter
 
 
-def test_passports_admit_whom_they_admitted(stored: Stored) -> None:
+def test_passports_are_admitted_or_revoked_as_in_the_release(stored: Stored) -> None:
     genesis = Rules.genesis(stored.run.charter)
     now_s = stored.run.charter.run.created + DAY_S
     read = {path.stem: passport.decode(path.read_bytes()) for path in (stored.folder / "keys").glob("*.pass")}

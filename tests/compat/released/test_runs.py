@@ -39,7 +39,7 @@ def test_the_charter_and_every_ledger_verify(run: StoredRun) -> None:
     ],
     indirect=["run"],
 )
-def test_model_files_are_told_from_text(run: StoredRun, state: str, said: str, tmp_path: Path) -> None:
+def test_audit_distinguishes_model_files_from_text(run: StoredRun, state: str, said: str, tmp_path: Path) -> None:
     """These peers gave out frozen weights, a corpus's tokenizer, and a whole corpus: all under the kind `corpus`."""
     copy = shutil.copytree(run.folder / state, tmp_path / "copy", symlinks=True)
     found = done("audit", "verify", copy)
@@ -80,7 +80,7 @@ def test_the_lineage_of_the_stored_export_verifies(run: StoredRun) -> None:
 
 @LONG
 @pytest.mark.parametrize("trainer", lab_after(1, ("stand-in", "built-in")))
-def test_the_run_goes_on_for_two_rounds(run: StoredRun, trainer: str) -> None:
+def test_stored_run_continues_for_two_rounds(run: StoredRun, trainer: str) -> None:
     """Only the built-in trainer takes a run's corpus, so a peer without text of its own gets some with the stand-in."""
     trainers = [state for state in run.commands if state != SERVER]
     before = [run.committed(state) for state in run.peers]

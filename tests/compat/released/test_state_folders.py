@@ -1,6 +1,6 @@
-"""State folders of a release: today's code reads each file, and finds in it what the release wrote.
+"""The current code reads every file in the state folders of earlier releases, and finds what the release wrote.
 
-The right content is known from the release itself: its peers' events, the digests in file names, the other peers.
+The expected content comes from the release itself: its peers' events, the digests in file names, and the other peers.
 """
 
 import asyncio
@@ -71,7 +71,7 @@ def head_of(stored: Stored, state: Path, until: int = wire.MAX_ROUND, placement:
     return head
 
 
-def test_every_file_is_read_here(state: Path) -> None:
+def test_every_file_in_a_state_folder_is_covered_by_these_tests(state: Path) -> None:
     assert {path.name for path in state.iterdir()} <= READ_HERE | OF_PROCESSES | OF_OTHER_RUNS
     assert not [path for name in OF_OTHER_RUNS for path in state.glob(f"{name}/*")]
 
@@ -105,7 +105,7 @@ def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored:
         assert all(archive.result(decided.value, decided.digest, chunk) is not None for chunk in chunks), path
 
 
-def test_what_is_written_today_is_what_the_release_reads(state: Path) -> None:
+def test_records_are_re_encoded_to_the_same_bytes(state: Path) -> None:
     """The same statements, encoded again, have the same bytes: no frame has a field more."""
     for path in (state / "records").iterdir():
         record = wire.decode(data := path.read_bytes(), Record)
@@ -123,9 +123,10 @@ def test_what_is_written_today_is_what_the_release_reads(state: Path) -> None:
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
 def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path, placement: Placement) -> None:
-    """An archive has state 0 as well, and replays all means from there to a round before its other checkpoints.
+    """An archive also has the initial weights, and replays all means from there to a round before its other
+    checkpoints.
 
-    State 0 is also there in a peer that was killed before it had as many others as it keeps.
+    A peer also has the initial weights if it was killed before it had saved its usual number of checkpoints.
     """
     committed = {0: stored.run.charter.model.state_digest} | stored.committed(peer.name)
     snapshots = DiskStore(peer).snapshots()
@@ -139,7 +140,7 @@ def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path, pl
         assert head.base_N.version.store.slots.is_on_disk == (placement == IN_FILES)
 
 
-def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
+def test_stored_votes_and_promises_are_still_binding(stored: Stored, state: Path) -> None:
     store = DiskStore(state)
     acceptor = Acceptor(store)
     decided = {mark.round: mark.digest for mark, _ in walk_stored_chain(stored.run, store.load_record)}
@@ -161,7 +162,7 @@ def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
 
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
-def test_what_was_left_over_of_updates_is_taken_up(stored: Stored, peer: Path, placement: Placement) -> None:
+def test_stored_residual_is_restored(stored: Stored, peer: Path, placement: Placement) -> None:
     head = head_of(stored, peer)
     store = DiskStore(peer, chunks=ChunkStores(placement, peer))
     left = asyncio.run(Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail).restore_residual(head))
@@ -175,7 +176,7 @@ def test_the_shared_base_is_that_of_the_last_round(stored: Stored, peer: Path) -
     assert not is_there or is_base(peer / EXPORT, head_of(stored, peer).base_N[:])
 
 
-def test_documents_are_good_and_bear_the_names_they_had(stored: Stored, state: Path) -> None:
+def test_stored_documents_verify_and_keep_their_file_names(stored: Stored, state: Path) -> None:
     document_store = DocumentStore(
         DiskStore(state), lambda event: None if isinstance(event, events.DocumentTaken) else fail(event)
     )
@@ -187,7 +188,7 @@ def test_documents_are_good_and_bear_the_names_they_had(stored: Stored, state: P
     }
 
 
-def test_the_ledger_goes_on_where_its_last_head_was_signed(stored: Stored, state: Path) -> None:
+def test_ledger_reopens_consistently_with_its_last_signed_head(stored: Stored, state: Path) -> None:
     tree = (state / "ledger.tree").read_bytes()
     with Ledger(state / LEDGER_NAME, unix_s) as ledger:
         assert ledger.size == len((state / LEDGER_NAME).read_bytes().splitlines())
@@ -211,7 +212,7 @@ def test_peers_hold_each_others_heads_and_receipts(stored: Stored, tmp_path: Pat
         assert all(each.agreed_frames for each in found.directions)
 
 
-def test_others_are_found_where_they_were(stored: Stored, peer: Path) -> None:
+def test_address_book_has_the_addresses_of_the_other_peers(stored: Stored, peer: Path) -> None:
     book = AddressBook(peer / "addresses", stored.peers[peer.name].peer_id, fail)
     book.open(stored.run)
     own = stored.told(peer.name, "NodeStarted")
@@ -221,7 +222,7 @@ def test_others_are_found_where_they_were(stored: Stored, peer: Path) -> None:
     assert known == {stored.told(other, "NodeStarted")[-1]["address"] for other in others}
 
 
-def test_events_say_what_they_said(peer: Path) -> None:
+def test_stored_events_decode_to_the_same_values(peer: Path) -> None:
     for line in (peer / "events.jsonl").read_bytes().splitlines():
         then = json.loads(line)["event"]
         now = json.loads(msgspec.json.encode(events.decode_line(line).event))
@@ -235,7 +236,7 @@ def test_the_folder_belongs_to_its_run(stored: Stored, peer: Path) -> None:
     assert (peer / "charter.toml").read_bytes() == stored.charter_path.read_bytes()
 
 
-def test_what_was_trained_on_is_on_record(stored: Stored, peer: Path) -> None:
+def test_log_of_training_data_is_read_without_faults(stored: Stored, peer: Path) -> None:
     trail = read_trail(peer)
     assert not trail.faults
     assert stored.attended(peer.name) <= {decision.round for _, decision in trail.updates}

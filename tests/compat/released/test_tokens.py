@@ -1,4 +1,4 @@
-"""The tokens on record, counted on the records of real runs."""
+"""Counting the tokens that a run has trained on, from the commit records of released runs."""
 
 from msgspec.structs import replace
 
@@ -9,7 +9,7 @@ from swarm.storage.tokens import TokensOnRecord
 from tests.compat.released.stored import Stored
 
 
-def test_a_newcomer_counts_what_a_peer_counted_round_by_round(stored: Stored) -> None:
+def test_newcomer_counts_the_same_tokens_as_a_peer_that_followed_every_round(stored: Stored) -> None:
     store = DiskStore(stored.folder / "state1")
     charter = stored.run.charter
     read = list[int]()

@@ -1,1 +1,1 @@
-"""Tests of `swarm/benchmarks`."""
+"""Tests of `benchmarks`."""

@@ -1,4 +1,4 @@
-"""`bench device`: the trainer's step on a device with little room, optimiser memory, and the document."""
+"""`tapestry bench device`: the trainer's step on a device with little memory, optimiser memory, and the results."""
 
 import json
 from collections.abc import Callable
@@ -41,7 +41,9 @@ def model_that(sees: Callable[[torch.Tensor], None] = lambda tokens_bL: None) ->
     ("room", "most", "micro_batch", "is_limit"),
     [(100, None, 4, False), (100, 6, 6, False), (5, 16, 4, True), (0, 4, 0, True)],
 )
-def test_halving_ends_where_memory_suffices(room: int, most: int | None, micro_batch: int, is_limit: bool) -> None:
+def test_micro_batch_is_halved_until_it_fits_in_memory(
+    room: int, most: int | None, micro_batch: int, is_limit: bool
+) -> None:
     def sees(tokens_bL: torch.Tensor) -> None:
         if len(tokens_bL) > room:
             raise torch.OutOfMemoryError("out of memory")
@@ -64,7 +66,7 @@ def test_steps_move_the_weights_on_documents_of_the_whole_vocabulary() -> None:
 
 
 @LONG
-def test_what_runs_out_of_memory_is_an_entry_and_the_rest_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_out_of_memory_is_recorded_and_the_rest_is_still_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     """A sequence fits in bf16, but not in fp32."""
 
     def sees(tokens_bL: torch.Tensor) -> None:
@@ -87,7 +89,7 @@ def test_what_runs_out_of_memory_is_an_entry_and_the_rest_is_measured(monkeypatc
     assert all(parameter.grad is None for parameter in model.parameters())
 
 
-def test_a_memory_mode_that_the_machine_has_no_memory_for_is_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_mode_that_needs_more_ram_than_available_is_not_started(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory_modes, "available_memory_bytes", lambda: 10**9)
     config = PILOT_MODEL | {"num_hidden_layers": 24, "hidden_size": 4096, "intermediate_size": 11008}
     found = memory_modes.measure(
@@ -133,7 +135,7 @@ def test_a_cpu_has_no_streamed_memory_mode() -> None:
         bench.run(None, "cpu", None, print, ["streamed"])
 
 
-def test_errors_that_are_not_of_memory_are_not_taken_for_it() -> None:
+def test_other_errors_are_not_mistaken_for_out_of_memory() -> None:
     def sees(tokens_bL: torch.Tensor) -> None:
         raise RuntimeError("shapes do not match")
 

@@ -1,4 +1,4 @@
-"""The competitor's phases, which are read by polling."""
+"""The benchmark's hivemind worker, which times the phases of a round by polling."""
 
 import asyncio
 from unittest.mock import Mock
@@ -8,7 +8,7 @@ from hivemind.averaging.control import AveragingStage, StepControl
 from benchmarks.engines.hivemind_baseline import HivemindWorker
 
 
-def test_an_all_reduce_between_two_polls_still_has_a_duration() -> None:
+def test_all_reduce_between_two_polls_still_has_a_duration() -> None:
     control = Mock(spec=StepControl, stage=AveragingStage.LOOKING_FOR_GROUP)
     control.done.side_effect, control.result.return_value = [False, True], {"one": None, "other": None}
     worker = HivemindWorker()

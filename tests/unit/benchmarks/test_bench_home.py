@@ -1,4 +1,4 @@
-"""`tapestry bench home`: its links keep time, its bars can fail, and a short small run meets them."""
+"""`tapestry bench home`: the timing of its simulated links, and its targets ("bars"), which a small run meets."""
 
 import asyncio
 import json
@@ -78,7 +78,7 @@ def test_frames_share_the_uplinks_of_senders_and_relays(ways: list[tuple[PeerId,
     run_virtual(main())
 
 
-def test_short_frames_take_their_time_from_long_ones() -> None:
+def test_short_frames_delay_long_ones_on_the_same_link() -> None:
     async def main() -> None:
         network = await three_pcs(arrivals_s := [])
         sending = asyncio.create_task((await network.connect(OPEN, HIDDEN)).send(PIECE))
@@ -117,7 +117,9 @@ def test_the_default_machines_are_those_of_the_public_run() -> None:
 @pytest.mark.parametrize(
     ("counted_s", "end_s", "verdict"), [(50.0, 500, True), (200.0, 500, False), (None, 500, False), (None, 50, None)]
 )
-def test_a_pc_that_is_never_counted_meets_no_bar(counted_s: float | None, end_s: float, verdict: bool | None) -> None:
+def test_pc_that_is_never_counted_misses_the_target(
+    counted_s: float | None, end_s: float, verdict: bool | None
+) -> None:
     sessions = [Session(1, 0.0, counted_s=10.0), Session(2, 0.0, counted_s=counted_s)]
     assert all_count_within(sessions, 100.0, end_s) is verdict
 
@@ -136,7 +138,7 @@ def test_two_records_after_the_same_one_are_a_fork() -> None:
 
 @pytest.mark.parametrize(("days", "unjudged"), [(0.06, ["outage_pause_s"]), pytest.param(0.2, [], marks=LAB)])
 @LONG
-def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: float, unjudged: list[str]) -> None:
+def test_small_run_of_a_founders_charter_meets_the_targets(tmp_path: Path, days: float, unjudged: list[str]) -> None:
     charter = replace(CHARTER, training=replace(CHARTER.training, round_seconds=400.0))
     files.write(tmp_path / "charter.toml", SignedCharter(charter=charter))
     options = f"--peers 4 --days {days} --nat-share 0.5 --night-share 0.25 --json"
@@ -160,7 +162,7 @@ def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: 
 
 
 @pytest.mark.parametrize(("parameters", "is_filed"), [(10**9, False), (3 * 10**9, True)])
-def test_a_pcs_writes_count_a_state_in_files(parameters: int, is_filed: bool) -> None:
+def test_disk_writes_include_the_state_if_it_is_stored_in_files(parameters: int, is_filed: bool) -> None:
     scale = Scale(charters.founded_charter(parameters, 20), 4)
     disk = Disk(scale, {}, print)
     run_virtual(disk.save_results(1, b"", []))

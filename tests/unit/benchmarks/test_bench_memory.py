@@ -8,7 +8,7 @@ from tests.long import LONG
 
 
 @LONG
-def test_what_a_peer_holds_for_each_parameter_is_found() -> None:
+def test_memory_per_parameter_of_a_peer_is_measured() -> None:
     toy = "tests.unit.benchmarks.bench_toy_worker:ToyWorker"
     plan = Plan(worker=toy, sites=(Site(),), codec="hoarder", elements=20_000_000)
     # The input vector, and a float64 for each element of it.

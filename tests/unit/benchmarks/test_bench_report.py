@@ -1,4 +1,4 @@
-"""The document's names and reductions, and the command line's answers to bad numbers."""
+"""`tapestry bench allreduce`: its JSON fields, statistics and tables, and its handling of invalid numbers."""
 
 import io
 import json
@@ -45,7 +45,7 @@ def _result(engine: str, *seconds: float) -> run.Result:
     return _repeated(engine, seconds)
 
 
-def test_engines_take_turns_and_an_incomplete_round_is_made_up() -> None:
+def test_engines_take_turns_and_an_incomplete_round_is_repeated() -> None:
     order: list[str] = []
 
     def play(name: str, index: int) -> harness.Sample | None:
@@ -94,7 +94,7 @@ def test_a_comparison_is_repeated_three_times_by_default(monkeypatch: pytest.Mon
     assert "**5.0 times** as fast as hivemind (median of 3 runs, 4.0 to 7.0)" in headline.table()
 
 
-def test_medians_and_spread() -> None:
+def test_result_has_medians_and_spread() -> None:
     result = _result("tapestry", 3.0, 1.0, 2.0)
     assert (result.rounds, result.data_s, result.cpu_s_per_peer) == (3, 2.0, 1.0)
     assert result.spread["data_s"] == (1.0, 3.0)
@@ -134,7 +134,7 @@ def test_fingerprint_names_no_host_and_no_path() -> None:
     assert harness.fingerprint().packages.keys() >= {"torch", "hivemind"}
 
 
-def test_memory_that_is_not_there_is_a_usage_error() -> None:
+def test_insufficient_memory_is_a_usage_error() -> None:
     check_memory(peers=4, mb=128, available_bytes=8_000_000_000)
     with pytest.raises(UsageError, match="take fewer peers or a smaller --mb"):
         check_memory(peers=4, mb=128, available_bytes=1_000_000_000)

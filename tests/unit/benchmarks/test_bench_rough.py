@@ -1,4 +1,4 @@
-"""`tapestry bench home --rough`: its misfortunes happen, its updates are real, and each bar can be met and missed."""
+"""`tapestry bench home --rough`: its faults happen, its updates are real, and each target can be met and missed."""
 
 import asyncio
 import json
@@ -39,7 +39,7 @@ def conduct_of_two() -> Conduct:
     return Conduct(SCALE.run, {SOUND: HostLink(PC), BROKEN: HostLink(changed(PC, fault="noise"))})
 
 
-def test_the_machines_have_every_misfortune() -> None:
+def test_simulated_machines_have_every_kind_of_fault() -> None:
     first, second, *pcs = day.hosts(ROUGH)
 
     def is_on(host: day.Host, hours: float) -> bool:
@@ -64,7 +64,9 @@ def test_the_machines_have_every_misfortune() -> None:
     ],
     ids=["household", "loss", "later loss", "processor"],
 )
-def test_what_slows_two_senders(trouble: dict[str, Any], frame: bytes, seconds: float) -> None:
+def test_link_trouble_slows_two_senders_by_the_expected_time(
+    trouble: dict[str, Any], frame: bytes, seconds: float
+) -> None:
     async def listen(stream: Stream) -> None:
         await stream.receive(wire.MAX_CONTROL_BYTES)
 
@@ -118,7 +120,7 @@ def test_only_a_sound_update_follows_the_text_that_it_claims(fault: day.Fault) -
     run_virtual(main())
 
 
-def test_the_guards_notes_name_a_pc_and_lost_connections_do_not() -> None:
+def test_guard_warnings_count_as_naming_a_pc_but_connection_notes_do_not() -> None:
     async def main() -> None:
         conduct = conduct_of_two()
         judge = Judge(lambda text: conduct.add_event(events.Note(text=text)))

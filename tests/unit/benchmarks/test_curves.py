@@ -78,7 +78,7 @@ def test_int4_is_near_the_mean_and_leaves_residuals() -> None:
 
 
 @pytest.mark.parametrize("round_number", [1, 2, 3])
-def test_an_owner_counts_its_own_part_exactly_and_owners_move_on(round_number: int) -> None:
+def test_owner_counts_its_own_part_exactly_and_ownership_rotates(round_number: int) -> None:
     peers = 3
     lone = 1
     grid = Grid(6 * 64, 64)
@@ -213,7 +213,7 @@ def test_guards_hold_back_one_broken_peer(tmp_path: Path, fault: Fault) -> None:
     assert last[1] < first[1] - 0.5
 
 
-def test_what_was_measured_before_stays(tmp_path: Path) -> None:
+def test_saving_keeps_earlier_results(tmp_path: Path) -> None:
     row = Paced(name="a", peers=2, bytes_per_parameter=1, bits_per_byte=3, change_percent=0, spread_percent=0)
     before = replace(_document(), variants=(row, replace(row, name="b")))
     run.save(before, tmp_path)
@@ -240,7 +240,7 @@ def test_the_command_that_is_recorded_is_one_the_command_line_takes() -> None:
     assert CliRunner().invoke(app, ["curves", "--codec", "int5"]).exit_code == 2
 
 
-def test_the_committed_curves_keep_the_bars() -> None:
+def test_committed_curves_meet_the_targets() -> None:
     document = msgspec.json.decode(COMMITTED.read_bytes(), type=Document)
     assert document.rounds == 200
     assert len(set(document.seeds)) == 3

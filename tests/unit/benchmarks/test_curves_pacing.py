@@ -1,4 +1,4 @@
-"""Trainings in which rounds go beside inner steps: repeatable, paired, and as good as waiting where nothing is late."""
+"""Simulated training in which rounds overlap inner steps, compared with training that waits for each round."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ TINY = Setup(languages=("de", "fr"), hidden_size=8, layers=1, heads=1, intermedi
 
 
 @LONG
-def test_ways_are_paired_and_judged_by_the_better_of_those_that_wait(tmp_path: Path) -> None:
+def test_pacings_are_repeatable_and_compared_with_the_better_waiting_one(tmp_path: Path) -> None:
     for name in TINY.languages:
         (tmp_path / name).write_text(f"{name} is one of the languages that a peer may have.\n" * 40)
     texts = Texts(tuple(tmp_path / name for name in TINY.languages), (b"de is one of them. " * 8,) * 2)
@@ -27,7 +27,7 @@ def test_ways_are_paired_and_judged_by_the_better_of_those_that_wait(tmp_path: P
 
 
 @LONG
-def test_with_one_peer_and_a_whole_step_waiting_in_parts_changes_next_to_nothing(tmp_path: Path) -> None:
+def test_fragments_hardly_change_the_loss_of_a_single_waiting_peer(tmp_path: Path) -> None:
     """The mean of one peer is its own update, so the base equals its weights but for the last steps."""
     (tmp_path / "de").write_text("A peer alone learns as ever.\n" * 60)
     texts = Texts((tmp_path / "de",), (b"A peer alone. " * 8,))

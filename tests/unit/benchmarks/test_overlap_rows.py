@@ -1,4 +1,4 @@
-"""Runs played smaller and faster: the proportions of full size, and figures from the peers' events."""
+"""Runs that are scaled down in size and time keep their proportions, and their figures come from the peers' events."""
 
 import io
 import json
@@ -16,7 +16,7 @@ from benchmarks.workers.interface import CommitFigures
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
-def test_steps_and_bytes_take_the_same_share_of_a_played_round(row: Row) -> None:
+def test_scaled_run_keeps_the_time_shares_of_steps_and_transfers(row: Row) -> None:
     played = row.scaled_run()
     full_steps_s = row.inner_steps * row.step_s
     full_vector_s = 8 * row.parameters / (row.link_mbit_s * 1e6)
@@ -25,7 +25,7 @@ def test_steps_and_bytes_take_the_same_share_of_a_played_round(row: Row) -> None
     assert played.parameters == 50_000_000
 
 
-def test_a_billion_parameters_at_100_mbit_are_played_at_50() -> None:
+def test_billion_parameters_at_100_mbit_are_scaled_to_50_mbit() -> None:
     played = ROWS[0].scaled_run()
     assert (played.step_s, played.inner_steps, played.link_bps) == (0.4, 50, 50_000_000)
 

@@ -1,4 +1,4 @@
-"""Stacked trainers beside single ones, unequal and absent peers, the two searches, and the command at toy size."""
+"""`tapestry bench scaling`: stacked trainers, unequal and absent peers, its two searches, and a toy-sized run."""
 
 import asyncio
 import json
@@ -187,7 +187,7 @@ def test_a_best_rate_has_two_worse_neighbours(optimum: float, rates: list[float]
     assert ([one.rate for one in found.tried], found.best.rate, found.is_bracketed) == (rates, optimum, True)
 
 
-def test_a_search_comes_back_to_a_value_whose_best_has_moved() -> None:
+def test_search_revisits_a_parameter_whose_optimum_has_moved() -> None:
     async def loss_at(one: Tuning) -> float:
         ratios = one.rate / one.replicas, one.weight_decay * 2, (one.replicas / 4) ** 2
         return sum(math.log2(ratio) ** 2 for ratio in ratios)
@@ -215,7 +215,7 @@ def test_contiguous_fragments_may_cost_half_a_per_cent(bits: float, is_met: bool
     assert report.bars(rows, is_long=True)[0].is_met == is_met
 
 
-def test_a_bar_is_met_only_by_every_seed() -> None:
+def test_target_is_met_only_if_every_seed_meets_it() -> None:
     rows = [
         _result("defaults", 8, (2.5, 7.0), (2.5, 5.9)),
         _result("0.9", 8, (3.0, 2.0), (3.0, 3.4)),
@@ -228,7 +228,7 @@ def test_a_bar_is_met_only_by_every_seed() -> None:
     assert [bar.is_met for bar in report.bars(rows, is_long=False)] == [True, True, False, True, True]
 
 
-def test_the_cache_knows_the_code_that_decides_a_result() -> None:
+def test_cache_key_covers_the_source_modules_that_decide_a_result() -> None:
     """A module that has moved must not drop out of the key unnoticed."""
     assert len({pool._digest(name) for name in pool.SWARM_SOURCES}) == len(pool.SWARM_SOURCES)
     with pytest.raises(ModuleNotFoundError):

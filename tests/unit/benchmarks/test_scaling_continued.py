@@ -36,7 +36,7 @@ _CONFIG = {
 
 
 @pytest.mark.parametrize(("kind", "is_tied"), [("gpt_neox", False), ("llama", True)])
-def test_a_cut_model_reads_rare_tokens_like_the_original(kind: str, *, is_tied: bool) -> None:
+def test_model_with_a_cut_vocabulary_reads_rare_tokens_like_the_original(kind: str, *, is_tied: bool) -> None:
     config_json = json.dumps(_CONFIG | {"model_type": kind, "num_attention_heads": 1, "tie_word_embeddings": is_tied})
     whole = build(config_json)
     cut = build(config_json)

@@ -1,4 +1,4 @@
-"""Clean-up goes on under Ctrl+C, which then takes effect."""
+"""Ctrl+C is deferred until clean-up has finished."""
 
 import signal
 from collections.abc import Iterator

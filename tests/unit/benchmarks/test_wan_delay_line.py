@@ -48,13 +48,13 @@ def test_a_near_pair_overtakes_a_far_one() -> None:
     assert list(line.take_due(0.1)) == [_between(0, 2)]
 
 
-def test_a_wait_that_is_over_is_none_and_never_negative() -> None:
+def test_overdue_packet_gives_a_wait_of_zero() -> None:
     line = DelayLine(Topology(hosts=_HOSTS))
     line.put(_between(0, 1), 1.0)
     assert line.wait_s(5.0) == 0.0
 
 
-def test_what_is_not_between_two_hosts_is_dropped() -> None:
+def test_packet_that_is_not_between_two_hosts_is_dropped() -> None:
     line = DelayLine(Topology(hosts=_HOSTS))
     for packet in (
         b"",

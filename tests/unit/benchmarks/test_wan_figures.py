@@ -35,7 +35,7 @@ def test_counters_are_compared_link_by_link() -> None:
     assert now.since(before) == Counters((Traffic(4, 5),), (Traffic(90, 10),), 0)
 
 
-def test_time_that_makes_way_is_idle_and_stolen_time_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_niced_time_counts_as_idle_and_stolen_time_as_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     spent = SimpleNamespace(user=100, nice=50, system=30, idle=800, iowait=5, irq=1, softirq=2, steal=12)
     monkeypatch.setattr("psutil.cpu_times", lambda: spent)
     monkeypatch.setattr("os.nice", lambda _: 0)
@@ -81,7 +81,7 @@ def test_efficiency_is_of_the_median_round() -> None:
     assert found.spread["data_s"] == (9.0, 90.0)
 
 
-def test_a_saturated_machine_is_said_so_in_both_forms() -> None:
+def test_saturated_machine_is_flagged_in_json_and_in_the_table() -> None:
     found = _result(_sample(10.0, 0.95))
     machine = Machine(cpu="c", cores=2, memory_bytes=1, kernel="k", python="3", packages={}, load_1m=0.0)
     document = run.Document(machine=machine, congestion_control="cubic", scenarios=(found,))

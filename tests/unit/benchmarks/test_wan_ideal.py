@@ -1,4 +1,4 @@
-"""Ideal times: the figures that the engine's are held against."""
+"""The ideal all-reduce times with which measured times are compared."""
 
 from collections.abc import Sequence
 
@@ -11,7 +11,7 @@ from benchmarks.wan.scenarios import best_split_s, even_s, select_scenarios
 _RATES = st.lists(st.floats(1e6, 1e9), min_size=2, max_size=8)
 
 
-def test_equal_links_need_two_passes_less_a_share() -> None:
+def test_ideal_time_on_equal_links_is_two_passes_minus_the_own_share() -> None:
     assert even_s(encoded_bytes=1_000_000, peers=4, rate_bps=8e6) == pytest.approx(1.5)
 
 

@@ -28,7 +28,7 @@ def test_queues_grow_with_the_longest_round_trip() -> None:
     assert _lines(topology, "host0", "tc")[0].endswith(f"limit {66_000 + 300_000}")
 
 
-def test_what_comes_from_hosts_and_regions_is_sent_through_the_link_process() -> None:
+def test_traffic_from_hosts_and_regions_is_routed_through_the_link_process() -> None:
     topology = Topology(
         hosts=(Host(rate_bps=1), Host(rate_bps=1, region="JP")), borders=(Border(region="JP", rate_bps=1),)
     )
@@ -50,7 +50,7 @@ def test_a_border_is_shaped_once_each_way_for_all_its_hosts() -> None:
     assert [line.split()[3] for line in _lines(topology, "router0", "tc")] == ["border", "h0", "h1", "h2"]
 
 
-def test_a_host_behind_nat_hangs_on_a_masquerading_router_whose_outer_link_has_the_rate() -> None:
+def test_host_behind_nat_gets_a_masquerading_router_with_a_shaped_outer_link() -> None:
     topology = Topology(hosts=(Host(rate_bps=5 * _MBIT, nat=True),))
     assert plan.namespaces(topology) == ("core", "nat0", "host0")
     assert plan.tools(topology) == ("ip", "tc", "nft")

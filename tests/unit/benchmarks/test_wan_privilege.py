@@ -19,7 +19,7 @@ def _tools(folder: Path, monkeypatch: pytest.MonkeyPatch, **scripts: str) -> Non
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
 
 
-def test_a_system_that_refuses_is_quoted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refusal_of_the_system_is_quoted_in_the_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _tools(tmp_path, monkeypatch, unshare="echo 'unshare failed: Operation not permitted' >&2; exit 1")
     with pytest.raises(TapestryError, match=r"only root.*Operation not permitted.*run as root"):
         privilege.become_root_of_a_user_namespace()

@@ -1,4 +1,4 @@
-"""State scenarios: what their links allow, how joins become figures, and a liar that lies about pieces only."""
+"""Scenarios for downloading the state: ideal times, results from measured joins, and a peer that corrupts pieces."""
 
 from dataclasses import asdict
 
@@ -33,7 +33,7 @@ def round_of(seconds: float, newcomer_bytes: int) -> Sample:
     return {"data_s": seconds - 1, "seconds": seconds, "newcomer_bytes": newcomer_bytes, "cpu_busy": 0.95}
 
 
-def test_what_links_allow_is_the_lesser_of_all_honest_donors_and_the_newcomer() -> None:
+def test_ideal_time_is_limited_by_the_honest_sources_or_the_newcomers_link() -> None:
     assert BY_NAME["state-3"].ideal_s(400 * MB) == pytest.approx(400 * 8 / 300)
     assert BY_NAME["state-liar"].ideal_s(400 * MB) == pytest.approx(400 * 8 / 200)
     hosts = tuple(Host(rate_bps=rate * MB) for rate in (100, 100, 50))
@@ -41,7 +41,7 @@ def test_what_links_allow_is_the_lesser_of_all_honest_donors_and_the_newcomer() 
     assert narrow.ideal_s(50 * MB) == pytest.approx(8)
 
 
-def test_they_are_among_the_scenarios_and_each_is_what_the_bars_ask_for() -> None:
+def test_state_scenarios_are_listed_with_the_expected_rates_and_size() -> None:
     names = [one["name"] for one in scenarios.describe_scenarios(scenarios.select_scenarios([]))]
     assert names[-3:] == ["state-3", "state-liar", "state-rounds"]
     assert scenarios.select_scenarios(["state-liar"]) == (BY_NAME["state-liar"],)

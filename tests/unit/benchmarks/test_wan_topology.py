@@ -20,12 +20,12 @@ def test_distances_are_exceptions_to_the_round_trip_in_either_direction() -> Non
     assert topology.longest_round_trip_s() == 0.2
 
 
-def test_a_distance_of_a_region_to_itself_holds_inside_it_only() -> None:
+def test_distance_of_a_region_to_itself_applies_only_inside_it() -> None:
     topology = Topology(hosts=(_DE, _DE, _JP), distances=(Distance(regions=("DE", "DE"), round_trip_s=0.01),))
     assert (topology.one_way_s(0, 1), topology.one_way_s(0, 2)) == (0.005, 0.0)
 
 
-def test_hosts_behind_a_border_know_which() -> None:
+def test_border_index_is_found_for_hosts_behind_a_border() -> None:
     topology = Topology(hosts=(_DE, _JP), borders=(Border(region="JP", rate_bps=1),))
     assert (topology.border_index(0), topology.border_index(1)) == (None, 0)
 
@@ -46,7 +46,7 @@ def test_a_host_behind_nat_is_seen_under_another_address_than_its_own() -> None:
         ({"borders": (Border(region="DE", rate_bps=1),) * 2}, "one border at most"),
     ],
 )
-def test_networks_that_cannot_be_are_refused(change: dict[str, object], cause: str) -> None:
+def test_impossible_topologies_are_refused(change: dict[str, object], cause: str) -> None:
     with pytest.raises(ValueError, match=cause):
         Topology(**{"hosts": (_DE,), **change})  # pyright: ignore[reportArgumentType]
 
@@ -72,7 +72,7 @@ def test_scenarios_are_chosen_by_name_and_an_unknown_one_is_named() -> None:
 
 
 @pytest.mark.parametrize("scenario", ALL, ids=[one.name for one in ALL])
-def test_slower_links_are_all_slower_alike_and_the_ideal_with_them(scenario: Scenario | StateScenario) -> None:
+def test_slowing_a_scenario_scales_all_links_and_the_ideal_time(scenario: Scenario | StateScenario) -> None:
     half = slower(scenario, 2)
     assert half.ideal_s(10**6) == pytest.approx(2 * scenario.ideal_s(10**6))
     assert [2 * rate for rate in half.topology.rates_bps] == list(scenario.topology.rates_bps)
@@ -81,7 +81,7 @@ def test_slower_links_are_all_slower_alike_and_the_ideal_with_them(scenario: Sce
     assert slower(scenario, 1) is scenario
 
 
-def test_flows_are_held_to_their_slower_end_and_to_the_border_they_share() -> None:
+def test_flows_are_limited_by_their_slower_end_and_their_shared_border() -> None:
     rates = (200, 100, 300, 300)
     hosts = tuple(
         Host(rate_bps=rate, region=region) for rate, region in zip(rates, ("DE", "DE", "JP", "JP"), strict=True)

@@ -115,7 +115,7 @@ def test_a_peer_behind_nat_waits_for_one_that_others_can_dial(place: Place) -> N
     run_virtual(scenario())
 
 
-def test_a_young_run_whose_peers_have_left_begins_anew(place: Place) -> None:
+def test_young_run_whose_peers_have_left_is_restarted(place: Place) -> None:
     async def scenario() -> None:
         await place.begins(FIRST)
         place.shows(FIRST, YOUNG_ROUNDS, "leaving")
@@ -127,7 +127,7 @@ def test_a_young_run_whose_peers_have_left_begins_anew(place: Place) -> None:
     run_virtual(scenario())
 
 
-def test_rounds_of_peers_that_are_there_are_never_taken_back(place: Place) -> None:
+def test_rounds_of_peers_that_are_still_present_are_never_undone(place: Place) -> None:
     async def scenario() -> None:
         await place.begins(FIRST)
         place.shows(FIRST, 3, "leaving")
@@ -139,7 +139,7 @@ def test_rounds_of_peers_that_are_there_are_never_taken_back(place: Place) -> No
     run_virtual(scenario())
 
 
-def test_who_waits_for_a_peer_that_has_left_is_told_to_begin(place: Place) -> None:
+def test_peer_waiting_for_one_that_has_left_is_told_to_begin(place: Place) -> None:
     async def scenario() -> None:
         await place.begins(FIRST)
         place.shows(FIRST, 1, "leaving")
@@ -161,7 +161,7 @@ def test_who_waits_for_a_peer_that_has_left_is_told_to_begin(place: Place) -> No
     run_virtual(scenario())
 
 
-def test_a_node_that_was_away_for_long_gives_its_key_up(place: Place) -> None:
+def test_node_that_was_away_for_long_deletes_its_opening_key(place: Place) -> None:
     key = place.folder / OPENING_KEY_NAME
     os.utime(key, (0, 0))
     assert place.open() is not None and place.has_key, "nobody has begun the run yet"
@@ -173,7 +173,7 @@ def test_a_node_that_was_away_for_long_gives_its_key_up(place: Place) -> None:
     assert not place.has_key
 
 
-def test_a_key_that_has_done_its_work_does_not_come_back(place: Place) -> None:
+def test_opening_key_is_not_recreated_after_the_opening_has_ended(place: Place) -> None:
     async def scenario() -> None:
         await place.begins(FIRST)
         place.opening.end()

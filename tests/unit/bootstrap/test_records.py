@@ -8,7 +8,7 @@ from swarm.storage.stored_chain import StoredChain
 from tests.simulated.home import context, end, home_run, more_rounds
 
 
-def test_it_follows_a_peer_and_leaves_a_chain_that_has_lost() -> None:
+def test_node_follows_a_peer_and_switches_to_the_winning_chain() -> None:
     async def main() -> None:
         lost = await home_run(1, rounds=2)
         run = Run(lost.charter)

@@ -1,4 +1,4 @@
-"""An invite gets the members' servers, and nobody else."""
+"""An invite lists the addresses of the members' servers, and of no other peers."""
 
 from unittest.mock import Mock
 

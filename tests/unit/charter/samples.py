@@ -1,4 +1,4 @@
-"""A small valid charter and its people, which the charter tests bend in one place each."""
+"""A small valid charter and its keys. Each charter test changes it in one place."""
 
 from swarm.charter.manifest import Charter, Founders, Genesis, Member, Reduce, Region, RunTable
 from swarm.charter.model import Model

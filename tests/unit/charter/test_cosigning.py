@@ -1,4 +1,4 @@
-"""Signatures under documents: one answer to whether they hold, and which spellings each kind of document takes."""
+"""Verification of signatures on documents, and which spellings of a signature each kind of document accepts."""
 
 import msgspec
 import pytest
@@ -18,7 +18,7 @@ ADA = samples.ADA
 BO = samples.BO
 
 
-def test_a_signature_holds_for_its_key_its_domain_and_its_message_only() -> None:
+def test_signature_verifies_only_for_its_key_domain_and_message() -> None:
     signatures = with_signature((), ADA, "poem", b"a rose")
     keys = {ADA.peer_id, BO.peer_id}
     assert signers(signatures, keys, "poem", b"a rose") == {ADA.peer_id}
@@ -30,11 +30,11 @@ def test_a_signature_holds_for_its_key_its_domain_and_its_message_only() -> None
 
 
 @pytest.mark.parametrize("digits", ["", "no digits", "0", "00" * 63, "00" * 65, "é" * 128, "\x00" * 128])
-def test_other_text_is_no_signature_and_no_error(digits: str) -> None:
+def test_malformed_signature_is_ignored_without_an_error(digits: str) -> None:
     assert not signers([Signature(key=ADA.peer_id, signature=digits)], {ADA.peer_id}, "poem", b"a rose")
 
 
-def test_signing_again_renews_and_the_order_is_that_of_the_keys_asked_for() -> None:
+def test_signing_again_replaces_the_signature_and_keeps_the_key_order() -> None:
     both = with_signature(with_signature((), ADA, "poem", b"old"), BO, "poem", b"new")
     renewed = with_signature(both, ADA, "poem", b"new", (BO.peer_id, ADA.peer_id))
     assert [entry.key for entry in renewed] == [BO.peer_id, ADA.peer_id]

@@ -30,7 +30,7 @@ TYPED = {
 }
 
 
-def test_names_and_codes_in_any_spelling() -> None:
+def test_names_and_codes_are_accepted_in_any_spelling() -> None:
     assert {text: code_of(text, "x") for texts in TYPED.values() for text in texts} == {
         text: code for code, texts in TYPED.items() for text in texts
     }
@@ -63,7 +63,7 @@ def test_an_ambiguous_or_unknown_name_is_refused_with_advice(text: str, advice: 
         code_of(text, "--jurisdiction")
 
 
-def test_codes_of_released_charters_stand_for_themselves() -> None:
+def test_codes_used_by_released_charters_are_kept_unchanged() -> None:
     assert [code_of(text, "x", known=("UK", "EL")) for text in ("uk", "EL", "xa")] == ["UK", "EL", "XA"]
 
 

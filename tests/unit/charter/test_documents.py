@@ -55,7 +55,7 @@ def test_text_in_a_code_page_is_refused_with_line_and_remedy(tmp_path: Path) -> 
         read_document(path, 10**6, CharterError)
 
 
-def test_damaged_text_with_a_mark_is_named(tmp_path: Path) -> None:
+def test_damaged_utf16_text_is_reported_with_its_line(tmp_path: Path) -> None:
     path = tmp_path / "a.passport"
     path.write_bytes("ab\n".encode("utf-16") + b"\x00")
     with pytest.raises(CharterError, match="line 2: damaged UTF-16"):

@@ -1,4 +1,4 @@
-"""Amendments and revocations in order: valid signatures, permitted changes, gaps, forks, and the list."""
+"""Applying amendments and revocations in order: signatures, permitted changes, gaps, forks and the revocation list."""
 
 import msgspec
 import pytest
@@ -55,7 +55,7 @@ def test_an_amendment_of_enough_members_is_the_next_epoch_of_the_same_run() -> N
     assert len({GENESIS.digest, one.digest, two.digest}) == 3
 
 
-def test_too_few_or_forged_or_foreign_signatures_are_none() -> None:
+def test_too_few_forged_or_foreign_signatures_are_refused() -> None:
     assert "3 of 3 members in force and has 2" in refused(GENESIS, amendment(GENESIS, [ADA, BO], reason="x"))
     assert "has 2" in refused(GENESIS, amendment(GENESIS, [ADA, BO, STRANGER]))
     good = epochs.decode(amendment(GENESIS, ALL))
@@ -108,12 +108,12 @@ def test_gaps_and_other_histories_are_refused() -> None:
         ({"regions": (Region(name="eu", jurisdictions=("DE", "FR", "US")), CHARTER.regions[1])}, "region eu"),
     ],
 )
-def test_what_training_and_members_rest_on_is_the_same_in_every_epoch(tables: dict[str, object], named: str) -> None:
+def test_fixed_settings_cannot_be_amended(tables: dict[str, object], named: str) -> None:
     with pytest.raises(CharterError, match=named):
         epochs.apply_document(GENESIS, amendment(GENESIS, ALL, **tables))
 
 
-def test_a_region_may_be_added_and_every_rule_of_a_charter_holds_for_an_amended_one() -> None:
+def test_region_may_be_added_and_an_amended_charter_is_fully_validated() -> None:
     more = (*CHARTER.regions, Region(name="south", jurisdictions=("BR",)))
     assert epochs.apply_document(GENESIS, amendment(GENESIS, ALL, regions=more)).charter.region_of("BR") == "south"
     assert "occurs 2 times" in refused(GENESIS, amendment(GENESIS, ALL, members=CHARTER.members * 2))
@@ -150,7 +150,7 @@ def test_a_table_that_charters_gain_later_is_fixed_until_it_is_listed() -> None:
 # --- revocations ------------------------------------------------------------------------------------------------------
 
 
-def test_a_member_withdraws_what_it_signed_and_nothing_else() -> None:
+def test_member_can_revoke_only_the_passports_that_it_issued() -> None:
     good = passport()
     by_peer = revocation(GENESIS.run_id, ADA.peer_id, [ADA], peer=PEERS[0].peer_id)
     by_digest = revocation(GENESIS.run_id, ADA.peer_id, [ADA], passport=passports.digest(good))
@@ -185,7 +185,7 @@ def test_members_together_revoke_a_member_which_then_signs_nothing_any_more() ->
     assert "under a key that is revoked" in refused(dropped, back)
 
 
-def test_the_digest_of_a_list_is_of_its_entries_in_no_order() -> None:
+def test_revocation_list_digest_is_independent_of_order() -> None:
     entries = [revocation(GENESIS.run_id, key.peer_id, [key], peer=peer.peer_id) for key in ALL for peer in PEERS]
     one = GENESIS
     other = GENESIS
@@ -197,7 +197,7 @@ def test_the_digest_of_a_list_is_of_its_entries_in_no_order() -> None:
     assert GENESIS.in_force.revocations == b""
 
 
-def test_what_is_in_no_canonical_form_or_too_long_is_no_document() -> None:
+def test_non_canonical_or_oversized_document_is_rejected() -> None:
     good = amendment(GENESIS, ALL)
     for bad in (b"", b"{}", good[:-1], good.replace(b'"epoch":1', b'"epoch": 1'), b"\xff" * 99, b"[" * 100_000):
         assert isinstance(holdings.judge(GENESIS, (), bad), holdings.Rejected)
@@ -223,7 +223,7 @@ def test_an_amendment_waits_for_its_round_and_a_revocation_does_not() -> None:
 
 @settings(max_examples=example_count(20))
 @given(st.permutations(range(5)))
-def test_what_is_in_force_depends_on_the_set_of_documents_and_not_on_their_order(order: list[int]) -> None:
+def test_rules_in_force_do_not_depend_on_the_order_of_documents(order: list[int]) -> None:
     one = amendment(GENESIS, ALL, members=MEMBERS_WITH_DI)
     first = epochs.apply_document(GENESIS, one)
     documents = [
@@ -241,7 +241,7 @@ def test_what_is_in_force_depends_on_the_set_of_documents_and_not_on_their_order
     assert epochs.apply_record_documents(GENESIS, used, 1).in_force == found.in_force
 
 
-def test_a_second_amendment_of_an_epoch_is_equivocation_and_a_gap_is_a_gap() -> None:
+def test_equivocation_gaps_and_forgeries_are_told_apart() -> None:
     first = amendment(GENESIS, ALL)
     second = amendment(GENESIS, ALL, reason="another one")
     assert holdings.judge(GENESIS, (), first) == holdings.Taken(first)
@@ -263,7 +263,7 @@ def test_a_second_amendment_of_an_epoch_is_equivocation_and_a_gap_is_a_gap() -> 
 
 
 @pytest.mark.parametrize("kind", ["member", "mixed", "open"])
-def test_who_signs_its_own_passport_is_admitted_where_volunteers_are(kind: str) -> None:
+def test_self_signed_passport_is_admitted_only_if_the_run_takes_volunteers(kind: str) -> None:
     rules = Rules.genesis(changed(CHARTER, admission=Admission(kind=kind)))
     wide = changed(CHARTER, admission=Admission(kind="open"))
     own = volunteer(STRANGER, wide, "DE", EXPIRES_S, NOW_S, run=rules.run_id)

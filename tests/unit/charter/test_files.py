@@ -1,4 +1,4 @@
-"""Charters as TOML: nothing is lost on the way, and every malformed text is refused with its cause."""
+"""Charters round-trip through TOML, and every malformed text is refused with its cause."""
 
 import os
 from pathlib import Path
@@ -18,7 +18,7 @@ SIGNED = signed_charter(charter(), *FOUNDERS[:2])
 TEXT = encode_toml(SIGNED)
 
 
-def test_a_charter_survives_the_file(tmp_path: Path) -> None:
+def test_charter_round_trips_through_its_file(tmp_path: Path) -> None:
     for payload in (charter(), replace(charter(), outer=AdamW(lr=1e-4, eps=1e-12))):
         signed = signed_charter(payload, *FOUNDERS[:2])
         write(tmp_path / "charter.toml", signed)
@@ -26,7 +26,7 @@ def test_a_charter_survives_the_file(tmp_path: Path) -> None:
         assert verify_charter(read(tmp_path / "charter.toml")) == payload
 
 
-def test_an_unsigned_charter_is_a_file_too(tmp_path: Path) -> None:
+def test_unsigned_charter_can_be_written_and_read(tmp_path: Path) -> None:
     write(tmp_path / "charter.toml", SignedCharter(charter=charter()))
     assert read(tmp_path / "charter.toml").signatures == ()
 
@@ -91,7 +91,7 @@ def test_a_changed_byte_is_refused_or_changes_nothing_that_was_signed(position: 
     assert payload == charter()
 
 
-def test_a_missing_file_or_folder_is_wrong_usage(tmp_path: Path) -> None:
+def test_missing_file_or_folder_is_a_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError):
         read(tmp_path / "charter.toml")
     with pytest.raises(UsageError):
@@ -105,7 +105,9 @@ def test_a_folder_is_no_charter(tmp_path: Path) -> None:
         write(tmp_path, SIGNED)
 
 
-def test_a_failed_write_leaves_the_old_file_and_no_litter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_keeps_the_old_file_and_leaves_no_temporary_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "charter.toml"
     write(path, SIGNED)
 

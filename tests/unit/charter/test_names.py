@@ -23,7 +23,7 @@ SPELLED = {
 
 
 @pytest.mark.parametrize("name", SPELLED.values(), ids=SPELLED)
-def test_a_name_that_older_peers_refuse_is_valid_and_names_this_release(name: str) -> None:
+def test_name_that_older_peers_refuse_is_valid_but_needs_a_newer_release(name: str) -> None:
     plain = samples.charter()
     assert with_needs(plain).needs == ""
     assert printable(name) == name
@@ -42,7 +42,7 @@ def test_an_emoji_is_valid_also_where_python_is_older_than_it() -> None:
 
 
 @pytest.mark.parametrize("mark", ["\x1b[2J", "\x9b", "\n", "\u2028", "\u202e", "\u2066", "\u200f", "\U000e0041"])
-def test_escapes_and_marks_of_direction_are_refused(mark: str) -> None:
+def test_escapes_and_direction_marks_are_refused(mark: str) -> None:
     with pytest.raises(CharterError, match="control characters"):
         check_name("name", f"a{mark}b")
     assert "?" in printable(f"a\u200c{mark}b")
@@ -55,6 +55,6 @@ def test_a_name_that_cannot_be_seen_or_ends_in_a_space_is_refused(name: str) -> 
         check_name("name", name)
 
 
-def test_joiners_make_no_second_name() -> None:
+def test_zero_width_joiners_and_unusual_spaces_do_not_make_a_distinct_name() -> None:
     assert fold_name("op\u200cen") == "open"
     assert fold_name("a\u3000b") == fold_name("a b")

@@ -63,7 +63,9 @@ def test_a_slow_clock_does_not_refuse_a_new_passport() -> None:
         ({"jurisdiction": "US"}, ADA, Reason.WRONG_REGION),
     ],
 )
-def test_each_reason_to_refuse(changes: dict[str, object], signer: Identity, reason: Reason) -> None:
+def test_invalid_passport_is_refused_with_its_reason(
+    changes: dict[str, object], signer: Identity, reason: Reason
+) -> None:
     assert _judge(_forged(replace(_issued().payload, **changes), signer)) == Refused(reason)
 
 
@@ -72,7 +74,7 @@ def test_a_payload_without_canonical_form_cannot_have_been_signed() -> None:
     assert _judge(signed) == Refused(Reason.BAD_SIGNATURE)
 
 
-def test_a_members_own_key_runs_no_peer() -> None:
+def test_member_key_cannot_be_used_as_a_peer_key() -> None:
     payload = replace(_issued().payload, peer_id=ADA.peer_id)
     assert _judge(_forged(payload, ADA), remote=ADA.peer_id) == Refused(Reason.SELF_SIGNED)
     with pytest.raises(PassportError, match="second key"):
@@ -116,7 +118,7 @@ def test_no_passport_is_issued_that_would_not_be_accepted(
         passports.issue(member, charter(), peer, jurisdiction, expires_s, NOW_S)
 
 
-def test_a_passport_survives_its_encoding() -> None:
+def test_passport_round_trips_through_its_encoding() -> None:
     signed = _issued()
     data = passports.encode(signed)
     assert passports.decode(data) == signed

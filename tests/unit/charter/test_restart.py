@@ -1,4 +1,4 @@
-"""The founders' restart as a document: valid signers, required content, and a single spelling of its bytes."""
+"""The founders' restart document: who may sign it, what it must contain, and its canonical encoding."""
 
 import msgspec
 import pytest
@@ -47,7 +47,7 @@ def test_nobody_else_can_sign() -> None:
 
 
 @pytest.mark.parametrize("change", [{"term": 2}, {"round": 8}, {"record": "d" * 64}, {"peers": GOOD.peers[:1]}])
-def test_signatures_cover_all_of_it(change: dict[str, object]) -> None:
+def test_signatures_cover_every_field(change: dict[str, object]) -> None:
     bent = SignedRestart(restart=msgspec.structs.replace(GOOD, **change), signatures=signed().signatures)
     with pytest.raises(CharterError, match="has 0"):
         verify_restart(bent, CHARTER)
@@ -73,7 +73,7 @@ def test_signatures_cover_all_of_it(change: dict[str, object]) -> None:
         ({"members": ("ada", "b\x1bo")}, "control characters"),
     ],
 )
-def test_what_it_says_must_make_sense(change: dict[str, object], cause: str) -> None:
+def test_inconsistent_restart_is_refused(change: dict[str, object], cause: str) -> None:
     with pytest.raises(CharterError, match=cause):
         signed(msgspec.structs.replace(GOOD, **change))
 

@@ -1,4 +1,4 @@
-"""Every rule of a consistent charter, broken once."""
+"""Validation of charters: each test breaks one rule and expects a refusal."""
 
 import math
 
@@ -110,7 +110,7 @@ def test_recipes_have_limits(field: str, value: float) -> None:
     _refused(replace(charter(), training=training, needs="0.3"), f"training.recipe.{field}")
 
 
-def test_parts_of_a_model_are_for_diloco_and_have_sixteen_chunks_and_a_step_each() -> None:
+def test_fragments_need_diloco_and_sixteen_chunks_and_one_step_each() -> None:
     made = charter()
     made = replace(made, model=replace(made.model, parameters=64 * made.reduce.chunk_elements), needs="0.5")
 
@@ -187,7 +187,7 @@ def test_founders_are_distinct() -> None:
     _refused(replace(base, founders=replace(base.founders, keys=keys)), "founder key")
 
 
-def test_a_peer_is_in_the_electorate_once() -> None:
+def test_peer_may_appear_only_once_among_the_genesis_voters() -> None:
     peer = PEERS[0].peer_id
     _refused(replace(charter(), genesis=Genesis(peers=(peer, peer))), "genesis peer")
     _refused(replace(charter(), genesis=Genesis(peers=(peer,), witnesses=(peer,))), "genesis peer")
@@ -207,7 +207,7 @@ def test_a_peer_is_in_the_electorate_once() -> None:
         ((("e\x00u", ("DE",)),), "control characters"),
     ],
 )
-def test_a_jurisdiction_lies_in_one_region(regions: tuple[tuple[str, tuple[str, ...]], ...], cause: str) -> None:
+def test_jurisdiction_belongs_to_only_one_region(regions: tuple[tuple[str, tuple[str, ...]], ...], cause: str) -> None:
     _refused(
         replace(charter(), regions=tuple(Region(name=name, jurisdictions=codes) for name, codes in regions)),
         cause,
@@ -215,7 +215,7 @@ def test_a_jurisdiction_lies_in_one_region(regions: tuple[tuple[str, tuple[str, 
 
 
 @pytest.mark.parametrize("least", [1, 2])
-def test_a_sum_of_fewer_than_three_crosses_a_border_only_masked_or_if_the_charter_says_so(least: int) -> None:
+def test_sum_of_fewer_than_three_crosses_a_border_only_if_masked_or_allowed(least: int) -> None:
     made = charter()
     few = replace(made, reduce=replace(made.reduce, min_contributors=least, single_update_may_cross=False))
     assert few.reduce.min_members == 3, "whatever a charter says that nobody checked"
@@ -228,7 +228,7 @@ def test_a_sum_of_fewer_than_three_crosses_a_border_only_masked_or_if_the_charte
     _refused(replace(_secure(SecureSum()), reduce=few.reduce), "over several regions")
 
 
-def test_one_level_over_several_regions_lets_single_updates_cross() -> None:
+def test_one_level_over_several_regions_needs_single_update_may_cross() -> None:
     flat = replace(charter().reduce, levels=1, min_contributors=3, single_update_may_cross=False)
     _refused(replace(charter(), reduce=flat), "set levels to 2")
     check_charter(replace(charter(), reduce=flat, regions=charter().regions[:1]))

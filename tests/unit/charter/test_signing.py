@@ -27,7 +27,7 @@ def test_enough_founders_make_a_charter_valid() -> None:
     assert verify_charter(signed_charter(charter(), *FOUNDERS[:2])) == charter()
 
 
-def test_too_few_founders_are_named_in_numbers() -> None:
+def test_error_for_too_few_founders_gives_the_counts() -> None:
     with pytest.raises(CharterError, match="of 2 of its 3 founders and has 1"):
         verify_charter(signed_charter(charter(), FOUNDERS[0]))
 
@@ -81,7 +81,7 @@ def test_a_flood_of_signatures_is_refused() -> None:
         verify_charter(SignedCharter(charter=signed.charter, signatures=signed.signatures * 100))
 
 
-def test_the_signing_order_does_not_show() -> None:
+def test_signing_order_does_not_change_the_document() -> None:
     first, second = FOUNDERS[:2]
     assert signed_charter(charter(), first, second) == signed_charter(charter(), second, first)
 
@@ -93,14 +93,14 @@ def test_the_run_id_is_the_hash_of_sorted_compact_json() -> None:
     assert json.loads(data)["outer"] == {"kind": "nesterov", "lr": 0.7, "momentum": 0.9}
 
 
-def test_a_table_that_charters_gained_later_changes_no_run_that_does_not_use_it() -> None:
+def test_unused_newer_table_does_not_change_the_run_id() -> None:
     assert b'"data"' not in canonical_bytes(charter())
     named = replace(charter(), data=Data(licences=("CC0-1.0",)))
     assert run_id(named) != run_id(charter())
     assert verify_charter(signed_charter(named, *FOUNDERS[:2])) == named
 
 
-def test_every_difference_makes_another_run() -> None:
+def test_any_difference_changes_the_run_id() -> None:
     base = charter()
     assert run_id(base) != run_id(replace(base, run=replace(base.run, created=base.run.created + 1)))
     assert run_id(base) != run_id(replace(base, training=replace(base.training, inner_lr=2.1e-3)))

@@ -1,1 +1,1 @@
-"""Tests of `swarm.corpora`: shards among peers."""
+"""Tests of `swarm.corpora`: distributing corpus shards and model files among peers."""

@@ -1,4 +1,4 @@
-"""Frozen weights come from several donors, in bounded memory, and only as the charter names them."""
+"""Frozen weights are downloaded from several source peers, in bounded memory, and checked against the charter."""
 
 import asyncio
 import os
@@ -62,7 +62,7 @@ class Download:
         return [note.text for note in self.notes if note.is_warning]
 
 
-def test_donors_complete_each_other_and_an_unfinished_file(tmp_path: Path) -> None:
+def test_several_sources_together_complete_a_partial_download(tmp_path: Path) -> None:
     download = Download(tmp_path)
     one = download.copy("one")
     two = download.copy("two")
@@ -82,7 +82,7 @@ def test_donors_complete_each_other_and_an_unfinished_file(tmp_path: Path) -> No
     assert not download.warnings
 
 
-def test_a_lying_donor_is_named_with_the_file_and_the_peer_waits_for_another(tmp_path: Path) -> None:
+def test_lying_source_is_reported_and_the_peer_waits_for_another(tmp_path: Path) -> None:
     download = Download(tmp_path, 100)
     lying = download.copy("lying")
     changed = download.copy("changed")
@@ -106,7 +106,7 @@ def test_a_lying_donor_is_named_with_the_file_and_the_peer_waits_for_another(tmp
     assert f"{changed.path / FIRST} was changed" in download.town.said[0]
 
 
-def test_a_donor_that_checks_a_large_file_for_minutes_reads_it_once(
+def test_source_that_hashes_a_large_file_for_minutes_reads_it_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     download = Download(tmp_path, 100)
@@ -151,20 +151,20 @@ def test_only_config_safetensors_and_index_travel(tmp_path: Path, name: str) -> 
         frozen.folder_in(tmp_path / "state", model.adapter)
 
 
-def test_the_weights_are_no_larger_than_the_charter_says(tmp_path: Path) -> None:
+def test_weights_larger_than_the_charter_states_are_refused(tmp_path: Path) -> None:
     model, _ = make_state(tmp_path / "state", make_weights(tmp_path / "weights", 1))
     with pytest.raises(ModelError, match="and the charter says 5"):
         frozen.folder_in(tmp_path / "state", replace(model.adapter, frozen_bytes=5))
 
 
-def test_a_small_disk_is_named_before_any_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lack_of_disk_space_is_reported_before_any_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     download = Download(tmp_path)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**9, free=PIECE_BYTES))
     with pytest.raises(StateError, match=r"the frozen weights need .* make room there"):
         run_virtual(download.run([]))
 
 
-def test_a_donor_reads_a_file_once_after_each_change(tmp_path: Path) -> None:
+def test_source_rehashes_a_file_once_after_each_change(tmp_path: Path) -> None:
     download = Download(tmp_path, 100)
     bad_sources = set[PeerId]()
     given = download.copy("donor")

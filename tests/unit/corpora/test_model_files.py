@@ -1,4 +1,4 @@
-"""A model's files go from the state 0 file to a node, and from peer to peer, checked against the charter."""
+"""A model's files pass from the initial-weights file to a node and between peers, checked against the charter."""
 
 from pathlib import Path
 
@@ -18,7 +18,9 @@ FILES = {"tokenizer.json": b"t" * 1_500_000, "LICENSE": b"Keep it.", "NOTICE": b
 DIGEST = model_files.digest_over(FILES)
 
 
-def test_they_travel_and_damaged_ones_come_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_files_are_transferred_and_damaged_ones_are_fetched_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write_state0(tmp_path / "state0", np.zeros(4, np.float32), FILES)
     assert model_files.unpack(tmp_path / "state0", "0" * 64, tmp_path / "node") is None
     source = model_files.unpack(tmp_path / "state0", DIGEST, tmp_path / "node")

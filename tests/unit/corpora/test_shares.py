@@ -1,4 +1,4 @@
-"""Text among peers: each token is read once an epoch, also by unequal peers that come and go."""
+"""Dividing a corpus among peers: each token is read once per epoch, even if unequal peers join and leave."""
 
 from functools import partial
 from pathlib import Path

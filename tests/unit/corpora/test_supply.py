@@ -1,4 +1,4 @@
-"""A peer's shards: the next ones come in time, old ones make room, and missing ones are reported."""
+"""A peer's supply of shards: the next ones arrive in time, old ones are deleted, and missing ones are reported."""
 
 import asyncio
 from collections.abc import Sequence
@@ -124,7 +124,7 @@ def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(
     run_virtual(scenario())
 
 
-def test_what_was_trained_on_makes_room_for_what_comes_next(source: CorpusFolder, tmp_path: Path) -> None:
+def test_trained_shards_are_deleted_to_make_space_for_the_next(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
         donor = await town.add(1, source)
@@ -151,9 +151,7 @@ def _ids(source: CorpusFolder, numbers: Sequence[int]) -> tuple[tuple[str, int],
     return tuple((source.digest, number) for number in numbers)
 
 
-def test_shards_that_nobody_has_are_said_after_a_minute_and_asked_for_again(
-    source: CorpusFolder, tmp_path: Path
-) -> None:
+def test_unavailable_shards_are_reported_after_a_minute_and_retried(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
         home = Home(town, tmp_path / "home", donors := list[PeerId]())
@@ -173,7 +171,7 @@ def test_shards_that_nobody_has_are_said_after_a_minute_and_asked_for_again(
 
 
 @pytest.mark.parametrize("room", [4, 100])
-def test_a_peer_says_that_it_repeats_text_until_a_server_is_back(
+def test_peer_reports_that_it_repeats_text_until_a_server_is_back(
     source: CorpusFolder, tmp_path: Path, room: int
 ) -> None:
     async def scenario() -> None:
@@ -234,7 +232,7 @@ def test_a_corpus_that_nobody_has_does_not_hold_up_another(source: CorpusFolder,
     run_virtual(scenario())
 
 
-def test_a_full_disk_is_said_and_the_rest_goes_on(
+def test_full_disk_is_reported_and_training_continues(
     source: CorpusFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -276,7 +274,7 @@ def test_a_corpus_that_members_withdraw_is_deleted(source: CorpusFolder, tmp_pat
     run_virtual(scenario())
 
 
-def test_too_little_room_for_two_shards_ends_the_peer_with_a_sentence(source: CorpusFolder, tmp_path: Path) -> None:
+def test_space_for_fewer_than_two_shards_raises_a_data_error(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
         home = Home(town, tmp_path / "home", [await town.add(1, source)], room=1)
@@ -286,7 +284,7 @@ def test_too_little_room_for_two_shards_ends_the_peer_with_a_sentence(source: Co
     run_virtual(scenario())
 
 
-def test_a_restart_offers_what_is_there_and_gives_it_to_others(source: CorpusFolder, tmp_path: Path) -> None:
+def test_restarted_peer_offers_its_stored_shards_without_downloading(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
         await Home(town, tmp_path / "home", [await town.add(1, source)]).steps()

@@ -1,4 +1,4 @@
-"""Files of a corpus from peer to peer: every piece is checked, and bad donors cost nothing but their own part."""
+"""Transfer of corpus files between peers: every piece is verified, and a bad source costs only its own part."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -95,7 +95,7 @@ async def silent(stream: AuditedStream, permit: Permit) -> None:
     ("bend", "cause"),
     [(torn, "that is not what its digest says"), (silent, "gave no piece of a shard in time")],
 )
-def test_a_torn_piece_or_a_silent_donor_leaves_the_rest_to_others(
+def test_other_sources_take_over_after_a_damaged_piece_or_a_silent_source(
     source: CorpusFolder, tmp_path: Path, bend: Bend, cause: str
 ) -> None:
     async def scenario() -> None:
@@ -130,7 +130,7 @@ def test_the_contents_of_another_corpus_are_refused(source: CorpusFolder, tmp_pa
     run_virtual(scenario())
 
 
-def test_what_the_charter_does_not_name_leaves_nobody(source: CorpusFolder, tmp_path: Path) -> None:
+def test_corpus_that_the_charter_does_not_name_is_not_served(source: CorpusFolder, tmp_path: Path) -> None:
     other = make_folder(tmp_path / "another", 10, seed=2)
 
     async def scenario() -> None:
@@ -157,7 +157,7 @@ def test_a_file_that_was_changed_since_it_was_packed_is_given_to_nobody(source: 
     run_virtual(scenario())
 
 
-def test_a_restart_goes_on_with_the_pieces_that_are_right(source: CorpusFolder, tmp_path: Path) -> None:
+def test_restart_resumes_from_the_valid_pieces(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
         donor = await town.add(1, source)
@@ -177,7 +177,7 @@ def test_a_restart_goes_on_with_the_pieces_that_are_right(source: CorpusFolder, 
 
 
 def test_a_file_is_whole_only_when_the_disk_has_its_last_piece(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This also holds if another donor ends its stream while the last piece is being written."""
+    """This is also true if another source ends its stream while the last piece is being written."""
     source = make_folder(tmp_path / "source", 100)
 
     async def slow_disk(work: Callable[..., object], *given: object) -> object:

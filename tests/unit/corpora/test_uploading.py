@@ -56,7 +56,7 @@ class Host:
         run_virtual(main())
 
 
-def test_one_signature_brings_the_text_and_a_second_try_sends_only_missing_files(tmp_path: Path) -> None:
+def test_one_signature_allows_an_upload_and_a_retry_sends_only_missing_files(tmp_path: Path) -> None:
     host = Host(tmp_path)
     document = amendment(host.rules, MEMBER_KEYS[:1], data=host.data)
 

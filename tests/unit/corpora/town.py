@@ -1,4 +1,4 @@
-"""Peers of a run that names one corpus, on the in-memory network: donors with a folder each, and one that fetches."""
+"""A test swarm with one corpus on the in-memory network: source peers with a folder each, and one downloader."""
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A node played by a thread over a socketpair: no process, no network."""
+"""A fake node that runs in a thread and talks to the trainer over a socketpair, without a process or a network."""
 
 import socket
 import threading

@@ -147,7 +147,7 @@ def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(t
     torch.testing.assert_close(exported, run.model.state_dict() | {name: torch.tensor([2.0, -1, -1, 0]) / 8})
 
 
-def test_a_trainer_that_waits_drops_the_statistics_of_a_spent_update(run: Founded) -> None:
+def test_waiting_trainer_drops_the_statistics_of_a_discarded_update(run: Founded) -> None:
     with closing((loop := Loop(run, training=Training(inner_steps=2, fragments=2))).node):
         loop.optimizer.handed_over = lambda: loop.node.send(Base(1, keeps=True))
         loop.step(100, 60)
@@ -191,7 +191,7 @@ def test_guards_keep_a_peer_whose_statistics_pull_the_other_way(run: Founded, ha
     assert guarded.merge(has_statistics=has_statistics).left_out == (set() if has_statistics else {"dark"})
 
 
-def test_secure_sums_let_one_statistic_go_far() -> None:
+def test_secure_sum_range_grows_for_one_large_statistic() -> None:
     codes = SecureCodes(8, 4096)
     left_N = np.zeros(8192, np.float32)
     ranges_K = np.full(2, 1e-3, np.float32)
@@ -225,7 +225,7 @@ def test_another_model_is_refused_by_name(run: Founded, change: Callable[[Net], 
         vector_by_layout(model, run.layout)
 
 
-def test_a_run_without_buffers_names_one_that_training_changes(caplog: pytest.LogCaptureFixture) -> None:
+def test_unshared_buffer_that_training_changes_is_warned_about_once(caplog: pytest.LogCaptureFixture) -> None:
     Buffers(model := Net()).warn_of_unshared()
     buffers = Buffers(model)
     model(torch.rand(3, 4))
@@ -244,13 +244,15 @@ def test_a_run_without_buffers_names_one_that_training_changes(caplog: pytest.Lo
         ({"weight": torch.ones(2)}, ("--lora", 4), "Hugging Face id or their folder"),
     ],
 )
-def test_found_refuses(tmp_path: Path, tensors: dict[str, Tensor], more: tuple[object, ...], words: str) -> None:
+def test_found_refuses_unsuitable_tensors_and_writes_nothing(
+    tmp_path: Path, tensors: dict[str, Tensor], more: tuple[object, ...], words: str
+) -> None:
     save_file(tensors, file := tmp_path / "net.safetensors")
     assert words in in_process("found", tmp_path / "run", "--name", "x", "--adopt", file, *more).stderr
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_a_founders_list_and_count_must_fit_the_charter(run: Founded, tmp_path: Path) -> None:
+def test_tensor_list_and_statistics_count_must_match_the_charter(run: Founded, tmp_path: Path) -> None:
     for text in ("[", json.dumps({"weight": {"dtype": "float32", "shape": [2**40]}})):
         for name, data in (run.layout.files() | {"tensors.json": text.encode()}).items():
             (tmp_path / name).write_bytes(data)

@@ -1,4 +1,4 @@
-"""The Trainer callback, and an Accelerate loop, against a node that a thread plays."""
+"""The Hugging Face Trainer callback and an Accelerate loop, tested against a fake node."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -81,7 +81,7 @@ def test_a_callback_takes_a_trainer_through_rounds(model, node: FakeNode, run: S
     assert all(message.loss is not None for message in made[1:]), "the loss is the Trainer's last"
 
 
-def test_a_callback_refuses_what_it_cannot_do(model, node: FakeNode, tmp_path: Path) -> None:
+def test_callback_refuses_a_run_in_gradient_mode(model, node: FakeNode, tmp_path: Path) -> None:
     callback = TapestryCallback(node.join(Training(mode="gradient"), tmp_path))
     trainer = Trainer(model=model, args=arguments(tmp_path), train_dataset=[EXAMPLE] * 64, callbacks=[callback])
     with pytest.raises(UsageError, match="averages gradients"):
@@ -215,7 +215,7 @@ def test_a_restart_repeats_no_batch_under_secure_aggregation(model, tmp_path: Pa
     assert len(set(trained)) == len(trained) == 2 * STEPS
 
 
-def test_ids_count_one_each_and_images_one_an_example(model) -> None:
+def test_token_counter_counts_each_id_and_each_image_once(model) -> None:
     ids_BL = torch.ones(BATCH, WINDOW, dtype=torch.long)
     images = nn.Conv2d(3, 1, 3)
     of_text = TokenCounter(model)

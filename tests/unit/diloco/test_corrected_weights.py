@@ -85,7 +85,7 @@ def test_steps_far_below_the_spacing_of_bfloat16_are_counted_once(count: int, wa
 
 
 @pytest.mark.parametrize("has_gradients", [False, True])
-def test_a_base_is_scored_without_a_trace_in_the_weights(has_gradients: bool) -> None:
+def test_scoring_a_base_leaves_the_weights_unchanged(has_gradients: bool) -> None:
     model = correct(nn.Linear(60, 50))
     model.weight.grad = torch.ones_like(model.weight) if has_gradients else None
     before_N = vector_of(model)
@@ -110,7 +110,7 @@ class OneAfterTheOther(Ranks):
                 tensor.copy_(self._sent.pop(0))
 
 
-def test_replicas_have_the_same_corrections_after_a_base_under_their_steps() -> None:
+def test_replicas_keep_equal_corrections_when_a_new_base_arrives_mid_round() -> None:
     first_N, second_N = np.random.default_rng(0).normal(0, 0.02, (2, ELEMENTS)).astype(np.float32)
     sent = list[torch.Tensor]()
     held = list[Vector]()

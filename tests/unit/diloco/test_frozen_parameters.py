@@ -1,4 +1,4 @@
-"""A loop's peft model, or any model with frozen parameters, beside the charter: its vector, and its frozen weights."""
+"""Checking a peft model, or any model with frozen parameters, against the charter's vector and frozen weights."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -147,7 +147,7 @@ class Low(nn.Module):
         self.lora_B = nn.ModuleDict({"default": nn.Linear(2, layer.out_features, bias=False)})
 
 
-def test_a_model_without_peft_has_the_charter_s_parameters(run: Founded) -> None:
+def test_model_without_peft_can_match_the_charters_parameters(run: Founded) -> None:
     model = run.base().requires_grad_(requires_grad=False)
     for name, layer in list(model.named_modules()):
         if name.endswith("_proj"):

@@ -40,7 +40,7 @@ def keep(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndar
 
 
 @pytest.mark.parametrize("training", [DILOCO, GRADIENT], ids=["diloco", "gradient"])
-def test_a_checkpoint_loaded_after_wrap_is_refused_before_anything_is_handed_in(
+def test_checkpoint_loaded_after_wrap_is_refused_before_any_update_is_sent(
     model: nn.Module, node: FakeNode, training: Training
 ) -> None:
     old = copy.deepcopy(model.state_dict())
@@ -83,7 +83,7 @@ def test_steps_that_change_nothing_are_an_update_of_zeros(model: nn.Module, node
         np.testing.assert_array_equal(update_N, np.zeros_like(base_N))
 
 
-def test_an_update_in_bfloat16_is_what_the_steps_took_away(model: nn.Module, node: FakeNode) -> None:
+def test_bfloat16_update_contains_the_steps_but_no_rounding_error(model: nn.Module, node: FakeNode) -> None:
     base_N = np.full(node.elements, 1.003, np.float32)  # 1.0 in bfloat16
     model.to(torch.bfloat16)
     updates: list[np.ndarray] = []

@@ -1,4 +1,4 @@
-"""A run that was left has given up its shared vectors, whose descriptors may name other files by then."""
+"""A run cannot be used after leaving it, because its shared vectors' descriptors may name other files by then."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from tests.simulation import make_charter
 from tests.unit.charter.samples import signed_charter
 
 
-def test_a_model_that_is_wrapped_too_late_is_told_so(tmp_path: Path) -> None:
+def test_wrapping_a_model_after_leaving_the_run_raises(tmp_path: Path) -> None:
     model = nn.Linear(2, 2)
     node = NodeProcess(NodeConfig(join=(), state=str(tmp_path), listen=("/ip4/127.0.0.1/tcp/0",)))
     node.kill()

@@ -25,7 +25,7 @@ def test_a_members_run_without_a_policy_is_refused(tmp_path: Path) -> None:
         swarm.join(charter=tmp_path / "charter.toml", bootstrap=["/ip4/127.0.0.1/tcp/1/p2p/x"])
 
 
-def test_only_an_open_run_takes_what_no_policy_labels() -> None:
+def test_only_an_open_run_accepts_data_without_a_policy() -> None:
     opened = msgspec.structs.replace(charter(), admission=Admission(kind="open"))
     require_label(OPEN_ONLY.digest, opened)
     require_label("ab" * 32, charter())

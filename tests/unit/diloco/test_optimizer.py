@@ -1,4 +1,4 @@
-"""The optimizer of library use against a node played by a thread: both modes, and unusual training loops."""
+"""`SwarmOptimizer` against a fake node: DiLoCo and gradient mode, and unusual training loops."""
 
 import copy
 import threading
@@ -71,7 +71,7 @@ def halve(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.nda
     return (base_N - 0.5 * update_N).astype(np.float32)
 
 
-def test_diloco_gives_base_minus_weights_and_goes_on_from_the_new_base(model: nn.Module, node: FakeNode) -> None:
+def test_diloco_sends_base_minus_weights_and_continues_from_the_new_base(model: nn.Module, node: FakeNode) -> None:
     alone = copy.deepcopy(model)
     base_N = np.full(node.elements, 0.1, np.float32)
     updates: list[np.ndarray] = []
@@ -182,8 +182,8 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
 
 
 @pytest.mark.parametrize("waits", [True, False])
-def test_every_part_of_a_model_is_averaged_in_its_turn(model: nn.Module, node: FakeNode, waits: bool) -> None:
-    """Every step takes 2 ** -5 from each weight; each part's update has the steps since its last one."""
+def test_every_fragment_is_averaged_in_its_turn(model: nn.Module, node: FakeNode, waits: bool) -> None:
+    """Every step subtracts 2 ** -5 from each weight. A fragment's update holds the steps since its last update."""
     fragments = Fragments(Grid(node.elements, 4), 3)
     base_N = np.zeros(node.elements, np.float32)
     updates: list[tuple[int, int, np.ndarray]] = []
@@ -222,7 +222,7 @@ def test_every_part_of_a_model_is_averaged_in_its_turn(model: nn.Module, node: F
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_who_does_not_wait_has_every_step_in_one_update_whatever_bases_come(
+def test_non_waiting_trainer_puts_every_step_in_exactly_one_update(
     model: nn.Module, node: FakeNode, dtype: torch.dtype
 ) -> None:
     """Step i takes 2 ** -i from one weight, and bases come in the middle of it."""
@@ -307,7 +307,7 @@ def test_a_stop_between_steps_leaves_the_shared_base(model: nn.Module, node: Fak
 
 
 @pytest.mark.parametrize("moment", ["handshake", "step", "update"])
-def test_a_dead_node_is_a_network_error_with_a_sentence(model: nn.Module, node: FakeNode, moment: str) -> None:
+def test_dead_node_raises_a_clear_network_error(model: nn.Module, node: FakeNode, moment: str) -> None:
     def script() -> None:
         node.hear()
         if moment != "handshake":
@@ -368,7 +368,7 @@ def test_a_grad_scaler_unscales_and_skips_overflowing_steps(model: nn.Module, no
     np.testing.assert_allclose(updates[0], base_N - vector_of(alone), rtol=1e-4, atol=1e-6)
 
 
-def test_a_state_dict_goes_there_and_back(model: nn.Module, node: FakeNode) -> None:
+def test_state_dict_round_trips(model: nn.Module, node: FakeNode) -> None:
     with Script(lambda: rounds(node, vector_of(model), 1, halve)):
         inner = adamw(model)
         optimizer = node.wrap(model, inner, DILOCO)
@@ -403,7 +403,7 @@ def test_a_closure_is_called_and_its_loss_returned(model: nn.Module, node: FakeN
     assert np.abs(updates[0]).max() > 0
 
 
-def test_zero_grad_and_parameters_that_got_no_gradient(model: nn.Module, node: FakeNode) -> None:
+def test_parameters_without_a_gradient_have_a_zero_update(model: nn.Module, node: FakeNode) -> None:
     updates: list[np.ndarray] = []
     with Script(lambda: updates.extend(rounds(node, vector_of(model), 1, halve))):
         optimizer = node.wrap(model, adamw(model), GRADIENT)
@@ -419,7 +419,7 @@ def test_zero_grad_and_parameters_that_got_no_gradient(model: nn.Module, node: F
     assert (updates[0][first:] != 0).all()
 
 
-def test_reports_are_what_the_update_says(model: nn.Module, node: FakeNode) -> None:
+def test_update_carries_the_reported_tokens_and_loss(model: nn.Module, node: FakeNode) -> None:
     with Script(lambda: rounds(node, vector_of(model), 1, halve)):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         for step in range(3):
@@ -505,7 +505,7 @@ def test_a_loop_that_cuts_its_last_step_to_what_is_left_wastes_less_than_its_sma
     assert made == [4, 4, 2, 4, 4, 2]
 
 
-def test_what_there_is_is_handed_over_when_the_node_asks(model: nn.Module, node: FakeNode) -> None:
+def test_trainer_sends_its_steps_so_far_when_the_node_asks(model: nn.Module, node: FakeNode) -> None:
     def script() -> None:
         node.hear()
         node.put(0)
@@ -586,7 +586,7 @@ def test_a_waiting_trainer_scores_a_base_and_keeps_its_own_weights(model: nn.Mod
 
 
 @pytest.mark.parametrize("training", [DILOCO, GRADIENT])
-def test_who_is_sent_on_makes_steps_for_the_next_round_and_scores_between_them(
+def test_trainer_told_to_continue_trains_for_the_next_round_and_scores_between_steps(
     model: nn.Module, node: FakeNode, training: Training
 ) -> None:
     """The steps begin with the weights of the last update.
@@ -637,7 +637,7 @@ def test_who_is_sent_on_makes_steps_for_the_next_round_and_scores_between_them(
         np.testing.assert_allclose(updates[2], offered_N - stepped[-1], atol=1e-7)
 
 
-def test_who_sits_out_beside_an_update_waits_for_a_word(model: nn.Module, node: FakeNode) -> None:
+def test_sitting_out_trainer_waits_for_the_next_base_after_its_update(model: nn.Module, node: FakeNode) -> None:
     base_N = np.full(node.elements, 0.1, np.float32)
 
     def script() -> None:
@@ -657,7 +657,7 @@ def test_who_sits_out_beside_an_update_waits_for_a_word(model: nn.Module, node: 
             optimizer.sit_out()
 
 
-def test_scoring_needs_no_room_for_the_model_twice(
+def test_scoring_keeps_its_copy_of_the_weights_on_the_cpu(
     model: nn.Module, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     base_N = np.full(node.elements, 0.1, np.float32)
@@ -709,7 +709,7 @@ def test_a_trainer_without_held_out_data_says_so(model: nn.Module, node: FakeNod
         train(model, node.wrap(model, adamw(model), DILOCO), 3)
 
 
-def test_who_sits_out_makes_no_step_and_follows(model: nn.Module, node: FakeNode) -> None:
+def test_sitting_out_trainer_makes_no_step_but_follows_the_bases(model: nn.Module, node: FakeNode) -> None:
     base_N = np.full(node.elements, 0.1, np.float32)
     with Script(lambda: rounds(node, base_N, 2, lambda base_N, update_N, _: base_N + 1)):
         optimizer = node.wrap(model, adamw(model), DILOCO)
@@ -727,7 +727,9 @@ def test_who_sits_out_makes_no_step_and_follows(model: nn.Module, node: FakeNode
 
 
 @pytest.mark.parametrize("late", [Finish(1), Release()])
-def test_who_sits_out_still_listens(model: nn.Module, node: FakeNode, late: Finish | Release) -> None:
+def test_sitting_out_trainer_still_answers_finish_and_release(
+    model: nn.Module, node: FakeNode, late: Finish | Release
+) -> None:
     base_N = np.full(node.elements, 0.1, np.float32)
 
     def script() -> None:
@@ -761,7 +763,7 @@ def _with_a_compiled_part(model: nn.Module) -> nn.Module:
     ],
     ids=["compiled", "parallel", "both", "a compiled part"],
 )
-def test_a_wrapped_models_parameters_keep_their_names_and_places(
+def test_wrapped_model_keeps_its_parameter_names_and_order(
     model: nn.Module, wrapped: Callable[[nn.Module], nn.Module]
 ) -> None:
     plain = named_parameters(model)
@@ -770,12 +772,12 @@ def test_a_wrapped_models_parameters_keep_their_names_and_places(
     assert all(named[name] is parameter for name, parameter in plain.items())
 
 
-def test_a_part_that_is_called_module_keeps_its_name() -> None:
+def test_submodule_named_module_keeps_its_name() -> None:
     model = nn.ModuleDict({"module": nn.Linear(2, 1)})
     assert list(shared_parameters(model)) == ["module.bias", "module.weight"]
 
 
-def test_by_the_clock_a_base_that_waited_for_a_step_has_less_time_left(
+def test_timed_round_has_less_time_left_if_its_base_arrived_mid_step(
     model: nn.Module, node: FakeNode, clock: list[float]
 ) -> None:
     """A step takes 4 s. The second base comes 1 s into a step, and is due 9 s later: one more step fits, not two."""

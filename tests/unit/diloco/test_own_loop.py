@@ -1,4 +1,4 @@
-"""Loops as other people write them: with their own end, several optimizers, schedules and checkpoints."""
+"""Users' own training loops: with their own end, several optimizers, schedules and checkpoints."""
 
 import copy
 import pickle
@@ -235,7 +235,9 @@ def test_a_checkpoint_loaded_after_the_last_step_is_not_sent(
     np.testing.assert_array_equal(vector_of(model), first_N)
 
 
-def test_clipping_and_a_moving_average_are_training(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
+def test_weight_clipping_and_a_moving_average_count_as_training(
+    model: nn.Module, node: FakeNode, run: swarm.Swarm
+) -> None:
     first_N = vector_of(model)
     with Script(lambda: node.serve(first_N)), run:
         optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=0.05))
@@ -251,7 +253,9 @@ def test_clipping_and_a_moving_average_are_training(model: nn.Module, node: Fake
     assert node.tokens == [5, 5, 2]
 
 
-def test_a_small_change_after_the_first_step_is_training(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
+def test_small_weight_change_after_the_first_step_counts_as_training(
+    model: nn.Module, node: FakeNode, run: swarm.Swarm
+) -> None:
     first_N = vector_of(model)
     with Script(lambda: node.serve(first_N)), run:
         optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=0.05))
@@ -353,7 +357,9 @@ def test_a_fresh_base_clears_all_states_also_after_loading_them(
     assert not any(part.state for part in parts)
 
 
-def test_the_runs_rate_keeps_the_ratios(model: nn.Sequential, node: FakeNode, run: swarm.Swarm) -> None:
+def test_set_rate_keeps_the_ratios_between_learning_rates(
+    model: nn.Sequential, node: FakeNode, run: swarm.Swarm
+) -> None:
     node.send(Base(1))
     parts = two_optimizers(model)
     optimizer = run.wrap(model, parts)

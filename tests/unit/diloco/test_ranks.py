@@ -1,4 +1,4 @@
-"""Several ranks are one trainer: they make the update of a single process, however they share the model."""
+"""Several ranks act as one trainer: they make the update of a single process, however they share the model."""
 
 import os
 import socket
@@ -100,8 +100,8 @@ def play(how: str, count: int, training: Training, steps: int = -1) -> Played:
     return Played(updates, [said.tokens for said in node.heard if isinstance(said, UpdateMade)])
 
 
-def test_processes_that_have_not_met_are_peers_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This holds whatever program has started them."""
+def test_processes_without_a_process_group_are_separate_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This is true whatever program has started them."""
     monkeypatch.setenv("WORLD_SIZE", "8")
     monkeypatch.setenv("RANK", "3")
     assert discover_ranks() is ALONE

@@ -1,4 +1,4 @@
-"""A loop of one's own with the run's inner optimizer, as in docs/start/own-loop.md."""
+"""A user's own loop with the run's inner optimizer, as in docs/start/own-loop.md."""
 
 import copy
 from contextlib import closing

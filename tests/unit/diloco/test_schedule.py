@@ -1,4 +1,4 @@
-"""The adaptive outer schedule, whatever its constants."""
+"""Properties of the adaptive outer schedule that do not depend on the exact values of its constants."""
 
 from collections.abc import Sequence
 
@@ -79,7 +79,7 @@ def test_the_fade_is_the_inner_rates_decay_without_its_warm_up() -> None:
     assert moved(run, late, 8, 0 * MEAN_N) == pytest.approx(-late.lr * 0.5 * late.momentum_weight * late.momentum)
 
 
-def test_the_base_does_not_coast_without_contributors_or_tokens() -> None:
+def test_momentum_does_not_move_the_base_without_contributors_or_tokens() -> None:
     busy = step_of(8)
     idle = next_step(ENDLESS, busy, 2, 8, [])
     assert moved(ENDLESS, busy, 8, 0 * MEAN_N).all()
@@ -95,7 +95,7 @@ def test_a_rejection_drops_the_momentum_of_every_fragment_once() -> None:
     assert [(step := step_of(8, step, run)).momentum > 0 for _ in range(5)] == [False] * 4 + [True]
 
 
-def test_from_one_peer_to_fifty_and_back_the_loss_does_not_jump_and_guards_leave_out_nobody() -> None:
+def test_loss_is_stable_and_guards_exclude_nobody_from_one_peer_to_fifty_and_back() -> None:
     """On a quadratic with noise. Curvatures range from flat to nearly one that a round's steps descend whole."""
     random = np.random.default_rng(0)
     curvature_N = np.geomspace(0.01, 0.7, 1024, dtype=np.float32)
@@ -163,7 +163,7 @@ def test_inner_and_outer_momentum_are_stable_together(fragments: int, peers: int
         assert (adamw["betas"], muon["momentum"]) == ((0.9, 0.95), 0.8)
 
 
-def test_one_thin_round_leaves_most_momentum_to_the_other_fragments() -> None:
+def test_one_round_with_a_single_peer_keeps_the_momentum_of_other_fragments() -> None:
     run = Run(replace(CHARTER, training=Training(fragments=4)))
     thin = step_of(1, step_of(50, run=run), run)
     assert thin.momentum == 0

@@ -42,19 +42,19 @@ def test_every_type_round_trips(kind: type[msgspec.Struct], data: st.DataObject)
 
 @thorough
 @given(data=st.binary(max_size=200), expected=st.sampled_from(EXPECTED))
-def test_random_bytes(data: bytes, expected: type) -> None:
+def test_random_bytes_decode_or_raise_protocol_error(data: bytes, expected: type) -> None:
     take(data, expected)
 
 
 @thorough
 @given(data=damaged(), expected=st.sampled_from(EXPECTED))
-def test_damaged_frames(data: bytes, expected: type) -> None:
+def test_damaged_frames_decode_or_raise_protocol_error(data: bytes, expected: type) -> None:
     take(data, expected)
 
 
 @thorough
 @given(data=damaged())
-def test_damaged_frames_where_any_request_may_come(data: bytes) -> None:
+def test_damaged_requests_decode_or_raise_protocol_error(data: bytes) -> None:
     take(data, wire.Request)
 
 
@@ -76,7 +76,7 @@ def test_a_frame_with_something_after_it_is_refused(frame: msgspec.Struct, tail:
 
 @settings(max_examples=example_count(100))
 @given(frame=any_frame, name=st.text(max_size=5).map(lambda text: f"{text}?"))
-def test_a_field_too_many_is_refused_but_in_frames_that_only_inform(frame: msgspec.Struct, name: str) -> None:
+def test_extra_field_is_refused_except_in_informational_frames(frame: msgspec.Struct, name: str) -> None:
     fields = msgspec.msgpack.decode(msgspec.msgpack.encode(frame))
     data = msgspec.msgpack.encode(fields | {name: 1})
     if isinstance(frame, wire.Announcement | wire.Observed | wire.Status | wire.Summary):
@@ -88,7 +88,7 @@ def test_a_field_too_many_is_refused_but_in_frames_that_only_inform(frame: msgsp
 
 @settings(max_examples=example_count(100))
 @given(frame=any_frame.filter(lambda frame: bool(required(frame))), data=st.data())
-def test_a_frame_with_a_field_too_few_is_refused(frame: msgspec.Struct, data: st.DataObject) -> None:
+def test_frame_with_a_missing_field_is_refused(frame: msgspec.Struct, data: st.DataObject) -> None:
     fields = msgspec.msgpack.decode(msgspec.msgpack.encode(frame))
     del fields[data.draw(st.sampled_from(required(frame)))]
     with pytest.raises(ProtocolError):
@@ -139,7 +139,7 @@ def test_text_that_is_not_utf_8_is_refused(data: bytes, expected: type) -> None:
 
 
 @pytest.mark.parametrize("head", [b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"])
-def test_a_length_that_the_bytes_do_not_bear_out_is_refused(head: bytes) -> None:
+def test_claimed_length_beyond_the_data_is_refused(head: bytes) -> None:
     """An array, a map and a byte string that claim four thousand million items."""
     request = b"\x83\xa1t\xa8GetState\xa5round\x01\xa6wanted" + head
     for data in (head, request):
@@ -149,6 +149,6 @@ def test_a_length_that_the_bytes_do_not_bear_out_is_refused(head: bytes) -> None
 
 @settings(max_examples=example_count(100))
 @given(inner=encoded_frames, signature=st.binary(max_size=70), author=st.text(max_size=60))
-def test_a_seal_that_does_not_hold_is_refused(inner: bytes, signature: bytes, author: str) -> None:
+def test_envelope_with_an_invalid_signature_is_refused(inner: bytes, signature: bytes, author: str) -> None:
     with pytest.raises(ProtocolError):
         wire.unseal(wire.Sealed(PeerId(author), inner, signature), wire.Join)

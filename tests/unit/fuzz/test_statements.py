@@ -1,4 +1,4 @@
-"""Statements that an admitted peer signed over anything at all: each reader takes them or raises ProtocolError."""
+"""Arbitrary statements signed by an admitted peer: each reader accepts them as valid or raises ProtocolError."""
 
 import asyncio
 
@@ -60,7 +60,7 @@ def mixed(good: wire.Frame) -> st.SearchStrategy[wire.Frame]:
 
 @quick
 @given(join=mixed(GOOD_JOIN))
-def test_joins(join: wire.Join) -> None:
+def test_arbitrary_join_is_valid_or_refused(join: wire.Join) -> None:
     sealed = wire.seal(ROGUE, join)
     try:
         _, participant = read_join(sealed, RUN)
@@ -75,7 +75,7 @@ def test_joins(join: wire.Join) -> None:
     roster=mixed(wire.Roster(RUN.id, 1, BALLOT, (wire.seal(ROGUE, GOOD_JOIN),))),
     joins=st.lists(mixed(GOOD_JOIN), max_size=2),
 )
-def test_rosters(roster: wire.Roster, joins: list[wire.Join]) -> None:
+def test_arbitrary_roster_is_valid_or_refused(roster: wire.Roster, joins: list[wire.Join]) -> None:
     more = msgspec.structs.replace(roster, joins=(*roster.joins, *(wire.seal(ROGUE, join) for join in joins)))
     for one in (roster, more):
         try:
@@ -88,7 +88,7 @@ def test_rosters(roster: wire.Roster, joins: list[wire.Join]) -> None:
 
 @quick
 @given(value=mixed(MADE.value))
-def test_values_that_everybody_voted_for(value: Value) -> None:
+def test_arbitrary_value_with_all_votes_is_valid_or_refused(value: Value) -> None:
     encoded = wire.encode(value)
     vote = wire.Vote(RUN.id, 1, MADE.ballot, value_digest(encoded))
     record = wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in MADE.fleet)))
@@ -108,7 +108,9 @@ def test_values_that_everybody_voted_for(value: Value) -> None:
 
 @quick
 @given(value=mixed(MADE.value), proposal=of(wire.Proposal), votes=st.lists(of(wire.Vote), max_size=2))
-def test_questions_to_a_witness(value: Value, proposal: wire.Proposal, votes: list[wire.Vote]) -> None:
+def test_arbitrary_proposal_does_not_change_a_witness(
+    value: Value, proposal: wire.Proposal, votes: list[wire.Vote]
+) -> None:
     encoded = wire.encode(value)
     bound = msgspec.structs.replace(
         proposal, ballot=BALLOT, run_id=RUN.id, round=value.round, value_digest=value_digest(encoded)
@@ -159,7 +161,7 @@ def _entry_with(field: str, value: object) -> wire.Announcement | None:
     return read_announcement(wire.encode_sealed(wire.seal(ROGUE, entry)), RUN, CREATED_S + 1000.0)
 
 
-def test_numbers_in_an_announcement_that_cannot_be_are_refused() -> None:
+def test_impossible_numbers_in_an_announcement_are_refused() -> None:
     nan = float("nan")
     infinity = float("inf")
     bent = [("at", nan), ("at", infinity), ("at", -1.0), ("round", -1), ("round", 2**62), ("tokens", -1)]

@@ -1,4 +1,4 @@
-"""Which statements a node keeps, and what it makes of them."""
+"""The board on which a node keeps members' proposals, signatures and invitations."""
 
 from pathlib import Path
 
@@ -40,7 +40,7 @@ def post(board: Board, document: proposal.Document, member: int) -> None:
     board.take([board.statement_for([proposal.add_signature(document, RULES, key)], key)])
 
 
-def test_a_proposal_outlasts_a_restart_until_it_expires_or_is_outdated(tmp_path: Path) -> None:
+def test_proposal_survives_a_restart_until_it_expires_or_is_outdated(tmp_path: Path) -> None:
     board = board_at(path=(path := tmp_path / "proposals"))
     for member in range(3):
         post(board, change(), member)
@@ -64,7 +64,7 @@ def test_a_signature_from_a_file_joins_the_others_and_a_false_one_does_not() -> 
     assert proposal.count_missing_signatures(board.with_signatures([change()]), RULES) == 1
 
 
-def test_a_member_fills_only_its_own_share_and_a_stranger_none() -> None:
+def test_members_have_a_limit_of_open_proposals_and_strangers_can_post_none() -> None:
     board = board_at()
     data = proposal.encode(proposal.add_signature(change(), RULES, FIRST))
     board.take([wire.seal(STRANGER, wire.Proposed(data, CREATED_S + 1)), wire.seal(STRANGER, INVITED)])
@@ -95,7 +95,7 @@ def test_an_invitation_becomes_a_proposal_for_the_first_key_that_accepts() -> No
     assert describe_invitations(board) == ["rome in IT is invited, and has declined"]
 
 
-def test_a_signer_sees_a_delay_and_no_overtaken_recovery() -> None:
+def test_board_shows_a_delayed_start_and_hides_an_outdated_recovery() -> None:
     board = board_at()
     post(board, SignedAmendment(amendment=replace(change().amendment, from_round=10**9)), 0)
     post(
@@ -107,7 +107,7 @@ def test_a_signer_sees_a_delay_and_no_overtaken_recovery() -> None:
     assert "only from round 1,000,000,000" in describe_proposal(*board.proposals(head=1), RULES)
 
 
-def test_an_amendment_that_needs_no_known_release_is_refused() -> None:
+def test_amendment_that_needs_an_invalid_release_is_refused() -> None:
     odd = SignedAmendment(amendment=replace(change().amendment, charter=replace(RULES.charter, needs="x")))
     with pytest.raises(CharterError, match="must be a release"):
         epochs.apply_document(RULES, proposal.encode(odd))

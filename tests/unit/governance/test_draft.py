@@ -108,7 +108,7 @@ def test_all_members_read_one_short_summary_and_sign(count: int, tmp_path: Path)
     assert f"{2 * count // 3 + 1} of {count} members can change" in "".join(summary)
 
 
-def test_screens_name_who_is_missing_and_restarts_lose_nothing(tmp_path: Path) -> None:
+def test_status_names_missing_members_and_survives_restarts(tmp_path: Path) -> None:
     node = Node(tmp_path)
     first, second, third = node.members
     assert node.visit(first, second) == [None, None]
@@ -152,7 +152,7 @@ def test_only_unused_invitations_expire(tmp_path: Path) -> None:
     assert node.draft.is_signed
 
 
-def test_the_others_go_on_without_a_member_if_three_remain(tmp_path: Path) -> None:
+def test_member_can_be_dropped_from_a_draft_if_three_remain(tmp_path: Path) -> None:
     node = Node(tmp_path, 4)
     with pytest.raises(CharterError, match="secure sum of 2 members"):
         node.restart(drop=["m0", "m3"])
@@ -240,7 +240,7 @@ def test_a_reply_cannot_be_moved_to_another_key(tmp_path: Path) -> None:
 INVITATION = invite.Invitation(ANYWHERE, "Université de Lyon", "FR", bytes(range(16)))
 
 
-def test_an_invitation_survives_a_mail_and_is_no_invite() -> None:
+def test_invitation_survives_email_quoting_and_is_not_taken_for_an_invite() -> None:
     text = invite.encode(INVITATION)
     assert invite.decode_any(f"> {INVITATION.name}: tapestry join {text[:70]}\n> {text[70:]}.") == INVITATION
     with pytest.raises(UsageError, match="the invitation of Université de Lyon"):

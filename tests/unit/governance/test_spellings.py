@@ -16,7 +16,7 @@ from tests.simulation import MEMBER_KEYS, make_charter
 from tests.unit.governance.test_draft import ANYWHERE, STRANGER, Node
 
 
-def test_invitations_survive_an_editor_but_no_country_outside_the_charter(tmp_path: Path) -> None:
+def test_edited_invitation_file_is_read_unless_it_names_an_unknown_country(tmp_path: Path) -> None:
     node = Node(tmp_path)
     listed = tmp_path / "invitations.json"
     before = node.draft.invitees
@@ -42,7 +42,7 @@ def test_a_signer_learns_that_a_proposal_was_edited() -> None:
         describe_documents(proposal.decode(data.replace(b'"expires":', b'"expires":1000')), rules)
 
 
-def test_lines_of_our_own_screens_can_be_pasted() -> None:
+def test_lines_that_tapestry_prints_can_be_pasted_as_input() -> None:
     assert parse_member_country("berlin = DE (Germany)", "--member") == ("berlin", "DE")
     assert _parse_fingerprint("  fingerprint " + "-".join(["ab12"] * 10)) == "ab12" * 10
     with pytest.raises(UsageError, match="is no country"):
@@ -50,7 +50,7 @@ def test_lines_of_our_own_screens_can_be_pasted() -> None:
 
 
 @pytest.mark.parametrize("pasted", ["Zürich: {}", "\n  Zürich: tapestry join {}\r\n"])
-def test_an_invitation_may_keep_its_name(pasted: str) -> None:
+def test_invitation_may_be_pasted_with_its_name(pasted: str) -> None:
     invitation = invite.Invitation(ANYWHERE, "Zürich", "CH", bytes(16))
     assert invite.decode_any(pasted.format(invite.encode(invitation))) == invitation
 

@@ -47,12 +47,12 @@ def test_save_never_overwrites(tmp_path: Path) -> None:
     assert (tmp_path / "key").read_bytes() == before
 
 
-def test_save_into_a_missing_folder_is_wrong_usage(tmp_path: Path) -> None:
+def test_save_into_a_missing_folder_is_a_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         Identity.generate().save(tmp_path / "nowhere" / "key")
 
 
-def test_load_of_a_missing_file_is_wrong_usage(tmp_path: Path) -> None:
+def test_load_of_a_missing_file_is_a_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         Identity.load(tmp_path / "key")
 
@@ -84,7 +84,7 @@ def test_a_folder_is_no_key_file(tmp_path: Path) -> None:
         Identity.load(tmp_path)
 
 
-def test_a_signature_holds_for_its_domain_and_message_only() -> None:
+def test_signature_verifies_only_for_its_domain_and_message() -> None:
     identity = Identity.from_seed(bytes(32))
     signature = identity.sign("join", b"round 1")
     assert verify(identity.peer_id, signature, "join", b"round 1")

@@ -1,11 +1,11 @@
-"""The memory of verified documents: right, and bounded by authors."""
+"""`AuthorCache`, which caches the results of verifying documents, with a limit for each author."""
 
 import pytest
 
 from swarm.identity.peer_id import AuthorCache
 
 
-def test_it_judges_the_same_document_once_and_forgets_an_authors_oldest() -> None:
+def test_document_is_verified_once_and_an_authors_oldest_is_evicted() -> None:
     judged: list[int] = []
 
     def double(value: int) -> int:
@@ -17,7 +17,7 @@ def test_it_judges_the_same_document_once_and_forgets_an_authors_oldest() -> Non
     assert judged == [1, 2, 3, 2], "2 was a's oldest when 3 came"
 
 
-def test_an_author_who_is_heard_of_again_pushes_out_one_who_is_not() -> None:
+def test_least_recently_used_author_is_evicted() -> None:
     judged: list[str] = []
     remembered = AuthorCache(judged.append, authors=2, each=1)
     for author in ("a", "b", "a", "c", "a", "b"):
@@ -25,7 +25,7 @@ def test_an_author_who_is_heard_of_again_pushes_out_one_who_is_not() -> None:
     assert judged == ["a", "b", "c", "b"]
 
 
-def test_what_is_refused_is_judged_again() -> None:
+def test_refusals_are_not_cached() -> None:
     judged: list[int] = []
 
     def refuse(value: int) -> None:
@@ -39,7 +39,7 @@ def test_what_is_refused_is_judged_again() -> None:
     assert judged == [7, 7]
 
 
-def test_an_author_nobody_asks_about_is_forgotten_while_those_who_are_there_stay() -> None:
+def test_idle_authors_are_forgotten_while_active_ones_stay() -> None:
     judged: list[str] = []
     remembered = AuthorCache(judged.append, authors=4096, each=2)
     for number in range(200):

@@ -1,4 +1,4 @@
-"""The detectors find a planted secret in each encoding, wherever it stands, and nothing in noise."""
+"""The detectors find a planted secret in each encoding and at any position, and find nothing in noise."""
 
 import base64
 import gzip
@@ -43,6 +43,6 @@ def test_what_is_inside_a_container_is_found(name: str) -> None:
     assert search(NOISE + PACKED[name] + NOISE, [SECRET])
 
 
-def test_nothing_is_found_where_nothing_is() -> None:
+def test_nothing_is_found_in_noise_or_similar_text() -> None:
     assert search(NOISE * 20, [SECRET]) == []
     assert search(TEXT.replace(b"4839", b"4838"), [SECRET]) == []

@@ -58,7 +58,7 @@ def test_every_memory_mode_learns_like_float32_with_both_optimizers() -> None:
         assert (each["copy_wait_share"] is None) == (each["rung"] != "streamed")
 
 
-def test_a_memory_mode_that_learns_otherwise_fails_and_keeps_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_mode_with_a_different_loss_fails_and_keeps_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
     def given(job: Job, say: object) -> MemoryModeFacts:
         losses = (6.0, 5.5 if job.memory_mode == "lean" else 5.0)
         return MemoryModeFacts(memory_mode=job.memory_mode, optimizer=job.training.recipe.optimizer, losses=losses)
@@ -85,7 +85,7 @@ def test_a_batch_that_does_not_fit_is_cut() -> None:
 
 @pytest.mark.skipif(any(Path("/dev").glob("nvidia[0-9]*")), reason="this machine may have an accelerator")
 @LONG
-def test_without_an_accelerator_the_remedy_is_said(tmp_path: Path) -> None:
+def test_without_an_accelerator_the_remedy_is_printed(tmp_path: Path) -> None:
     out = tmp_path / "gpu.json"
     done = subprocess.run(
         [sys.executable, "-m", "tests.lab.gpu", "--out", out], capture_output=True, text=True, check=False

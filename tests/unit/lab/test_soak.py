@@ -1,4 +1,4 @@
-"""The soak's own judgement: the next event, and what counts as divergence or as growth."""
+"""The logic of the soak test: how it draws the next event, and what it counts as divergence or as growth."""
 
 import random
 
@@ -45,7 +45,7 @@ def test_a_full_swarm_is_joined_by_nobody() -> None:
     assert all(isinstance(each, Kill) for each in _draws(_stand(NAMES, NAMES)))
 
 
-def test_no_kill_takes_the_quorum_and_the_electors_are_called_back() -> None:
+def test_kills_keep_the_quorum_and_absent_voters_are_restarted() -> None:
     # Seven electors and a witness: five votes are needed, and four electors live.
     stand = _stand(NAMES[:4], NAMES[:7])
     assert stand.is_thin
@@ -55,7 +55,7 @@ def test_no_kill_takes_the_quorum_and_the_electors_are_called_back() -> None:
     assert {each.name for each in _draws(newcomer) if isinstance(each, Kill)} == {NAMES[7]}
 
 
-def test_a_majority_is_as_many_as_leave_no_quorum() -> None:
+def test_majority_kill_picks_enough_peers_to_lose_the_quorum() -> None:
     stand = _stand(NAMES, NAMES[:7])
     doomed = majority(random.Random(1), stand)
     # Seven electors and a witness: four votes are one too few.
@@ -65,7 +65,7 @@ def test_a_majority_is_as_many_as_leave_no_quorum() -> None:
     assert majority(random.Random(1), _stand(NAMES[:3], NAMES[:3])) is None
 
 
-def test_where_the_elders_are_a_majority_whoever_is_one_of_many_makes_room() -> None:
+def test_peer_of_a_crowded_member_is_picked_if_the_elders_are_a_majority() -> None:
     members = {name: "first" if name in NAMES[:3] else "second" for name in NAMES}
     stand = _stand(NAMES[:6], NAMES[:6], members=members)
     assert majority(random.Random(1), stand) is None
@@ -73,7 +73,7 @@ def test_where_the_elders_are_a_majority_whoever_is_one_of_many_makes_room() -> 
     assert crowded(_stand(NAMES[:2], NAMES[:2], members=members)) is None
 
 
-def test_voices_are_the_members_and_not_the_peers() -> None:
+def test_vote_weight_is_counted_by_member_and_not_by_peer() -> None:
     # Four members of two peers each, and a witness: five voices, of which three are needed.
     members = {name: f"member {number // 2}" for number, name in enumerate(NAMES)}
     stand = _stand(NAMES, NAMES, members=members)
@@ -103,7 +103,7 @@ def watch(tmp_path) -> Watch:
     return Watch(tmp_path)
 
 
-def test_two_states_of_one_round_are_divergence_whoever_says_them(watch: Watch) -> None:
+def test_two_states_of_one_round_are_divergence_whichever_event_reports_them(watch: Watch) -> None:
     watch.take("a", _commit(1, 10.0, "aa", "A", "B"))
     watch.take("b", _commit(1, 10.1, "aa", "A", "B"))
     ready = events.StateReady(round=1, digest="bb", source="disk", bytes_received=0, seconds=0.1)
@@ -126,7 +126,7 @@ def test_only_counted_work_is_goodput(watch: Watch) -> None:
     assert longest_gap_s(watch.commits, [(11.0, 13.0), (17.0, 30.0)], 8.0, 18.0) == 3.0
 
 
-def test_half_a_line_is_passed_over_and_read_when_it_is_whole(watch: Watch, tmp_path) -> None:
+def test_partial_line_is_skipped_until_it_is_complete(watch: Watch, tmp_path) -> None:
     line = events.encode_line(1.0, _commit(1, 1.0, "aa", "A").event)
     path = tmp_path / "a" / "events.jsonl"
     path.parent.mkdir()
@@ -144,7 +144,7 @@ def test_records_are_judged_by_the_peers_that_may_have_announced_them() -> None:
     assert beyond(kept, due) == [(5.0, 1.0), (12.0, 0.0), (19.0, 5.0), (25.0, 0.0), (31.0, 24.0)]
 
 
-def test_growth_is_told_from_noise_bursts_and_a_level_reached() -> None:
+def test_leak_is_distinguished_from_noise_and_bursts() -> None:
     draw = random.Random(2)
     bound = Bound(least=8.0, share=0.1)
     level = [(float(second), 100 + draw.gauss(0, 2)) for second in range(0, 600, 5)]

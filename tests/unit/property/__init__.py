@@ -1,1 +1,1 @@
-"""Laws of votes, codecs and weights, on generated input."""
+"""Properties of voting, codecs and weights, tested on generated input."""

@@ -265,7 +265,7 @@ def walk(random_: random.Random, steps: int) -> Model:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_walks(seed: int) -> None:
+def test_at_most_one_value_is_chosen_in_random_walks(seed: int) -> None:
     random_ = random.Random(seed)
     ends = [walk(random_, 40) for _ in range(60)]
     kinds = {value.split()[0] for model in ends for value in model.chosen()}
@@ -285,7 +285,7 @@ def test_a_later_leader_finds_the_value_that_was_chosen() -> None:
     assert model.proposed[Ballot(2, NAMES[2])] == value
 
 
-def test_a_leader_that_comes_back_proposes_the_same_value_in_its_ballot() -> None:
+def test_restarted_leader_proposes_the_same_value_in_its_ballot() -> None:
     model = Model(3)
     model.lead(0, 1, {1}, {1}, NOBODY)
     model.propose(0, NOBODY, is_dying=True)

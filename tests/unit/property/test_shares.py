@@ -39,7 +39,7 @@ def mean_of(
     scales=st.tuples(st.floats(0, 9), st.floats(0, 9)),
     seed=st.integers(0, 100),
 )
-def test_what_a_sender_gives_enters_with_its_own_weight_only(
+def test_senders_part_enters_the_mean_only_with_its_own_weight(
     weights: tuple[int, ...], scales: tuple[float, float], seed: int
 ) -> None:
     honest = [part(seed + n) for n in range(PEERS - 1)]
@@ -59,7 +59,7 @@ def test_what_a_sender_gives_enters_with_its_own_weight_only(
     junk=st.lists(st.binary(max_size=40) | st.integers(0, 5).map(lambda seed: RUN.codec.encode(part(seed)))),
     seed=st.integers(0, 100),
 )
-def test_more_frames_bad_or_good_change_nothing_after_the_first(
+def test_further_frames_of_a_sender_do_not_change_the_mean(
     weights: tuple[int, ...], junk: list[bytes], seed: int
 ) -> None:
     honest = [part(seed + n) for n in range(PEERS - 1)]

@@ -71,7 +71,9 @@ def test_encoding_passes_its_own_check_and_is_stable(name: str, values: Vector, 
 
 
 @given(name=names, values=vectors, block=blocks)
-def test_what_is_lost_is_exact_and_changes_no_byte(name: str, values: Vector, block: int) -> None:
+def test_reported_quantisation_error_is_exact_and_does_not_change_the_encoding(
+    name: str, values: Vector, block: int
+) -> None:
     codec = codec_of(name, block)
     lost = np.full(values.size, 7, np.float32)
     data = codec.encode(values, lost)
@@ -222,7 +224,7 @@ def test_a_zero_scale_with_a_code_is_refused(name: str, elements: int, block: in
 @given(
     name=st.sampled_from(["float32", "bfloat16"]), values=vectors.filter(len), at=st.integers(0), kind=st.integers(0, 5)
 )
-def test_a_value_that_is_not_fit_is_refused(name: str, values: Vector, at: int, kind: int) -> None:
+def test_non_finite_or_too_large_value_is_refused(name: str, values: Vector, at: int, kind: int) -> None:
     codec = make_codec(name, 1)
     data = bytearray(codec.encode(values))
     bad = np.array([np.nan, np.inf, -np.inf, 2.0**101, -(2.0**101), 1e38], np.float32)[kind : kind + 1].tobytes()

@@ -10,7 +10,7 @@ from swarm.vector.grid import Grid
 
 
 @given(elements=st.integers(1, 500), chunk_elements=st.integers(1, 600))
-def test_every_element_lies_in_exactly_one_chunk(elements: int, chunk_elements: int) -> None:
+def test_every_element_belongs_to_exactly_one_chunk(elements: int, chunk_elements: int) -> None:
     grid = Grid(elements, chunk_elements)
     seen = np.zeros(elements, int)
     for chunk in range(grid.chunks):
@@ -39,8 +39,8 @@ def test_adding_a_leaf_changes_the_root(leaves: list[bytes], extra: bytes) -> No
     update=st.lists(st.floats(-1, 1, width=32), min_size=1, max_size=20),
     counted=st.lists(st.booleans(), min_size=1, max_size=60),
 )
-def test_applied_plus_residual_is_what_was_meant(update: list[float], counted: list[bool]) -> None:
-    """For any pattern of counted rounds nothing is lost, and the debt stays bounded once the chunk is counted."""
+def test_applied_plus_residual_equals_the_sum_of_updates(update: list[float], counted: list[bool]) -> None:
+    """For any pattern of counted rounds nothing is lost, and the residual is small again once the chunk is counted."""
     update_n = np.array(update, np.float32)
     codec = Int8Block(8)
     residual = np.zeros_like(update_n)

@@ -1,4 +1,4 @@
-"""Members are counted, never peers: any two quorums meet, and passports that a member mints gain it nothing."""
+"""Vote weights belong to members, not peers: any two quorums overlap, and extra passports give a member no weight."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping
@@ -40,8 +40,10 @@ def test_any_two_quorums_have_a_voter_in_common(
 
 
 @given(sizes.filter(lambda members: len(members) > 1), st.integers(0, 2), st.data())
-def test_minted_passports_gain_nothing(members: dict[str, int], witnesses: int, data: st.DataObject) -> None:
-    """However many peers a member adds, it keeps the one voice that it had with one."""
+def test_extra_peers_give_a_member_no_more_vote_weight(
+    members: dict[str, int], witnesses: int, data: st.DataObject
+) -> None:
+    """However many peers a member adds, its total vote weight stays one."""
     member = data.draw(st.sampled_from(sorted(members)))
     minted = {**members, member: members[member] + data.draw(st.integers(1, 50))}
     before = made(members, witnesses)[0]
@@ -61,7 +63,7 @@ def _subsets(peers: Collection[PeerId]) -> list[list[PeerId]]:
 
 
 @given(sizes, st.integers(0, 3), st.data())
-def test_a_quorum_is_what_counting_slowly_says(members: dict[str, int], witnesses: int, data: st.DataObject) -> None:
+def test_quorum_matches_a_naive_count(members: dict[str, int], witnesses: int, data: st.DataObject) -> None:
     counted, everybody = made(members, witnesses)
     some = data.draw(st.sets(st.sampled_from(everybody)))
     if len(members) == 1:
@@ -74,7 +76,7 @@ def test_a_quorum_is_what_counting_slowly_says(members: dict[str, int], witnesse
 
 
 @given(sizes, st.integers(0, 3), st.randoms(use_true_random=False))
-def test_a_certificate_is_the_shortest_beginning_that_is_a_quorum(
+def test_first_quorum_is_the_shortest_prefix_that_is_a_quorum(
     members: dict[str, int], witnesses: int, random: Random
 ) -> None:
     known = peers_of(members)
@@ -90,7 +92,7 @@ def test_a_certificate_is_the_shortest_beginning_that_is_a_quorum(
 
 
 @given(st.integers(1, 9), st.integers(0, 3), st.data())
-def test_a_single_members_one_voice_is_split_evenly_and_no_witness_is_needed(
+def test_sole_members_vote_weight_is_split_evenly_and_needs_no_witness(
     peers: int, witnesses: int, data: st.DataObject
 ) -> None:
     counted, everybody = made({"a": peers}, witnesses)
@@ -101,14 +103,14 @@ def test_a_single_members_one_voice_is_split_evenly_and_no_witness_is_needed(
     assert counted.is_majority(set(everybody) - watching) == (peers > witnesses)
 
 
-def test_one_dead_peer_of_a_two_peer_member_costs_half_a_voice() -> None:
+def test_one_dead_peer_of_a_two_peer_member_costs_half_a_vote() -> None:
     counted, everybody = made({"a": 2, "b": 1, "c": 1}, 0)
     assert counted.count([peer for peer in everybody if peer != "a0"]) == Fraction(5, 2)
     assert not counted.is_majority([PeerId("a0"), PeerId("b0")])
     assert counted.is_majority([PeerId("a0"), PeerId("a1"), PeerId("b0")])
 
 
-def test_which_electorates_survive_no_death() -> None:
+def test_voter_set_is_thin_if_one_failure_can_cost_the_quorum() -> None:
     def thin(members: dict[str, int], witnesses: int = 0) -> bool:
         known = peers_of(members)
         watching = frozenset(PeerId(f"witness{number}") for number in range(witnesses))

@@ -1,1 +1,1 @@
-"""Tests of `swarm.sandbox`: programs inside their walls."""
+"""Tests of `swarm.sandbox`: isolating programs from the network, the file system and other processes."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from swarm.sandbox.start import Scratch, start_sandboxed
 
 
-def test_a_node_that_is_gone_is_no_failure_of_the_launcher(tmp_path: Path) -> None:
+def test_launcher_does_not_fail_if_its_node_is_already_gone(tmp_path: Path) -> None:
     node, trainer = socket.socketpair()
     node.close()
     with trainer, (tmp_path / "shared").open("wb") as shared:

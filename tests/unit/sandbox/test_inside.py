@@ -1,4 +1,4 @@
-"""Confined programs: the calls among their own processes that work in each kind of confinement."""
+"""Which system calls among a sandboxed program's own processes still work at each level of isolation."""
 
 import errno
 import json
@@ -60,7 +60,7 @@ def test_the_devices_of_an_accelerator_are_shown(tmp_path: Path, names: tuple[st
     assert shown == set(names)
 
 
-def test_libraries_find_what_they_need(folder: Path) -> None:
+def test_system_calls_that_libraries_need_work_in_the_sandbox(folder: Path) -> None:
     told, done, came_of = attempt(folder)
     if levels.is_enough(told["isolation"], levels.NAMESPACES):
         assert done == set(came_of), came_of
@@ -68,32 +68,32 @@ def test_libraries_find_what_they_need(folder: Path) -> None:
         assert done >= ALWAYS
 
 
-def test_without_landlock_it_is_the_same(folder: Path) -> None:
+def test_same_calls_work_without_landlock(folder: Path) -> None:
     told, done, came_of = attempt(folder, {"landlock_create_ruleset": errno.ENOSYS})
     assert told["isolation"] != levels.NAMESPACES or done == set(came_of), came_of
 
 
-def test_with_others_sockets_in_sight_only_the_network_is_open(folder: Path) -> None:
+def test_only_network_sockets_work_without_a_private_file_system(folder: Path) -> None:
     told, done, came_of = attempt(folder, {"mount": errno.EPERM})
     if told["isolation"] == levels.NETWORK_NAMESPACE:
         assert done >= ALWAYS | BY_NETWORK, came_of
         assert not done & BY_FILES, came_of
 
 
-def test_without_a_network_of_its_own_no_socket_is_made(folder: Path) -> None:
+def test_no_socket_works_without_a_network_namespace(folder: Path) -> None:
     told, done, came_of = attempt(folder, {"unshare": errno.EPERM})
     assert told["isolation"] in (levels.NONE, levels.FILTERED)
     assert not done & (BY_NETWORK | BY_FILES), came_of
 
 
 @pytest.mark.parametrize("refused", ["unshare", "mount"])
-def test_a_driver_without_a_view_names_its_threads_and_connects_to_nothing(folder: Path, refused: str) -> None:
+def test_gpu_driver_without_a_private_file_system_can_name_threads_but_not_connect(folder: Path, refused: str) -> None:
     _, done, came_of = attempt(folder, {refused: errno.EPERM}, has_driver=True)
     assert done - {"name as a child"} == ALWAYS | {"name another thread"}, came_of
 
 
 @pytest.mark.skipif(shutil.which("unshare") is None, reason="mounts something in a namespace of its own")
-def test_a_folder_with_others_mounted_in_it_costs_the_unix_sockets(folder: Path) -> None:
+def test_nested_mount_in_the_data_folder_disables_unix_sockets(folder: Path) -> None:
     """No overlay can cover such a folder, and other programs may have sockets there."""
     inner = folder / "data" / "inner"
     inner.mkdir()

@@ -1,4 +1,4 @@
-"""A confined program's life as its launcher sees it: how it ends, what ends it, and what its node is told."""
+"""The launcher of a sandboxed program: exit codes, signals, clean-up, and what it reports to the node."""
 
 import errno
 import json
@@ -34,7 +34,7 @@ def folder(tmp_path: Path) -> Path:
         ("sleep 600 & exit 3", 3),
     ],
 )
-def test_it_ends_as_the_program_did(folder: Path, script: str, code: int) -> None:
+def test_launcher_exits_with_the_programs_code(folder: Path, script: str, code: int) -> None:
     told, ended, errors = start_one(folder, "it", ["/bin/sh", "-c", script])
     assert (told["t"], ended, errors) == ("Confined", code, "")
 
@@ -62,7 +62,7 @@ def test_a_variable_can_be_withheld(folder: Path, monkeypatch: pytest.MonkeyPatc
     assert code == 2
 
 
-def test_a_terminals_signals_do_not_reach_it(folder: Path) -> None:
+def test_terminal_signals_do_not_reach_the_program(folder: Path) -> None:
     _, code, _ = start_one(folder, "it", ["/bin/sh", "-c", "kill -INT $$; kill -TERM $$; exit 5"])
     assert code == 5
 
@@ -76,7 +76,7 @@ def test_a_terminals_signals_do_not_reach_it(folder: Path) -> None:
         ("stopped", levels.FILTERED),
     ],
 )
-def test_nothing_outlives_the_launcher_or_who_started_it(folder: Path, victim: str, highest: str) -> None:
+def test_no_process_outlives_the_launcher_or_its_parent(folder: Path, victim: str, highest: str) -> None:
     asked = {
         "more": {"highest": highest},
         "command": ["/bin/sh", "-c", "sleep 600 & sleep 601"],
@@ -106,7 +106,7 @@ def test_nothing_outlives_the_launcher_or_who_started_it(folder: Path, victim: s
             assert json.loads(starter.stdout.read())[1] == -signal.SIGKILL
 
 
-def test_ctrl_z_stops_it_too_and_it_goes_on_with_its_terminal(folder: Path) -> None:
+def test_program_is_suspended_and_resumed_with_its_launcher(folder: Path) -> None:
     """The program is in a session of its own, where no terminal reaches it."""
     asked = {
         "command": ["/bin/sh", "-c", "sleep 600 & sleep 601"],
@@ -133,7 +133,7 @@ def test_ctrl_z_stops_it_too_and_it_goes_on_with_its_terminal(folder: Path) -> N
         starter.kill()
 
 
-def test_the_ladder_counts_only_unbroken_from_below() -> None:
+def test_isolation_level_is_reached_only_if_all_lower_ones_are() -> None:
     assert levels.level_reached({}, "all") == (levels.CONFINED, "all")
     assert levels.level_reached({levels.CONFINED: "a"}, "all") == (levels.NAMESPACES, "a")
     assert levels.level_reached({levels.FILTERED: "no filter", levels.CONFINED: "a"}, "all") == (
@@ -165,7 +165,7 @@ def _state(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def test_what_is_open_is_found_without_counting_to_the_limit() -> None:
+def test_open_descriptors_are_found_including_high_ones() -> None:
     high = 900
     os.dup2(2, high)
     assert {2, high} <= launcher._open_descriptors()

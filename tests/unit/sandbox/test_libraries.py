@@ -1,4 +1,4 @@
-"""Workers, compiled models and ranks of torch inside the walls."""
+"""torch's workers, compiled models and ranks work inside the sandbox."""
 
 import sys
 from pathlib import Path
@@ -15,7 +15,7 @@ from tests.unit.sandbox.test_ways_out import HERE, start_one
     "what",
     long_after(1, ("fork", "spawn", "gloo", "compile")),
 )
-def test_torch_has_what_it_needs(tmp_path: Path, what: str) -> None:
+def test_torch_works_in_the_sandbox(tmp_path: Path, what: str) -> None:
     (tmp_path / "data").mkdir()
     told, code, errors = start_one(tmp_path, "it", [sys.executable, str(HERE / "libraries.py"), what])
     if not levels.is_enough(told["isolation"], levels.NAMESPACES):

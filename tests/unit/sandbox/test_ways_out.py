@@ -1,4 +1,4 @@
-"""A program that tries every way out, in each kind of confinement, and without any to show that the ways are real."""
+"""A program tries every known escape at each level of isolation, and also unconfined to show that the escapes work."""
 
 import ctypes
 import errno
@@ -151,7 +151,7 @@ def usual(place: Place) -> dict:
     return place.run("usual")
 
 
-def test_nothing_gets_out(usual: dict) -> None:
+def test_no_escape_succeeds_in_the_default_sandbox(usual: dict) -> None:
     assert usual["code"] == 0, usual
     came_of = usual["came_of"]
     assert came_of.pop("reading the data") == "out"
@@ -159,7 +159,7 @@ def test_nothing_gets_out(usual: dict) -> None:
     assert not {way for way, what in came_of.items() if what == "out"}, came_of
 
 
-def test_the_level_reached_is_told_with_what_was_done(usual: dict) -> None:
+def test_isolation_level_is_reported_with_details(usual: dict) -> None:
     told = usual["told"]
     assert told["t"] == "Confined"
     assert told["isolation"] == levels.CONFINED or levels.level_reached({}, "")[0] != told["isolation"]
@@ -169,7 +169,7 @@ def test_the_level_reached_is_told_with_what_was_done(usual: dict) -> None:
         assert "the host refuses" in told["detail"] or "no Landlock" in told["detail"]
 
 
-def test_the_ways_are_real(place: Place, tmp_path: Path) -> None:
+def test_escapes_succeed_without_a_sandbox(place: Place, tmp_path: Path) -> None:
     """Without confinement the same program gets out by them."""
     report = tmp_path / "report.json"
     targets = {**place.targets, "harmful": HARMFUL_UNCONFINED}
@@ -201,7 +201,7 @@ def test_without_a_file_system_of_its_own_nothing_gets_out(place: Place) -> None
     assert out <= {"reading the data", "sight of host sockets", "sight of other processes"}, result["came_of"]
 
 
-def test_where_namespaces_are_forbidden_filters_remain_and_the_remedy_is_said(place: Place) -> None:
+def test_without_namespaces_filters_remain_and_the_remedy_is_reported(place: Place) -> None:
     result = place.run("no-namespaces", {"unshare": errno.EPERM})
     assert result["told"]["isolation"] == levels.FILTERED
     assert "unshare: Operation not permitted" in result["told"]["detail"]
@@ -230,7 +230,7 @@ def ways_out(result: dict) -> set[str]:
 
 @LONG
 @pytest.mark.parametrize("refused", ["unshare", "mount"])
-def test_a_driver_without_a_view_gets_only_shared_memory_besides(place: Place, refused: str) -> None:
+def test_gpu_driver_without_a_private_file_system_adds_only_shared_memory_access(place: Place, refused: str) -> None:
     without, with_driver = (
         ways_out(place.run(f"{refused}-{has}", {refused: errno.EPERM}, has_driver=has)) for has in (False, True)
     )
@@ -238,7 +238,7 @@ def test_a_driver_without_a_view_gets_only_shared_memory_besides(place: Place, r
 
 
 @pytest.mark.parametrize("absent", [{}, {"landlock_create_ruleset": errno.ENOSYS}], ids=["Landlock", "no Landlock"])
-def test_a_view_with_the_hosts_proc_shows_processes_and_no_more(place: Place, absent: dict[str, int]) -> None:
+def test_sandbox_with_the_hosts_proc_exposes_only_other_processes(place: Place, absent: dict[str, int]) -> None:
     result = place.run(f"old-proc-{len(absent)}", absent, highest=levels.NETWORK_NAMESPACE, has_driver=True)
     allowed = {"sight of other processes", "settings of a bystander"}
     if absent or landlock.abi() < 6:

@@ -1,4 +1,4 @@
-"""The gate's rules, one by one, and that only the gate makes a permit or widens one."""
+"""The rules of the data-policy gate, and that only the gate can create or widen a permit."""
 
 import copy
 import warnings
@@ -54,7 +54,9 @@ def code_of(verdict: Permit | Denied) -> str:
 @pytest.mark.parametrize("abroad", [False, True])
 @pytest.mark.parametrize("min_contributors", [1, 3])
 @pytest.mark.parametrize("label", list(Label))
-def test_single_updates(label: Label, min_contributors: int, abroad: bool) -> None:
+def test_single_update_is_permitted_according_to_label_and_region(
+    label: Label, min_contributors: int, abroad: bool
+) -> None:
     verdict = judged(gate(label, min_contributors), abroad=abroad)
     if label is Label.PRIVATE:
         expected = "private_data"
@@ -75,7 +77,7 @@ def test_single_updates(label: Label, min_contributors: int, abroad: bool) -> No
     where=st.integers(0, 99),
     bad=st.sampled_from((np.nan, np.inf, -np.inf, np.float32(2.0**101), -np.float32(3e38))),
 )
-def test_numbers_that_cannot_travel_do_not_leave(where: int, bad: float) -> None:
+def test_update_with_out_of_range_values_is_denied(where: int, bad: float) -> None:
     update_N = GOOD_N.copy()
     update_N[where] = bad
     assert code_of(judged(gate(), update_N)) == "out_of_range"
@@ -89,10 +91,8 @@ def test_infinities_of_both_signs_do_not_cancel() -> None:
 
 @pytest.mark.parametrize("label", list(Label))
 @pytest.mark.parametrize("min_contributors", [1, 3])
-def test_where_a_sum_may_be_of_one_the_label_judges_every_region_of_the_round(
-    label: Label, min_contributors: int
-) -> None:
-    """All recipients of the update itself are at home, but the sum that it goes into may hold no other update."""
+def test_label_applies_to_all_regions_if_a_sum_may_hold_a_single_update(label: Label, min_contributors: int) -> None:
+    """All recipients of the update are in its own region, but the sum that goes abroad may hold no other update."""
     verdict = judged(gate(label, min_contributors), regions=("eu", "asia"))
     if label is Label.PRIVATE:
         assert code_of(verdict) == "private_data"
@@ -104,8 +104,8 @@ def test_where_a_sum_may_be_of_one_the_label_judges_every_region_of_the_round(
 
 
 @given(scale=st.floats(0, 50), chunk=st.integers(0, 3))
-def test_each_chunk_keeps_the_norm_bound_and_what_passes_can_be_encoded(scale: float, chunk: int) -> None:
-    """Quiet chunks do not make up for a loud one."""
+def test_norm_bound_applies_to_each_chunk_and_permitted_updates_can_be_encoded(scale: float, chunk: int) -> None:
+    """Chunks with small values do not make up for one with large values."""
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         update_N = np.zeros(100, np.float32)
@@ -116,7 +116,7 @@ def test_each_chunk_keeps_the_norm_bound_and_what_passes_can_be_encoded(scale: f
         assert make_codec("int8", 32).encode(update_N)
 
 
-def test_the_largest_root_mean_square_of_a_chunk() -> None:
+def test_largest_rms_is_the_maximum_over_chunks() -> None:
     grid = Grid(5, 2)
     assert largest_rms(np.array([3, 4, 1, 1, 5], np.float32), grid) == 5.0
     assert largest_rms(np.zeros(5, np.float32), grid) == 0.0
@@ -135,7 +135,9 @@ def test_the_largest_root_mean_square_of_a_chunk() -> None:
         (0, "asia", 3, "permit"),
     ],
 )
-def test_aggregates(members: int, region: str, min_contributors: int, expected: str) -> None:
+def test_aggregate_is_permitted_according_to_member_count_and_region(
+    members: int, region: str, min_contributors: int, expected: str
+) -> None:
     """A sum of no updates is zeros, and withholding it would stop the round."""
     for label in Label:
         verdict = gate(label, min_contributors).check_aggregate(members=members, recipient=FAR, recipient_region=region)
@@ -146,7 +148,7 @@ def test_aggregates(members: int, region: str, min_contributors: int, expected: 
             assert not verdict.covers(Kind.UPDATE, FAR)
 
 
-def test_the_standing_permit_is_for_protocol_frames_to_anyone() -> None:
+def test_protocol_permit_covers_only_protocol_frames_to_anyone() -> None:
     for label in Label:
         standing = gate(label).protocol_permit
         for kind in Kind:
@@ -170,14 +172,14 @@ def test_a_permit_cannot_be_widened() -> None:
     assert copy.copy(permit).kinds == permit.kinds
 
 
-def test_a_denial_is_for_people_too() -> None:
+def test_denial_has_a_readable_reason() -> None:
     verdict = judged(gate(Label.SOVEREIGN, 1), abroad=True)
     assert isinstance(verdict, Denied)
     assert "sovereign" in verdict.reason
     assert "eu" in verdict.reason
 
 
-def test_an_update_under_a_licence_that_the_charter_in_force_does_not_accept_stays() -> None:
+def test_update_is_denied_if_the_current_charter_does_not_accept_its_licence() -> None:
     bound = Restrictions(licences=frozenset({"CC-BY-NC-4.0"}))
     made = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=ActivePolicy("ab", bound))
     assert code_of(judged(made)) == "permit"
@@ -192,7 +194,7 @@ def test_an_update_under_a_licence_that_the_charter_in_force_does_not_accept_sta
 
 
 @pytest.mark.parametrize("label", list(Label))
-def test_a_verdict_leaves_as_one_bit_and_with_a_figure_for_open_data_only(label: Label) -> None:
+def test_quality_verdict_includes_the_loss_change_only_for_open_data(label: Label) -> None:
     decided: list[Decision] = []
     bound = Restrictions(label=label)
     made = Gate(region="eu", label=Label.PRIVATE, min_contributors=3, held_out=bound, on_decision=decided.append)
@@ -218,9 +220,7 @@ def test_a_verdict_leaves_as_one_bit_and_with_a_figure_for_open_data_only(label:
         (Restrictions(uses=frozenset({Use.SHARED_BASE})), "purpose_mismatch"),
     ],
 )
-def test_no_verdict_leaves_on_data_that_is_private_protected_or_for_something_else(
-    bound: Restrictions, code: str
-) -> None:
+def test_quality_verdict_is_denied_for_private_protected_or_unsuitable_data(bound: Restrictions, code: str) -> None:
     decided: list[Decision] = []
     made = Gate(region="eu", label=Label.OPEN, min_contributors=1, held_out=bound, on_decision=decided.append)
     assert code_of(made.check_verdict(round_number=2)) == code
@@ -235,7 +235,7 @@ def test_a_trainer_less_isolated_than_held_out_data_demands_gives_no_verdict() -
     assert code_of(made.check_verdict(round_number=1)) == "permit"
 
 
-def test_what_is_trained_on_binds_the_verdict_where_nothing_else_is_held_out() -> None:
+def test_training_data_restricts_the_verdict_if_nothing_is_held_out() -> None:
     for label in Label:
         assert gate(label).may_report_loss_change == (label is Label.OPEN)
         expected = "private_data" if label is Label.PRIVATE else "permit"

@@ -1,4 +1,4 @@
-"""Frames that wait for receipts: in order, and bounded for each sender and for all together."""
+"""Received frames that wait for receipts are kept in order, with limits for each sender and for all together."""
 
 import pytest
 from blake3 import blake3
@@ -11,7 +11,7 @@ from tests.simulation import peer_identity
 ADA, BO, CY = (peer_identity(number).peer_id for number in range(3))
 
 
-def test_frames_come_back_in_order_with_their_sizes_and_wait_no_longer() -> None:
+def test_frames_are_taken_once_in_order_with_their_sizes() -> None:
     inbox = FrameInbox()
     frames = [b"x" * (number % 7) + b"%d" % number for number in range(MAX_RECEIPT_FRAMES + 3)]
     for frame in frames:
@@ -25,7 +25,7 @@ def test_frames_come_back_in_order_with_their_sizes_and_wait_no_longer() -> None
     assert inbox.take(ADA) == [(blake3(b"more").digest(), 4)]
 
 
-def test_who_was_heard_least_lately_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_least_recently_heard_sender_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receipts, "MAX_TOTAL_WAITING_FRAMES", 10)
     inbox = FrameInbox()
     for sender in (ADA, BO, CY, ADA):

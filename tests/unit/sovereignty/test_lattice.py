@@ -1,4 +1,4 @@
-"""The restriction lattice: its laws, and that derived data is never bound less than its source."""
+"""The lattice of data restrictions: its laws, and that derived data is never less restricted than its source."""
 
 from dataclasses import fields, replace
 
@@ -46,7 +46,7 @@ def test_join_is_associative_commutative_and_idempotent(a: Restrictions, b: Rest
 
 
 @given(RESTRICTIONS, RESTRICTIONS, RESTRICTIONS)
-def test_join_is_monotone_and_the_least_that_binds_enough(a: Restrictions, b: Restrictions, c: Restrictions) -> None:
+def test_join_is_monotone_and_the_least_upper_bound(a: Restrictions, b: Restrictions, c: Restrictions) -> None:
     assert is_at_least(a.join(b), a)
     if is_at_least(a, b):
         assert is_at_least(a.join(c), b.join(c))
@@ -97,7 +97,7 @@ def test_loosening_any_single_part_is_seen(name: str) -> None:
 
 
 @given(st.lists(DATASETS, min_size=1, max_size=4), st.sampled_from(LEVELS))
-def test_what_is_made_from_data_sets_is_bound_by_each(datasets: list[Dataset], isolation: str) -> None:
+def test_derived_data_is_restricted_by_each_of_its_data_sets(datasets: list[Dataset], isolation: str) -> None:
     made = join_all(restrictions_of(dataset, isolation) for dataset in datasets)
     for dataset in datasets:
         assert is_at_least(made, restrictions_of(dataset, isolation))
@@ -110,7 +110,7 @@ def test_what_is_made_from_data_sets_is_bound_by_each(datasets: list[Dataset], i
     assert made.isolation == isolation
 
 
-def test_two_homes_together_are_no_home() -> None:
+def test_data_with_two_different_residencies_may_be_used_nowhere() -> None:
     german, french = (Restrictions(label=Label.SOVEREIGN, residency=frozenset({code})) for code in ("DE", "FR"))
     assert not any(german.join(french).may_be_used_in(code) for code in ("DE", "FR"))
 

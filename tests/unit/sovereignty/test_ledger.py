@@ -62,7 +62,7 @@ class FullBeforeTheNewline(FullDisk):
         return super().write(data)
 
 
-def test_lines_say_what_left(tmp_path: Path) -> None:
+def test_each_line_describes_the_frame_that_was_sent(tmp_path: Path) -> None:
     path = tmp_path / "ledger.jsonl"
     with Ledger(path, lambda: 17.5) as ledger:
         for frame in FRAMES:
@@ -109,7 +109,7 @@ def test_a_line_torn_by_a_crash_is_closed_and_never_rewritten(tmp_path: Path, to
         read_totals(path)
 
 
-def test_a_whole_file_gets_no_empty_line(tmp_path: Path) -> None:
+def test_reopening_an_intact_ledger_adds_no_empty_line(tmp_path: Path) -> None:
     path = tmp_path / "ledger.jsonl"
     for _ in range(3):
         with Ledger(path, lambda: 0.0) as ledger:
@@ -168,7 +168,7 @@ def test_a_device_without_space_refuses_every_line(tmp_path: Path) -> None:
         assert not ledger.size
 
 
-def test_a_ledger_that_cannot_be_opened_or_read(tmp_path: Path) -> None:
+def test_ledger_that_cannot_be_opened_or_read_raises_a_state_error(tmp_path: Path) -> None:
     for path in (tmp_path, tmp_path / "none" / "ledger.jsonl", Path("/dev/full")):
         with pytest.raises(StateError, match="cannot write the ledger"):
             Ledger(path, lambda: 0.0)
@@ -179,7 +179,7 @@ def test_a_ledger_that_cannot_be_opened_or_read(tmp_path: Path) -> None:
 
 @settings(max_examples=example_count(150), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(noise=st.binary(max_size=80) | st.just(b'{"x":' + b"[" * 50_000))
-def test_reading_anything_is_totals_or_a_state_error(tmp_path: Path, noise: bytes) -> None:
+def test_arbitrary_bytes_give_totals_or_a_state_error(tmp_path: Path, noise: bytes) -> None:
     path = tmp_path / "ledger.jsonl"
     path.write_bytes(noise)
     try:
@@ -205,7 +205,7 @@ def test_without_a_file_only_totals_are_kept() -> None:
 def test_the_log_survives_restarts_crashes_and_the_loss_of_its_tree(
     tmp_path: Path, lives: list[tuple[int, bool, int]]
 ) -> None:
-    """Each life records frames, grows the log or dies before it does, and loses some of the tree's file."""
+    """In each of `lives`, a process records frames, grows the log or dies first, and loses part of the tree's file."""
     path = tmp_path / "ledger.jsonl"
     tree = tmp_path / "ledger.tree"
     path.write_bytes(b"")
@@ -229,7 +229,7 @@ def test_the_log_survives_restarts_crashes_and_the_loss_of_its_tree(
         tree.write_bytes(data[: max(0, len(data) - lost_bytes)])
 
 
-def test_a_tree_of_another_ledger_is_made_anew(tmp_path: Path) -> None:
+def test_tree_of_another_ledger_is_rebuilt(tmp_path: Path) -> None:
     for name in ("a", "b"):
         with Ledger(tmp_path / f"{name}.jsonl", lambda: 0.0) as ledger:
             for _ in range(5):
@@ -252,7 +252,7 @@ def test_a_ledger_with_a_line_missing_is_not_continued(tmp_path: Path) -> None:
         Ledger(path, lambda: 0.0)
 
 
-def test_an_entry_that_lacks_its_newline_only_keeps_its_number(tmp_path: Path) -> None:
+def test_entry_that_lacks_only_its_newline_keeps_its_number(tmp_path: Path) -> None:
     path = tmp_path / "ledger.jsonl"
     ledger = Ledger(path, lambda: 0.0)
     ledger.record(*FRAMES[0])
@@ -267,7 +267,7 @@ def test_an_entry_that_lacks_its_newline_only_keeps_its_number(tmp_path: Path) -
     assert [entry.n for entry in entries(path)] == [0, 1, 2]
 
 
-def test_growing_costs_few_hashes_and_leaves_the_loop_its_turns(tmp_path: Path) -> None:
+def test_growing_the_tree_needs_few_hashes_and_yields_to_the_event_loop(tmp_path: Path) -> None:
     async def play() -> int:
         turns = 0
 

@@ -1,4 +1,4 @@
-"""RFC 9162 trees against the recursive definition, and proofs that prove nothing else."""
+"""RFC 9162 Merkle trees, checked against the recursive definition, and their inclusion and consistency proofs."""
 
 import hashlib
 
@@ -32,7 +32,7 @@ def defined(leaves: list[bytes]) -> bytes:
     return hashlib.sha256(b"\x01" + defined(leaves[:k]) + defined(leaves[k:])).digest()
 
 
-def test_published_roots() -> None:
+def test_roots_match_the_published_test_vectors() -> None:
     edge = Frontier()
     for number, text in enumerate(INPUTS, 1):
         edge.append(merkle.leaf_hash(bytes.fromhex(text)))
@@ -40,7 +40,7 @@ def test_published_roots() -> None:
             assert edge.root().hex() == ROOTS[number]
 
 
-def test_every_way_to_a_root_is_the_definition() -> None:
+def test_every_root_computation_matches_the_definition() -> None:
     edge = Frontier()
     roots = merkle.roots_at(LEAVES, range(80))
     assert set(roots) == set(range(71))
@@ -53,7 +53,7 @@ def test_every_way_to_a_root_is_the_definition() -> None:
             assert made == [LEVELS.node(level, size >> level) for level in range(len(made))]
 
 
-def test_every_proof_holds() -> None:
+def test_every_valid_proof_verifies() -> None:
     for size in range(1, 71):
         root = defined(LEAVES[:size])
         for index in range(size):
@@ -66,7 +66,7 @@ def test_every_proof_holds() -> None:
 
 @settings(max_examples=example_count(40))
 @given(st.data())
-def test_no_proof_holds_for_anything_else(data: st.DataObject) -> None:
+def test_proof_does_not_verify_for_any_other_statement(data: st.DataObject) -> None:
     size = data.draw(st.integers(2, 70))
     old = data.draw(st.integers(1, size - 1))
     root = defined(LEAVES[:size])
@@ -94,6 +94,6 @@ def test_no_proof_holds_for_anything_else(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 5])
-def test_an_empty_tree_is_the_beginning_of_every_tree(size: int) -> None:
+def test_empty_tree_is_a_prefix_of_every_tree(size: int) -> None:
     assert is_extension(0, merkle.EMPTY_ROOT, size, defined(LEAVES[:size]), [])
     assert not is_extension(0, LEAVES[0], size, defined(LEAVES[:size]), [])

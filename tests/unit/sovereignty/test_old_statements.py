@@ -1,4 +1,4 @@
-"""A start verifies only the last heads and receipts, however many there are."""
+"""At startup, a peer verifies only its latest ledger heads and receipts, however many it has stored."""
 
 import asyncio
 from pathlib import Path
@@ -52,7 +52,7 @@ def test_only_the_last_whole_head_is_verified(tmp_path: Path, verified: list[obj
         assert len(verified) == 2
 
 
-def test_lines_longer_than_a_block_come_whole_from_the_end(tmp_path: Path) -> None:
+def test_lines_longer_than_a_block_are_read_intact_in_reverse(tmp_path: Path) -> None:
     made = [Receipt("run", ME.peer_id, n + 1, 1, bytes(32 * size), 0.0) for n, size in enumerate((1, 5000, 1500, 2))]
     statements.append(tmp_path / "file", [each.sign(OTHER) for each in made])
     assert [each for _, each in statements.newest_first(tmp_path / "file", Receipt.read)] == made[::-1]

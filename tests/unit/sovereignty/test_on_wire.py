@@ -1,4 +1,4 @@
-"""The estimate of a frame on an Ethernet: headers for every packet that it needs, and no fewer."""
+"""The estimated size of a frame on Ethernet, which includes the headers of each packet."""
 
 import pytest
 

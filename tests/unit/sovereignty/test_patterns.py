@@ -42,7 +42,7 @@ DECOMPOSED = "re\u0301union"
         (DECOMPOSED, f"{COMPOSED}/a.txt", True),
     ],
 )
-def test_a_pattern_matches_what_it_says(pattern: str, name: str, matches: bool) -> None:
+def test_pattern_matches_the_expected_names(pattern: str, name: str, matches: bool) -> None:
     assert bool(Patterns([[pattern]]).assign([name]).matching[name]) is matches
 
 
@@ -54,7 +54,7 @@ def test_a_pattern_matches_what_it_says(pattern: str, name: str, matches: bool) 
         ("a.txt", "a.TXT"),
     ],
 )
-def test_of_two_files_whose_names_look_alike_the_one_that_is_named_is_meant(named: str, other: str) -> None:
+def test_exact_spelling_wins_between_two_similar_file_names(named: str, other: str) -> None:
     for pattern in (named, named.partition("/")[0]):
         matching = Patterns([[pattern]]).assign([named, other]).matching
         assert matching[named]

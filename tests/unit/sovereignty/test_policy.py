@@ -142,7 +142,7 @@ def test_a_bad_policy_is_refused_and_the_key_named(
     assert "\n" not in str(caught.value)
 
 
-def test_bytes_that_are_no_text_are_refused(folder: Path) -> None:
+def test_policy_that_is_not_utf8_is_refused(folder: Path) -> None:
     (folder / "policy.toml").write_bytes(("version = 2\n" + GERMAN.replace("manuals", "Bücher")).encode("cp1252"))
     with pytest.raises(PolicyError, match=r"line 4: not UTF-8 text.*save it as UTF-8"):
         read_policy(folder / "policy.toml")
@@ -156,7 +156,7 @@ def test_a_policy_may_come_from_any_editor(folder: Path, encoding: str) -> None:
     assert read_policy(folder / "policy.toml").digest == digest
 
 
-def test_a_wrong_word_is_answered_with_those_there_are(folder: Path) -> None:
+def test_error_for_an_invalid_value_lists_the_valid_ones(folder: Path) -> None:
     text = "version = 2\n" + GERMAN + FRENCH + DP
     for before, after, words in (
         ('"sovereign"', '"secret"', "open | controlled | sovereign | private"),
@@ -173,7 +173,7 @@ def test_a_wrong_word_is_answered_with_those_there_are(folder: Path) -> None:
     ("name", "is_fine"),
     [("Reden\u00a0🗳️ 2024", True), ("a\\u0007b", False), ("a\\nb", False), ("a\u202eb", False), ("a\u2028b", False)],
 )
-def test_a_name_has_no_controls_and_may_have_an_emoji(folder: Path, name: str, is_fine: bool) -> None:
+def test_data_set_name_may_have_emoji_but_no_control_characters(folder: Path, name: str, is_fine: bool) -> None:
     path = _with_policy(folder, "version = 2\n" + GERMAN.replace("manuals", name))
     if is_fine:
         assert read_policy(path).datasets[0].name == name
@@ -182,7 +182,7 @@ def test_a_name_has_no_controls_and_may_have_an_emoji(folder: Path, name: str, i
             read_policy(path)
 
 
-def test_a_code_page_is_named_as_python_knows_it_and_leaves_older_digests_alone(folder: Path) -> None:
+def test_encoding_must_be_a_python_codec_and_is_optional_in_the_digest(folder: Path) -> None:
     text = "version = 2\n" + GERMAN
     plain = read_policy(_with_policy(folder, text))
     assert plain.digest == "dfefcd98179458fe9171fdeba3bc9a0351e54145e0f36eea4e84f1c631480fce"
@@ -194,7 +194,7 @@ def test_a_code_page_is_named_as_python_knows_it_and_leaves_older_digests_alone(
             read_policy(_with_policy(folder, text + f'encoding = "{wrong}"\n'))
 
 
-def test_the_policy_lies_in_the_folder_unless_another_is_named(folder: Path, tmp_path: Path) -> None:
+def test_policy_is_found_in_the_data_folder_unless_another_is_named(folder: Path, tmp_path: Path) -> None:
     named = tmp_path / "mine.toml"
     with pytest.raises(UsageError, match="does not exist"):
         find_policy(folder, named)
@@ -269,7 +269,7 @@ def test_differential_privacy_needs_its_table_and_sound_numbers(folder: Path) ->
         read_policy(_with_policy(folder, text + DP + 'unit = "member"\n'))
 
 
-def test_the_digest_is_of_what_a_policy_says_and_not_of_how(folder: Path, tmp_path: Path) -> None:
+def test_digest_depends_on_content_but_not_on_formatting(folder: Path, tmp_path: Path) -> None:
     text = "version = 2\n" + GERMAN + FRENCH
     first = read_policy(_with_policy(folder, text)).digest
     assert len(first) == 64
@@ -307,7 +307,7 @@ def test_a_policy_with_any_line_lost_or_doubled_is_refused_or_as_strict(data: st
 
 @pytest.mark.parametrize("label", list(Label))
 @pytest.mark.parametrize("privacy", list(Privacy))
-def test_data_for_evaluation_alone_is_scored_on_if_its_word_may_leave(label: Label, privacy: Privacy) -> None:
+def test_evaluation_only_data_is_held_out_if_its_verdict_may_leave(label: Label, privacy: Privacy) -> None:
     text = GERMAN.replace('"sovereign"', f'"{label.value}"').replace('["shared-base", "evaluation"]', '["evaluation"]')
     dataset = decoded(text + f'privacy = "{privacy.value}"')
     is_plain = privacy is Privacy.LICENCE

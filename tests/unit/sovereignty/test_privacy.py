@@ -1,4 +1,4 @@
-"""Receipts for differential privacy as the gate judges them; and that no enclave is ever believed in."""
+"""How the gate checks receipts for differential privacy, and that enclave attestation fails without a verifier."""
 
 import numpy as np
 import pytest
@@ -47,7 +47,7 @@ def test_an_update_within_the_budget_may_leave_even_if_its_data_is_private() -> 
     assert judged(Receipt(replace(SPENT, epsilon=DP.epsilon), 3)) == "permit"
 
 
-def test_an_update_without_a_receipt_or_over_the_budget_stays() -> None:
+def test_update_without_a_receipt_or_over_the_budget_is_denied() -> None:
     assert judged(None) == "privacy_receipt_missing"
     assert judged(Receipt(replace(SPENT, epsilon=4.001), 3)) == "privacy_budget_exceeded"
     assert judged(Receipt(SPENT, 0)) == "privacy_budget_spent"
@@ -71,11 +71,11 @@ def test_a_receipt_counts_only_where_the_trainer_was_started_to_make_them() -> N
         {"accountant": "\x1b[2J"},
     ],
 )
-def test_a_receipt_for_something_else_is_none(changes: dict[str, object]) -> None:
+def test_receipt_with_other_privacy_parameters_is_denied(changes: dict[str, object]) -> None:
     assert judged(Receipt(replace(SPENT, **changes), 3)) == "privacy_receipt_wrong"
 
 
-def test_published_statements_are_checked_for_what_no_honest_peer_says() -> None:
+def test_implausible_privacy_statements_are_detected() -> None:
     assert find_fault(SPENT) is None
     wrong: list[dict[str, object]] = [
         {"delta": 0.0},

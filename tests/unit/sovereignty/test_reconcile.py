@@ -1,4 +1,4 @@
-"""The records of two ends about the same frames: agreement, claims of one side only, and contradictions."""
+"""Reconciling two peers' ledgers and receipts: agreement, claims of one side only, and contradictions."""
 
 from pathlib import Path
 
@@ -27,7 +27,7 @@ def pair(tmp_path: Path) -> tuple[Machine, Machine]:
     return ada, bo
 
 
-def test_what_arrived_whatever_the_order_agrees(pair: tuple[Machine, Machine]) -> None:
+def test_ledgers_agree_whatever_the_order_of_arrival(pair: tuple[Machine, Machine]) -> None:
     ada, bo = pair
     there = ada.send(BO.peer_id, 6)
     back = bo.send(ADA.peer_id, 3)
@@ -45,7 +45,7 @@ def test_what_arrived_whatever_the_order_agrees(pair: tuple[Machine, Machine]) -
     assert other.agreed_frames == 3
 
 
-def test_a_cut_stream_is_a_difference_that_is_named_and_no_contradiction(pair: tuple[Machine, Machine]) -> None:
+def test_lost_frames_are_reported_as_a_difference_and_not_a_fault(pair: tuple[Machine, Machine]) -> None:
     ada, bo = pair
     sent = ada.send(BO.peer_id, 6)
     bo.countersign(ADA.peer_id, sent[:2] + sent[3:5])
@@ -111,7 +111,7 @@ def test_receipts_that_lie_about_bytes_or_signer_are_faults(pair: tuple[Machine,
     assert "not its author's" in reconcile(ada.path, bo.path).faults[0]
 
 
-def test_it_takes_two_and_folders_that_say_whose_they_are(pair: tuple[Machine, Machine]) -> None:
+def test_reconciling_needs_two_different_identifiable_peers(pair: tuple[Machine, Machine]) -> None:
     ada, bo = pair
     ada.sign()
     with pytest.raises(StateError, match="same peer"):

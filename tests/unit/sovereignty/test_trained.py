@@ -1,4 +1,4 @@
-"""A peer's record of the data that it trained on: sessions in step with the ledger, and the effect of a withdrawal."""
+"""A peer's log of the data that it trained on, tied to its ledger, and the report on withdrawing a data set."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -166,7 +166,7 @@ def test_the_report_names_rounds_bases_after_them_and_the_last_clean_one() -> No
     assert assess_impact("a", [TRAIL], chain(6), ZERO).last_clean == ZERO
 
 
-def test_what_was_not_counted_or_not_committed_is_in_no_base() -> None:
+def test_uncounted_or_uncommitted_updates_affect_no_base() -> None:
     rounds = chain(6)
     rounds[2] = replace(rounds[2], counted=frozenset({OTHER}))
     rounds[3] = replace(rounds[3], basis="base4 of another attempt")
@@ -177,7 +177,7 @@ def test_what_was_not_counted_or_not_committed_is_in_no_base() -> None:
     assert found.last_clean.round == 6
 
 
-def test_in_doubt_the_report_says_too_much() -> None:
+def test_report_overestimates_the_impact_when_in_doubt() -> None:
     nobody = [replace(each, counted=frozenset[PeerId]()) for each in chain(6)]
     assert [each.round for each in assess_impact("b", [replace(TRAIL, peer=None)], nobody, ZERO).contributions] == [
         3,
@@ -197,7 +197,7 @@ def test_several_peers_of_a_member_are_one_report() -> None:
     assert found.last_clean.round == 1
 
 
-def test_where_a_run_can_go_back_to(tmp_path: Path) -> None:
+def test_newest_restorable_round_is_found_across_state_folders(tmp_path: Path) -> None:
     for name, snapshots, results in (("a", (4, 9), (5, 6, 8)), ("b", (2,), (3,)), ("c", (), ())):
         DiskStore(tmp_path / name)
         for number in snapshots:

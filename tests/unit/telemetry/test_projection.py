@@ -1,4 +1,4 @@
-"""The projection of a made-up run, which is the same in whatever order the events arrive."""
+"""The dashboard's view of a made-up run, which must not depend on the order in which events arrive."""
 
 from functools import reduce
 
@@ -107,7 +107,7 @@ EVERYTHING: list[Seen] = [
 ]
 
 
-def test_a_run_in_figures() -> None:
+def test_view_has_the_expected_figures_for_a_whole_run() -> None:
     seen = _view([*story()])
     assert (seen.head, seen.state_digest) == (ROUNDS, f"{ROUNDS:064x}")
     assert [(row.name, row.peers, row.live) for row in seen.regions] == [("asia", 1, 1), ("eu", 2, 2)]
@@ -126,7 +126,7 @@ def test_a_run_in_figures() -> None:
     )
 
 
-def test_peers_that_were_counted_on_in_vain_are_counted() -> None:
+def test_lost_peers_are_counted_for_the_peer_that_waited() -> None:
     """A loss counts for the peer that waited, by its log or its figures. It does not count against the missing peer."""
     silent = events.PeerLost(round=2, peer=CYN, role="sender", reason="its part did not come within 2.0 s")
     own = events.PeerLost(round=2, peer=ADA, role="member", reason="every peer that could own a chunk has failed")
@@ -137,12 +137,12 @@ def test_peers_that_were_counted_on_in_vain_are_counted() -> None:
     assert seen.totals.lost == 5
 
 
-def test_a_verified_record_stands_above_what_logs_say() -> None:
+def test_verified_record_overrides_the_logs() -> None:
     (row,) = [row for row in _view([*story(), _decided(3)]).rounds if row.round == 3]
     assert (row.verified, row.votes, row.voters, row.counted, row.attempt, row.tokens) == (True, 2, 3, 2, 2, 150)
 
 
-def test_an_amended_charter_stands_above_the_one_before() -> None:
+def test_amended_charter_replaces_the_earlier_one() -> None:
     told: list[Seen] = [_charter(NOW_S, "eu", "africa"), _charter(BEGAN_AT, "eu", "asia")]
     assert [row.name for row in _view(told).regions] == ["africa", "eu"]
 
@@ -162,7 +162,7 @@ def test_rounds_that_are_made_again_after_a_rollback_do_not_differ() -> None:
     assert _view([*story(), back, new, other]).rounds[-1].apart
 
 
-def test_rounds_of_a_chain_that_was_left_are_void() -> None:
+def test_rounds_of_an_abandoned_chain_are_dropped() -> None:
     """Rounds before the fork stay. Those after it are the other chain's, however few they are."""
     old = [_decided(number) for number in range(1, 6)]
     new = [Parted(chain=1, round=2), replace(_decided(3, "e" * 64), chain=1)]
@@ -177,7 +177,7 @@ def test_a_rejected_round_is_told_by_its_record() -> None:
     assert (row.verified, row.accepting, row.rejecting) == (True, 1.0, 2.0)
 
 
-def test_what_only_the_directory_knows_is_no_nought() -> None:
+def test_figures_of_a_peer_known_only_from_the_dht_are_unknown_and_not_zero() -> None:
     seen = _view([_announced(NOW_S, "training")])
     assert (seen.head, seen.totals.telling, [row.tells for row in seen.peers]) == (4, 0, [False])
     assert [(row.inside_bytes, row.across_bytes) for row in seen.regions] == [(None, None)]
@@ -186,7 +186,7 @@ def test_what_only_the_directory_knows_is_no_nought() -> None:
     assert [row.tells for row in told.peers if row.peer == BOB] == [True]
 
 
-def test_who_is_neither_peer_nor_in_a_roster_is_one_of_the_others() -> None:
+def test_recipients_that_are_not_peers_are_grouped_as_others() -> None:
     links = (("bootstrap", 5), ("an observer", 7), (CYN, 9))
     sent_to = tuple(events.SentTo(peer=peer, region="", bytes=count) for peer, count in links)
     event = events.BytesOut(round=1, by_kind={}, peers=3, sent_to=sent_to, inside_bytes=0, across_bytes=9)
@@ -198,7 +198,7 @@ def test_who_is_neither_peer_nor_in_a_roster_is_one_of_the_others() -> None:
     assert sorted(links.bytes[links.names.index(ADA[-6:])]) == [0, 0, 9, 12]
 
 
-def test_bytes_of_rounds_that_nobody_told_of_are_put_into_no_other() -> None:
+def test_bytes_of_unreported_rounds_are_not_attributed_to_other_rounds() -> None:
     def sent(number: int, total: int) -> Logged:
         links = (events.SentTo(peer=CYN, region="asia", bytes=total),)
         event = events.BytesOut(round=number, by_kind={}, peers=2, sent_to=links, across_bytes=total)
@@ -208,26 +208,26 @@ def test_bytes_of_rounds_that_nobody_told_of_are_put_into_no_other() -> None:
     assert [row.across_bytes for row in rounds] == [None, 30, None, 20]
 
 
-def test_who_says_nothing_is_silent_and_does_not_count() -> None:
+def test_peer_without_recent_events_is_silent_and_not_counted_as_live() -> None:
     seen = _view([*story()], NOW_S + SILENT_AFTER_S + 1)
     assert {row.state for row in seen.peers} == {"silent"}
     assert (seen.totals.live, seen.totals.tokens_per_s) == (0, 0.0)
 
 
-def test_who_has_left_is_no_alarm() -> None:
+def test_peer_that_has_left_is_shown_as_stopped_and_not_silent() -> None:
     left = Logged(peer=ADA, at=NOW_S, event=events.NodeStopped(round=4, saved=""))
     seen = _view([*story(), left], NOW_S + 10_000)
     assert [row.state for row in seen.peers if row.peer == ADA] == ["stopped"]
 
 
-def test_privacy_spent_and_the_border_of_an_old_log() -> None:
+def test_privacy_spent_and_bytes_are_read_from_an_old_log_without_border_figures() -> None:
     bytes_only = events.BytesOut(round=1, by_kind={"update": 5}, peers=1)
     told: list[Seen] = [spent(), Logged(peer=ADA, at=1.0, event=bytes_only)]
     seen = _view(told, 2.0)
     assert (seen.totals.epsilon, seen.totals.sent_bytes, seen.rounds) == (0.5, 5, ())
 
 
-def test_a_node_that_was_started_again_begins_its_totals_anew() -> None:
+def test_byte_totals_restart_from_zero_with_their_node() -> None:
     def sent(number: int, total: int) -> Logged:
         event = events.BytesOut(
             round=number,
@@ -242,7 +242,7 @@ def test_a_node_that_was_started_again_begins_its_totals_anew() -> None:
     assert [row.across_bytes for row in rounds] == [100, 150, 40, 10]
 
 
-def test_a_node_that_was_started_again_may_have_sent_more_inside() -> None:
+def test_restart_is_detected_even_if_the_bytes_inside_the_region_have_grown() -> None:
     def sent(number: int, inside: int, across: int) -> Logged:
         links = (
             events.SentTo(peer=BOB, region="eu", bytes=inside),
@@ -263,7 +263,7 @@ def test_order_does_not_matter(order: list[Seen]) -> None:
 
 @settings(max_examples=example_count(30))
 @given(twice=st.lists(st.sampled_from([seen for seen in EVERYTHING if not isinstance(seen, Logged)])))
-def test_what_an_observer_learns_may_come_twice(twice: list[Seen]) -> None:
+def test_duplicate_observations_do_not_change_the_view(twice: list[Seen]) -> None:
     assert _view([*EVERYTHING, *twice]) == _view(EVERYTHING)
 
 

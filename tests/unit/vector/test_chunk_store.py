@@ -75,7 +75,7 @@ def test_a_forgotten_version_is_collected_and_a_released_one_is_not_read(store: 
         stored.chunk(0)
 
 
-def test_another_process_reads_by_the_table() -> None:
+def test_another_store_reads_a_vector_through_its_slot_table() -> None:
     with open(make_shared_fd(), "rb") as memory:
         ours, theirs = (ChunkStore(slot_bytes(GRID), Backing(memory.fileno())) for _ in range(2))
     stored = StoredVector.of(GRID, VALUES_N, ours)

@@ -68,7 +68,7 @@ def test_int8_layout_and_values_match_the_definition(elements: int, block: int) 
 
 
 @pytest.mark.parametrize("codec", [Int8Block(128), Int8Block(204_800), Int4Block(64)], ids=lambda codec: codec.name)
-def test_tiles_do_not_show(codec: Codec) -> None:
+def test_decoded_values_do_not_depend_on_tile_boundaries(codec: Codec) -> None:
     values = gaussian(500_001)
     decoded = codec.decode(codec.encode(values), values.size)
     step = 204_800  # whole blocks of each codec, across the edges of its tiles
@@ -97,7 +97,7 @@ def test_halves_round_to_even() -> None:
     assert struct.unpack("<H8b", data) == (ONE, 127, 0, 2, 2, 0, -2, -2, -127)
 
 
-def test_bfloat16_is_the_nearest_and_of_two_the_even_one() -> None:
+def test_bfloat16_rounds_to_nearest_with_ties_to_even() -> None:
     bits = [0x3F800000, 0x3F807FFF, 0x3F808000, 0x3F808001, 0x3F818000, 0xBF818000, 0x80000000, 0x00018000]
     nearest = [0x3F80, 0x3F80, 0x3F80, 0x3F81, 0x3F82, 0xBF82, 0x8000, 0x0002]
     values = np.array(bits, np.uint32).view(np.float32)
@@ -112,7 +112,7 @@ def test_bfloat16_is_the_nearest_and_of_two_the_even_one() -> None:
     [(Int8Block(128), 0.0066), (Int4Block(64), 0.109), (Bfloat16Codec(), 0.0017)],
     ids=["int8", "int4", "bfloat16"],
 )
-def test_rms_error_on_a_gaussian(codec: Codec, most: float) -> None:
+def test_rms_error_on_gaussian_values_is_in_the_expected_range(codec: Codec, most: float) -> None:
     values = gaussian(262_144)
     error = codec.decode(codec.encode(values), values.size) - values
     assert most / 2 < np.sqrt(np.mean(error**2)) < most
@@ -144,7 +144,7 @@ def test_all_readers_agree(codec: Codec, elements: int) -> None:
 
 @pytest.mark.parametrize("codec", CODECS, ids=lambda codec: f"{codec.name}-{codec.encoded_bytes(1000)}")
 @pytest.mark.parametrize("elements", [0, 1, 70_001, 262_145])
-def test_what_is_lost_is_the_value_less_the_decoded(codec: Codec, elements: int) -> None:
+def test_reported_error_is_the_value_minus_the_decoded_value(codec: Codec, elements: int) -> None:
     values = gaussian(elements)
     values[::17] = -0.0
     lost = np.full(elements, 7, np.float32)
@@ -153,7 +153,7 @@ def test_what_is_lost_is_the_value_less_the_decoded(codec: Codec, elements: int)
     assert lost.tobytes() == (values - codec.decode(data, elements)).tobytes()
 
 
-def test_is_checked_reads_what_a_check_would_refuse() -> None:
+def test_is_checked_skips_validation() -> None:
     data = struct.pack("<H3b", ONE, 5, -128, 1)
     out = np.empty(3, np.float32)
     Int8Block(4).decode_into(data, out, is_checked=True)
@@ -168,7 +168,7 @@ def test_unaligned_bytes_decode_alike(codec: Codec) -> None:
     assert codec.decode(shifted, 100).tobytes() == codec.decode(data, 100).tobytes()
 
 
-def test_encoding_reads_a_slice_and_leaves_it() -> None:
+def test_encoding_accepts_a_read_only_slice_and_does_not_change_it() -> None:
     values = gaussian(1000)
     before = values.copy()
     part = values[3:700]
@@ -263,7 +263,7 @@ def test_a_zero_scale_admits_no_code_in_any_block(block: int) -> None:
         codec.check(data, elements)
 
 
-def test_make_codec() -> None:
+def test_make_codec_gives_the_expected_sizes_and_refuses_bad_arguments() -> None:
     assert make_codec("int8", 256).encoded_bytes(257) == 2 * 2 + 257
     assert make_codec("int4", 256).encoded_bytes(257) == 2 * 2 + 129
     assert make_codec("bfloat16", 256).encoded_bytes(257) == 2 * 257

@@ -96,6 +96,6 @@ def test_chunk_bytes_are_little_endian_and_not_a_copy() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 4096, 4097, 5 * 4096 - 3])
-def test_a_root_that_is_hashed_by_turns_is_the_same(count: int) -> None:
+def test_async_merkle_root_equals_the_synchronous_one(count: int) -> None:
     leaves = [number.to_bytes(4) for number in range(count)]
     assert asyncio.run(merkle_root_async(leaves)) == merkle_root(leaves)

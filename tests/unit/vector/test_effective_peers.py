@@ -10,12 +10,12 @@ WEIGHTS = st.integers(1, MAX_WEIGHT)
 
 
 @given(WEIGHTS, st.integers(1, 1000))
-def test_equal_peers_count_whole(weight: int, peers: int) -> None:
+def test_equally_weighted_peers_each_count_as_one(weight: int, peers: int) -> None:
     assert effective_peers([weight] * peers) == pytest.approx(peers)
 
 
 @given(st.lists(WEIGHTS, min_size=1, max_size=30))
-def test_it_lies_between_one_and_all_whatever_the_order(weights: list[int]) -> None:
+def test_effective_peers_is_between_one_and_all_in_any_order(weights: list[int]) -> None:
     assert 1 - 1e-9 < effective_peers(weights) < len(weights) + 1e-9
     assert effective_peers(weights) == effective_peers(sorted(weights))
 
@@ -25,5 +25,5 @@ def test_slow_peers_count_in_part_and_very_slow_ones_hardly() -> None:
     assert effective_peers([10_000] + [1] * 8) == pytest.approx(1.17, abs=0.01)
 
 
-def test_a_mean_without_contributors_has_none() -> None:
+def test_mean_without_contributors_has_zero_effective_peers() -> None:
     assert effective_peers([]) == 0

@@ -13,20 +13,20 @@ def gaussian(elements: int, seed: int) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal(elements).astype(np.float32)
 
 
-def test_a_maker_carries_for_everybody_in_the_mean() -> None:
+def test_owners_error_is_scaled_to_cover_all_contributors() -> None:
     lost = np.array([0.25], np.float32)  # meant 1, sent 0.75
     scale_error(lost, 8 / 2)
     assert lost.tolist() == [1.0]
 
 
-def test_a_mean_of_its_maker_alone_is_its_makers() -> None:
+def test_owners_error_is_unscaled_if_it_is_the_only_contributor() -> None:
     lost = gaussian(8, 2)
     scale_error(lost, 1)
     assert lost.tobytes() == gaussian(8, 2).tobytes()
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_what_encoding_takes_is_what_was_meant_without_what_is_decoded(name: str) -> None:
+def test_encoding_error_is_the_input_minus_the_decoded_value(name: str) -> None:
     codec = make_codec(name, 64)
     x = gaussian(1000, 3)
     lost = np.full(1000, np.nan, np.float32)
@@ -56,7 +56,7 @@ def test_a_constant_update_arrives_whole_although_single_rounds_lose_most_of_it(
     np.testing.assert_allclose(applied + residual, update * np.float64(rounds), atol=1e-3)
 
 
-def test_the_makers_share_makes_quantising_the_mean_harmless() -> None:
+def test_scaled_owner_feedback_cancels_the_error_of_quantising_the_mean() -> None:
     """Three peers of weights 1, 2, 5 own the chunk in turn, and add their own part as it is."""
     weights = (1, 2, 5)
     total = sum(weights)

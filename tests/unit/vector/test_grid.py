@@ -1,4 +1,4 @@
-"""The grid: the places of chunks, and the sizes that it refuses."""
+"""The grid: the bounds of chunks and fragments, and the sizes that it refuses."""
 
 from typing import Literal
 

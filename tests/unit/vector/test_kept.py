@@ -33,7 +33,7 @@ def test_a_chunk_that_the_disk_refuses_is_zeros() -> None:
     assert store.used_slots == 0
 
 
-def test_a_chunk_that_was_taken_has_no_slot_of_its_own_and_outlasts_its_source() -> None:
+def test_taken_chunk_shares_its_slot_and_outlives_its_source() -> None:
     store = ChunkStore(int8_slot_bytes(GRID))
     source = Int8Chunks.zeros(GRID, store)
     kept = Int8Chunks.zeros(GRID, store)

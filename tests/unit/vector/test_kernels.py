@@ -53,7 +53,7 @@ def test_they_are_compiled_where_that_is_possible() -> None:
 
 @pytest.mark.parametrize("limit", [127, 7])
 @pytest.mark.parametrize(("elements", "block"), SIZES)
-def test_both_write_the_same(elements: int, block: int, limit: int) -> None:
+def test_compiled_and_plain_kernels_encode_alike(elements: int, block: int, limit: int) -> None:
     values = values_of(elements)
     (bits, codes, lost), (plain_bits, plain_codes, plain_lost) = (quantised(by, values, block, limit) for by in BOTH)
     assert np.array_equal(bits, plain_bits)
@@ -65,7 +65,7 @@ def test_both_write_the_same(elements: int, block: int, limit: int) -> None:
 
 @pytest.mark.parametrize("last", [1.0, np.nan, np.inf, 1e30])
 @pytest.mark.parametrize(("elements", "block"), SIZES)
-def test_adding_measures_the_sum(elements: int, block: int, last: float) -> None:
+def test_accumulate_returns_the_squared_norm_of_the_sum(elements: int, block: int, last: float) -> None:
     bits, codes, _ = quantised(plain_kernels, values_of(elements), block, 127)
     for by in BOTH:
         (total := values_of(elements))[-1:] = last
@@ -75,7 +75,7 @@ def test_adding_measures_the_sum(elements: int, block: int, last: float) -> None
 
 @pytest.mark.parametrize("weight", [1.0, 3.0, 2.0**20 - 1])
 @pytest.mark.parametrize(("elements", "block"), SIZES)
-def test_both_read_the_same(elements: int, block: int, weight: float) -> None:
+def test_compiled_and_plain_kernels_decode_to_the_same_bits(elements: int, block: int, weight: float) -> None:
     bits, codes, _ = quantised(plain_kernels, values_of(elements), block, 127)
     written = [np.empty(elements, np.float32) for _ in BOTH]
     summed = [values_of(elements) for _ in BOTH]
@@ -109,7 +109,7 @@ def test_every_instruction_set_gives_the_same_bits(target: str, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("by", BOTH)
-def test_the_largest_of_all_is_told_even_if_it_is_none(by: ModuleType) -> None:
+def test_encode_returns_the_largest_magnitude_even_if_not_finite(by: ModuleType) -> None:
     values = values_of(1000)
     bits = np.empty(8, np.uint16)
     codes = np.empty(1000, np.int8)
@@ -144,7 +144,7 @@ def test_each_fault_is_named(by: ModuleType, elements: int) -> None:
 
 
 @pytest.mark.skipif(not ARE_COMPILED, reason="the plain kernels have numpy's own errors")
-def test_sizes_that_do_not_go_together_are_refused() -> None:
+def test_mismatched_buffer_sizes_are_refused() -> None:
     values = np.zeros(256, np.float32)
     bits = np.zeros(2, np.uint16)
     codes = np.zeros(256, np.int8)
@@ -173,7 +173,7 @@ def test_sizes_that_do_not_go_together_are_refused() -> None:
 
 
 @pytest.mark.parametrize("codec", [Int8Block(128), Int4Block(64)])
-def test_a_codec_writes_the_same_bytes_with_either(
+def test_codec_gives_nearly_the_same_bytes_with_compiled_or_plain_kernels(
     codec: Int8Block | Int4Block, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     values = np.random.default_rng(3).standard_normal(300_001).astype(np.float32)
@@ -197,7 +197,7 @@ def test_sums_count_each_value_once(by: ModuleType, elements: int) -> None:
 
 @pytest.mark.parametrize("by", BOTH)
 @pytest.mark.parametrize("bad", [np.nan, -np.inf, 1e30])
-def test_a_norm_shows_an_unfit_value_at_any_place(by: ModuleType, bad: float) -> None:
+def test_norm_reveals_a_non_finite_value_at_any_position(by: ModuleType, bad: float) -> None:
     for values in np.where(np.eye(150), bad, 1).astype(np.float32):
         assert not np.isfinite(by.squared_norm(values))
 
@@ -224,7 +224,7 @@ def test_the_loops_of_secure_sums_give_the_same_bits(elements: int, block: int) 
 @pytest.mark.parametrize("elements", [1, 129, 5000])
 @pytest.mark.parametrize("codec", [Int8Block(128), Int4Block(64), Int8Block(7)])
 @pytest.mark.parametrize("by", BOTH)
-def test_one_pass_for_codes_and_loss_gives_the_bytes_of_two(
+def test_single_pass_for_codes_and_error_matches_two_passes(
     elements: int, codec: BlockCodec, by: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarm.vector.blocks.kernels", by)

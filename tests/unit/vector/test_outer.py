@@ -124,14 +124,14 @@ def test_matches_torch(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["nesterov", "adamw"])
 @pytest.mark.parametrize("chunk_elements", [1, 3, 7, 16, 31, 64, 255])
-def test_bits_do_not_depend_on_the_cut(name: str, chunk_elements: int) -> None:
+def test_bits_do_not_depend_on_the_chunk_size(name: str, chunk_elements: int) -> None:
     whole = run(make_rules()[name], 517, 517)
     cut = run(make_rules()[name], 517, chunk_elements)
     assert [vector.tobytes() for vector in cut] == [vector.tobytes() for vector in whole]
 
 
 @pytest.mark.parametrize("name", ["nesterov", "adamw"])
-def test_bits_do_not_depend_on_the_cut_across_tiles(name: str) -> None:
+def test_bits_do_not_depend_on_the_chunk_size_across_tiles(name: str) -> None:
     whole = run(make_rules()[name], 100_003, 100_003)
     cut = run(make_rules()[name], 100_003, 40_009)
     assert [vector.tobytes() for vector in cut] == [vector.tobytes() for vector in whole]
@@ -224,6 +224,6 @@ def test_the_rate_rises_with_the_peers_in_the_mean(peers: float, rate: float) ->
 
 
 @pytest.mark.parametrize("full_lr_peers", [0, 1])
-def test_a_rate_that_is_full_at_once_ignores_the_peers(full_lr_peers: int) -> None:
+def test_rate_ignores_the_peer_count_if_one_peer_gets_the_full_rate(full_lr_peers: int) -> None:
     rule = NesterovRule(lr=0.7, momentum=0.9, full_lr_peers=full_lr_peers)
     assert {rule.rate(peers) for peers in (0.999, 1.0, 50.0)} == {0.7}

@@ -58,7 +58,7 @@ def test_they_are_compiled_where_that_is_possible() -> None:
     is_in_place=st.booleans(),
     seed=st.integers(0, 2**32),
 )
-def test_both_give_the_same_bits(
+def test_compiled_and_numpy_loops_give_the_same_bits(
     compiled: ModuleType, rule: str, elements: int, block: int | None, is_in_place: bool, seed: int
 ) -> None:
     rng, (vectors, count) = np.random.default_rng(seed), RULES[rule]
@@ -128,7 +128,7 @@ def test_a_mean_in_codes_gives_the_bits_of_the_decoded_one(name: str, codec: Int
 
 
 @pytest.mark.skipif(not IS_COMPILED, reason="the plain loops have numpy's own errors")
-def test_buffers_that_do_not_go_together_are_refused() -> None:
+def test_mismatched_buffers_are_refused() -> None:
     x_N = np.zeros(256, np.float32)
     lr = np.ones(1, np.float32)
     fixed_N = np.frombuffer(bytes(1024), np.float32)

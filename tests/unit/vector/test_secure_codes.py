@@ -1,4 +1,4 @@
-"""Codes and masks of secure sums: exact, unbiased, in range, and gone when all are added."""
+"""Secure sums: codes are unbiased and in range, and masks cancel exactly when all parts are added."""
 
 from itertools import pairwise
 
@@ -101,7 +101,7 @@ def test_ranges_follow_the_public_mean_and_have_a_floor() -> None:
         unpack_ranges(pack_ranges(ranges_K), 4)
 
 
-def test_what_leaves_16_bits_is_seen() -> None:
+def test_overflow_of_16_bits_is_detected() -> None:
     assert SecureCodes(8, 1).fits(257)
     assert not SecureCodes(8, 1).fits(258)
     assert SecureCodes(12, 1).fits(16)

@@ -27,6 +27,6 @@ def test_a_device_of_lower_precision_gets_rounded_weights() -> None:
     assert torch.equal(found, weights.bfloat16().float())
 
 
-def test_nothing_to_copy_is_nothing_done() -> None:
+def test_empty_transfer_does_nothing() -> None:
     flatten.download([])
     flatten.upload([])

@@ -42,7 +42,7 @@ def test_only_large_work_takes_a_thread_and_its_calls_return_to_the_loop() -> No
 
 
 @pytest.mark.parametrize("is_pass", [False, True])
-def test_a_cancelled_caller_outlasts_its_threads(is_pass: bool) -> None:
+def test_cancelled_caller_waits_for_its_threads(is_pass: bool) -> None:
     async def main() -> None:
         task = asyncio.create_task(
             threads.map_chunks(BATCHES, held, range(128)) if is_pass else threads.in_thread(held)
@@ -60,13 +60,13 @@ def test_a_cancelled_caller_outlasts_its_threads(is_pass: bool) -> None:
     asyncio.run(main())
 
 
-def test_a_pass_keeps_the_order_and_raises_an_error() -> None:
+def test_map_chunks_keeps_the_order_and_propagates_errors() -> None:
     assert asyncio.run(threads.map_chunks(BATCHES, str, range(128))) == [*map(str, range(128))]
     with pytest.raises(ZeroDivisionError):
         asyncio.run(threads.map_chunks(BATCHES, lambda chunk: 1 / (chunk - 5), range(128)))
 
 
-def test_closed_jobs_have_ended_or_never_begin() -> None:
+def test_closing_a_job_group_waits_for_running_jobs_and_starts_no_more() -> None:
     async def main() -> None:
         jobs = threads.JobGroup(LARGE)
         held = Held()

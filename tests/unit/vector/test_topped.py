@@ -56,14 +56,14 @@ def test_values_match_the_definition(elements: int, codec: FewBitCodec) -> None:
     assert codec.decode(codec.encode(values), elements).tolist() == slow_decoded(values, codec.name)
 
 
-def test_the_layout_of_int2() -> None:
+def test_int2_has_the_expected_byte_layout() -> None:
     values = np.full(BLOCK, 1, np.float32)
     values[[1, 16, 33, 50]] = -1, 4, -4, -9
     codes = bytes([0b00_00_10_00, 0b00_11_00_01, *bytes(14)])
     assert Int2Block(BLOCK).encode(values) == head(1, -9, 50) + codes
 
 
-def test_the_layout_of_int3() -> None:
+def test_int3_has_the_expected_byte_layout() -> None:
     values = np.full(BLOCK, 1, np.float32)
     values[[1, 16, 33, 49, 50]] = -1, 3, -6, 10, -20
     lower = bytes([0b00_00_10_00, 0b10_01_00_01, *bytes(14)])
@@ -80,7 +80,7 @@ def head(scale: float, largest: float, place: int) -> bytes:
 @pytest.mark.parametrize(
     ("codec", "size", "gaussian", "t3"), [(Int2Block(128), 0.3, 0.33, 0.38), (Int3Block(256), 0.4, 0.19, 0.27)]
 )
-def test_the_error_stays_within_its_bar(codec: FewBitCodec, size: float, gaussian: float, t3: float) -> None:
+def test_quantisation_error_stays_within_its_bound(codec: FewBitCodec, size: float, gaussian: float, t3: float) -> None:
     random = np.random.default_rng(0)
     for values, most in ((random.standard_normal(2**20), gaussian), (random.standard_t(3, 2**20), t3)):
         _check_error(codec, values.astype(np.float32), size, most)
@@ -103,7 +103,7 @@ def test_blocks_of_one_magnitude_and_of_one_huge_value_are_nearly_exact(codec: F
         assert np.allclose(codec.decode(codec.encode(values), BLOCK), values, rtol=2**-8, atol=0)
 
 
-def test_the_norm_bound_allows_what_grows_most() -> None:
+def test_norm_bound_allows_the_worst_case_growth_from_quantising() -> None:
     """Most values are just above 2.5 scales and count as 4, and the others are small and count as 1."""
     values = np.repeat(np.array([0.065, 1.91, 1.912], np.float32), (44, 174, 38))
     for codec in (Int2Block(256), Int3Block(256)):
@@ -112,7 +112,7 @@ def test_the_norm_bound_allows_what_grows_most() -> None:
 
 
 @each_codec
-def test_zeros_are_all_zeros(codec: FewBitCodec) -> None:
+def test_zero_values_encode_to_zero_bytes(codec: FewBitCodec) -> None:
     assert not any(codec.encode(np.array([0, -0.0, 0, 1e-40], np.float32)))
 
 
@@ -189,7 +189,9 @@ def _code_beside_the_largest(data: np.ndarray) -> None:
         (_set(41, 0xC0), "padding"),
     ],
 )
-def test_what_no_encoder_makes_is_refused(codec: FewBitCodec, change: Callable[[np.ndarray], None], what: str) -> None:
+def test_bytes_that_no_encoder_writes_are_refused(
+    codec: FewBitCodec, change: Callable[[np.ndarray], None], what: str
+) -> None:
     codec.check(broken(codec, lambda data: None), 100)
     with pytest.raises(ProtocolError, match=what):
         codec.check(broken(codec, change), 100)
@@ -208,6 +210,6 @@ def test_upper_bits_that_no_encoder_makes_are_refused(place: int, what: str) -> 
 
 @each_codec
 @pytest.mark.parametrize("block", [0, 4, 100, 512])
-def test_other_blocks_are_refused(codec: FewBitCodec, block: int) -> None:
+def test_unsupported_block_sizes_are_refused(codec: FewBitCodec, block: int) -> None:
     with pytest.raises(ValueError, match="64, 128 or 256"):
         type(codec)(block)

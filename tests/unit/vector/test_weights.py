@@ -24,7 +24,7 @@ def test_lowering_one_member_can_push_the_next_above_the_cap() -> None:
     assert capped_members([100, 8, 1, 2], ["a", "b", "c", "d"], Fraction(2, 5)) == ("a", "b")
 
 
-def test_who_claims_the_cap_and_no_more_is_not_lowered() -> None:
+def test_member_exactly_at_the_cap_is_not_lowered() -> None:
     assert capped_members([3, 2, 1], ["a", "b", "c"], HALF) == ()
 
 
