@@ -3,6 +3,10 @@
 An invitation is a secret for one future member, whereas an invite is public. `enrol` turns the options with an
 invitation into those of an ordinary `join` with an invite and a passport. At later starts, they follow from the state
 folder alone. A signature cannot be taken back, so everything that could keep the member from training is checked first.
+
+The run may be running already, or still be a *draft* whose charter waits for its founding members. Either way, the
+member gets the charter from the bootstrap node, which it need not trust. So the members compare the charter's
+*fingerprint*, the beginning of its hash, over another channel before they sign.
 """
 
 import asyncio
@@ -123,8 +127,8 @@ def enrol(typed: PeerOptions, invitation: Invitation) -> Enrolled:
                 print_message(shown_selection)
             enrolment.complete(member, restrictions)
 
-        # The invitation to a draft has no run id yet, so the fingerprint must match the run that came of it.
-        # A member who joins a running run has instead compared the rules as they were on that day.
+        # A founding member has compared the fingerprint of the final run id, which its invitation did not have yet. So
+        # check it against the passport. A later member has instead compared the rules as they were on that day.
         run_id = passports.read(state / PASSPORT_NAME).payload.run_id
         if run_id != invitation.invite.run_id:
             _check_fingerprint(expected_fingerprint, run_id)

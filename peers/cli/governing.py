@@ -1,4 +1,4 @@
-"""Reads a run's rules: the founders' charter, and the governance documents that follow it."""
+"""Reads a run's rules from files: the founders' charter, and the amendments and revocations (*documents*) since."""
 
 from pathlib import Path
 from typing import Annotated
@@ -63,7 +63,7 @@ def _accept_in_order(genesis: Rules, pending: list[bytes]) -> tuple[bytes, ...]:
     while pending:
         verdicts = [judge(genesis, accepted, data) for data in pending]
         for verdict in verdicts:
-            if isinstance(verdict, Equivocation):
+            if isinstance(verdict, Equivocation):  # two different amendments claim the same place in the sequence
                 raise CharterError(verdict.reason)
 
         acceptable = [verdict.data for verdict in verdicts if isinstance(verdict, Taken)]

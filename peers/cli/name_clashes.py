@@ -43,7 +43,7 @@ def pin_benchmarks_for_workers() -> None:
 
 
 def _hidden_by(package: str) -> Path | None:
-    """Return the folder or file that the search path has in place of our package, without importing it."""
+    """Return the foreign folder or file that importing this package would load, or None if there is none."""
     spec = PathFinder.find_spec(package)
     if spec is None:  # an editable installation has a finder of its own
         return None

@@ -1,4 +1,8 @@
-"""`tapestry pause` and `tapestry resume`: free the machine for other work, and take part again."""
+"""`tapestry pause` and `tapestry resume`: free the machine for other work, and take part again.
+
+A peer is *idle* while it has no trainer. It may be idle because the user has *paused* it, or because of a *limit*: its
+`--hours`, its data cap or a running game. Messages call the second case "resting". `resume` ends only a pause.
+"""
 
 from pathlib import Path
 from typing import Annotated
@@ -30,6 +34,7 @@ def pause(state: StateOption = None, as_json: JsonFlag = False) -> None:
 
     lines: list[str] = []
     for folder in folders:
+        # `limit_end` is the time or day at which a resting peer would have started again by itself, or "".
         _, limit_end = pausing.read_limit(folder)
         note = f"; it was resting, and will not begin at {limit_end}" if limit_end else ""
         lines.append(f"paused: {folder}{note}")

@@ -85,6 +85,7 @@ def accounting_of(folder: Path, survey: Survey, read: Sequence[LabelledFile], wh
     """Return the accounting for a command that reads only some of a folder's labelled files.
 
     Args:
+        survey: all files in the folder. Those that the policy assigns to a data set are called *labelled*.
         read: the files that the command reads.
         why: completes the sentence "its data set NAME ..." for the other files. By default it lists their uses.
     """

@@ -35,7 +35,7 @@ class DataSelection:
     held_out: tuple[labelling.LabelledFile, ...]
     """The files on which a proposed model is scored, if members vote on its quality."""
     silent: tuple[str, ...]
-    """The names of the evaluation data sets whose policy forbids a vote that is based on them."""
+    """The names of the evaluation data sets that are not scored, because their policy forbids a vote based on them."""
     left_out: tuple[LeftOut, ...]
     """The files that are neither trained on nor scored on."""
     hints: tuple[str, ...]

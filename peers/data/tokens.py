@@ -170,7 +170,10 @@ def read_tokenizer(folder: Path) -> TextTokenizer:
 
 
 def config_of_tokens(vocabulary: int, boundary: int, bos: int | None = None) -> dict[str, int]:
-    """Return the fields of a new model's config that describe its tokens. `boundary_of` reads them back."""
+    """Return the fields of a new model's config that describe its tokens.
+
+    `boundary` is the token that ends a document, and `boundary_of` reads it back.
+    """
     return {"vocab_size": vocabulary, "bos_token_id": boundary if bos is None else bos, "eos_token_id": boundary}
 
 

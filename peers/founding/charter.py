@@ -1,8 +1,8 @@
 """Writes a new run's charter and initial weights, for `tapestry found` and `tapestry charter new`.
 
 This takes two steps, so that a mistyped option fails before the slow part begins. `draft_charter` builds and checks
-everything that is known without the weights. `write_charter` then creates the weights, and lets a preset complete the
-draft to suit the model.
+everything that is known without the weights, which is called the *draft*. `write_charter` then creates the weights, and
+lets a *preset*, the command's policy for the settings that the founder left open, complete the draft to suit the model.
 """
 
 import json
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from peers.models.model import Say
 
 MIN_MEMBERS_FOR_A_CAP = 3
-"""With fewer members, a cap of 50 % leaves no choice."""
+"""With fewer members, capping each one's weight in the mean at 50 % would leave no choice of weights."""
 OPTION_BY_KEY = {
     "run.name": "--name",
     "run.expires": "--valid-days",
@@ -278,6 +278,7 @@ def _draft_admission(options: RunOptions) -> manifest.Admission:
 
 
 def _usual_quorum(options: RunOptions) -> Literal["majority", "committee", "available"]:
+    """Return the rule for who commits a round, if the founder has not given `--quorum`."""
     if options.genesis.witnesses:
         return "majority"
     if options.round_seconds and not options.is_secure:

@@ -31,9 +31,9 @@ MAX_CHUNK_ELEMENTS = 2**22
 _CHUNKS_PER_OWNER = 4
 _PASS_STEPS = 100
 _HEADROOM = 1.25
-"""Links and nodes also serve newcomers, and are idle while a round is formed and voted on."""
+"""A margin on the time to average. Links and nodes also serve newcomers, and idle while a round forms or votes."""
 _SLOWEST_SHARE = 0.5
-"""Rounds wait for a link with this share of the stated rate."""
+"""The deadlines of a round allow for a link that has only this fraction of the stated rate."""
 _LIMIT_EXPLANATIONS = {
     "steps": "link and node keep up with the steps",
     "link": "the link limits how often members sync: give its true rate with --link-mbit",
@@ -42,7 +42,10 @@ _LIMIT_EXPLANATIONS = {
 
 
 def with_cluster_rounds(charter: Charter, options: RunOptions) -> Charter:
-    """Return a draft, whose batch is chosen, with its chunks, fragments, codec, steps, round length and deadlines."""
+    """Return the unsigned charter with its chunks, fragments, codec, steps, round length and deadlines.
+
+    Its batch size must have been chosen already, because the time of a step depends on it.
+    """
     step_s = _step_seconds(charter, options)
     fragments = min(fragments_by_size(charter), options.inner_steps or MAX_INNER_STEPS)
     wanted_elements = chunk_elements(charter.model.parameters // fragments, options.peers or USUAL_CLUSTERS)
@@ -77,7 +80,7 @@ def with_cluster_rounds(charter: Charter, options: RunOptions) -> Charter:
 
 def _deadlines(charter: Charter, options: RunOptions) -> Deadlines:
     link_bps = options.link_mbit * 1e6
-    # A node cannot fill any link faster than this.
+    # The rate at which a node's processor can produce an update. It cannot fill any link faster than this.
     node_bps = 8 * part_bytes(charter.reduce) * charter.model.parameters / node_seconds(charter, options)
     return Deadlines(
         slowest_bps=int(round_to_two_digits(min(_SLOWEST_SHARE * link_bps, node_bps))),

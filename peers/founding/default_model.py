@@ -1,7 +1,8 @@
 """Chooses the model of a run whose founder names none: the largest Llama that a gaming PC holds with ease.
 
-That PC has a GPU of `--gpu-gb`, and gives 5/8 of the main memory that is usual beside such a card. It neither streams
-layers nor keeps vectors in files. The links play no part, since they decide only the length of rounds.
+That PC has a GPU of `--gpu-gb`, and gives 5/8 of the main memory that is usual beside such a card. The whole model must
+fit on the GPU, either in float32 or in the more compact memory mode "lean", and the node's vectors must fit in memory.
+The links play no part, since they decide only the length of rounds.
 
 The `planned_*` functions build the charters that `tapestry found` would write, so that tools can predict their needs.
 """
@@ -37,7 +38,7 @@ _USUAL_MEMORY_GB = {0: 16, 12: 32, 16: 64}
 _MIN_PARAMETERS_FOR_LEAN = 10**8
 """Smaller models are for trials on a CPU, where float32 is faster than the lean memory mode."""
 _ASSUMED_PEERS = 8
-"""In a larger run, a peer sends hardly more."""
+"""The size of the swarm in predictions. In a larger run, a peer sends hardly more."""
 LENGTH = 2048
 """The sequence length of planned runs."""
 _PLANNED_RUN_S = 90 * 86_400
@@ -103,7 +104,7 @@ def llama_config(shape: Shape, sequence_length: int) -> dict[str, object]:
 
 
 def with_default_model(charter: Charter, options: RunOptions) -> Charter:
-    """Return the draft with the largest shape that fits, or else the smallest. The model's vocabulary is kept."""
+    """Return the unfinished charter with the largest shape that fits, or else the smallest. Its vocabulary is kept."""
     placeholder = json.loads(charter.model.config_json)
     token_settings = {name: placeholder[name] for name in ("vocab_size", "bos_token_id", "eos_token_id")}
 
@@ -189,6 +190,7 @@ def planned_llama_runs(optimizer: Optimizer = "adamw") -> tuple[Charter, ...]:
     """Return planned runs of all sizes, the smallest first, with the proportions and the vocabulary of Llama 2."""
     runs: list[Charter] = []
     for width in _WIDTHS:
+        # Llama 2 7B has a width of 4,096, an inner width of 11,008 (43/16 of that), and 32 layers.
         shape = Shape(width, inner_width=width * 43 // 16, layers=round(width / 128))
         config = llama_config(shape, LENGTH) | {"vocab_size": _LLAMA_2_VOCABULARY, "tie_word_embeddings": False}
         output_layer = _LLAMA_2_VOCABULARY * width  # `Shape` assumes that it is tied to the embeddings.

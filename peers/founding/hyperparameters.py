@@ -2,6 +2,10 @@
 
 The values are anchored at a billion parameters and scaled by powers of the size. The second half of the module predicts
 how long steps, links and nodes take, because the number of tokens to plan for depends on that. Nothing here does I/O.
+
+A *draft* is a charter that is still being filled in, and each `with_...` function returns it with some more settings.
+`options` holds what the founder typed. A model is either new, pretrained (it has a `checkpoint_digest`), or a LoRA
+*adapter* on frozen weights. `model.parameters` counts the trained parameters, and `all_parameters` adds frozen ones.
 """
 
 import json
@@ -122,6 +126,7 @@ def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
     """
     model = charter.model
     length = options.sequence_length or _sequence_length_for(model)
+    # The number of tokens that a CPU gets through in `_CPU_STEP_S`, or None if the peers are faster than CPUs.
     cpu_step_tokens = _CPU_STEP_S / peer_seconds(model, 1, options) if is_for_cpus(options) else None
     if cpu_step_tokens and not options.sequence_length:
         length = min(length, max(_MIN_CPU_SEQUENCE_LENGTH, _floor_power_of_two(cpu_step_tokens / 2)))
@@ -164,6 +169,8 @@ def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
 
 def _batch_size_for(model: Model, options: RunOptions, run_tokens: int, sequence_length: int) -> int:
     """Return the sequences in one peer's step: a power of two that grows with the root of the model's size."""
+    # At a billion parameters, the whole swarm takes 2**21 tokens in a step, or 2**19 if PCs train a pretrained model.
+    # Each of the reference peers takes its part of that. Only for clusters does it keep growing beyond that size.
     relative_size = model.all_parameters / _ANCHOR_PARAMETERS
     if is_for_clusters(model, options):
         step_tokens = 2**21 / REFERENCE_PEERS * math.sqrt(relative_size)
@@ -196,6 +203,7 @@ def _planned_tokens(charter: Charter, options: RunOptions) -> int:
     corpora = charter.data.corpora[:-1] if options.replays else charter.data.corpora
 
     if corpora:
+        # A corpus's `share` is its fraction of the training mixture. Stop when the main one has been read often enough.
         main = max(corpora, key=lambda corpus: corpus.share)
         max_epochs = _MAX_EPOCHS_PRETRAINED if model.checkpoint_digest else MAX_EPOCHS
         useful_tokens = max_epochs * main.tokens / main.share
@@ -210,7 +218,7 @@ def _planned_tokens(charter: Charter, options: RunOptions) -> int:
 
 
 def with_spare_days(charter: Charter, options: RunOptions) -> Charter:
-    """Return the charter with an expiry late enough for its plan, even if the swarm is a little slower than expected.
+    """Return the charter with an expiry late enough for its planned tokens, even if the swarm is a little slow.
 
     The expiry stays as typed if the founder gave the tokens, or described no swarm.
     """
@@ -331,6 +339,7 @@ def active_parameters(model: Model) -> int:
     experts = size("num_experts", "num_local_experts", "n_routed_experts")
     expert_layers = size("num_hidden_layers") - size("first_k_dense_replace")
     expert_layers //= size("decoder_sparse_step", "interleave_moe_layer_step") or 1
+    # An expert is a gated MLP, which has three matrices.
     parameters_per_expert = 3 * size("hidden_size") * size("moe_intermediate_size", "intermediate_size")
 
     skipped = expert_layers * (experts - active_experts) * parameters_per_expert
@@ -352,14 +361,16 @@ def peer_step_seconds(charter: Charter, options: RunOptions) -> float:
 
 
 def link_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return a link's time for the updates and results of all fragments."""
+    """Return the time that a link needs to average the whole model once: to send an update and receive the means."""
+    # `part_bytes` and `result_bytes` are the sizes of one parameter in an update and in a mean.
     plain_bits = 8 * (part_bytes(charter.reduce) + result_bytes(charter.reduce))
     bits = _MASKED_BITS if is_secure(charter, options) else plain_bits
     return bits * charter.model.parameters / (options.link_mbit * 1e6)
 
 
 def node_cpu_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return a node's CPU time for the updates and results of all fragments."""
+    """Return the CPU time that a node needs to average the whole model once."""
+    # Each of n peers averages 1/n of the parameters itself, and sends the rest to the others.
     sent_share = 1 - 1 / max(2, options.peers or USUAL_CLUSTERS)
     ns_per_parameter = _NODE_NS_PER_PARAMETER + _NODE_NS_PER_SENT_PARAMETER * sent_share
     factor = _SECURE_CPU_FACTOR if is_secure(charter, options) else 1

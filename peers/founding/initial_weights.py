@@ -1,6 +1,9 @@
 """Creates the weights that a run begins from, and records their size and digests in the draft of its charter.
 
-The weights are either seeded from a config, adopted from a language model, or read from a plain safetensors file.
+The weights are either seeded from a config, *adopted* from a pretrained language model, or read from a plain
+safetensors file. The *draft* is the charter while it is still being filled in.
+
+Shapes: N parameters; L positions of a trial sequence; V tokens in the vocabulary.
 """
 
 import json
@@ -78,7 +81,8 @@ def create_initial_weights(
     if options.chat_template is not None and (source is None or source.is_file()):
         raise UsageError("--chat-template needs a model's folder or id in --adopt; a new model has its corpus's")
 
-    # Only a cluster's job moves a router's bias. Other runs keep the schema that earlier releases can join.
+    # Some mixture-of-experts models balance their experts with a bias in the router, which only a cluster's job
+    # updates. So it is shared only in runs that may have clusters, and others stay open to earlier releases.
     shares_bias = lora is None and (options.invites_members or is_for_clusters(draft.model, options))
     if source is None:
         return _from_config(draft, options, allocate, report, shares_bias=shares_bias)
@@ -175,8 +179,8 @@ def _has_router_bias(config_json: str) -> bool:
 def _from_file(draft: Charter, path: Path, allocate: "AllocateBase", report: "Say") -> tuple[Charter, InitialWeights]:
     """Read the weights of any model from a safetensors file.
 
-    A file with buffers, such as running statistics or masks, always gets named tensors. For other files the preset
-    decides, and `charter new` treats them as one vector.
+    A file with buffers, such as running statistics or masks, always gets *named tensors*: the charter then identifies
+    each tensor of the model. For other files the command decides later, and `charter new` treats them as one vector.
     """
     from peers.models.model import state_of  # imports torch
     from peers.models.state_dict import read_state_dict

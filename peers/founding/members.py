@@ -1,7 +1,9 @@
 """Adapts the options and the preset of `tapestry found` to a run of equal members, which `--member` asks for.
 
-Such a run commits by majority. It uses secure sums if a region has too few members to hide a single update, and its
-rounds may wait for every member's steps instead of following the clock.
+Such a run commits by majority. It uses secure sums if a region has too few members to hide a single update. With secure
+sums or `--rounds`, each round waits for every member's steps, instead of beginning after a fixed time.
+
+A *preset* (`presets.py`) completes the *draft*, the unfinished charter, with the settings that the founder left open.
 """
 
 import dataclasses
@@ -108,7 +110,7 @@ def with_planned_tokens(charter: Charter, options: RunOptions) -> Charter:
 
 
 def _with_synchronous_rounds(charter: Charter, options: RunOptions) -> Charter:
-    """Make rounds wait for everybody's steps, because timed rounds would leave a slow member out of most sums.
+    """Make rounds wait for everybody's steps, because rounds of a fixed time would leave a slow member out too often.
 
     `--rounds` counts the rounds of each fragment.
     """
@@ -128,7 +130,8 @@ def _with_synchronous_rounds(charter: Charter, options: RunOptions) -> Charter:
 
     if charter.model.config_json:
         outer = usual_outer(charter, options, waits=True)
-        # A long run from scratch keeps its adaptive schedule, unless more momentum would multiply added noise.
+        # A long run from scratch keeps the preset's adaptive outer step. With differential privacy it does not, because
+        # that step's higher momentum would multiply the added noise.
         if outer != LONG_RUN_OUTER or options.epsilon:
             charter = replace(charter, outer=outer)
     return with_secure_sum_ranges(with_codec(charter, options.codec or "int8"))

@@ -1,9 +1,13 @@
 """Chooses the pace of a new run's rounds: the codec, whether trainers wait for a round, and the outer step.
 
-A round takes as long as a link needs for the model's bytes. If that is short compared with the inner steps, trainers
-wait, because steps on older weights cost some loss. Otherwise updates travel in two bits per element, and results in
-three. If a round is still long, trainers continue meanwhile, and the model travels in fragments, so that each fragment
-is in transit for only a part of the time.
+A round takes as long as a link needs for the model's bytes. `with_pacing` tries three things in order:
+
+1. If a round is short compared with the inner steps, trainers wait for it, as steps on older weights cost some loss.
+2. Otherwise, the codec shrinks to two bits per element for updates, and three for results, which are the means.
+3. If a round is still long, trainers continue during it, which is called *overlap*. The model then travels in
+   fragments, so that each fragment is in transit for only a part of the time.
+
+Mode `gradient`, in which peers average gradients instead of DiLoCo updates, and secure sums allow only the first.
 """
 
 from msgspec.structs import replace
@@ -17,11 +21,11 @@ _MAX_WAIT_SHARE = 0.03
 """Waiting for up to this share of the inner steps' time costs less than making steps on older weights."""
 _FRAGMENTS = 4
 _MAX_FRAGMENT_ELEMENTS = 2_250_000_000
-"""9 GB of float32. A node holds a few such vectors beside its state, and a job hands one over in each round."""
+"""9 GB of float32. A node holds a few such vectors beside its state, and a cluster's job writes one in each round."""
 _MAX_CHUNKS = 2**16
 """Beyond this many, chunks grow again, because every round hashes a leaf and writes ledger lines for each."""
 _USUAL_MAX_CHUNK_ELEMENTS = 2**20
-"""A piece of the state then has 4 MB, which the slowest link carries in three seconds."""
+"""A chunk of float32 then has 4 MB, which the slowest link carries in three seconds."""
 _MIN_CHUNKS = 64
 """Each round should have this many chunks, so that every peer of a full group can own one."""
 
@@ -34,7 +38,7 @@ OVERLAPPED_OUTER = Nesterov(lr=1.4, momentum=0.0)
 PRETRAINED_OUTER = Nesterov(lr=1.0, momentum=0.0)
 """Outer step for an adopted model: the plain mean, which never goes further from its weights than the peers did."""
 ADAPTER_OUTER = Nesterov(lr=1.4, momentum=0.0)
-"""Outer step for the adapter of several members. Their texts differ, so the mean of their updates is short."""
+"""Outer step for a LoRA adapter of several members. Their updates differ, so their mean has a small norm."""
 _MIN_MEMBERS_FOR_ADAPTER_OUTER = 3
 
 
@@ -117,6 +121,7 @@ def _round_seconds(charter: Charter, options: RunOptions) -> float:
 
 def _inner_steps_seconds(charter: Charter, options: RunOptions) -> float:
     """Return the duration of the charter's inner steps."""
+    # A round lasts either a number of steps (`round_seconds` is 0) or a fixed time, once for each fragment.
     round_s = charter.training.round_seconds
     if not round_s:
         return options.phase_seconds
@@ -146,8 +151,10 @@ def _divide_rounding_up(dividend: int, divisor: int) -> int:
 def usual_chunk_elements(parameters: int) -> int:
     """Return the size of a chunk. Large models get large ones, as each frame costs its sender 400 bytes of disk."""
     elements = Reduce().chunk_elements
+    # Double the default for as long as each fragment would still have enough chunks.
     while elements < _USUAL_MAX_CHUNK_ELEMENTS and parameters >= 2 * elements * _MIN_CHUNKS * _FRAGMENTS:
         elements *= 2
+    # Go beyond the usual maximum only if the model would otherwise have too many chunks.
     while elements < MAX_CHUNK_ELEMENTS and parameters > elements * _MAX_CHUNKS:
         elements *= 2
     return elements

@@ -2,6 +2,9 @@
 
 `HOME_LINKS` is the preset of `tapestry found`. `RELEASED` is that of `tapestry charter new`: it keeps the defaults that
 the command was released with, and departs from them only for adopted models and for slow links.
+
+A *draft* is a charter that is still being filled in, and `options` holds what the founder typed. An *adopted* model is
+a pretrained one that the run begins from. A *sync* averages every parameter once, which takes one round per fragment.
 """
 
 import dataclasses
@@ -32,8 +35,11 @@ from swarm.charter.rules import MAX_ROUND_S
 from swarm.charter.sizes import part_bytes, result_bytes
 
 _ROUND_TRANSFERS = 4.4
-"""A round's length as a multiple of `transfer_seconds`. With four of five peers behind NAT, a chunk owner sends for 3.2
-of them, and newcomers download in the rest."""
+"""A round's length as a multiple of `transfer_seconds`.
+
+Only peers that accept connections can average chunks. If four of five peers are behind NAT, each of the others has to
+send for 3.2 times that time, and the rest of the round is left for newcomers' downloads.
+"""
 FROM_SCRATCH_OUTER = Nesterov(lr=1.8, momentum=0.93, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
 """The upper limits of the adaptive outer step (`swarm.chain.schedule`).
 
@@ -47,8 +53,10 @@ _MUON_MOMENTUM = 0.8
 _FIRST_UPDATE_SHARE = 0.5
 """The root mean square of a first update, as a share of the sum of its steps' rates. Measured: 0.37 after ten steps."""
 _FLOOR_SHARE = 1 / 8
-"""The floor of a secure sum's range, as a share of the first expected value. It leaves room for the next update of a
-block that has not moved, such as LoRA's A while B is zero."""
+"""The smallest range of a secure sum, as a fraction of the first update's expected size.
+
+It leaves room for the next update of weights that have not moved so far, such as LoRA's A while B is zero.
+"""
 
 
 def with_home_link_settings(draft: Charter, options: RunOptions) -> Charter:
@@ -69,6 +77,7 @@ def with_home_link_settings(draft: Charter, options: RunOptions) -> Charter:
         with_hyperparameters(replace(draft, training=training), options),
         outer=PRETRAINED_OUTER if is_pretrained else FROM_SCRATCH_OUTER,
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
+        # In an open run, the means are checked. If it also has shared text and one region, updates get spot checks.
         aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
         weights=Weights(policy="tokens", audited=is_public and len(draft.regions) == 1),
         deadlines=MEASURED_DEADLINES,
@@ -148,8 +157,8 @@ def link_round_seconds(charter: Charter, link_mbit: float) -> float:
 def with_secure_sum_ranges(charter: Charter) -> Charter:
     """Return the draft with the range of its secure sums fitted to the updates that its rate and warm-up will give.
 
-    An adopted model's first updates are up to a thousand times shorter than a new one's, so the usual range would round
-    them to noise.
+    Secure sums add integers, so updates are quantised to a range that is agreed beforehand. An adopted model's first
+    updates are up to a thousand times smaller than a new one's, so the usual range would round them to noise.
     """
     aggregation = charter.aggregation
     training = charter.training
@@ -157,11 +166,12 @@ def with_secure_sum_ranges(charter: Charter) -> Charter:
         return charter
 
     steps = training.inner_steps
-    if training.due == "seconds":
+    if training.due == "seconds":  # rounds last a fixed time, so estimate the steps that fit
         round_steps = int(training.round_seconds / max(MIN_STEP_S, step_seconds(charter)))
         steps = max(1, training.fragments * round_steps)
 
-    # During the linear warm-up, step k has k / warmup_steps of the peak rate.
+    # During the linear warm-up, step k has k / warmup_steps of the peak rate. Summing that over the rising steps, and
+    # adding 1 for each later one, gives the equivalent number of steps at the full rate.
     warmup_steps = max(1, training.recipe.warmup_steps)
     rising_steps = min(steps, warmup_steps)
     full_rate_steps = rising_steps * (rising_steps + 1) / (2 * warmup_steps) + steps - rising_steps

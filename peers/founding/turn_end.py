@@ -31,7 +31,10 @@ _PLAIN_TEMPLATE = (
 _ANY_LENGTH = 2**20
 _TRIAL_CONVERSATION = Conversation(({"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}), (1,))
 _MIN_RELATIVE_DISTANCE = 0.07
-"""A share of the median distance. For <|im_end|> the nearest row is at 0.016 in SmolLM2-135M, and 0.15 after tuning."""
+"""How far a learnt token's row of the output layer is at least from the nearest other row, relative to the median row.
+
+For <|im_end|> this ratio is 0.016 in SmolLM2-135M, which never learnt the token, and 0.15 after instruction tuning.
+"""
 _ROWS_AT_ONCE = 1024
 
 

@@ -1,7 +1,11 @@
 """Starts a peer from an invite: shows the run and its cost, asks for consent, and obtains a jurisdiction or passport.
 
-A preflight process first fetches the charter, counts the peers and measures the link, without downloading the model.
+A *preflight* process first fetches the charter, counts the peers and measures the link, without downloading the model.
 `enter` turns its findings into a short summary for the user. If the user agrees, that process becomes the node.
+
+A volunteer only states its *jurisdiction*, the country whose law applies to it. Any other peer waits for a member to
+sign its passport. The `PlannedPeer` that is passed around predicts what a run needs on this machine: its `choices` are
+the trainer's settings, and its `room` is the machine's resources.
 """
 
 import asyncio
@@ -126,7 +130,8 @@ def enter(
         passport = _passport(options, charter, findings.peer_id, preflight, screen)
         node = msgspec.structs.replace(node, jurisdiction=None, passport=str(passport.absolute()))
 
-    # Weights in the Hugging Face cache help only while peers still have the results that lead on from them.
+    # Weights in the Hugging Face cache are the run's initial ones. They spare a download only in a young run, in which
+    # peers still keep the results of all rounds since.
     is_young = findings.round <= Run(charter).kept_rounds
     if charter.model.origin and options.adopt is None and is_young:
         write_initial_state_from_weights(find_cached_snapshot(charter.model.origin), charter.model, state, screen.say)
@@ -220,14 +225,17 @@ def _judge_speed(charter: Charter, findings: Found, planned: PlannedPeer) -> tup
     rank_tflops = GPU_TFLOPS if choices.on_accelerator else CPU_TFLOPS * choices.threads_of_rank
     tflops = choices.ranks * rank_tflops
     step_tokens = training.batch_size * training.sequence_length
+    # Training takes about six operations for each parameter and token.
     step_s = 6 * charter.model.all_parameters * step_tokens / (tflops * 1e12)
 
+    # Both comparisons with 0 skip runs whose rounds are counted in steps, which have a `round_seconds` of 0.
     max_step_s = (max_missed_rounds(Run(charter)) - 1) * training.round_seconds
     if 0 < max_step_s < step_s:
         return "is probably too slow for this run", False
     if choices.on_accelerator:
         return "can help", True
 
+    # A CPU adds little if its steps for one round take over two rounds, or if the others are over ten times as fast.
     misses_rounds = 0 < 2 * training.round_seconds < step_s * training.round_steps
     is_much_slower_than_peers = step_s * findings.tokens_per_s > 10 * step_tokens
     verdict = "adds little" if misses_rounds or is_much_slower_than_peers else "can help"
@@ -297,10 +305,10 @@ def _predict_peer(charter: Charter, findings: Found, planned: PlannedPeer) -> tu
     """
     is_dialable = findings.reachable is None or findings.reachable.how not in ("behind NAT", "through a proxy")
     others = RunPeers(trainers=findings.peers, auxiliary=findings.auxiliary, dialable=findings.dialable)
-    company = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
+    all_peers = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
     link_bps = max(planned.room.link_bps or HOME_BPS, _MIN_BPS)
     peer = PeerInRun(
-        charter=charter, company=company, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps
+        charter=charter, company=all_peers, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps
     )
 
     training = charter.training
@@ -318,7 +326,7 @@ def _predict_peer(charter: Charter, findings: Found, planned: PlannedPeer) -> tu
 
 
 def _describe_traffic(peer: PeerInRun, round_s: float) -> list[str]:
-    """Return lines on the bytes of a round, those of a day if the pace is known, and the chunks that the peer owns."""
+    """Return lines on the bytes of a round, those of a day if the pace is known, and the chunks that it averages."""
     sent, received = peer.round_bytes
     lines = [f"{peer.peers_phrase}, it sends {format_size(sent)} and receives {format_size(received)} a round"]
 

@@ -116,10 +116,10 @@ def read_job_policy(options: PeerOptions) -> Policy:
 
 
 def job_restrictions(policy: Policy) -> tuple[Restrictions, Restrictions]:
-    """Return the restrictions on the job's updates, and those on its quality votes.
+    """Return the restrictions on the job's updates, and those on its votes about the model's quality.
 
-    Every data set binds both, since nobody sees which one the job reads. Only the uses are kept apart, because a policy
-    with held-out text would otherwise allow no training.
+    Both are the strictest combination (`join_all`) over all data sets, since nobody sees which one the job reads. Only
+    the permitted uses are kept apart, because a policy with text for evaluation would otherwise allow no training.
     """
     per_dataset = [restrictions_of(dataset, policy.isolation) for dataset in policy.datasets]
     trained = [restrictions for restrictions in per_dataset if Use.SHARED_BASE in restrictions.uses]

@@ -2,6 +2,9 @@
 
 `node_config` and `trainer_config` need only the options and the machine. The settings are then completed in two steps:
 `OwnText.add_to` or `JobText.add_to` adds what the data policy demands, and `adapt_to_charter` what the run demands.
+
+A peer's text is either a data folder (`OwnText`), that of a cluster's job (`JobText`), or None if the peer trains on
+the run's shared corpora or not at all.
 """
 
 import os
@@ -59,12 +62,12 @@ _MAX_PROJECT_CHARACTERS = 128
 
 
 def parse_sink(text: str, allowed_origins: Collection[str]) -> Service:
-    """Parse `wandb:PROJECT` or `trackio:PROJECT`.
+    """Parse a *sink*, an outside service that receives a peer's metrics: `wandb:PROJECT` or `trackio:PROJECT`.
 
     The address and the key come from the same environment variables that the service's own library reads.
 
     Args:
-        allowed_origins: The addresses to which the policy lets figures go.
+        allowed_origins: The addresses to which the data policy lets metrics go, from its `figures_to`.
 
     Raises:
         UsageError: The text has another form, or the environment lacks an address or a key.
@@ -154,10 +157,11 @@ def trainer_config(
     visible += [options.folder, *map(Path, program_paths(command))]
 
     device = find("cpu" if options.no_trainer or options.cluster else options.device, visible)
+    # In the memory mode "streamed", which is for a model that does not fit on the GPU, the trainer uses one device.
     wanted_devices = 1 if options.memory_mode == "streamed" else options.devices
     ranks = devices_to_use(device, wanted_devices, is_own_script=bool(command))
 
-    is_private = text is not None and text.dp is not None
+    is_private = text is not None and text.dp is not None  # whether it trains with differential privacy
     sandbox = HIGHEST
     if not options.no_trainer:
         allowed = text.allowed if text else AllowedLevels(is_open=True)
@@ -208,7 +212,11 @@ def trainer_config(
 def adapt_to_charter(
     node: NodeConfig, training: TrainerLaunch, planned: PlannedPeer, charter: Charter
 ) -> tuple[NodeConfig, TrainerLaunch]:
-    """Return both settings with the placement of vectors and the number of devices that suit this charter."""
+    """Return both settings, adapted to the size of this charter's model.
+
+    That decides whether the node keeps its large vectors in memory or in files, and whether the trainer needs the
+    memory mode "streamed", which copies one layer at a time to a single GPU.
+    """
     needs = planned.needs(charter)
     if needs.memory_mode == "streamed" and training.options.ranks > 1:
         training = replace(training, options=replace(training.options, devices=1, memory_mode="streamed"))
@@ -292,7 +300,7 @@ class OwnText:
         policy = self.choice.rules
         self._services = tuple(parse_sink(text, policy.figures_to) for text in options.sink or ())
         self._restrictions = join_all(restrictions_of(file.dataset, policy.isolation) for file in self.choice.trained)
-        # A user's own script makes no receipts for differential privacy, so its data must not demand it.
+        # Only the built-in trainer can account for differential privacy, so a user's own script never gets it.
         self.dp = policy.dp if Privacy.DP in self._restrictions.privacy and not has_own_script else None
         self.allowed = _allowed_sandboxes(policy, self._restrictions)
 

@@ -22,7 +22,7 @@ from swarm.text import display_names
 
 
 def report_disk_wear(charter: Charter, planned: PlannedPeer, screen: Screen) -> None:
-    """Show how much the run will write to this disk, and tell the screen which memory mode is expected."""
+    """Show how much the run will write to this disk, and tell the screen how the trainer will hold the model."""
     needs = planned.needs(charter)
     screen.memory_mode = needs.memory_mode or ""
     for text, style in wear.lines(needs, wear.min_round_s(charter, needs, planned.room.link_bps)):

@@ -1,7 +1,10 @@
 """Parses `--hours`, and keeps the small files through which `tapestry pause` and `resume` talk to a running peer.
 
-These commands have no connection to the peer. They create or remove a file in its state folder, which the peer polls,
-and the peer reports back through two other files.
+These commands have no connection to the peer, so they use three files in its state folder:
+
+    paused    written by `tapestry pause`, removed by `resume`, and polled by the peer
+    rests     written by the peer while it is *idle*, which means that it has no trainer, for whatever reason
+    limit     written by the peer: any other reason to idle (its hours, its data cap or a game), and when that ends
 """
 
 import re
@@ -25,12 +28,12 @@ _PAUSED_FILE = "paused"
 IDLE_FILE = "rests"
 """This file exists while the peer has no trainer. The peer writes it, and `tapestry pause` reads it."""
 _LIMIT_FILE = "limit"
-"""The peer keeps `Schedule.limit` in this file, also while it is paused."""
+"""The peer keeps its reason to idle other than a pause in this file, also while it is paused. See `read_limit`."""
 
 
 @dataclass(frozen=True)
 class Hours:
-    """A daily span of local time from `reset_for_start` to `end`. The end may be on the next day."""
+    """A daily span of local time from `begin` to `end`. The end may be on the next day."""
 
     begin: time
     end: time

@@ -3,6 +3,9 @@
 `run` prepares the settings of the node and the trainer, and asks for the user's consent. It then hands over to
 `Schedule`, which starts a `supervisor.Peer` whenever the machine is free, and stops it whenever the machine is needed
 for something else.
+
+With an invite, the charter is not known at first. A *preflight* process fetches it, so that the user can see what the
+run will cost, and then becomes the node.
 """
 
 import threading
@@ -45,7 +48,7 @@ FREE_WITHIN_S = 3.0
 """A paused trainer has this long to end its step. Then it is killed, which frees the accelerator's memory."""
 _LOOK_EVERY_S = 0.25
 _HARD_STOP_SHARE = 0.99
-"""The share of the data cap at which the peer stops even in the middle of handing its vote over."""
+"""The fraction of the data cap at which the peer stops even in the middle of handing its vote over to other peers."""
 
 Listener = Callable[[events.Stamped], None]
 
@@ -109,6 +112,7 @@ class _Session:
             with self._screen, schedule.power.watching(), suppress(_SettingsOutdatedError):
                 return schedule.run(first_peer, self._new_peer)
 
+            # Only `_SettingsOutdatedError`, which the block above suppresses, leads here.
             # The node has fetched a charter that needs other settings, so start again with those.
             charter = files.read(self._charter_file).charter
             self._node, self._training = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
@@ -301,8 +305,11 @@ class Schedule:
     data cap is used up. `run` blocks until the last round or until `stop`, which a signal handler may call.
 
     Args:
+        state: The peer's state folder.
+        hours: The daily span of `--hours`, or None to work at any time.
         show: Displays what the machine does while no peer runs.
         resume: The command line that ends a pause of this peer.
+        cap: The traffic limit of `--monthly-gb`, if any.
     """
 
     def __init__(
@@ -314,6 +321,7 @@ class Schedule:
         self._resume = resume
         self._cap = cap
         self.contention = Contention()
+        """Reports when another program, such as a game, needs the machine. The caller may replace it and `power`."""
         self.power = PowerManager()
         self._peer: Peer | None = None
         self._is_stopped = False
@@ -420,6 +428,7 @@ class Schedule:
                 pausing.save_idle(self._state, idle=True)
                 break
 
+        # Leaving the run takes traffic too, so keep watching the data cap until the peer has ended.
         with suppress(StateError):
             while self._cap is not None and not has_ended.wait(_LOOK_EVERY_S):
                 if self._cap.used_bytes() >= _HARD_STOP_SHARE * self._cap.monthly_bytes:

@@ -1,7 +1,7 @@
 """The screen of a running peer. In a terminal, a live display keeps its activity, figures and totals in place.
 
 A detailed screen also prints every message. A brief one prints only warnings that a volunteer can act on. Without a
-terminal it adds the steps on the way in, the rounds, changes in the number of peers, and the totals once a minute.
+terminal it adds the steps of joining, the rounds, changes in the number of peers, and the totals once a minute.
 While the peer waits, the cause is shown in place of its activity (`WaitCauses`).
 """
 
@@ -44,7 +44,7 @@ class WaitCauses:
 
     def __init__(self) -> None:
         self._causes: dict[str, str] = {}
-        """The current cause of each kind: budget, files, trainer, quorum, peer or clock."""
+        """The current cause of each kind: budget, files, trainer, quorum, peer or clock. See `Note.holds_up`."""
         self._repeats: dict[str, str] = {}
         """For each corpus, why its text is being repeated, or an empty string."""
         self._has_base = False
@@ -134,6 +134,7 @@ class Screen:
 
         # What the user has already been told, so that only changes are reported.
         self.reach = ""
+        """How other peers can reach this one, such as "direct" or "behind NAT"."""
         self.memory_mode = ""
         self.sandbox = ""
         self.shown_selection = ""
@@ -153,6 +154,7 @@ class Screen:
         self._traffic = ""
         self._alarm = ""
         self._awaited: list[str] = []
+        """Lines about what the run is waiting for from its members, such as signatures."""
         self._first_step: Progress | None = None
         """A bar from the node's start to the first step. It pulses until the trainer reports its progress."""
         self._hint = Text(self.how_to_stop, style="dim")
@@ -271,7 +273,7 @@ class Screen:
             case events.NodeStarted():
                 self._started = event
             case events.IslandBegan() if self._started is not None and self._started.address:
-                # The missing voter may be the only node that the run's invite names.
+                # The peer has lost its quorum. The missing voter may be the only node that the run's invite names.
                 invite = encode(Invite(self._started.run_id, (self._started.address,)))
                 self.say(f"an invite that leads through this machine: {invite}", "yellow")
             case events.VotersChanged():
@@ -286,7 +288,7 @@ class Screen:
                 self.reach = event.how
                 self.say(*messages.describe_reachability(event))
             case events.TrainerSetUp() if self.memory_mode not in ("", event.rung) and not self.is_detailed:
-                self.memory_mode = event.rung
+                self.memory_mode = event.rung  # the event's name for the memory mode
                 self.say(f"the trainer is now {event.reason}", "yellow")
             case events.MembersAwaited():
                 before = self._awaited

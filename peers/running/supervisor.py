@@ -1,7 +1,11 @@
 """Runs one peer: starts its node and its trainer, passes their events on, and stops both cleanly.
 
 The supervisor has no sandbox: it hashes the data, downloads models and serves metrics, but never talks to other peers.
-It ends when the node has ended. If it is killed, the node, the trainer and the daemon end too.
+It ends when the node has ended. If it is killed, the node, the trainer and the libp2p daemon end too.
+
+Three terms recur here. The *preflight* process fetches the run's charter before the user has agreed to join, and then
+becomes the node. The *scratch* folder is where the sandboxed trainer writes its files. A node that stops may first
+*hand over* its vote to other peers, for which it gets extra time.
 """
 
 import math
@@ -149,8 +153,9 @@ class Peer:
         self._is_hurried = False
         """Whether the user has asked twice, or the node's time is up."""
         self._asked_s: float | None = None
-        """When the node was asked to stop."""
+        """When the node was asked to stop, or None if it has not been."""
         self._trainer_deadline_s = math.inf
+        """When a stop kills the trainer, as set by `limit_stop`. The next attribute is the same for the node."""
         self._node_deadline_s = math.inf
 
         # The trainer.
@@ -335,6 +340,7 @@ class Peer:
             return True
         if self._training.cluster and not self.is_machine_free:
             return False  # a gateway is idle while its job ends a step on other hosts
+        # `quiet_s` is the time since the trainer last showed any activity. While it is active, the node may wait.
         quiet_s = since_asked_s if self._progress is None else self._progress.quiet_s(counts_work=True)
         return min(quiet_s, since_asked_s) > NODE_STOP_LIMIT_S
 
@@ -482,7 +488,7 @@ class Peer:
 def take_export(scratch: Path, state: Path) -> Path | None:
     """Move the Shared Base that a trainer wrote into the state folder. Return its new folder, or None if there is none.
 
-    An older Shared Base is removed. A signed one is renamed instead, and keeps its statement.
+    An older export in that folder is removed. If it has a signed provenance statement, it is renamed and kept instead.
 
     Raises:
         StateError: The state folder cannot be written.

@@ -1,6 +1,7 @@
 """Implements the invited member's side of an invitation, from its first reply until the charter names its key.
 
-The steps depend on whether the run is still a draft (`draft.py`) or is already running (`board.py`):
+The steps depend on whether the run is already running (`board.py`), or is still a *draft* (`draft.py`), whose charter
+is waiting for the keys and signatures of its founding members:
 
     a draft         keys sent -> all have replied -> the charter is shown -> signature sent -> all have signed
     a running run   the charter is shown -> keys sent -> the members have signed the amendment
@@ -56,7 +57,10 @@ class Applicant:
 
     @property
     def is_founder(self) -> bool:
-        """Whether the invitation is to a draft. Its run id then lacks the members' keys, and is not the final one."""
+        """Whether the invitation is to a draft, which makes this member a founder.
+
+        A draft's run id is computed without the members' keys, so it differs from the id of the run once that begins.
+        """
         return self._genesis is None or self._genesis.run_id != self.invitation.invite.run_id
 
     async def wait(self, ask: Ask, show: Callable[[wire.Signing], None]) -> Rules:
@@ -66,7 +70,7 @@ class Applicant:
             show: receives the other members' progress after each poll.
 
         Raises:
-            CharterError: the invitation is refused, or the charter does not make this member an equal one.
+            CharterError: the invitation is refused, or the charter does not give this member the same rights as others.
         """
         refusal = None
         while True:
@@ -82,7 +86,8 @@ class Applicant:
                 if not has_agreed:
                     return rules
 
-            # A refusal counts only after another look at the rules, since a node also forgets a successful invitation.
+            # Nodes forget an invitation once it has succeeded, and then refuse it too. So a refusal is raised only in
+            # the next iteration, after the rules above have shown that this member was not admitted.
             if refusal is not None:
                 raise self._refusal_error(refusal)
             answer = await self._reply(ask)

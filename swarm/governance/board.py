@@ -1,7 +1,16 @@
 """Keeps a run's open proposals and invitations, as one node or one command knows them.
 
-The *board* is a set of signed statements, so two nodes agree simply by sending each other the ones that are missing. A
-statement is dropped when it expires, when its change is in force, or when another amendment has taken its epoch.
+A *proposal* is a change that needs the signatures of several members or founders. It consists of *documents*, which are
+amendments, revocations or a restart. The *board* lets the signers pass it around through the run's nodes. It is a set
+of signed *statements* of four kinds:
+
+    Proposed    the documents of a proposal, with the signatures so far
+    Endorsed    one more signer's signatures for a proposal that is already on the board
+    Invited     a member's invitation to a new member, identified by its *ticket* (`invitations.py`)
+    Reply       the invited member's answer
+
+Two nodes agree simply by sending each other the statements that are missing. A statement is dropped when it expires,
+when its change is in force, or when another amendment has taken its epoch, the version of the rules that it was for.
 
 Nothing here changes a rule. The last signer delivers the documents just as it would those from a file, and the peers
 judge them by their signatures alone.
@@ -63,7 +72,7 @@ class Board:
         """Create a board, and load its stored statements.
 
         Args:
-            now: returns the newest rules, and the term of the next restart.
+            now: returns the newest rules, and the term (the sequence number) that the next restart must have.
             path: the file in which the statements are stored. Without one, they are only kept in memory.
         """
         self.now = now
@@ -105,7 +114,10 @@ class Board:
                 replace_file(self._path, [serialization.to_msgpack(self._statements_except(()))])
 
     def answer(self, request: wire.ShareProposals, documents: int) -> wire.ProposalsAre:
-        """Accept another node's statements, and answer with those that it lacks. `documents` is passed on to it."""
+        """Accept another node's statements, and answer with those that it lacks.
+
+        `documents` is the number of amendments and revocations that this node has, which the answer only reports.
+        """
         self.take(request.statements)
         return wire.ProposalsAre(tuple(self._statements), self._statements_except(request.known), documents)
 
@@ -160,7 +172,10 @@ class Board:
         return wire.Signing(tuple((member.name, "signed" if member.key in signers else "here") for member in members))
 
     def invitations(self) -> list[tuple[wire.Invited, PeerId, wire.SigningStatus]]:
-        """Return each open invitation with its member's key, which is "" until that has replied, and its status."""
+        """Return each open invitation with its member's key, which is "" until that has replied, and its status.
+
+        The status is "invited" before any reply, "here" once the member has accepted, or "declined".
+        """
         replies: dict[PeerId, tuple[PeerId, wire.SigningStatus]] = {}
         for key, reply in self._of_type(wire.Reply):
             if reply.declines:  # declining is final
@@ -196,8 +211,9 @@ class Board:
         still_open: list[OpenProposal] = []
         for proposal_id, candidate in by_id.items():
             first = candidate.documents[0]
+            # A restart that undoes no rounds recovers a stuck run. It is obsolete if the run has continued by itself.
             if isinstance(first, SignedRestart) and not first.restart.undoes and head > first.restart.round:
-                continue  # it would recover a run that has since continued by itself
+                continue
             still_open.append(OpenProposal(proposal_id, candidate.documents, self._signers(proposal_id)))
         return still_open
 
@@ -259,7 +275,8 @@ class Board:
 class _Admission:
     """One pass over a board's statements, in their order, that decides which of them are kept.
 
-    It bounds the board's size in such a way that a member can fill only its own share, and a stranger nothing.
+    It bounds the board's size. Each member or founder may have `MAX_OPEN_PER_MEMBER` open invitations and proposals,
+    and anybody else can only reply to an invitation that they hold.
     """
 
     def __init__(self, rules: Rules, term: int, now_s: float) -> None:
@@ -309,7 +326,7 @@ class _Admission:
         return author in self._allowed_authors and self._is_first((endorsed.proposal, author))
 
     def _admit_opening(self, author: PeerId, statement: wire.Invited | wire.Proposed) -> bool:
-        """Admit an invitation or a proposal that is valid now, and is within its author's share."""
+        """Admit an invitation or a proposal that is valid now, unless its author has too many open ones."""
         if author not in self._allowed_authors or self._open_by_author[author] >= MAX_OPEN_PER_MEMBER:
             return False
         if not self._now_s < statement.expires <= self._now_s + VALID_S + CLOCK_SKEW_S:

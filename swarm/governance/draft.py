@@ -1,7 +1,10 @@
 """Collects the members' keys and signatures for a run that has not begun yet. The bootstrap node does this.
 
-    FOLDER/charter.toml       the draft, which is unsigned and has placeholders for the members' keys
+    FOLDER/charter.toml       the *draft*, an unsigned charter with placeholders for the members' keys
     FOLDER/invitations.json   each member's secret, and its keys and signature once it has sent them
+
+Each member first replies with its keys. Once all have done so, the charter is complete, and each one reads and signs
+it. A reply names its invitation by the *ticket*, a public key that is derived from the secret (`invitations.py`).
 
 A reply is written to the disk before it is answered, so a restart loses nothing. When the last signature arrives, the
 signed charter replaces the draft. Members do not trust this side, and `applicant.py` checks everything that it says.
@@ -56,7 +59,9 @@ class Invitee(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 def membership_tables(keys: Mapping[str, tuple[PeerId, PeerId]]) -> tuple[tuple[Member, ...], Founders, Genesis]:
-    """Return the charter's tables for equal members, each of which is a founder and has one voter.
+    """Return the charter's tables for equal members, each of which is a founder and has one voting peer.
+
+    `Genesis` is the table that names the voters of the first round.
 
     Args:
         keys: for each member's name, its own key and that of its peer.
@@ -69,7 +74,10 @@ def membership_tables(keys: Mapping[str, tuple[PeerId, PeerId]]) -> tuple[tuple[
 
 
 def has_small_region(regions: Sequence[Region], countries: Sequence[str]) -> bool:
-    """Return whether, with members in these countries, some region has too few for its plain sum to cross a border."""
+    """Return whether, with members in these countries, some region has too few to hide each one's update.
+
+    An unmasked sum of updates may leave its region only if at least `CROSSING_MEMBERS` members contribute to it.
+    """
     if len(regions) <= 1:
         return False
     for region in regions:
@@ -153,6 +161,7 @@ class Draft:
 
         if not self.is_signed:  # a signed charter is final
             self._store_reply(index, key, reply, request.signature)
+        # `request.known` is the run id of the charter that the member has agreed to. Ours is "" until all keys are in.
         is_new_to_member = self.run_id not in ("", request.known)
         charter_text = self._charter_text if is_new_to_member else b""
         return wire.Signing(self.statuses, charter_text, self.invitees[index].signature)

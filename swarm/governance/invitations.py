@@ -60,9 +60,10 @@ def fingerprint(digest: str) -> str:
 
 
 def digests_of(rules: Rules) -> list[str]:
-    """Return the digests of these rules and of all earlier epochs.
+    """Return the digests of these rules and of all their earlier versions (epochs), newest first.
 
-    Having compared any one of them is enough, because the members of that epoch have signed the later ones.
+    A member that has checked any one of them with the others can trust the rest, because each later version is signed
+    by the members of the one before.
     """
     earlier = digests_of(rules.before) if rules.before else []
     return [rules.digest, *earlier]

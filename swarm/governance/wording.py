@@ -1,4 +1,8 @@
-"""Describes what a proposal does and who has yet to sign it, in the same words on every screen."""
+"""Describes what a proposal does and who has yet to sign it, in the same words on every screen.
+
+A *proposal* is a change that needs several signatures. Its *documents* are amendments, each of which makes the next
+*epoch* (version) of the charter, revocations of keys, or a restart with new voters.
+"""
 
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest

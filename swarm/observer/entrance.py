@@ -3,6 +3,9 @@
 A visitor is a command such as `tapestry export` or `tapestry run set`. It only sends requests, so it announces nothing
 and joins no round. `enter` makes the connection, and the `Entrance` that it returns has the requests that all visitors
 need.
+
+Peers publish signed *announcements*, with their addresses and passports, in a distributed hash table (DHT). A visitor
+finds them there, and can ask them for the *chain*, the sequence of the rounds' commit records.
 """
 
 import asyncio
@@ -61,7 +64,7 @@ class Visitor:
     passport: Callable[[Run], SignedPassport]
     """Returns the key's passport for the run under the rules in force, or raises the reason to end the visit."""
     ledger: Path | None = None
-    """The ledger of a key that also runs a peer, since every frame that is sent under that key must be in it."""
+    """The ledger file if the key also runs a peer, since every message that is sent under that key must be in it."""
     records: Store | None = None
     """A separate store for the records, so that a long visit leaves the cache to the founder's commands."""
 

@@ -1,6 +1,8 @@
 """Keeps the end of a run's chain in memory for a `Watcher`, and reports each record that is added or taken back.
 
-An observer may run for months, so only the last rounds are kept. A fork that is further back cannot be compared.
+The *chain* is the sequence of the rounds' commit records, and a *position* sums it up as of one round. A `Watcher`
+feeds a status display, and may run for months, so only the last rounds are kept. If a peer shows another chain that
+forks off before those, the two cannot be compared.
 """
 
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -1,8 +1,11 @@
 """Plans and delivers the restart of a run that has lost its quorum. This is `tapestry run recover`.
 
-A restart is a document, signed by the founders, that names a record and new voters. The founder need not run a peer.
-The records are verified from the charter onwards (`visitor_chain.py`), but no weights are downloaded, because a peer
-shows that it holds a state by sending just its Merkle leaves.
+A *restart* is a document, signed by the founders, that names the last record that counts and the new voters. Each one
+has a number, its *term*, and peers follow the highest term that they know.
+
+The founder need not run a peer. The records are verified from the charter onwards (`visitor_chain.py`), but no weights
+are downloaded. To show that it holds a state, a peer sends just the hashes of its pieces, whose Merkle root must match
+the record.
 """
 
 import asyncio
@@ -43,7 +46,7 @@ class RecoveryPlan:
 
 
 class Recovery:
-    """A visit that restarts a run. Call `plan`, have the founders sign its restart, and `deliver` that."""
+    """A command's session with a run that it restarts. Call `plan`, have the founders sign, and then `deliver`."""
 
     def __init__(self, entrance: Entrance, report: Callable[[str], None], without: Collection[PeerId] = ()) -> None:
         """Prepare the visit.
@@ -92,6 +95,7 @@ class Recovery:
             witnesses=sorted(voters.witnesses.intersection(statuses).difference(new_voters)),
         )
 
+        # An announcement names the round that its peer is working on, which is one after its last committed round.
         claimed_rounds = [status.head for status in statuses.values()]
         claimed_rounds += [announcement.round - 1 for announcement in self._announced.values()]
         lost_rounds = max(self._chain.end.round, *claimed_rounds) - position.round
@@ -141,6 +145,7 @@ class Recovery:
             previous_digest = chain.end.digest
             banned = voters.withdrawn(self._run.rules)
             await self._entrance.follow(chain, sorted((asked | voters.voters) - banned))
+            # Earlier polls may just be catching up. A new record in the last one shows that the run is alive.
             if poll == _POLLS - 1 and chain.end.digest != previous_digest:
                 raise StateError(f"the run still has its quorum: round {chain.end.round} is new. Nothing was changed")
 
@@ -183,7 +188,7 @@ class Recovery:
         return status.phase != BOOTSTRAP and not (is_leaving or is_banned) and self._chain.has(status)
 
     def _rank(self, peer: PeerId, position: ChainPosition) -> tuple[bool, bool, int, PeerId]:
-        """Return a sort key that prefers admitted peers, then those that hold the state, then longer service."""
+        """Return a sort key that prefers members' peers, then those that hold the state, then more rounds served."""
         is_volunteer = self._entrance.member(peer) in ("", OPEN_MEMBER)
         is_behind = self._chain.source_peers[peer].head != position.round
         service = dict(position.voter_set.service).get(peer, 0)

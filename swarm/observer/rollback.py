@@ -1,8 +1,12 @@
-"""Plans and delivers a rollback, which is a restart from a past state. This is `tapestry run rollback`.
+"""Plans and delivers a rollback, which takes a run back to the state of a past round. This is `tapestry run rollback`.
 
-The founder need not run a peer. Some peer must be able to restore the state, and that peer becomes the restart's only
-voter, so nobody has to download anything before the rollback is committed. The first new record then names the next
-voters. `swarm.node.rollbacks` has the peers' side.
+A rollback is a kind of *restart*: a document, signed by the founders, that names the last record that counts and the
+voters of the next round. Each restart has a number, its *term*, and the highest term wins. An *epoch* is a version of
+the rules, which each amendment raises by one.
+
+The founder need not run a peer, but some peer, the *holder*, must be able to restore the state from its checkpoints. It
+becomes the restart's only voter, so nobody has to download anything before the rollback is committed. The first new
+record then names the next voters. `swarm.node.rollbacks` has the peers' side.
 """
 
 import asyncio
@@ -71,6 +75,8 @@ class StateFigures:
 
 def restore_limit_s(run: Run) -> float:
     """Return the longest time that a peer may take to restore one state."""
+    # `pass_s` is the time to go through a whole state once. Besides the passes over its checkpoint, the peer may replay
+    # all rounds that it keeps, each of which touches one fragment of the state.
     return 3 * ASK_LIMIT_S + (_RESTORE_PASSES + run.kept_rounds / run.fragments.count) * run.pass_s
 
 
@@ -79,7 +85,7 @@ class GoneError(StateError):
 
 
 class Rollback:
-    """A visit that rolls a run back.
+    """A command's session with a run that it rolls back.
 
     Call `look` first. Then either list the `states`, or have the founders sign the restart of `plan`, and `deliver` it.
     """
@@ -118,7 +124,10 @@ class Rollback:
         return self._run.charter.training.inner_lr
 
     def rate_in(self, round_number: int) -> float:
-        """Return the peak learning rate of a round's updates. An amendment in its own record came too late for them."""
+        """Return the peak learning rate with which a round's updates were trained.
+
+        That is the rate after the previous round, because an amendment in this round's record came too late.
+        """
         return self._chain.position(max(0, round_number - 1)).rules.charter.training.inner_lr
 
     async def look(self) -> None:
@@ -383,7 +392,7 @@ class Rollback:
         return isinstance(self._run.rules.admit(passport, peer, announcement.at), Admitted)
 
     def _rank(self, peer: PeerId) -> tuple[bool, bool, int, PeerId]:
-        """Return a sort key that prefers admitted peers, then auxiliary ones, then those with longer service."""
+        """Return a sort key that prefers members' peers, then auxiliary ones, then those with more rounds served."""
         is_volunteer = self._entrance.member(peer) == OPEN_MEMBER
         is_auxiliary = self._announced[peer].phase == "auxiliary"
         service = dict(self._chain.end.voter_set.service).get(peer, 0)

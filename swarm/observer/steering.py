@@ -1,7 +1,11 @@
 """Delivers amendments and revocations to a run from outside, and waits for the record that puts them in force.
 
-This is the network side of commands such as `tapestry run set` and `run ban`. Every command hands its documents to the
-same voter first, so of two conflicting commands, the later one usually notices the conflict there and stops.
+This is the network side of commands such as `tapestry run set` and `run ban`. An *amendment* changes the charter and
+begins the next *epoch*, a numbered version of the rules. A *revocation* bans a key. Both are called *documents*, and
+take effect once a round's commit record carries them.
+
+Two commands conflict if they amend the same epoch. Every command hands its documents to the same voter first, so the
+later one usually notices the conflict there and stops.
 """
 
 import asyncio
@@ -56,13 +60,16 @@ class ConflictError(CharterError):
 
 @dataclass(frozen=True)
 class NoQuorum:
-    """The documents exclude so many voters that the rest cannot commit them. A restart must name new voters."""
+    """The documents exclude so many voters that the rest cannot commit them.
+
+    The founders must then appoint new voters by signing a *restart*. See `Steering.plan_restart`.
+    """
 
     excluded: tuple[PeerId, ...]
 
 
 class Steering:
-    """A visit that changes a run's rules.
+    """A command's session with a run whose rules it changes.
 
     Call `look` first. Then write documents that follow on from `rules`, `deliver` them, and `wait_until_committed`.
     """
@@ -95,7 +102,7 @@ class Steering:
 
     @property
     def next_term(self) -> int:
-        """The term that the next restart must have."""
+        """The term that the next restart must have. Terms number the restarts, and the highest one wins."""
         return next_term(self._genesis, self._chain.voters.term)
 
     async def look(self) -> None:
@@ -179,6 +186,7 @@ class Steering:
             NetworkError: no record comes in time.
         """
         run = self._genesis.under(self.end.rules)
+        # Allow twice the time to hand a round over to other voters and to send an update over the slowest link.
         wait_s = 2 * (handover_limit_s(run) + run.vector_s)
         if not run.charter.training.round_seconds:
             wait_s += _UNTIMED_ROUND_S
@@ -230,6 +238,7 @@ class Steering:
         """Return whether the other voters that are online have a quorum and a leader."""
         voters = self._chain.voters
         online = (voters.voters - excluded) & {*self._chain.source_peers, *self._announced}
+        # Suppose that all of them are in the roster (the second argument), and that all of them vote (the first).
         return voters.decides(online, online) and bool(online & voters.eligible_leaders)
 
     def _excluded_by(self, rules: Rules) -> frozenset[PeerId]:
@@ -268,6 +277,7 @@ def _check_no_conflict(rules: Rules, data: bytes) -> None:
     if not isinstance(document, SignedAmendment):
         return
     epoch = document.amendment.epoch
+    # The amendment names its predecessor's digest. So both that epoch and its own must be unknown, or match.
     expected_digests = {epoch - 1: document.amendment.previous, epoch: epochs.digest_of(data)}
     for number, digest in expected_digests.items():
         existing = rules.of_epoch(number)

@@ -1,8 +1,12 @@
 """Downloads a run's Shared Base, its tokenizer and config, or its frozen weights, without joining the run.
 
-A visitor shows a passport and only sends requests. It reads the DHT, but announces nothing and joins no round, so no
-peer waits for it. It verifies the records from the charter onwards, and each piece of the state against its record
-(`swarm.sync.download`). Unlike a peer that catches up, it leaves out the outer optimizer's state if it can.
+A *visitor* shows a passport and only sends requests. It finds peers in the DHT, but announces nothing and joins no
+round, so no peer waits for it. It verifies the commit records from the charter onwards, and each piece of the state
+against its record (`swarm.sync.download`).
+
+A *state* is the Shared Base (`base_N`, a vector of all N parameters) followed by the outer optimizer's vectors. If some
+peer has the wanted round's state, only the base is downloaded. Otherwise the visitor downloads a whole earlier state,
+and replays the outer steps since then from the rounds' mean updates.
 """
 
 import asyncio
@@ -168,6 +172,7 @@ class ModelDownload:
         run = self._run
         target = Target(round_number, self.chain.position(round_number).state_digest)
         wanted_pieces = vector_count * run.grid.chunks
+        # Each vector has `grid.chunks` pieces, and the outer optimizer has `rule.vectors` vectors after the base.
         unwanted = range(wanted_pieces, (1 + run.rule.vectors) * run.grid.chunks)
         megabytes = 1e-6 * run.grid.elements * sum(dtype.itemsize for dtype in run.rule.dtypes[:vector_count])
 
@@ -197,7 +202,8 @@ class ModelDownload:
         rounds_to_replay: list[Decided] = []
         for number in range(wanted, max(0, wanted - 2 * run.kept_rounds), -1):
             decided = self.chain.decided(number)
-            # Fetch the means first, because downloading the state may take longer than peers keep them.
+            # Fetch the means first, because downloading the state may take longer than peers keep them. A round that
+            # left the base unchanged needs none.
             if not decided.value.keeps_base and not await self._fetch_means(decided, holders, archive):
                 return None
             rounds_to_replay.insert(0, decided)

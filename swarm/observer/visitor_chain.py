@@ -1,8 +1,12 @@
 """Fetches and verifies a run's chain of records for a visitor, such as an export, the page or a founder's command.
 
-The nodes that supply the records are called source peers. Records that an earlier visit has cached need not be
-downloaded again, but count only as far as some source peer's chain agrees with them. A restart counts as soon as a
-source peer shows it, because the rounds after it are given up even if no record follows it yet.
+The nodes that supply the records are called *source peers*. Records that an earlier visit has cached need not be
+downloaded again, but count only as far as some source peer's chain agrees with them. `end` is the position after the
+last record that counts.
+
+A *restart* is a document in which the founders name the last valid record and new voters. Of several, the one with the
+highest number, its *term*, wins. A restart counts as soon as a source peer shows it, because the rounds after it are
+given up even if no record follows it yet.
 """
 
 import asyncio
@@ -61,13 +65,16 @@ class VisitorChain(ChainClient):
 
     @property
     def voters(self) -> VoterSet:
-        """The voters of the open round."""
+        """The voters of the round after `end`."""
         restart = self.pending_restart
         return self.end.voter_set if restart is None else voters_named_by(self.stored.run, restart)
 
     @property
     def has_only_bootstrap_nodes(self) -> bool:
-        """Whether only plain bootstrap nodes answered, which have no trained model, and in a consortium no records."""
+        """Whether only bootstrap nodes that are not also peers answered.
+
+        Such a node has no trained model, and in a consortium it has no records either.
+        """
         return all(status.phase == BOOTSTRAP for status in self.source_peers.values())
 
     @property

@@ -1,10 +1,11 @@
 """Watches a swarm without taking part: reads the DHT, polls peers for the figures they publish, and verifies records.
 
-Everything that the watcher learns goes to one callback as observations, the input of `swarm.telemetry`. It works on any
-transport and DHT, and `observer.py` gives it libp2p.
+Everything that the watcher learns goes to one callback as *observations*, the input of `swarm.telemetry`. Warnings for
+the display are observations too, called *remarks*. Each has a subject, and an empty text withdraws the earlier remark
+on that subject. The watcher works on any transport and DHT, and `observer.py` gives it libp2p.
 
 It announces nothing and stores nothing for other peers. It only sends `Observe`, and requests for amendments and
-revocations, which are as public as the charter. So no update, mean or state can reach it.
+revocations (*documents*), which are as public as the charter. So no update, mean or state can reach it.
 """
 
 import asyncio
@@ -260,7 +261,7 @@ class Watcher:
         self.take(observation)
 
     def _report_chain_warnings(self) -> None:
-        """Remark on what the records show: a sole voter, barred owners, and alarms about the held-out loss."""
+        """Warn of what the records show: a sole voter, peers barred from averaging, or a held-out loss gone wrong."""
         if not self._heads:
             return  # without any answers, the charter's first voters would be mistaken for the current ones
         voter_set = self._chain.position.voter_set

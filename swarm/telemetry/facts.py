@@ -1,5 +1,8 @@
 """Folds observations of a swarm (`seen.py`) into facts, from which `view.py` makes the tables for all displays.
 
+An *observation* is one piece of news, such as a line of a peer's event log or a verified commit record. The *facts* are
+the summary of all observations so far, by peer and by round:
+
     facts = apply(facts, observation)
 
 `apply` is pure, and the order of the observations does not matter. To achieve that, the later of two statements about
@@ -44,6 +47,7 @@ class PeerFacts(msgspec.Struct, frozen=True):
     epsilon, delta and is_auxiliary, and with the prefix "told_", the counts that the peer reports to an observer.
     """
     refused: int = 0
+    """The number of `FrameRefused` events. `denied` counts `UpdateDenied`, and `aborted` counts `RoundAborted`."""
     denied: int = 0
     aborted: int = 0
     lost: int = 0
@@ -66,7 +70,7 @@ class RoundFacts(msgspec.Struct, frozen=True):
     """The weight of the votes for a model that the members rejected. `rejecting` has that of the votes against it."""
     rejecting: float | None = None
     parts: dict[str, RoundPart] = {}
-    """Each peer's own figures for the round."""
+    """Each peer's own figures for the round, such as its timings and its loss."""
     is_empty: bool = False
     """Whether a log reports a record without updates."""
 
@@ -79,9 +83,9 @@ class Facts(msgspec.Struct, frozen=True):
     rounds: dict[int, RoundFacts] = {}
     remarks: dict[str, Remark] = {}
     parted: dict[int, int] = {}
-    """For each chain that the observer has switched to, the last round that it shares with the previous one."""
+    """For each fork that the observer has switched to, by its number, the last round shared with the previous chain."""
     rollbacks: dict[int, tuple[float, int]] = {}
-    """For each rollback's term, the time of its first report in a log, and the round that the run went back to."""
+    """For each rollback, by its number (term), the time of its first report, and the round that it went back to."""
 
 
 def apply(facts: Facts, seen: Seen) -> Facts:
@@ -189,7 +193,10 @@ def _apply_event(facts: Facts, logged: Logged) -> Facts:
 
 
 def _remark_for(logged: Logged) -> Remark | None:
-    """Return the remark that an event makes or withdraws, or None if it is not that kind of event."""
+    """Return the warning that an event raises or withdraws, or None if it is not that kind of event.
+
+    A remark replaces the previous one with the same subject, so one with an empty text withdraws the warning.
+    """
     event = logged.event
     match event:
         case events.VotersChanged():

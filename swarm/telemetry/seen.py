@@ -45,6 +45,7 @@ class Announced(_Seen, frozen=True, kw_only=True):
     region: str
     member: str
     phase: str
+    """What the peer is doing, such as "auxiliary" or "leaving"."""
     round: int
     tokens_per_s: float
     reach: str
@@ -75,7 +76,7 @@ class Decided(_Seen, frozen=True, kw_only=True):
     voters: int
     state_digest: str
     chain: int = 0
-    """Which of the chains that the observer has followed this record is on. The highest is the current one."""
+    """The number of times that the observer had switched to another fork (`Parted`) when it saw this record."""
     accepting: float | None = None
     rejecting: float | None = None
     """The weights of the members' votes on quality if they rejected the round's model, and otherwise None."""
@@ -119,7 +120,7 @@ class RoundPart(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Told(_Seen, frozen=True, kw_only=True):
-    """The figures that a peer reports about itself to an observer. See `PeerRow` for their meanings."""
+    """The figures that a peer reports about itself to an observer. See `view.PeerRow` for their meanings."""
 
     peer: str
     at: float

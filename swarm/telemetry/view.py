@@ -51,7 +51,7 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     region: str
     member: str
     state: str
-    """One of "training", "ready", "auxiliary", "joining", "leaving", "stopped" and "silent"."""
+    """One of "training", "ready" (it has an update), "auxiliary", "joining", "leaving", "stopped" and "silent"."""
     tells: bool
     """Whether the peer reports more than the DHT and the records show, namely traffic, refusals and isolation."""
     round: int
@@ -61,10 +61,12 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     """Its newest loss on text that it never trains on, for the Shared Base of `held_out_round`."""
     held_out_round: int | None = None
     isolation: str
+    """The level of its trainer's sandbox."""
     reach: str
+    """How it can be reached, such as "direct" or "behind NAT"."""
     sent_bytes: int
     refused: int
-    """The number of frames that it has refused."""
+    """The number of messages that it has refused."""
     denied: int
     """How often its data policy has denied sending an update."""
     aborted: int
@@ -72,6 +74,7 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     lost: int
     """How often it has lost another peer during a round."""
     epsilon: float | None
+    """The differential privacy budget that it has spent, if it trains with one."""
     delta: float | None
     seen_s_ago: float | None
     """The time since it was last seen, or None for a peer that is known only from records."""
@@ -95,7 +98,9 @@ class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
     """The number of signatures in the record, or None without a record."""
     voters: int
     form_s: float | None
+    """The time to form the round's roster."""
     reduce_s: float | None
+    """The time of the all-reduce."""
     seconds: float | None
     """The time from a peer's update to its new Shared Base. Like the two fields above, it is the slowest peer's."""
     tokens: int

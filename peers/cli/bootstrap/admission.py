@@ -1,4 +1,4 @@
-"""Gets a second server its charter and its passport from the run, so that no file or secret has to be copied."""
+"""Fetches the charter and a passport for an additional bootstrap server, so that no file or secret has to be copied."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -34,6 +34,7 @@ def await_admission(config: NodeConfig, report: Callable[[str], None], *, anyway
         return charter, passport
 
     with StateLock(state):
+        # The first preflight fetches the charter and tests the connection. The second one waits for the passport.
         findings = run_until_signal(Preflight(config, waits=False).run())
         # A server counts as dialable for good, and would lead rounds that nobody can reach.
         if findings.reachable and findings.reachable.how in ("behind NAT", "through a proxy") and not anyway:

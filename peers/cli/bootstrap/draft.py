@@ -1,4 +1,7 @@
-"""`tapestry bootstrap` for a draft: prints the invitations, and reports who is missing until all have signed."""
+"""`tapestry bootstrap` for a draft: prints the invitations, and reports who is missing until all have signed.
+
+A *draft* is a charter that is still waiting for the keys and signatures of its founding members.
+"""
 
 import hashlib
 from contextlib import AbstractAsyncContextManager

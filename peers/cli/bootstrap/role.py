@@ -1,7 +1,9 @@
 """Decides whether a bootstrap node is an auxiliary peer, or a plain node that only lets peers in.
 
-In a run from `tapestry found`, the node is the first voter. It may stay plain only as long as it has no state and can
-still open the run with another peer as the first voter. After that, the run may depend on its vote.
+An *auxiliary* peer also averages, votes and keeps the model. In a run from `tapestry found`, the bootstrap node is such
+a peer, and the first voter. It may stay *plain* only as long as it has no state and can still open the run with another
+peer as the first voter, for which `found` leaves an *opening key* beside the charter. After that, the run may depend on
+its vote.
 """
 
 from collections.abc import Callable
@@ -43,9 +45,11 @@ class StartingNode:
     """The charter's file."""
     charter: Charter
     me: PeerId
+    """This node's own id."""
     state: Path
     plain: bool = False
     anyway: bool = False
+    """Whether `--anyway` overrides the checks of the state folder and the machine."""
     joins: bool = False
     """Whether the node was given the address of a peer."""
     passport: Path | None = None
@@ -55,6 +59,7 @@ class StartingNode:
 
     @cached_property
     def room(self) -> Resources:
+        """The resources that this machine has for the node."""
         return measure_resources(self.state, cpu(), self.granted_bytes)
 
     @cached_property
@@ -95,7 +100,7 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
         return False
 
     if has_lost_state(start) and not (start.joins or start.anyway):
-        # From round 0 the first voter would sign a second chain.
+        # Starting again from round 0, the first voter would sign records that conflict with its earlier ones.
         raise StateError(
             f"this run has begun, and {start.state} holds nothing of it: give --state with the node's earlier folder, "
             "or --join with the address of a running peer. If nobody has trained yet, --anyway begins at round 0"

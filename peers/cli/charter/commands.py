@@ -1,4 +1,4 @@
-"""`tapestry charter`: makes, signs, checks and prints the document that fixes a run."""
+"""`tapestry charter`: makes, signs, checks and prints a run's charter, the signed document with its rules."""
 
 from pathlib import Path
 from typing import Annotated
@@ -89,7 +89,7 @@ def show_charter(
 
 
 def _print_amended_charter(rules: Rules, *, as_json: bool) -> None:
-    """Print the charter of the newest epoch, with the revocations in force."""
+    """Print the charter as last amended, with the revocations in force. Its *epoch* is the number of amendments."""
     revocations = sorted(rules.revoked.entries, key=revocation_digest)
     if as_json:
         document = {
@@ -108,6 +108,7 @@ def _print_amended_charter(rules: Rules, *, as_json: bool) -> None:
     print(f"{len(revocations)} revocations, list {rules.in_force.revocations.hex() or 'empty'}")
     for entry in rules.revoked.entries:
         print(f"  {describe_scope(entry)} withdrawn: {entry.reason}")
+    # None stands for the reason why the charter is not valid, of which there is none here.
     text.print_charter(SignedCharter(charter=rules.charter), None, rules.run_id)
 
 

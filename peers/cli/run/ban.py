@@ -110,7 +110,7 @@ def _resolve_peer(
     by_id: set[PeerId] = set()
     if len(id_suffix) >= _MIN_SHORT_ID_LENGTH:
         by_id = {peer for peer in {*member_by_peer, *names} if peer.endswith(id_suffix)}
-    appearance = skeleton(text)
+    appearance = skeleton(text)  # the same for names that look alike
     by_name = {peer for peer, name in names.items() if name and skeleton(name) == appearance}
     matches = sorted(by_id | by_name)
 
@@ -124,6 +124,7 @@ def _resolve_peer(
     elif matches[0] not in member_by_peer:
         raise UsageError(f"{matches[0]} is in no recent record: `tapestry passport revoke` bans it. Nobody was banned")
     elif by_id or (has_all_names and names[matches[0]] == text):
+        # A name counts only if it is exact, and if no peer's name may be missing from the list.
         return matches[0]
     elif has_all_names:
         cause = f"no peer is named exactly {text!r}"
@@ -147,6 +148,7 @@ def _resolve_peer(
 
 def _new_revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Revocation | None:
     """Return the revocation that bans a peer, or None if it is banned already or its member has left the run."""
+    # A revocation withdraws the passports that an issuer has signed, either for one peer (its scope) or for all.
     all_peers = PeerId("")
     if member == OPEN_MEMBER:  # A volunteer signs its own passports, so everything that its key signs is revoked.
         issuer = peer

@@ -1,4 +1,8 @@
-"""Takes the amendments and revocations of a command from their first signature to the record that carries them."""
+"""Signs a command's amendments and revocations, delivers them to the run, and waits until they are in force.
+
+These *documents* take effect once a round's commit record carries them. If they need more signatures than this
+command's, they are posted as a proposal instead, and the last signer's command delivers them.
+"""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -86,7 +90,10 @@ async def enact(
 
 
 async def _restart_with_other_voters(visit: Visit, steering: "Steering", shut_out: int, outcome: Outcome) -> bool:
-    """Replace the voters that are shut out. Return False if other founders must sign that first."""
+    """Appoint new voters by a restart, because the documents exclude `shut_out` of the old ones.
+
+    Return False if other founders must sign the restart first.
+    """
     cause = f"peers hold the document, and it shuts out {shut_out} of the voters, which leaves no quorum"
     if visit.key.peer_id not in steering.rules.charter.founders.keys:
         raise CharterError(

@@ -62,19 +62,21 @@ async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
             raise UsageError("the run is finishing already: give --rounds, --now or --cancel to change that")
         rounds = _usual_decay_rounds(charter, position.round)
 
-    # In a run with its own text, one more round without updates scores the final model.
+    # If the run provides its peers' text, one more round without updates measures the final model's held-out loss.
     ends_with_own_text = bool(rounds and charter.data.corpora)
     curve = steering.curve() if ends_with_own_text else None
     is_scored = ends_with_own_text and bool(scoring_rounds(charter))
 
-    # Trainers may come only at night. A founder who has time for a long decay also has time to wait for one.
+    # That round needs a trainer, and trainers may come only at night. So the run waits for one for as long as the decay
+    # takes, but at most for a day, and for half of the time that then remains until the charter expires.
     decay_s = (rounds - 1) * _round_seconds(charter, position.round) if curve and curve.recent else 0
     half_of_spare_s = (charter.run.expires - unix_s() - decay_s) / 2
     scoring_wait_s = max(1, int(min(decay_s, _MAX_SCORING_WAIT_S, half_of_spare_s)))
 
     final_rounds = rounds + 1 if is_scored else rounds
     if rounds and position.rules.finish_from:
-        # The rounds count from the record that began the decay, so that the rate does not begin at its peak again.
+        # The run is finishing already. `final_rounds` counts from the record that began that decay, so that the rate
+        # does not jump back to its peak. So add the rounds since then.
         final_rounds += position.round - position.rules.finish_from + 1
     run = replace(charter.run, final_rounds=final_rounds, scoring_seconds=scoring_wait_s if is_scored else 0)
     if run == charter.run:
@@ -97,7 +99,7 @@ async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
 
     if curve and curve.recent:
         scored_round, loss = curve.recent[-1]
-        better = curve.better
+        better = curve.better  # an earlier round with a lower loss, and that loss, or None
         outcome.add(
             f"the held-out loss is {loss:.3f} after round {scored_round}, and the run stands at round {position.round}",
             held_out=loss,

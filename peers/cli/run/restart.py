@@ -1,4 +1,4 @@
-"""The founders' restarts of a run.
+"""The commands that *restart* a run: the founders sign a document that names a past record and new voters.
 
 `tapestry run recover` gives new voters to a run that has lost its quorum. `tapestry run rollback` takes a run back to a
 past state, or lists those that can be restored.
@@ -143,7 +143,8 @@ async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_ra
     for attempts_left in reversed(range(_ROLLBACK_ATTEMPTS)):
         restart = await client.plan(wanted_round, or_earlier=or_earlier)
 
-        # The rate comes first: otherwise the first round after the rollback would do the damage again.
+        # If the learning rate was raised after that round, lower it again first. Otherwise the first round after the
+        # rollback would repeat the damage.
         if not keep_rate:
             earlier_rate = client.rate_in(restart.round)
             if earlier_rate < client.rate:
@@ -170,7 +171,10 @@ async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_ra
 
 
 async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int:
-    """Deliver or propose an amendment with this learning rate. Return its epoch, or 0 if there can be none."""
+    """Deliver or propose an amendment with this learning rate, and return its number (epoch).
+
+    Return 0 if this key is no member's, an earlier amendment is still waiting, or the rate is low enough already.
+    """
     from swarm.observer.steering import Steering
 
     steering = Steering(visit.entrance, visit.report)

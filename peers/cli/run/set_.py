@@ -44,7 +44,7 @@ class NewCorpus:
     entry: Corpus
     """Its entry for the charter."""
     share: float | None
-    """Its share of the mixture, or None to go by its tokens."""
+    """Its fraction of the training mixture, or None for a fraction in proportion to its tokens."""
 
 
 def read_corpus(typed: Path) -> NewCorpus:
@@ -96,7 +96,7 @@ def with_corpus(charter: Charter, text: NewCorpus) -> Charter:
         )
 
     if text.share is None and current and not current[0].share:
-        corpora = (*others, entry)  # The run has no shares, and deals all shards as one set.
+        corpora = (*others, entry)  # The run has no shares, and treats the shards of all corpora as one set.
     else:
         corpora = _mix_in(entry, text.share, others)
     return replace(charter, data=replace(charter.data, corpora=corpora))
@@ -288,7 +288,7 @@ def amend_charter(charter: Charter, wanted: SetOptions) -> Charter:
 def _check_rate(rate: float, current_rules: Rules) -> None:
     """Refuse a rate far above the run's highest so far.
 
-    All epochs count, so that a rate that was set far too low can be corrected in one step.
+    All earlier versions of the charter count, so that a rate that was set far too low can be corrected in one step.
     """
     highest = 0.0
     epoch_rules: Rules | None = current_rules
@@ -305,10 +305,10 @@ def _check_rate(rate: float, current_rules: Rules) -> None:
 
 
 def _with_rate(charter: Charter, rate: float) -> Charter:
-    """Return the charter with this learning rate, and with a norm bound that honest updates will still meet.
+    """Return the charter with this learning rate, and with a limit on updates that honest ones will still meet.
 
-    An Adam step moves a weight by about its rate. So a tight bound rises with the rate, but no further than the
-    fastest machine's steps could reach.
+    `max_rms` limits the root mean square of an update. An Adam step moves a weight by about its rate, so the limit
+    rises with the rate, but no further than the fastest machine's steps could reach. It never falls.
     """
     training = charter.training
     bound = charter.reduce.max_rms

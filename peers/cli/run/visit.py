@@ -1,7 +1,8 @@
 """Visits a run with a founder's or member's key, and signs a command's documents with it.
 
-The key signs a passport for a throw-away key, which dials. Documents that need more signatures go to the run's nodes
-as an open proposal, and into a file for keys that are kept offline.
+The command connects under a throw-away key, for which the user's key signs a passport. Its *documents* are amendments,
+revocations or a restart. If they need more signatures, they are posted as an open proposal on the *board* that the
+run's nodes keep, and are written into a file for keys that are kept offline.
 """
 
 import asyncio
@@ -155,7 +156,7 @@ def check_founder(run: "Run", key: PeerId) -> None:
 
 
 async def fetch_board(visit: Visit, rules: Rules, next_term: int = 0) -> "Board":
-    """Return the run's open proposals and invitations."""
+    """Return the run's open proposals and invitations. `next_term` is the number that the next restart must have."""
     from swarm.governance.board import Board
 
     board = Board(lambda: (rules, next_term), visit.wall_clock)

@@ -1,11 +1,15 @@
-"""Finds the answers in a rendered conversation, because only they are targets of the loss.
+"""Finds the answers in a conversation that a chat template has rendered as text, because only they count in the loss.
+
+A *turn* is one message, and an *answer* is a turn of the assistant. The tokens that count in the loss are *targets*.
+The *generation prompt* is the text with which a template opens an answer, such as "<|im_start|>assistant".
 
 There are three methods, in order of preference:
 
 1. The template encloses its answers in `{% generation %}` tags.
-2. The template is a well-known one, for which a `Convention` reproduces the targets of TRL.
-3. Each answer is rendered as the last turn of a prefix of the conversation. It then begins after the generation prompt,
-   and ends with the token that ends the turn.
+2. The template is a well-known one, for which a `Convention` gives the same targets as TRL, Hugging Face's library for
+   fine-tuning.
+3. The conversation is rendered once for each answer, cut off after it. The answer then begins after the generation
+   prompt, and ends with the token that ends the turn.
 
 Some templates rewrite earlier answers, for example by dropping their reasoning. With the third method, each answer
 still appears as the model would write it.
@@ -142,7 +146,11 @@ class AnswerFinder:
         self.renders_answers = _PLACEHOLDER in with_last_answer
         """Whether the content of an answer appears in the text at all."""
 
-        # What the template writes after an answer's content, if it is the last turn and if a question follows.
+        # Find what the template writes after an answer's content: `closing` if it is the last turn, and `following` if
+        # a question comes next. With ChatML, for example:
+        #     closing      <|im_end|>\n
+        #     following    <|im_end|>\n<|im_start|>user\na<|im_end|>\n
+        # The answer's end token is <|im_end|>, and the line end after it is the trailer.
         closing = with_last_answer.partition(_PLACEHOLDER)[2]
         following = with_earlier_answer.partition(_PLACEHOLDER)[2]
         self._closing = closing
@@ -177,7 +185,7 @@ class AnswerFinder:
             self._earlier_end_token = first_following.group()
 
     def pieces(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterable[Piece]:
-        """Render a conversation, and cut its text at the borders of the answers.
+        """Render a conversation, and cut its text into pieces, each with the number of its answer or 0 outside one.
 
         Args:
             answers: the indices of the assistant's turns that are to be learnt.
@@ -285,7 +293,8 @@ class AnswerFinder:
         if answer.text.startswith(previous.text[: previous.end]):
             return previous.end
 
-        # The template has rewritten the previous answer. Find the content of the turn after it, by changing that.
+        # The template has rewritten the previous answer, so its old offsets are useless. Render the conversation again
+        # with other content in the turn after it. The two texts first differ where that content begins.
         next_index = previous.turn + 1
         changed_turns = list(turns[: answer.turn + 1])
         changed_turns[next_index] = {**turns[next_index], "content": _PLACEHOLDER}

@@ -54,7 +54,11 @@ class ControlTokenizer:
     """A tokenizer that produces a control token only where its string was not escaped."""
 
     def __init__(self, text_tokenizer: TextTokenizer, named: Collection[str]) -> None:
-        """Wrap a tokenizer for ordinary text. The tokens in `named` count as special, whatever the tokenizer says."""
+        """Wrap a tokenizer for ordinary text.
+
+        `named` has the strings of the tokens that the model's settings name, such as its `eos_token`. They count as
+        special, whatever the tokenizer says.
+        """
         from tokenizers import Tokenizer
 
         self._text_tokenizer = text_tokenizer
@@ -63,7 +67,7 @@ class ControlTokenizer:
         added = self._tokenizer.get_added_tokens_decoder()
         self._added_strings = {token: entry.content for token, entry in added.items() if entry.content.strip()}
         self.added = frozenset(self._added_strings.values())
-        """The strings of all added tokens, except those that are white space."""
+        """The strings of all *added* tokens, which the tokenizer matches whole, except those that are white space."""
         self.special = self.added & {*named, *(entry.content for entry in added.values() if entry.special)}
         """The strings of the special tokens among them."""
 
@@ -72,6 +76,7 @@ class ControlTokenizer:
 
         A token that spans the border of an answer belongs to that answer.
         """
+        # Remove the escapes, and compute where they were and where the pieces end, as offsets in the remaining text.
         parts = "".join(text for text, _ in pieces).split(ESCAPE)
         text = "".join(parts)
         escape_offsets = list(accumulate(map(len, parts[:-1])))
@@ -81,6 +86,7 @@ class ControlTokenizer:
         ids: list[int] = []
         answers: list[int] = []
         for token, start, end in self._tokenize(text, escape_offsets, piece_ends):
+            # The pieces that hold the token's first and last character.
             first = min(bisect_right(piece_ends, start), last_piece)
             last = min(bisect_right(piece_ends, max(start, end - 1)), last_piece)
             ids.append(token)
@@ -109,7 +115,7 @@ class ControlTokenizer:
             next_escape = bisect_right(escape_offsets, start)
             was_escaped = next_escape < len(escape_offsets) and escape_offsets[next_escape] < end
             is_literal = text[start:end].strip() == string.strip()  # a normalizer may have made it from other text
-            if is_literal and not was_escaped:
+            if is_literal and not was_escaped:  # a genuine token, which ends the stretch
                 if forged:
                     yield from self._encode_as_text(text, stretch_start, start, piece_ends, forged)
                 else:

@@ -1,14 +1,16 @@
 """Reads the conversations in a file of rows, such as JSON lines, CSV or Parquet.
 
-A row may have any of these layouts. If it has several, the first that is not null counts.
+A *row* is one object of a JSON file or one line of a table, and a *turn* is one message of a conversation. A row may
+have any of these layouts. If it has several, the first that is not null counts.
 
     prompt, completion            two texts, or two lists of turns
     messages                      [{"role": ..., "content": ...}, ...]
     conversations                 [{"from": ..., "value": ...}, ...], as in ShareGPT
     instruction, output           as in Alpaca, or a question and its answer under other usual names
 
-Further fields may hold a system prompt, context, history, tools, reasoning and loss flags. The parsers remove each
-field from the row as they read it, so that the fields left over can be reported as unread.
+Further fields may hold a system prompt, context, history, tools, reasoning, and *loss flags* that say whether to learn
+the row. The `take` functions remove each field from the row as they read it, so that the fields left over can be
+reported to the data's owner as unread. They return `FlaggedTurns`: pairs of a turn and whether it is to be learnt.
 
 The first row decides whether a file holds conversations or text. A row with text under the policy's `field` is text,
 whatever else it holds.
@@ -243,6 +245,12 @@ def _find_layout(fields: Row, turns_key: str) -> tuple[str, str, str]:
 def _take_turns(fields: dict[str, Any], turns_key: str, where: str, notes: list[Remark]) -> tuple[FlaggedTurns, Form]:
     """Remove the main fields from a row, and return their turns with the conversation's form.
 
+    The form says how the conversation is tokenized:
+
+    - "plain": two texts, `prompt` and `completion`, which are joined without a chat template.
+    - "completion": a prompt and a single answer, of which at least one is given as turns. Only that answer is learnt.
+    - "turns": anything else.
+
     Args:
         turns_key: the field with the turns, if the policy names one.
     """
@@ -258,6 +266,7 @@ def _take_turns(fields: dict[str, Any], turns_key: str, where: str, notes: list[
         answer = parse_structure(answer, where)
     replies = _as_turn_list(answer, where)
 
+    # Read the prompt, which is the field of turns, a question that is itself a list of turns, or a question in text.
     if turns_key:
         raw_turns = fields.pop(turns_key)
         prompt = read_turns(raw_turns, turns_key, where, notes)
@@ -275,6 +284,7 @@ def _take_turns(fields: dict[str, Any], turns_key: str, where: str, notes: list[
     if not answer_key:
         return prompt, "turns"
 
+    # Append the answer from its own field.
     raw_answer = replies or [{"role": "assistant", "content": _pop_text(fields, answer_key, where)}]
     answer_turns = read_turns(raw_answer, answer_key, where, notes)
     fields.pop(answer_key, None)

@@ -1,4 +1,8 @@
-"""Turns a conversation into a model's tokens, and says which of them are targets of the loss.
+"""Turns a conversation into a model's tokens, and says which of them are *targets*, the tokens that count in the loss.
+
+Only the assistant's turns, the *answers*, are targets. The conversation's `form` decides how it is tokenized: "plain"
+is a prompt and its completion without a chat template, "completion" is a rendered prompt with a single answer to learn,
+and "turns" may have any number of answers.
 
 A conversation that is longer than the context is cut after its last whole answer that fits. If none fits, it is cut
 inside the first answer. If no token of an answer remains, it is skipped.
@@ -84,9 +88,9 @@ class _Compiled:
     answers: AnswerFinder
     call_style: ToolCallStyle | None
     forbidden_in_answers: re.Pattern[str]
-    """Matches the special tokens and those that begin and end turns, which no text may become."""
+    """Matches the strings that must not become tokens in an answer: special tokens, and those around turns."""
     forbidden_in_prompts: re.Pattern[str]
-    """Also matches the template's other tokens, such as those around a tool's result."""
+    """The same for other turns. It also matches the template's other tokens, such as those around a tool's result."""
 
 
 @dataclass(frozen=True)
@@ -306,6 +310,7 @@ def _fit_to_context(encoded: _Encoded, max_tokens: int) -> tuple[Tokens | None, 
     """Cut the tokens by the rule in this module's docstring. Also return the cause, unless all answers are kept."""
     answers = encoded.answers
     # The very first token is never a target, because nothing precedes it.
+    # Later tokens overwrite earlier ones here, so each answer's number maps to the offset after its last token.
     answer_ends = {answer: index + 1 for index, answer in enumerate(answers) if answer and index > 0}
     # In an incomplete encoding, an answer that reaches the last token may have been truncated.
     fitting_ends = [

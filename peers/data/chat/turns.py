@@ -1,7 +1,10 @@
 """Defines `Conversation`, and parses its turns from the spellings of OpenAI, Anthropic, Gemini and ShareGPT.
 
-The parsers remove each key from its object as they read it, so that the keys left over can be reported as unread. These
-remarks are appended to a list, `notes`. An error names the turn and the cause, but never shows the private content.
+A *turn* is one message. Its content is a text, or a list of *parts* such as text, reasoning, tool calls and results.
+
+The parsers remove each key from its object as they read it, so that the keys left over can be reported as unread. Such
+notices for the data's owner (`Remark`) are appended to a list, `notes`. An error begins with the row's location,
+`where`, and names the turn and the cause, but never shows the private content.
 """
 
 import json

@@ -57,6 +57,7 @@ def sanitize(value: Any, where: str, source: str = "") -> Any:
     Raises:
         DataError: the value is nested more than `MAX_DEPTH` levels deep.
     """
+    # Walk down one level of nesting at a time, until a level has no more lists or objects.
     level: list[Any] = [value]
     for _ in range(MAX_DEPTH + 1):
         if _CONTAINER_TYPES.isdisjoint(map(type, level)):

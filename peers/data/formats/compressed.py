@@ -2,6 +2,8 @@
 
 A file may hold several streams, as parallel compressors and `cat` write them. A decompression bomb, which is a small
 file that expands enormously, is refused, since no real text shrinks that much.
+
+Throughout, `packed` is the suffix of the file's compression, such as "gz", and is empty for an uncompressed file.
 """
 
 import sys

@@ -1,4 +1,7 @@
-"""Looks up the fields of a row, and words the error for a row that has no text where the policy expects it.
+"""Looks up the fields of a row, and builds the error for a row that has no text in the expected field.
+
+A *row* is one object of a JSON file or one line of a table, and a *turn* is one message of a conversation. The data
+set's entry in `policy.toml` names the field that holds the text, in its setting `field`.
 
 Messages show the names of fields, but never their values, which may be private.
 """
@@ -34,6 +37,7 @@ REQUIRED_FIELDS_HINT = (
     "a conversation has the fields messages, or conversations, or prompt and completion, or instruction and output"
 )
 UNREAD = Remark("fields that are not read")
+"""The notice for the data's owner that some fields of a row have content, but are not used."""
 _ID_FIELDS = frozenset({"", "id", "_id", "uuid", "idx", "index", "unnamed: 0", "__index_level_0__"})
 """Fields that only identify a row, and are therefore not reported as unread."""
 _TURN_KEYS = ({"role", "content"}, {"from", "value"})
@@ -73,13 +77,14 @@ def by_lower_name(row: Row) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     for name, value in row.items():
         lower = name.strip().lower()
+        # With both "Text" and "text" in a row, "Text" keeps its spelling so that neither value is lost.
         is_taken = lower in row or lower in fields
         fields[name if is_taken else lower] = value
     return fields
 
 
 def has_layout(row: Row) -> bool:
-    """Return whether a row has the fields of a conversation: either turns, or a question and an answer."""
+    """Return whether a row is a conversation, judging by its field names: it has turns, or a question and an answer."""
     names = by_lower_name(row).keys()
     if names & TURN_FIELDS:
         return True
@@ -87,7 +92,13 @@ def has_layout(row: Row) -> bool:
 
 
 def unread_remarks(fields: Row, read: str = "", remark: Remark = UNREAD) -> Iterator[Remark]:
-    """Yield a copy of `remark` for each field that has content, except for the field or dotted path `read`."""
+    """Yield a notice for each field that has content but is not used, so that the data's owner can be warned.
+
+    Args:
+        fields: a row, or the part of it that is left to check.
+        read: the name or dotted path of the one field that is used, or "" if none is.
+        remark: the wording of the notices. Each one is a copy of it with a field's name filled in.
+    """
     for name, value in fields.items():
         if name == read or name.lower() in _ID_FIELDS or is_empty(value):
             continue
@@ -119,8 +130,11 @@ def missing_text_error(row: Row, field: str, where: str, *, is_first: bool = Tru
     """Return the error for a row whose field is missing or holds no text, with the most likely remedy.
 
     Args:
+        field: the field that should hold the text.
+        where: the row's location, with which the message begins.
         is_first: whether this is the file's first row. If not, the row is at fault, and not the policy's `field`.
     """
+    # First describe the problem. The rest of the function tries the possible causes in turn, each with its remedy.
     value = value_at(row, field)
     if value is _ABSENT:
         problem = f"{where}: no field {field!r}, but {format_names(row)}"
@@ -131,19 +145,23 @@ def missing_text_error(row: Row, field: str, where: str, *, is_first: bool = Tru
     if not is_first:
         return DataError(f"{problem}: earlier rows have text there, so mend this row, or make its {field!r} null")
 
+    # The rows are conversations, but the caller reads plain text.
     chat_field = _find_chat_field(row, field)
     if chat_field:
         setting = ""
         if chat_field not in (field, *TURN_FIELDS):
+            # `format_names` hides a name that is too long to show, and `json.dumps` adds the quotes that TOML needs.
             setting = f" with field = {json.dumps(format_names([chat_field]))} in the policy"
         return DataError(
             f"{problem}: these are chat rows, which a peer and the stage sft of a build read{setting}; for other "
             f"uses, write each conversation as one text"
         )
+
+    # This "row" is really a wrapper around the rows, as in {"data": [row, row, ...]}.
     if value is _ABSENT and isinstance(row.get("data"), list):
         return DataError(f"{problem}: if 'data' holds the rows, give each such object a file whose name ends in .json")
 
-    # Suggest the longest text, preferably one inside the field that was asked for.
+    # The policy names the wrong field. Suggest the longest text, preferably one inside the field that it names.
     sizes = dict(_text_sizes(row, "", _MAX_SEARCH_DEPTH))
     sizes_inside = {path: size for path, size in sizes.items() if path.startswith(f"{field}.")}
     candidates = sizes_inside or sizes
@@ -161,7 +179,10 @@ def format_names(fields: Collection[str]) -> str:
 
 
 def _find_chat_field(row: Row, field: str) -> str:
-    """Return `field` if it holds turns, or if it is missing, the first field that does. Otherwise return ""."""
+    """Return the name of the field that holds a conversation, or "" if there is none.
+
+    The other fields are searched only if the row has no `field` at all.
+    """
     value = value_at(row, field)
     if _is_chat(value):
         return field

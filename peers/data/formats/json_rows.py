@@ -49,7 +49,8 @@ def json_values(
     object after another.
 
     Args:
-        count_remarks: receives the unread fields of an object that contains the rows.
+        wanted: the names of the fields that the caller reads. An object that has one is a row, and not a wrapper.
+        count_remarks: receives notices about the unread fields of an object that contains the rows.
     """
     stream = _JsonStream(parts, name)
     if stream.peek() == "[":

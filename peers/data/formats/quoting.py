@@ -4,8 +4,12 @@ Spreadsheets and pandas put quotation marks around a cell, and double those with
 without any quoting, so that a quotation mark is ordinary text. If such a table is read the wrong way, whole rows and
 columns end up inside its texts.
 
-Both readings agree until a cell begins with a quotation mark. The lines from there on then decide for the whole file. A
-later row that contradicts the decision is refused, and so is a table that fits both readings with different rows.
+The policy's setting `quoting` chooses the reading: "csv" for the first kind of table, and "none" for the second. With
+"auto" it is guessed. Both readings agree until a cell begins with a quotation mark, and the lines from there on decide
+for the whole file. A later row that contradicts the guess is refused, and so is a table that fits both readings with
+different rows.
+
+Below, a cell is *enclosed* if it is written in quotation marks, and an *escape* is a doubled mark within such a cell.
 """
 
 import csv
@@ -61,7 +65,10 @@ class _CsvRow:
         return any('"' in cell and self.is_enclosed(cell) for cell in self.cells)
 
     def may_swallow_cells(self, layout: TableLayout) -> bool:
-        """Return whether a cell contains delimiters, although most lines would also be valid rows without quoting."""
+        """Return whether this row may really be several cells or rows that a stray quotation mark has joined.
+
+        That is so if a cell contains delimiters, although most of the row's lines would also be valid without quoting.
+        """
         if not any(layout.delimiter in cell for cell in self.cells):
             return False
         cell_counts = [len(layout.split(line)) for line in self.lines if line.strip()]
@@ -204,7 +211,10 @@ def _try_read_csv(lookahead: Sequence[str], layout: TableLayout) -> tuple[list[_
 
 
 def _has_id_column(lines: Sequence[str], layout: TableLayout) -> bool:
-    """Return whether a column has numbers of one pattern in all lines, as rows do but the lines of a text do not."""
+    """Return whether some column looks like an id in every line, such as "doc17" and "doc18".
+
+    That suggests that the lines are separate rows, and not the lines of one text.
+    """
     split_lines = [layout.split(line) for line in lines if line.strip()]
     for column in zip(*split_lines, strict=False):
         patterns = {re.sub(r"\d+", "0", cell) for cell in column}

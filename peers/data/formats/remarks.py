@@ -1,7 +1,8 @@
-"""Collects the readers' remarks about files that they did read, such as skipped rows, unread fields and guesses.
+"""Collects *remarks*: notices about data files that could be read, but with skipped rows, unused fields or guesses.
 
-The remarks can be worded in two ways. `Remarks.lines` names files and fields, and is only for the data's owner.
-`Remarks.anonymous_lines` has just the totals, because a trainer's warnings pass through the node.
+The readers of all formats count their remarks in one `Remarks` object, which can word them in two ways. `Remarks.lines`
+names files and fields, and is only for the data's owner. `Remarks.anonymous_lines` has just the totals, because a
+trainer's warnings pass through the node, which must learn nothing about the data.
 """
 
 import os
@@ -54,7 +55,7 @@ class Remarks:
 
     def __init__(self, check: Callable[[Any], Iterable[Remark]] = lambda _: ()) -> None:
         self.check = check
-        """Yields remarks on what a model would not learn of a row. See `peers.data.chat.ModelCheck`."""
+        """Returns remarks on the parts of a row that the model would not learn. See `peers.data.chat.ModelCheck`."""
         self._skipped_rows: dict[str, int] = {}
         self._guesses: dict[str, str] = {}
         self.counts: dict[Remark, dict[str, int]] = {}

@@ -1,7 +1,8 @@
 """Reads a data file of any format in `swarm.sovereignty.files.formats`, either as documents of text or as rows.
 
-This module picks the reader for each format. An unreadable row is an error, whose message names the row's location but
-never its content. Only rows without text are skipped.
+A *row* is one object of a JSON file or one line of a table, and each row's text is one document. This module picks the
+reader for each format. An unreadable row is an error, whose message names the row's location but never its content.
+Only rows without text are skipped.
 """
 
 from collections.abc import Collection, Iterator

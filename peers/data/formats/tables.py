@@ -95,6 +95,7 @@ def csv_rows(
             )
 
         row = dict(zip(columns, cells, strict=False))
+        # The `datasets` library writes all cells of a column with mixed types as JSON, so decode those.
         for column, has_mixed_types in json_columns.items():
             if not json_types([row[column]]):
                 continue
@@ -142,7 +143,7 @@ def _find_json_columns(lines: Sequence[str], indices: dict[str, int]) -> dict[st
 
 
 def _may_be_unquoted(header: _Header, header_line: str, name: str) -> bool:
-    """Return whether the table may have been written without quoting. With commas or semicolons, it cannot be."""
+    """Return whether the table may have been written without quoting, which is assumed only with tabs or bars."""
     file_format = format_of(name)
     is_single_column_tsv = (
         header.delimiter == _NO_DELIMITER and file_format is not None and file_format.kind is FileKind.TSV

@@ -1,4 +1,4 @@
-"""Reads files of conversations for packing, and turns their rows into tokens with masks.
+"""Reads files of conversations for packing into token shards, and turns their rows into tokens with loss masks.
 
 Shapes: T tokens of P rows.
 """

@@ -1,9 +1,11 @@
 """Arranges the conversations of some shards into training sequences, each conversation whole and with little padding.
 
-Shards hold conversations of any length, because a corpus is packed before a run's context is known. One that is longer
-than a sequence is cut here, by the same rule as in `peers.data.chat.template`. All conversations are assigned to
-sequences at once, from their lengths alone. Only an index stays in memory, which takes 16 bytes per conversation
-and 8 per sequence.
+Shards, the files of a tokenized corpus, hold conversations of any length, because they are written before a run's
+sequence length is known. One that is longer than a sequence is cut here after its last whole answer that fits, as in
+`peers.data.chat.template`. All conversations are assigned to sequences at once, from their lengths alone. Only an index
+stays in memory, which takes 16 bytes per conversation and 8 per sequence.
+
+A *span* locates a conversation: its offset among the tokens of all shards, and its number of tokens.
 
 Every twentieth conversation of a shard is held out, whatever the peer and the context (`held_out.py`).
 
@@ -140,7 +142,9 @@ def fill_sequences(sizes_C: NDArray[np.int64], capacity: int) -> tuple[NDArray[n
     Returns:
         The conversations' indices [C], sequence after sequence, and the offset in those where each sequence ends [R].
     """
-    # The conversations of each size are used up from both ends: in order from the first, and for gaps from the last.
+    # `by_size_C` lists the conversations grouped by size, and in their original order within each group. The main loop
+    # uses a group up from its front, and gaps are filled from its back. So once a size's unused count is 0, all of its
+    # conversations that the loop has yet to reach have already filled gaps.
     by_size_C = np.argsort(sizes_C, kind="stable")
     counts_by_size = np.bincount(sizes_C)
     unused_counts: list[int] = counts_by_size.tolist()
@@ -178,7 +182,7 @@ def fill_sequences(sizes_C: NDArray[np.int64], capacity: int) -> tuple[NDArray[n
 
 
 def _cut_length(is_target_T: NDArray[np.bool_]) -> tuple[int, Cause]:
-    """Return how many tokens of a long conversation to keep, and why.
+    """Return how many tokens of a long conversation to keep, and why. It keeps none if the prompt alone is too long.
 
     Args:
         is_target_T: the mask of its beginning, which is one token longer than a sequence can hold.

@@ -1,7 +1,8 @@
 """Decides which part of a shard is held out from training, and finds the held-out documents that have a duplicate.
 
-A duplicate may be trained on, so such a document is marked and never scored. The marks are stored in each shard's
-index, because a peer may have only a few shards of a corpus.
+A *shard* is a file of tokens with an index of its documents. Held-out text is used only to measure the loss, which is
+called *scoring* it. If a held-out document has a duplicate, the model may have trained on that, so the document is
+marked and never scored. The marks are stored in each shard's index, because a peer may have only a few shards.
 
 Shapes: S shards; D documents of one shard; K different documents that may be held out.
 """
@@ -36,6 +37,7 @@ def count_held_out_tokens(sizes_S: NDArray[np.int64], length: int) -> NDArray[np
 def held_out_conversations(count: int) -> NDArray[np.bool_]:
     """Return whether each of a shard's conversations is held out. They are evenly spread, as files are often sorted."""
     held_count = min(_MAX_CONVERSATIONS, count // _CONVERSATION_RATIO)
+    # Cut the conversations into `held_count` equal groups, and take the last of each: 19 and 39 if there are 40.
     indices = np.arange(1, held_count + 1) * count // max(1, held_count) - 1
     is_held_D = np.zeros(count, np.bool_)
     is_held_D[indices] = True
@@ -57,6 +59,7 @@ def find_duplicated(paths: Sequence[Path], full_tokens: int) -> Iterator[NDArray
     if len(hashes_K):
         for shard in map(Shard, paths):
             hashes_D = _hash_documents(shard, np.arange(len(shard.ends_D)))
+            # Look each hash up in the sorted candidates. The modulo keeps a hash beyond the last one within the array.
             slots_D = np.searchsorted(hashes_K, hashes_D) % len(hashes_K)
             is_candidate_D = hashes_K[slots_D] == hashes_D
             np.add.at(counts_K, slots_D[is_candidate_D], 1)

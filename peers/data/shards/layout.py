@@ -1,21 +1,27 @@
 """Reads and writes one shard in Megatron's layout: NAME.tokens.bin has the tokens, and NAME.tokens.idx is their index.
 
-The index is little-endian:
+A *shard* is one part of a tokenized corpus. Its index is little-endian:
 
     9 bytes        magic
     8 bytes        version
     1 byte         code of the tokens' type
     8 bytes        number of sequences S
-    8 bytes        number of entries in the document index D
+    8 bytes        number of entries in the document index E
     S x int32      lengths of the sequences
     S x int64      their offsets in the file of tokens, in bytes
-    D x int64      document index: the first sequence of each document, and finally S
+    E x int64      document index: the first sequence of each document, and finally S
 
-We write each document as one sequence, so D is normally S + 1. However, a held-out document that has a duplicate in the
-corpus (`held_out.py`) is marked by listing it twice in the document index. Other programs see an empty document there.
+We write each document as one sequence, so three documents have the document index [0, 1, 2, 3].
 
-A shard of conversations has tokens of a type that Megatron lacks: uint32, whose top bit marks a token that is no target
-(`peers.data.masks`). Programs that know nothing of masks therefore refuse it, instead of training on the prompts.
+The format has no place for flags, but we need one. A document that is held out for evaluation must not be scored if the
+corpus has a copy of it, which may be trained on (`held_out.py`). Such a document is *marked* by listing it twice, so
+[0, 1, 1, 2, 3] marks document 1. Other programs just see an extra, empty document.
+
+A shard of conversations has tokens of a type that Megatron lacks: uint32, whose top bit is set if the model should not
+learn to predict the token (`peers.data.masks`). Programs that know nothing of these masks therefore refuse the shard,
+instead of training on the prompts.
+
+Shapes: T tokens, S sequences and D documents of the shard; E entries of its document index.
 """
 
 import os
@@ -42,7 +48,7 @@ INDEX_SUFFIX = ".tokens.idx"
 _MAGIC = b"MMIDIDX\x00\x00"
 _HEADER = struct.Struct("<9sQBQQ")
 _ENTRY_COUNT = struct.Struct("<Q")
-"""The header's last field, D."""
+"""The header's last field, E."""
 _VERSION = 1
 _LENGTH_BYTES = 4
 _OFFSET_BYTES = 8
@@ -67,7 +73,10 @@ def can_resume(path: Path, kind: TokenType, tokens: int, documents: int) -> bool
 
 
 def _unfinished_sizes(kind: TokenType, tokens: int, documents: int) -> tuple[int, int]:
-    """Return the sizes of an unfinished shard's two files. Its index has only space for the header, and the lengths."""
+    """Return the bytes in an unfinished shard's file of tokens and in its index, given these two counts.
+
+    Until `ShardWriter.close`, the index consists of a blank header followed by the documents' lengths.
+    """
     return tokens * np.dtype(kind).itemsize, _HEADER.size + _LENGTH_BYTES * documents
 
 
@@ -79,7 +88,10 @@ class ShardWriter:
     """Writes the two files of one shard, which are valid only after `close`. All methods may raise OSError."""
 
     def __init__(self, path: Path, kind: TokenType, tokens: int = 0, documents: int = 0) -> None:
-        """Open the shard at `path`, which has no suffix, and keep this many of its earlier tokens and documents."""
+        """Open the shard at `path`, which has no suffix.
+
+        To resume an unfinished shard, pass the numbers of `tokens` and `documents` to keep. The rest is cut off.
+        """
         for file, size in zip(files_of(path), _unfinished_sizes(kind, tokens, documents), strict=True):
             file.touch()
             os.truncate(file, size)
@@ -92,11 +104,13 @@ class ShardWriter:
         self.documents = documents
 
     def add(self, tokens: NDArray[np.integer], *, ends_document: bool) -> None:
-        """Append tokens to the current document."""
+        """Append tokens to the current document, and end it after them if `ends_document` is set."""
         self.extend(tokens, np.array([len(tokens)] if ends_document else [], np.int64))
 
     def extend(self, tokens: NDArray[np.integer], ends_D: NDArray[np.int64]) -> None:
         """Append tokens, within which documents end at the offsets `ends_D`. Empty documents are dropped."""
+        # `ends_D` counts from the first new token, so shift it to count from the start of the shard. The first
+        # document may have begun in an earlier call, and tokens after the last end belong to one that is still open.
         lengths_D = np.diff(ends_D + self.tokens, prepend=self._last_document_end)
         lengths_D = lengths_D[lengths_D > 0]
         self._tokens_file.write(tokens.astype(self._kind).tobytes())
@@ -136,8 +150,14 @@ class ShardWriter:
 
 
 def mark_copied(path: Path, sequences: int, documents: NDArray[np.int64]) -> None:
-    """Rewrite a finished shard's document index so that exactly these documents are marked. Raises OSError."""
+    """Rewrite a finished shard's document index so that it marks the documents that have a copy. Raises OSError.
+
+    Args:
+        sequences: the number of sequences in the shard, which is also its number of documents.
+        documents: the indices of the documents to mark. Earlier marks are removed.
+    """
     _, index_path = files_of(path)
+    # Insert each marked index next to itself: [0, 1, 2, 3] with document 1 becomes [0, 1, 1, 2, 3].
     entries = np.insert(np.arange(sequences + 1, dtype=np.int64), documents, documents)
     with index_path.open("r+b") as file:
         file.seek(_document_index_offset(sequences))
@@ -204,7 +224,7 @@ def _open_shard(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[n
             raise DataError(f"{index} is torn: {index_bytes:,} bytes are not what {sequences:,} documents take")
         lengths_S = np.frombuffer(file.read(_LENGTH_BYTES * sequences), np.int32)
         offsets_S = np.frombuffer(file.read(_OFFSET_BYTES * sequences), np.int64)
-        first_sequences_D = np.frombuffer(file.read(_ENTRY_BYTES * entries), np.int64)
+        first_sequences_E = np.frombuffer(file.read(_ENTRY_BYTES * entries), np.int64)
 
     token_bytes = np.dtype(kind).itemsize
     ends_S = np.cumsum(lengths_S, dtype=np.int64)
@@ -213,15 +233,18 @@ def _open_shard(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[n
         raise DataError(f"{data} is torn: it has {data_bytes:,} bytes, and its index says {tokens * token_bytes:,}")
     if not np.array_equal(offsets_S, (ends_S - lengths_S) * token_bytes):
         raise DataError(f"{index}: the documents do not follow each other")
-    is_out_of_range = (first_sequences_D < 0).any() or (first_sequences_D > sequences).any()
-    if is_out_of_range or (np.diff(first_sequences_D) < 0).any():
+    is_out_of_range = (first_sequences_E < 0).any() or (first_sequences_E > sequences).any()
+    if is_out_of_range or (np.diff(first_sequences_E) < 0).any():
         raise DataError(f"{index}: the documents' places make no sense")
 
-    # Files that other programs wrote may have several sequences in a document.
+    # Turn the document index into *borders*, the token offsets between documents. This also works for files of other
+    # programs, which may have several sequences in a document. With lengths [5, 3, 4] and the index [0, 1, 1, 2, 3]:
+    #     borders               [0, 5, 8, 12]
+    #     times_listed          [1, 2, 1, 1]     the marked document begins at 5,
+    #     ends_marked_document  [F, F, T, F]     so it ends at the next border, 8
     sequence_borders = np.concatenate([[0], ends_S])
-    borders, times_listed = np.unique(sequence_borders[first_sequences_D], return_counts=True)
-    # A border that is listed twice marks the document that begins there, and thus ends at the next border.
+    borders, times_listed = np.unique(sequence_borders[first_sequences_E], return_counts=True)
     ends_marked_document = np.roll(times_listed > 1, 1)
-    is_end = borders > 0
+    is_end = borders > 0  # every border but the shard's start ends a document
     tokens_T = np.memmap(data, kind, "r") if tokens else np.zeros(0, kind)
     return tokens_T, borders[is_end], ends_marked_document[is_end]

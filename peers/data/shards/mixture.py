@@ -1,6 +1,10 @@
 """Mixes a run's corpora by their shares, sequence by sequence, so that every peer trains on the same mixture.
 
-Each corpus is a `ProvidedText`, which reads the shards that the node downloads for it.
+A corpus's *share* is the fraction of the training sequences that come from it. Each corpus is a `ProvidedText`, which
+reads the shards (files of tokens) that the node downloads for it. The node *offers* shards, and states the shares,
+through files in the trainer's scratch folder.
+
+Shapes: B sequences of L tokens each plus the one to predict; H held-out sequences, of which h are from one corpus.
 """
 
 from collections import deque
@@ -35,6 +39,7 @@ class Mixture:
         self.starts = deque[SequenceStart | None](maxlen=_MAX_STARTS)
         """The starts of the recently drawn sequences, for spot checks."""
         self._corpus_in = cache(partial(ProvidedText, training=training, seed=seed, starts=self.starts))
+        """Returns the reader for a corpus's folder, and always the same one, so that it survives a change of shares."""
         self._shares = self._read_shares()
 
     @property
@@ -43,7 +48,10 @@ class Mixture:
         return [sentence for corpus in self._shares for sentence in corpus.sentences]
 
     def await_first(self, end: TrainerEnd) -> Path:
-        """Wait for a shard of every corpus, and return the folder of one. Raises NetworkError or DataError."""
+        """Wait for a shard of every corpus, and return the folder of one. Raises NetworkError or DataError.
+
+        `end` is the trainer's end of its connection to the node, which shows if the node ends in the meantime.
+        """
         folders = [corpus.await_first(end) for corpus in self._shares]
         for folder in folders:
             if folder is not None:

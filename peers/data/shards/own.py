@@ -1,7 +1,8 @@
 """Packs a member's own text into shards once, and keeps this copy outside the state folder, where the node cannot read.
 
-The copy stays under the labels of its text, and only its owner can read it. If the text, its policy or the run's
-tokenizer changes, the peer erases the copy and packs it again.
+*Packing* tokenizes the text, and writes the tokens into files called *shards*. The same data policy applies to the copy
+as to the text, and only its owner can read it. If the text, its policy or the run's tokenizer changes, the peer erases
+the copy and packs it again.
 """
 
 import os

@@ -1,6 +1,7 @@
 """Implements `tapestry corpus pack`, which turns documents into shards of tokens and can resume after an interruption.
 
-The corpus grows in a hidden folder beside its destination, together with a journal of positions. A position is written
+A *shard* is a file of tokens with an index of its documents. The corpus grows in a hidden folder beside its
+destination, together with a *journal* of the positions in the input that packing has reached. A position is written
 only after the tokens before it are on the disk. It therefore survives SIGKILL or a power cut, and stays valid as long
 as the input before it is unchanged.
 """
@@ -323,7 +324,10 @@ def _resume_or_begin(
 
 
 class _ProgressTracker:
-    """Shows the progress of packing, and stores each position together with the remarks on finished files."""
+    """Shows the progress of packing, and stores each position together with the notices about finished files.
+
+    These *remarks*, such as the number of skipped rows, must survive an interruption to appear in the final report.
+    """
 
     def __init__(
         self, packing: Packing, start: PackPosition, reporter: PackReporter, store: Callable[[PackPosition], None]

@@ -1,7 +1,9 @@
-"""Cuts the text that is to be packed into pieces of limited size.
+"""Cuts the text that is to be tokenized into pieces of limited size.
 
 A piece is the unit of work for one core, so a single huge document uses all cores, and needs no more memory than many
-small ones. The cuts depend on the text alone, which lets interrupted packing resume after a number of pieces.
+small ones. The cuts depend on the text alone, so an interrupted command can resume by skipping a number of pieces.
+
+A plain text file is one document, unless it contains the tokenizer's *separator*, a string such as "<|endoftext|>".
 """
 
 import os
@@ -17,7 +19,7 @@ from peers.data.text import read_errors
 from swarm.sovereignty.files.formats import FileKind, format_of
 
 END = "<|endoftext|>"
-"""The usual separator of documents in plain text, and the boundary of a new tokenizer."""
+"""The usual separator of documents in plain text. A newly trained tokenizer also ends its documents with this token."""
 PIECE_BYTES = 2**15
 _CUT_PATTERNS = (
     re.compile(rb"(?s).*\S(?= \S)"),  # before a single space

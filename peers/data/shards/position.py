@@ -1,6 +1,7 @@
 """Describes how far packing has come, in enough detail to resume there and to report what became of the text.
 
-These types are stored in the journal of `pack.py`.
+*Packing* tokenizes text files and writes the tokens into shards, of which one is *open* for writing at a time.
+`pack.py` stores these types in its journal, the file from which an interrupted command resumes.
 """
 
 from collections import Counter
@@ -24,7 +25,7 @@ class PackTally(msgspec.Struct, frozen=True, kw_only=True):
     separators: int = 0
     """How often the tokenizer's separator has ended a document in a plain text file."""
     idle_ends: int = 0
-    """How often `END` has appeared in a plain text file without effect, because the separator is another string."""
+    """How often the usual end-of-text string `END` has stayed plain text, because this tokenizer uses another one."""
     conversations: dict[str, int] = msgspec.field(default_factory=dict[str, int])
     """The conversations that were skipped or cut, by `peers.data.chat.Cause`."""
     unscored: int = 0

@@ -1,10 +1,17 @@
 """Feeds the built-in trainer from a run's shared corpus, whose shards the node downloads a few at a time.
 
-The node and the trainer communicate through files in the scratch folder (`swarm.corpora.mailbox`). The node offers
-*turns*, each of which is one shard in one epoch, and the trainer notes which of them it has read.
+A *shard* is one file of the corpus's tokens. The node and the trainer communicate through files in the scratch
+folder, the *mailbox* (`swarm.corpora.mailbox`). The node offers *turns*, each of which is one downloaded shard to be
+read in one epoch, and the trainer notes which of them it has read.
 
-The trainer reads its assigned *portions* of the corpus (`swarm.corpora.shares`) one after the other, but never waits
-for them. While it has none, it reads spare shards in its own order, and without those it repeats the last shards.
+The trainer never waits for a download once it has begun. It reads the first of these that is available:
+
+1. A *portion*: a range of the sequences of some shards that is assigned to this peer, so that peers do not train on the
+   same text (`swarm.corpora.shares`). All peers shuffle these shards alike.
+2. *Spare* shards, which are offered without a portion. The trainer reads them whole, in its own order.
+3. A *repeat* of the shards that it read last.
+
+Shapes: B sequences of L tokens each plus the one to predict; H held-out sequences.
 """
 
 from collections import deque
@@ -100,6 +107,9 @@ class ProvidedText:
     def await_first(self, end: TrainerEnd) -> Path | None:
         """Wait for the first shard, and return the folder of its corpus, or None if the run withdraws the text.
 
+        Args:
+            end: the trainer's end of its connection to the node.
+
         Raises:
             NetworkError: the node ended before there was any text.
         """
@@ -167,7 +177,10 @@ class ProvidedText:
         return self._held_out_of([shard_path(Path(path))] if path else [])
 
     def keep(self, sequences: int) -> None:
-        """Store the sampler's position, and not `sequences`. A restart thus skips batches that were read ahead."""
+        """Store the position for a restart.
+
+        The argument is ignored in favour of the sampler's own count, so a restart skips batches that were read ahead.
+        """
         current = self._current  # read it once, because another thread may replace it
         if current is not None:
             position, sampler = current
@@ -219,7 +232,8 @@ class ProvidedText:
         if not self.sentences:
             self.sentences = [f"in shards of the run's text: {sentence}" for sentence in sampler.sentences]
 
-        # A portion is a range of the shuffled sequences. Other shards are read completely.
+        # A portion is the range from `start` to `stop` out of the shards' `tokens`, which is scaled here to a range of
+        # the shuffled sequences. Other shards are read completely.
         text_id = " ".join(f"{turn.epoch} {turn.shard[0]} {turn.shard[1]}" for turn in turns)
         start = 0
         stop = sampler.count
@@ -275,6 +289,8 @@ class ProvidedText:
 
     def _note_finished(self, turns: Sequence[Turn]) -> None:
         """Tell the node that these turns, which are all of one portion or epoch, have been read."""
+        # In the progress, `portions` lists the finished shards of portions, `done` has the finished spare shards of
+        # `epoch`, and `now` has the shards that are in use.
         trained = self._trained
         shards = tuple(turn.shard for turn in turns)
         epoch = turns[0].epoch

@@ -1,15 +1,16 @@
 """Draws training batches from packed shards, with every token once per epoch and in an order that depends on the seed.
 
-The shards of plain text are treated as one long stream of tokens. Each epoch cuts the stream into sequences and
-shuffles them. The seed and the epoch decide both the offset of the first cut and the order, so different peers get
-different sequences. A restart needs only the number of sequences that were drawn before.
+A *shard* is a file of tokens with an index of its documents. The shards of plain text are treated as one long stream of
+tokens. Each epoch cuts the stream into sequences and shuffles them. The seed and the epoch decide both the offset of
+the first cut and the order, so different peers get different sequences. A restart needs only the number of sequences
+that were drawn before.
 
 The last sequences of each long shard are held out. No peer trains on them, and those of their documents that have no
 duplicate are scored (`held_out.py`).
 
 Shards of conversations are not part of the stream. Their sequences (`conversations.py`) are shuffled with the others.
 
-Shapes: S shards; B sequences of L tokens each plus the one to predict; H sequences are held out.
+Shapes: S shards; D documents of a shard; B sequences of L tokens each plus the one to predict; H held-out sequences.
 """
 
 import math
@@ -146,11 +147,18 @@ class PackedSampler:
         shard = Shard(text_shard.path)
         start = text_shard.training_tokens
         tokens = self._read(text_shard, start, text_shard.held_out_tokens)
+        # Count each document's tokens after `start`, which gives 0 for those that end earlier. Then spread the
+        # documents' flags over these tokens, and drop the flagged ones.
         held_out_lengths_D = np.diff(shard.ends_D.clip(start), prepend=start)
         return tokens[~np.repeat(shard.has_copy_D, held_out_lengths_D)]
 
     def _locate(self, numbers_B: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Return [B, 2]: each sequence's index before shuffling, and its epoch's first cut. A batch may span epochs."""
+        """Find the sequences that are drawn as number `numbers_B`, counted over all epochs.
+
+        Returns:
+            [B, 2]: each sequence's index before shuffling, and the offset at which its epoch's first sequence begins.
+            The offsets can differ, because a batch may span two epochs.
+        """
         epochs_B, within_epoch_B = np.divmod(numbers_B, self.count)
         locations_B2 = np.empty((len(numbers_B), 2), np.int64)
         for epoch in np.unique(epochs_B):

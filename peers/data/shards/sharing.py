@@ -1,6 +1,9 @@
 """Prepares a corpus to be shared with a run: checks that its text may be passed on, and lists its files.
 
 The charter names a shared corpus by the digest of that list, so peers can verify every file that they download.
+
+Two types are called `Corpus` here. The plain one describes a folder of packed text and is read from the manifest file
+in that folder, while `manifest.Corpus` is the corpus's entry in the charter.
 """
 
 from collections.abc import Callable, Sequence
@@ -116,11 +119,12 @@ def sharing_obstacles(
             sentence = f"{source.name} is under {source.licence}, and the charter accepts {', '.join(accepted)}"
             problems[sentence] = Reason.LICENCE_NOT_ACCEPTED
 
+    # Every peer downloads shared text, so it cannot also be protected by privacy measures or a sandbox.
     unenforceable = "which nobody can demand of text that everybody has"
     for dataset in datasets:
         if Use.SHARED_BASE not in dataset.uses:
             problems[f"{dataset.name} is not for {Use.SHARED_BASE}"] = Reason.PURPOSE_MISMATCH
-        if dataset.privacy is not Privacy.LICENCE:
+        if dataset.privacy is not Privacy.LICENCE:  # the lowest tier, which asks only for licence checks
             problems[f'{dataset.name} has privacy = "{dataset.privacy}", {unenforceable}'] = Reason.PRIVACY_MISSING
     if isolation != NONE:
         problems[f'{POLICY_NAME} demands isolation = "{isolation}", {unenforceable}'] = Reason.ISOLATION_TOO_LOW

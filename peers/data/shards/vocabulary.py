@@ -27,10 +27,10 @@ _TYPICAL_BYTES_PER_TOKEN = 4
 _KNOWN_END_TOKENS = (END, "</s>", "<eos>", "<|end_of_text|>", "<|im_end|>")
 _CHUNK_BYTES = 4_096
 _MAX_FILES_ALL_SAMPLED = 1_024
-"""With up to this many files, each gives at least one chunk. With more, the small ones take turns."""
+"""With up to this many files, each gives at least one chunk. With more, only some of the small ones are sampled."""
 _MIN_DIFFERENT_BYTES = 1_500_000
 _MAX_DIFFERENT_BYTES = 6_000_000
-"""Between these limits, distinct words may make up a quarter of the sample, so that little text trains quickly."""
+"""The limit on the bytes of the sample's distinct words is a quarter of its size, but between these two values."""
 
 
 def require_size(size: int | None, tokenizer: Path | None) -> None:

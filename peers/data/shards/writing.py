@@ -1,8 +1,11 @@
-"""Tokenizes text and writes it as the shards of a corpus, with its manifest and its policy.
+"""Tokenizes text and writes it as the shards of a corpus, with its manifest and its policy. This is called *packing*.
 
-The input is read in pieces (`pieces.py`), which are grouped into batches. A conversation is always a single piece.
-One thread reads and writes, while the tokenizer encodes two batches at a time on all cores. Batches are written in the
-order of the text, so the shards do not depend on the number of cores.
+A *shard* is a file of tokens with an index of its documents. The *manifest* lists the shards, and the *policy* gives
+each data set a label that says how it may be used.
+
+The input is read in *pieces* (`pieces.py`), which are documents or parts of long ones, and these are grouped into
+batches. A conversation is always a single piece. One thread reads and writes, while the tokenizer encodes two batches
+at a time on all cores. Batches are written in the text's order, so the shards do not depend on the number of cores.
 
 Every shard holds text of a single data set, so that every token's label is known. Conversations have shards of their
 own.
@@ -57,7 +60,7 @@ _CONCURRENT_BATCHES = 2
 
 @dataclass(frozen=True)
 class Packing:
-    """A packing job: the input files, the encoding to apply, and the collectors of remarks."""
+    """A packing job: the input files, the encoding to apply, and the counters for notices about the data."""
 
     files: Sequence[TextFile]
     """The input, in the order of `sort_by_dataset`."""
@@ -345,7 +348,10 @@ def _encode_text(pieces: Sequence[DocumentPart], encoding: Encoding) -> _Encoded
 
 
 def _cut_at_limit(encoded: _EncodedBatch, max_tokens: int, kind: TokenType, boundary: int) -> _EncodedBatch:
-    """Return the pieces of a batch up to the one that reaches `max_tokens`. The batch's arrays are changed in place."""
+    """Return the pieces of a batch up to the one that reaches `max_tokens`. The batch's arrays are changed in place.
+
+    `boundary` is the token that ends a document. `tokens_T` keeps its length, since `ends_P` decides what is written.
+    """
     last = int(np.searchsorted(encoded.ends_P, max_tokens))
     ends_P = encoded.ends_P[: last + 1]
     closes_P = encoded.closes_P[: last + 1]
@@ -386,6 +392,7 @@ class _Shards:
         while start < ends_P[-1]:
             if self._writer is None:
                 self._writer = self._open_writer(0, 0)
+            # Write the pieces up to and including the one that fills the shard, or else all that remain.
             free_tokens = SHARD_TOKENS - self._writer.tokens
             filling_piece = int(np.searchsorted(ends_P, start + free_tokens))
             stop_piece = min(len(ends_P), filling_piece + 1)

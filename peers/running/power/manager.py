@@ -1,8 +1,16 @@
 """Connects a running peer to the machine's power management.
 
-While the peer works, the machine does not sleep for lack of input. When the machine is about to sleep or shut down all
-the same, the peer leaves the run and ends its trainer, because CUDA often stays broken after a suspend that finds it in
-use. All of this runs in daemon threads, so a desktop that does not answer never holds up the peer.
+While the peer works, the machine does not sleep for lack of input. If it is about to sleep or shut down anyway,
+the peer leaves the run and ends its trainer, because CUDA often stays broken after a suspend that finds it in use.
+
+A suspend or a shutdown is called a *transition*. On Linux it is handled in these steps:
+
+1. systemd-logind announces it, and then waits for a few seconds while we hold a delay lock (`logind.py`).
+2. `PowerManager` sets its `reason`, and shortens the time that the peer may take to stop.
+3. `run.Schedule`, the loop that starts and stops the peer, polls `reason` and stops the peer.
+4. Once the peer has ended, or has taken too long, the lock is released and the machine goes ahead.
+
+The waiting happens in daemon threads, so a desktop that does not answer never holds up the peer.
 """
 
 import os
@@ -26,20 +34,30 @@ _JOIN_LIMIT_S = 1.0
 class Stoppable(Protocol):
     """The part of `supervisor.Peer` that this module uses."""
 
-    def limit_stop(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None: ...
+    def limit_stop(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
+        """Set the timeouts after which a stopping peer's trainer and node are killed. This does not stop the peer."""
+        ...
 
 
 class PowerManager:
-    """Keep the machine awake for a peer, and tells the peer's schedule when the machine suspends or shuts down.
+    """Keeps the machine awake for a peer, and reports when the machine suspends or shuts down.
 
-    The caller runs each peer inside `attending`, does all that inside `watching`, and idles while there is a `reason`.
+    Use it like this:
+
+        with power.watching():               # for the whole session
+            while ...:
+                ...                          # wait until `power.reason` is empty
+                with power.attending(peer):  # for as long as one peer runs
+                    peer.run()               # another thread stops it when `power.reason` is set
     """
 
     def __init__(self, warn: Callable[[Iterable[str]], None] = lambda _: None, hours: Hours | None = None) -> None:
+        """`warn` shows lines of advice to the user. `hours` is the daily span of `--hours`, used only for advice."""
         self._warn = warn
         self._hours = hours
         self._warned: set[str] = set()
         self._changed = threading.Condition()
+        """Guards the next two attributes, and wakes the thread that waits for the peer to end."""
         self._peer: Stoppable | None = None
         self._transition: Transition | None = None
 
@@ -51,7 +69,7 @@ class PowerManager:
 
     @property
     def trainer_limit_on_stop_s(self) -> float | None:
-        """The time that a trainer gets after a signal to stop; None lets it finish its step.
+        """The seconds before the trainer is killed when the peer is told to stop, or None to let it finish its step.
 
         macOS announces a shutdown only by the SIGTERM that also ends a service, and then does not wait for long.
         """
@@ -98,7 +116,8 @@ class PowerManager:
                 done.wait()
 
     def _advise_on_sleep(self) -> None:
-        if self._transition is None:  # a shutdown ends the desktop first
+        # A shutdown closes the desktop session, which then cannot keep the machine awake. That needs no warning.
+        if self._transition is None:
             self._warn_once(advice.cannot_stay_awake())
 
     def _warn_once(self, lines: Iterable[str]) -> None:
@@ -113,7 +132,11 @@ class PowerManager:
             self._changed.notify_all()
 
     def _set_transition(self, transition: Transition | None) -> None:
-        """Note a transition or its end. Block until the peer has ended, or has delayed the transition long enough."""
+        """Note that a transition begins, or with None, that it is over.
+
+        The logind thread calls this, and delays the transition until it returns. So it blocks until the peer has ended,
+        but for no longer than the transition's `delay_s`.
+        """
         with self._changed:
             self._transition = transition
             self._limit_stop()
@@ -121,7 +144,8 @@ class PowerManager:
                 self._changed.wait_for(lambda: self._peer is None, transition.delay_s)
 
     def _limit_stop(self) -> None:
-        # The schedule stops the peer when it sees the reason to idle. The peer may also be stopping already.
+        """Shorten the peer's timeouts if there are both a peer and a transition, whichever came first."""
+        # Stopping the peer is left to `run.Schedule`, which does so when it sees `reason`.
         if self._peer is not None and self._transition is not None:
             self._peer.limit_stop(TRAINER_LIMIT_S, self._transition.node_limit_s)
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Transition:
-    """A suspend or a shutdown."""
+    """A suspend or a shutdown, with the names that systemd-logind has for it on D-Bus."""
 
     lock: str
     """logind's name for the inhibitor lock."""
@@ -18,7 +18,7 @@ class Transition:
     delay_s: float
     """The longest time for which the peer delays it. logind has its own limit, by default five seconds."""
     node_limit_s: float | None
-    """The time after which the node is killed. None lets it finish its hand-over."""
+    """The time after which the node is killed. None lets it finish handing its vote over to other peers."""
 
 
 # A node that is frozen in the middle of its hand-over finishes it after the resume.
