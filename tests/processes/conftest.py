@@ -1,4 +1,4 @@
-"""Fixtures: the papers of a run (once per session), its bootstrap node, and a crew of three running peers."""
+"""Fixtures for process tests: a run's credentials, its bootstrap node, and a fleet of three running peers."""
 
 import json
 import random
@@ -17,7 +17,7 @@ LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 
 
 def free_port() -> int:
-    """A port below those that the kernel hands out: tests beside this one do not get it while its server is down."""
+    """Return a free port below the ephemeral range, so that no parallel test takes it while its server is down."""
     while True:
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("127.0.0.1", random.SystemRandom().randrange(10_000, 30_000)))

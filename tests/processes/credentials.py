@@ -1,4 +1,4 @@
-"""Documents of a small run, made once: keys, a signed charter with its state 0, passports, labelled folders of text."""
+"""Builds what a small run needs: keys, a signed charter, initial weights, passports and labelled folders of text."""
 
 import json
 import random
@@ -124,7 +124,7 @@ class Credentials:
         return path
 
     def of(self, name: str) -> PeerCredentials:
-        """A peer's papers; dee belongs to ada and is not a genesis peer."""
+        """Return a peer's credentials. The peer dee belongs to the member ada, and is not a genesis peer."""
         plain = self.volunteer(name)
         return replace(plain, passport=self.passport(name, self.folder / f"{name}.passport"))
 

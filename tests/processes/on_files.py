@@ -1,4 +1,4 @@
-"""Puts the vectors of a small peer into files, and sees that they lie there."""
+"""Helpers that make a small peer keep its vectors in files, and check that it does."""
 
 from contextlib import suppress
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`tapestry` commands as processes of their own, watched through output, events, ledgers and /proc."""
+"""Helpers that run `tapestry` commands as processes, and observe their output, events, ledgers and /proc entries."""
 
 import json
 import os
@@ -251,7 +251,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def command_line(pid: int) -> str:
-    """The words of a process; empty if it has ended."""
+    """Return the command line of a process, or an empty string if it has ended."""
     with suppress(*_HAS_ENDED):
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()
     return ""

@@ -1,4 +1,4 @@
-"""`tapestry admit`: a member lets in a peer that waits at the door, and no file is sent."""
+"""Tests `tapestry admit`, with which a member admits a waiting peer without sending it any file."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.processes.credentials import write_data
 from tests.processes.processes import STAND_IN, Peer, tapestry, wait_for
 
 
-def test_a_member_lets_a_waiting_peer_in(shared_fleet: Fleet, tmp_path: Path) -> None:
+def test_member_admits_a_waiting_peer(shared_fleet: Fleet, tmp_path: Path) -> None:
     fleet = shared_fleet
     for name in ("ada", "bo"):
         fleet.start(name)

@@ -1,4 +1,4 @@
-"""Four built-in trainers on a run's own text audit each other."""
+"""Tests that four built-in trainers on a run's own text make spot checks of each other."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -25,7 +25,7 @@ def audited_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:
 
 
 @pytest.mark.timeout(900)
-def test_a_trainer_audits_the_others_for_the_server(tmp_path: Path) -> None:
+def test_trainer_spot_checks_the_others_for_the_server(tmp_path: Path) -> None:
     with ExitStack() as stack:
         server, *pcs = audited_run(tmp_path, stack, "\n".join(reference_pages()))
         for pc in pcs:

@@ -1,4 +1,4 @@
-"""Three real peers: an observer beside them, and peers that were away and come back."""
+"""Tests three real peers with an observer, and peers that come back after being stopped or killed."""
 
 import os
 import re
@@ -25,7 +25,7 @@ from tests.processes.processes import (
 )
 
 
-def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(fleet: Fleet, tmp_path: Path) -> None:
+def test_observer_sees_verified_rounds_without_being_a_peer(fleet: Fleet, tmp_path: Path) -> None:
     credentials = observer_credentials(fleet.credentials, tmp_path)
     shown = Dashboard(fleet.bootstrap.start(), *credentials.words())
     try:
@@ -49,7 +49,7 @@ def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(fleet: Fleet, t
         shown.close()
 
 
-def test_a_stopped_node_catches_up_and_the_others_go_on(fleet: Fleet) -> None:
+def test_stopped_node_catches_up_while_the_others_continue(fleet: Fleet) -> None:
     node = fleet["cy"].child("swarm.node")
     os.kill(node, signal.SIGSTOP)
     try:
@@ -67,7 +67,7 @@ def test_a_stopped_node_catches_up_and_the_others_go_on(fleet: Fleet) -> None:
     assert all(len(each) == 1 for each in digests.values()), digests
 
 
-def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_met(fleet: Fleet) -> None:
+def test_killed_peer_rejoins_through_known_peers_when_the_bootstrap_node_is_dead(fleet: Fleet) -> None:
     """One checkpoint is torn, too. The one before it, and the results since, lead to the same round."""
     dead = fleet.bootstrap.start()
     peer = fleet["cy"]
@@ -96,7 +96,7 @@ def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_
     peer.wait_for(events.RoundCommitted, lambda event: identity in event.contributors)
 
 
-def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_resumes(fleet: Fleet) -> None:
+def test_killing_the_supervisor_ends_all_children_and_the_same_command_resumes(fleet: Fleet) -> None:
     peer = fleet["cy"]
     family = descendants(peer.pid)
     assert all(any(part in command_line(pid) for pid in family) for part in PARTS)

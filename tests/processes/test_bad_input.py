@@ -1,4 +1,4 @@
-"""Mistakes of a user, really typed: one line on stderr, the right exit code, nothing overwritten."""
+"""Tests that users' mistakes give one line on stderr and the right exit code, and overwrite nothing."""
 
 import fcntl
 import json
@@ -98,12 +98,14 @@ def peer(words: dict[str, object], **changes: object) -> list[object]:
     ],
     ids=lambda value: str(value) if isinstance(value, dict) else "",
 )
-def test_wrong_usage_of_peer(peer_words: dict[str, object], changes: dict[str, object], cause: str) -> None:
+def test_wrong_usage_of_peer_is_refused_before_anything_starts(
+    peer_words: dict[str, object], changes: dict[str, object], cause: str
+) -> None:
     assert cause in refused_at_once(WRONG_USAGE, *peer(peer_words, **changes), run=in_process)
     assert not Path(str(peer_words["--state"])).exists()
 
 
-def test_data_that_cannot_be_used(peer_words: dict[str, object], tmp_path: Path) -> None:
+def test_unusable_data_is_refused(peer_words: dict[str, object], tmp_path: Path) -> None:
     assert "provides no text of its own: give --data" in refused(FAILED, *peer(peer_words, data=None))
     folder = tmp_path / "data"
     folder.mkdir()
@@ -118,7 +120,7 @@ def test_data_that_cannot_be_used(peer_words: dict[str, object], tmp_path: Path)
     refused_at_once(FAILED, *peer(peer_words, data=folder))
 
 
-def test_identity_files_that_cannot_be_used(peer_words: dict[str, object], tmp_path: Path) -> None:
+def test_unusable_identity_files_are_refused(peer_words: dict[str, object], tmp_path: Path) -> None:
     key = tmp_path / "key"
     key.write_bytes(b"garbage")
     key.chmod(0o600)
@@ -132,21 +134,21 @@ def test_identity_files_that_cannot_be_used(peer_words: dict[str, object], tmp_p
 
 
 @pytest.mark.parametrize("words", [("weave",), ("peer", "--weave"), ("bootstrap",), ("passport", "issue")])
-def test_unknown_commands_and_options(words: tuple[str, ...]) -> None:
+def test_unknown_commands_and_options_point_to_the_help(words: tuple[str, ...]) -> None:
     assert "--help" in refused_at_once(WRONG_USAGE, *words)
 
 
 # --- what the node notices --------------------------------------------------------------------------------------------
 
 
-def test_addresses_where_nobody_is_or_somebody_else(peer_words: dict[str, object], join: str) -> None:
+def test_dead_address_or_wrong_peer_id_is_reported_as_unreachable(peer_words: dict[str, object], join: str) -> None:
     dead = f"/ip4/127.0.0.1/tcp/1/p2p/{NOBODY}"
     assert f"cannot reach {dead}" in refused(FAILED, *peer(peer_words, join=dead))
     somebody_else = join.rpartition("/")[0] + f"/{NOBODY}"
     assert "cannot reach" in refused(FAILED, *peer(peer_words, join=somebody_else))
 
 
-def test_passports_that_the_run_refuses(
+def test_missing_foreign_expired_or_malformed_passport_is_refused(
     peer_words: dict[str, object], credentials: Credentials, tmp_path: Path
 ) -> None:
     day_s = 86_400.0
@@ -160,18 +162,18 @@ def test_passports_that_the_run_refuses(
     assert "passport" in refused(FAILED, *peer(peer_words, passport=tmp_path / "garbage"))
 
 
-def test_another_run_than_the_one_asked_for(peer_words: dict[str, object]) -> None:
+def test_run_with_another_id_than_requested_is_refused(peer_words: dict[str, object]) -> None:
     assert "you asked for" in refused(FAILED, *peer(peer_words, run_id="0" * 64))
 
 
-def test_data_that_is_too_short_to_train_on(peer_words: dict[str, object], tmp_path: Path) -> None:
+def test_data_too_short_to_train_on_is_refused(peer_words: dict[str, object], tmp_path: Path) -> None:
     folder = write_data(tmp_path / "data", "x")
     (folder / "text.txt").write_text("short")
     cause = refused(FAILED, *peer(peer_words, data=folder))
     assert "all text together has 6 tokens; a training sequence needs 33" in cause
 
 
-def test_a_port_in_use(
+def test_port_in_use_is_reported(
     peer_words: dict[str, object], credentials: Credentials, bootstrap: Bootstrap, tmp_path: Path
 ) -> None:
     with socket.socket() as taken:
@@ -186,7 +188,7 @@ def test_a_port_in_use(
 # --- state folders ----------------------------------------------------------------------------------------------------
 
 
-def test_a_state_folder_in_use_and_one_of_another_run(
+def test_state_folder_in_use_or_of_another_run_is_refused(
     peer_words: dict[str, object], credentials: Credentials, tmp_path: Path
 ) -> None:
     state = tmp_path / "state"
@@ -224,7 +226,7 @@ def test_a_damaged_state_folder_is_refused_and_kept(
     assert (state / name).read_bytes() == b"\xffgarbage"
 
 
-def test_a_full_disk(peer_words: dict[str, object]) -> None:
+def test_full_disk_is_reported_in_one_line(peer_words: dict[str, object]) -> None:
     """A state folder on a tiny file system of its own. Its files stay, and one line names the cause."""
     words = " ".join(f"'{word}'" for word in peer(peer_words))
     state = peer_words["--state"]
@@ -255,7 +257,7 @@ def test_a_full_disk(peer_words: dict[str, object]) -> None:
     assert "No space left on device" in full
 
 
-def test_a_folder_that_cannot_be_written(peer_words: dict[str, object], tmp_path: Path) -> None:
+def test_unwritable_state_folder_is_reported(peer_words: dict[str, object], tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     assert "cannot use the state folder" in refused(FAILED, *peer(peer_words, state=tmp_path / "file" / "state"))
 
@@ -263,7 +265,7 @@ def test_a_folder_that_cannot_be_written(peer_words: dict[str, object], tmp_path
 # --- charters ---------------------------------------------------------------------------------------------------------
 
 
-def test_charters_a_bootstrap_node_refuses(credentials: Credentials, tmp_path: Path) -> None:
+def test_bootstrap_node_refuses_invalid_charters(credentials: Credentials, tmp_path: Path) -> None:
     def refusal(charter: Path, code: int = FAILED) -> str:
         return refused_at_once(code, "bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK)
 
@@ -287,7 +289,7 @@ def test_charters_a_bootstrap_node_refuses(credentials: Credentials, tmp_path: P
         ({"vocab_size": 256}, "model_type"),
     ],
 )
-def test_a_model_config_that_transformers_refuses(
+def test_model_config_that_transformers_rejects_is_refused(
     credentials: Credentials, tmp_path: Path, config: dict[str, object], cause: str
 ) -> None:
     (tmp_path / "model.json").write_text(json.dumps(config))
@@ -298,7 +300,7 @@ def test_a_model_config_that_transformers_refuses(
     assert sorted(os.listdir(tmp_path)) == ["model.json"]
 
 
-def test_a_cap_that_cannot_be_kept(credentials: Credentials, tmp_path: Path) -> None:
+def test_impossible_weight_cap_is_refused(credentials: Credentials, tmp_path: Path) -> None:
     (tmp_path / "model.json").write_text(json.dumps(MODEL))
     ada = credentials.members["ada"].peer_id
     words = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]

@@ -1,4 +1,4 @@
-"""`tapestry bench` typed by hand: the training speed, and the all-reduce of two real peers with our engine."""
+"""Tests `tapestry bench` from the command line: the training speed, and the all-reduce of two real peers."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""Trainers that never wait for rounds, and a model in fragments: real processes, as `charter new` begins such a run."""
+"""Tests real peers whose trainers keep training during rounds, with a model that is averaged in fragments."""
 
 import json
 import signal
@@ -12,7 +12,7 @@ from tests.processes.processes import STAND_IN, Peer, Running, digests_of, done,
 FRAGMENTS = 4
 
 
-def test_peers_commit_parts_of_the_model_beside_their_steps_and_one_comes_back(tmp_path: Path) -> None:
+def test_peers_commit_fragments_while_training_and_a_killed_one_rejoins(tmp_path: Path) -> None:
     for name in ("ada", "bo"):
         write_data(tmp_path / name, name)
     keys = {name: done("keys", "new", tmp_path / f"{name}.key")["peer_id"] for name in ("ada", "bo", "boot")}

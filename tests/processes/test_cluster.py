@@ -1,4 +1,4 @@
-"""The lines of docs/start/cluster.md: `join --cluster` in its sandbox, with the example's job under torchrun."""
+"""Runs the commands of docs/start/cluster.md: `join --cluster` in its sandbox, and the example job under torchrun."""
 
 import json
 from pathlib import Path

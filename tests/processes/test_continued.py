@@ -1,4 +1,4 @@
-"""The main job with a real model of 14 million parameters (tests/lab/continued)."""
+"""Tests continued training of a real model of 14 million parameters, by running tests/lab/continued."""
 
 import json
 import subprocess

@@ -10,7 +10,7 @@ from tests.processes.test_own_script import Place
 NOBODY = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"
 
 
-def test_it_asks_a_bootstrap_node_and_says_what_stands_in_the_way(tmp_path: Path) -> None:
+def test_doctor_queries_a_bootstrap_node_and_reports_an_unreachable_address(tmp_path: Path) -> None:
     place = Place(tmp_path)
     bootstrap = Running("bootstrap", "--charter", place.charter, "--state", place.folder / "b", "--listen", LOOPBACK)
     try:

@@ -43,7 +43,7 @@ def train(stack: ExitStack, invite: str, state: Path, *more: object) -> Peer:
     return peer
 
 
-def test_anybody_takes_the_model_of_an_open_run_home(stack: ExitStack, tmp_path: Path) -> None:
+def test_anybody_can_export_the_model_of_an_open_run(stack: ExitStack, tmp_path: Path) -> None:
     invite = begin(stack, "--open")
     before = told("export", invite, "--out", "before")
     assert before["round"] == 0

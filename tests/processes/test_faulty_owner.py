@@ -1,4 +1,4 @@
-"""A real volunteer whose means come out wrong is named on every screen, and the run goes on."""
+"""Tests that every peer reports a real volunteer whose means are wrong, and that the run continues."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,7 +19,7 @@ def said(peer: Peer) -> str:
 
 
 @LAB
-def test_a_faulty_volunteer_is_named_and_barred(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_faulty_volunteer_is_reported_and_barred(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(MODEL, "intermediate_size", 8192)  # four chunks, so that every peer owns one
     with ExitStack() as stack:
         run = Founded(tmp_path, stack)

@@ -1,4 +1,4 @@
-"""The lines of docs/start/founder.md, and those of volunteer.md in the founder's run."""
+"""Runs the commands of docs/start/founder.md, and then those of volunteer.md in the founder's run."""
 
 import json
 import re

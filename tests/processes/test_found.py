@@ -1,4 +1,4 @@
-"""A run from nothing, by the lines that the commands print: found, bootstrap, join."""
+"""Tests starting a run from nothing with `found`, `bootstrap` and `join`, using the commands that they print."""
 
 import json
 import shlex
@@ -141,7 +141,7 @@ def test_a_paused_voter_is_replaced_and_the_server_may_restart(run: Founded) -> 
 
 
 @LAB
-def test_a_second_signal_cuts_a_hand_over_off(run: Founded) -> None:
+def test_second_signal_interrupts_a_handover(run: Founded) -> None:
     server, helper, ada = three_vote(run)
     for frozen in (server.pid, helper.child("swarm.node")):
         psutil.Process(frozen).suspend()
@@ -155,7 +155,7 @@ def test_a_second_signal_cuts_a_hand_over_off(run: Founded) -> None:
 
 @LAB
 @pytest.mark.parametrize(("hours", "words"), [(5, "5.0 hours ahead"), (-5, "5.0 hours behind")])
-def test_a_clock_that_is_hours_off_is_said(
+def test_clock_that_is_hours_off_is_reported(
     run: Founded, hours: int, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run.bootstrap()
@@ -198,7 +198,7 @@ def test_the_only_voter_returns_without_its_state_folder_after_a_recovery(run: F
 
 
 @LAB
-def test_a_peer_rests_at_its_data_cap_also_after_a_restart(run: Founded) -> None:
+def test_peer_pauses_at_its_data_cap_even_after_a_restart(run: Founded) -> None:
     run.bootstrap()
     run.train("ada").wait_for(events.FirstCounted)
     for _ in range(2):

@@ -62,7 +62,7 @@ def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(start: Start
 
 
 @LAB
-def test_adopted_weights_are_linked_and_never_become_state_0(start: Start, tmp_path: Path) -> None:
+def test_adopted_weights_are_linked_and_never_used_as_initial_weights(start: Start, tmp_path: Path) -> None:
     moved = (tmp_path / "model").rename(tmp_path / "moved")
     peer = start(("--plain",), ("--adopt", moved))
     assert peer.end() == 0, peer.stderr
@@ -74,7 +74,7 @@ def test_adopted_weights_are_linked_and_never_become_state_0(start: Start, tmp_p
 
 
 @LAB
-def test_other_adopted_weights_end_the_peer_and_the_bootstrap_node(start: Start, tmp_path: Path) -> None:
+def test_wrong_adopted_weights_stop_the_peer_and_the_bootstrap_node(start: Start, tmp_path: Path) -> None:
     flip(changed := min(shutil.copytree(tmp_path / "model", tmp_path / "other").glob("*.safetensors")))
     said = f"{changed} has other content than the charter's"
     peer = start((), ("--adopt", changed.parent))

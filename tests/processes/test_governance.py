@@ -1,4 +1,4 @@
-"""Rules that change while real peers run: one dropped file admits a member, another one sends its peer home."""
+"""Tests changing rules while real peers run: one document admits a member, and another revokes its peer."""
 
 import json
 from pathlib import Path
@@ -18,7 +18,7 @@ from tests.processes.credentials import DAY_S, Credentials
 from tests.processes.processes import tapestry, wait_for
 
 
-def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_path: Path) -> None:
+def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_path: Path) -> None:
     credentials = Credentials(tmp_path / "papers")
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
     fleet = Fleet(credentials, bootstrap, tmp_path / "crew", stand_ins=credentials.peers)
@@ -65,7 +65,7 @@ def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_pat
         bootstrap.kill()
 
 
-def test_a_run_whose_expiry_was_amended_is_examined_and_watched_past_the_first_one(tmp_path: Path) -> None:
+def test_doctor_and_dashboard_respect_an_extended_expiry(tmp_path: Path) -> None:
     credentials = Credentials(tmp_path / "papers")
     created = credentials.charter.run.created
     credentials.charter = changed(credentials.charter, run={"expires": created + 5})

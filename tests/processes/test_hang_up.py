@@ -44,7 +44,7 @@ def test_a_closed_terminal_stops_a_peer_cleanly(tmp_path: Path) -> None:
         close_terminal_after(events.FirstCounted, tmp_path / "ada", "join", *words)
 
 
-def test_a_bootstrap_node_stops_cleanly_starts_again_and_its_invite_is_an_address(tmp_path: Path) -> None:
+def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(tmp_path: Path) -> None:
     charter = tmp_path / "run" / "charter.toml"
     with ExitStack() as stack:
         run = Founded(tmp_path, stack)

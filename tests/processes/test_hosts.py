@@ -1,4 +1,4 @@
-"""An ordinary user's `tapestry join` on imitations of the hosts where GPUs live, with one device and with two."""
+"""Tests an unprivileged `tapestry join` on imitations of typical GPU hosts, with one device and with two."""
 
 import json
 import shlex
@@ -92,7 +92,7 @@ def test_the_built_in_trainer_commits_rounds_of_the_runs_text(
     assert told.name.startswith("2 x ") == (cards == 2)
 
 
-def test_other_text_loses_the_sandbox_only_by_its_owners_word(invite: str, tmp_path: Path) -> None:
+def test_non_open_text_runs_without_a_sandbox_only_on_explicit_request(invite: str, tmp_path: Path) -> None:
     policy = write_data(tmp_path / "text", "own") / "policy.toml"
     policy.write_text(policy.read_text().replace('"open"', '"sovereign"'))
     command = (*on("docker", tmp_path, CARDS=2), *WITHOUT_TORCH)

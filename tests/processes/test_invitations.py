@@ -44,7 +44,7 @@ def shows(peer: Peer, text: str) -> None:
     assert text in peer.stdout + peer.stderr, peer.stderr
 
 
-def test_nothing_is_signed_unseen_and_each_side_reads_what_to_do(start: Start) -> None:
+def test_nothing_is_signed_unseen_and_each_side_is_told_what_to_do(start: Start) -> None:
     def refusal(*words: object) -> str:
         result = in_process("join", invitations["madrid"], *words)
         assert result.returncode

@@ -1,4 +1,4 @@
-"""The invite of a real bootstrap node, and names of machines in the place of addresses."""
+"""Tests the invite of a real bootstrap node, and host names in place of IP addresses."""
 
 import json
 from pathlib import Path
@@ -16,9 +16,7 @@ def _bootstrap(credentials: Credentials, folder: Path, *words: str) -> Running:
     return node
 
 
-def test_on_loopback_the_invite_leads_there_and_says_that_nobody_else_gets_there(
-    credentials: Credentials, tmp_path: Path
-) -> None:
+def test_loopback_invite_works_and_warns_that_it_is_local_only(credentials: Credentials, tmp_path: Path) -> None:
     node = _bootstrap(credentials, tmp_path / "b", "--listen", LOOPBACK)
     try:
         printed = json.loads(node.stdout)
@@ -28,9 +26,7 @@ def test_on_loopback_the_invite_leads_there_and_says_that_nobody_else_gets_there
         node.kill()
 
 
-def test_chosen_names_take_the_place_of_the_addresses_that_the_machine_knows(
-    credentials: Credentials, tmp_path: Path
-) -> None:
+def test_announced_names_replace_the_machines_own_addresses(credentials: Credentials, tmp_path: Path) -> None:
     node = _bootstrap(credentials, tmp_path / "b", "--listen", LOOPBACK, "--announce", "example.org:443")
     try:
         printed = json.loads(node.stdout)

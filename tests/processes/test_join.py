@@ -58,7 +58,7 @@ def test_an_invite_leads_to_a_counted_update(run: Open, tmp_path: Path) -> None:
         assert rounds_given(newcomer) > before >= 1
         run.bootstrap.kill()
         newcomer = run.join(tmp_path / "state", *STAND_IN)
-        newcomer.wait_for(events.StateReady)  # through the peers that it met in its first life
+        newcomer.wait_for(events.StateReady)  # through the peers that it met before the restart
         stranger = tapestry("join", run.invite, "--data", run.data, "--state", tmp_path / "other", "--listen", LOOPBACK)
         assert stranger.returncode == 1
         assert "nobody answers at" in stranger.stderr

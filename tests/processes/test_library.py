@@ -164,7 +164,7 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
 
 
 @LAB
-def test_ctrl_c_leaves_a_model_and_the_next_start_goes_on(tmp_path: Path) -> None:
+def test_ctrl_c_saves_a_model_and_the_next_start_resumes(tmp_path: Path) -> None:
     charter = _found(tmp_path, genesis=1)
     state = tmp_path / "state"
     out = tmp_path / "out.safetensors"
@@ -199,7 +199,7 @@ def test_ctrl_c_leaves_a_model_and_the_next_start_goes_on(tmp_path: Path) -> Non
         bootstrap.end()
 
 
-def test_a_members_run_wants_a_label_and_then_a_members_word(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_members_run_requires_a_data_label_and_then_admission(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (member := Identity.generate()).save(tmp_path / "ada.key")
     charter = _found(tmp_path, admission=("--member", f"ada={member.peer_id}"))
     bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK)

@@ -71,7 +71,7 @@ def test_weights_in_a_snapshot_of_links_are_not_downloaded(train: Train, tmp_pat
 
 
 def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(tmp_path: Path) -> None:
-    """The sandbox's overlay would hide, for good, a file that the trainer had looked for too early."""
+    """The sandbox's overlay would permanently hide a file that the trainer had looked for too early."""
     text = write_data(tmp_path / "text", "ada")
     packed = tmp_path / "packed"
     charter = tmp_path / "run/charter.toml"

@@ -1,6 +1,6 @@
-"""Real peers behind real NATs (nat.py): they contribute, say how they are reached, and hold the same base.
+"""Tests that real peers behind real NATs (nat.py) contribute, report how they are reached, and hold the same base.
 
-Where a system has no network namespaces for this user, the test asserts that the lab says so in one line.
+If this user cannot create network namespaces, the test asserts that the lab reports that in one line.
 """
 
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Peers with their vectors in files, beside one with its vectors in memory. Outer steps on files are cut off."""
+"""Tests peers that keep their vectors in files beside one that uses memory, including interrupted outer steps."""
 
 import json
 import shutil
@@ -39,7 +39,7 @@ class Mixed:
         self._all.append(self.peers[name])
 
     def goes_on(self, name: str, starts: int) -> None:
-        """Waits until a peer's node has come up so often and has a seat, and compares all states so far."""
+        """Wait until a peer's node has started `starts` times and is in a roster, then compare all states so far."""
         peer = self.peers[name]
         wait_for(f"the state of {name}", lambda: len(peer.happened(events.StateReady)) >= starts)
         front = max(each.round for each in self.peers.values())
@@ -70,7 +70,7 @@ def test_peers_with_both_placements_hold_the_same_state(mixed: Mixed) -> None:
 
 
 @pytest.mark.parametrize(("name", "fault"), [("ada", "kill"), ("server", "kill"), ("ada", "full")])
-def test_a_peer_that_ends_in_an_outer_step_goes_on_from_its_own_disk(mixed: Mixed, name: str, fault: str) -> None:
+def test_peer_that_dies_in_an_outer_step_resumes_from_its_own_disk(mixed: Mixed, name: str, fault: str) -> None:
     peer = mixed.peers[name]
     (order := peer.state / f"order-{fault}").touch()
     assert peer.end() != 0

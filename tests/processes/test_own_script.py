@@ -154,7 +154,7 @@ def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(place: Plac
         assert set(report.values()) <= {"PermissionError", "FileNotFoundError"}, report
 
 
-def test_a_script_that_sends_its_node_more_than_reports_ends_the_peer(place: Place, join: str) -> None:
+def test_script_that_floods_its_control_socket_ends_the_peer(place: Place, join: str) -> None:
     flood = "os.write(int(os.environ['TAPESTRY_CONTROL_FD']), b'x' * 100_000)"
     peer = place.peer("flood", join, levels.NONE, before=flood)
     assert peer.end() == 1
@@ -165,7 +165,7 @@ def test_a_script_that_sends_its_node_more_than_reports_ends_the_peer(place: Pla
 
 
 def test_ctrl_c_lets_a_long_step_end(place: Place, join: str) -> None:
-    """The script then goes on behind its loop, with the Shared Base in its model."""
+    """The script then continues after its loop, with the Shared Base in its model."""
     long_step = """
 import time
 step = torch.optim.SGD.step
@@ -191,7 +191,7 @@ def test_a_compiled_model_learns_from_what_workers_load(place: Place, join: str)
     assert "batches from 2 workers" in (peer.state / "trainer" / "output.log").read_text()
 
 
-def test_an_accelerator_that_is_not_there_ends_the_start(place: Place, join: str) -> None:
+def test_missing_accelerator_stops_the_peer_before_its_node_starts(place: Place, join: str) -> None:
     peer = place.peer("no-device", join, levels.NONE, more=("--device", "xpu"))
     assert peer.end() == 1
     assert "shows no device for --device xpu" in peer.stderr
@@ -199,7 +199,7 @@ def test_an_accelerator_that_is_not_there_ends_the_start(place: Place, join: str
     assert not (peer.state / "events.jsonl").exists(), "no node was started"
 
 
-def test_a_script_that_fails_is_quoted(place: Place, join: str) -> None:
+def test_failing_scripts_error_message_is_shown(place: Place, join: str) -> None:
     peer = place.peer("bad", join, levels.NONE, script="raise SystemExit('no such optimizer')")
     assert peer.end() == 1
     assert "tapestry: no such optimizer" in peer.stderr.splitlines()

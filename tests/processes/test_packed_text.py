@@ -12,7 +12,7 @@ from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import Peer, Running, digests_of, done, wait_for
 
 
-def test_two_peers_train_on_packed_text_and_go_on(tmp_path: Path) -> None:
+def test_two_peers_train_on_packed_text_and_resume(tmp_path: Path) -> None:
     for name in ("ada", "bo"):
         write_data(tmp_path / name, name)
     done("corpus", "pack", tmp_path / "ada", "--out", tmp_path / "packed")

@@ -1,6 +1,6 @@
-"""Tiers mixed in one run of real processes: all sum under masks, one of them also trains under differential privacy.
+"""Tests mixed privacy levels among real peers: all use secure sums, and one also uses differential privacy.
 
-That peer's budget runs out, and the others go on without it. All tests share one crew, since starting it takes long.
+That peer's budget runs out, and the others continue without it. The tests share one fleet, which is slow to start.
 """
 
 import json
@@ -69,7 +69,7 @@ def demand(credentials: Credentials, name: str, privacy: str, table: str = "") -
 
 @pytest.fixture(scope="module")
 def sampling_rate(credentials_of_four: Credentials) -> float:
-    """The rate for ada's text. The policy written here has a budget for so many steps, and not one more."""
+    """Return the sampling rate for ada's text, and write a policy whose budget allows exactly `AFFORDED_STEPS`."""
     text = credentials_of_four.of("ada").data / "text.txt"
     rate = sample_rate(len(find_examples([text], "sequence", TRAINING.sequence_length)), TRAINING.batch_size)
     delta = credentials_of_four.charter.privacy.delta
@@ -107,7 +107,7 @@ def mixed(
         bootstrap.kill()
 
 
-def test_epsilon_is_dp_accountings_for_the_steps_that_were_made(
+def test_epsilon_matches_dp_accounting_for_the_steps_taken(
     mixed: tuple[Fleet, Bootstrap], sampling_rate: float
 ) -> None:
     fleet, _ = mixed
@@ -124,7 +124,7 @@ def test_epsilon_is_dp_accountings_for_the_steps_that_were_made(
         assert (found.spent is not None and found.spent.epsilon == last.epsilon) == (name == "ada")
 
 
-def test_a_spent_budget_is_said_and_nothing_more_leaves_while_the_others_go_on(mixed: tuple[Fleet, Bootstrap]) -> None:
+def test_spent_budget_is_reported_and_stops_updates_while_the_others_continue(mixed: tuple[Fleet, Bootstrap]) -> None:
     fleet, _ = mixed
     ada = fleet["ada"]
     cy = fleet["cy"]
@@ -160,7 +160,7 @@ def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Boo
     assert not any(read_totals(path).get("sum") for path in ledgers.values()), "one region: nothing but masked parts"
 
 
-def test_who_watches_sees_what_was_spent(mixed: tuple[Fleet, Bootstrap], tmp_path: Path) -> None:
+def test_dashboard_shows_the_epsilon_spent(mixed: tuple[Fleet, Bootstrap], tmp_path: Path) -> None:
     fleet, bootstrap = mixed
     key, passport = observer(fleet.credentials, tmp_path)
     watching = Running(

@@ -1,4 +1,4 @@
-"""Differential privacy with a tokenizer, on real peers: with secure sums of an adapter, and by the clock."""
+"""Tests differential privacy with a tokenizer on real peers: with secure sums of an adapter, and in timed rounds."""
 
 import json
 import math

@@ -56,7 +56,7 @@ def test_peers_without_data_train_on_the_runs_text(charter: Path, tmp_path: Path
         assert first.round == 2, first.stderr
         assert first.happened(events.PolicyInForce)[0].label == "open"
 
-        # The second start goes on with the shards of the first. An invite is all that a volunteer needs.
+        # The second start reuses the shards of the first. An invite is all that a volunteer needs.
         peers.append(ada := Peer(tmp_path / "ada", *words))
         ada.wait_for(events.StateReady)
         peers.append(volunteer := Peer(tmp_path / "volunteer", told["invite"], "--listen", LOOPBACK, by="join"))

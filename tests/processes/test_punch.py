@@ -1,4 +1,4 @@
-"""Two peers behind two different NATs make a direct connection, in the lab. Refused attempts end."""
+"""Tests hole punching in the network lab: two peers behind different NATs connect directly, or give up in time."""
 
 import asyncio
 import os
@@ -97,7 +97,7 @@ def both(built: Lab, opener: Work, answerer: Work) -> None:
 
 
 @pytest.mark.parametrize("silent", [True, False])
-def test_a_lane_through_both_routers(silent: bool) -> None:
+def test_hole_punching_opens_a_lane_through_both_routers(silent: bool) -> None:
     host = Host(rate_bps=_RATE_BPS, nat=True, silent=silent)
     seen = [str(host_outer(index)) for index in (OPENER, ANSWERER)]
 
@@ -133,7 +133,7 @@ def test_a_lane_through_both_routers(silent: bool) -> None:
 
 
 @pytest.mark.usefixtures("lossy")
-def test_a_lane_on_a_lossy_link_punches_stripes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lane_on_a_lossy_link_punches_parallel_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.net.tcp.lanes._MAX_DIALLED_STRIPES", 3)
     monkeypatch.setattr(punch, "PUNCH_LIMIT_S", 30.0)
     host = Host(rate_bps=_RATE_BPS, nat=True, silent=True)
@@ -164,7 +164,7 @@ def test_a_lane_on_a_lossy_link_punches_stripes(monkeypatch: pytest.MonkeyPatch)
         both(built, opener, answerer)
 
 
-def test_an_end_that_does_not_dial_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hole_punching_gives_up_if_the_other_side_does_not_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(punch, "PUNCH_LIMIT_S", LIMIT_S)
     host = Host(rate_bps=_RATE_BPS, nat=True, silent=True)
 

@@ -8,7 +8,7 @@ from tests.processes.processes import done, in_process
 from tests.processes.test_found import Founded
 
 
-def test_a_founder_goes_on_without_the_server(tmp_path: Path) -> None:
+def test_founder_recovers_the_run_after_losing_the_server(tmp_path: Path) -> None:
     with ExitStack() as stack:
         run = Founded(tmp_path, stack)
         server = run.bootstrap()

@@ -14,7 +14,7 @@ PAST = 6
 """A checkpoint that only the auxiliary peer still has in round 20."""
 
 
-def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None:
+def test_founder_rolls_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None:
     with ExitStack() as stack:
         run = Founded(tmp_path, stack, "--round-seconds", 0.25)
         key = tmp_path / "run-founder.key"

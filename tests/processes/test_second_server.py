@@ -19,7 +19,7 @@ def printed(peer: Peer, pattern: str) -> str:
     return re.findall(pattern, peer.stdout + peer.stderr)[0]
 
 
-def test_a_second_server_gives_state_text_and_a_rollback_after_the_first_has_died(tmp_path: Path) -> None:
+def test_second_server_serves_state_text_and_a_rollback_after_the_first_dies(tmp_path: Path) -> None:
     text = write_data(tmp_path / "text", "ada")
     key = str(tmp_path / "run-founder.key")
     done("corpus", "pack", text, "--out", tmp_path / "packed")

@@ -56,7 +56,9 @@ def write_credentials() -> None:
         done("passport", "issue", f"{name}.pass", "--charter", "charter.toml", *whose)
 
 
-def test_a_loop_that_ends_alone_keeps_its_steps_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_that_ends_alone_warns_that_its_last_steps_are_not_shared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     write_credentials()
     with ExitStack() as stack:

@@ -22,7 +22,7 @@ AUXILIARY = "helper"
 """A second machine of Berlin, without a trainer."""
 STEPS = 4
 _KEEPING = ("--no-trainer", "--checkpoints", 1000)
-"""Rounds go on while members sign a rollback. Its checkpoint has to stay, however quick they are."""
+"""Rounds continue while members sign a rollback, so its checkpoint must be kept however fast they are."""
 _POLICY = """version = 2
 
 [[dataset]]

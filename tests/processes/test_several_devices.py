@@ -17,7 +17,7 @@ TWO = ("--device", "cpu", "--devices", 2)
 
 @pytest.fixture(scope="module")
 def credentials(tmp_path_factory: pytest.TempPathFactory) -> Credentials:
-    """Papers of a run whose batches two devices can share."""
+    """Credentials of a run whose batches two devices can share."""
     training = msgspec.structs.replace(TRAINING, batch_size=2)
     return Credentials(tmp_path_factory.mktemp("papers"), training=training)
 
@@ -30,7 +30,7 @@ def rank_of(peer: Peer, number: int) -> int:
     )
 
 
-def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_fleet: Fleet) -> None:
+def test_several_ranks_act_as_one_peer_that_can_restart_after_one_is_killed(shared_fleet: Fleet) -> None:
     fleet = shared_fleet
     fleet.stand_ins = ("cy",)
     fleet.start("ada", *TWO, "--split", "parts")

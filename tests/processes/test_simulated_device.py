@@ -135,7 +135,7 @@ def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(t
 @LAB
 @pytest.mark.parametrize("split", ["parts", "whole"])
 def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, tmp_path: Path) -> None:
-    """The game runs before the peer starts, and again later. Rounds go by the clock, and nobody waits for a base."""
+    """The game runs before the peer starts, and again later. Rounds are timed, and nobody waits for a base."""
     training = msgspec.structs.replace(TRAINING, batch_size=4, waits=False, fragments=2, round_seconds=2.0)
     credentials = Credentials(tmp_path / "papers", model=MODEL | {"vocab_size": 4096}, training=training)
     old = Card(name="Old", memory_bytes=2**32, precisions=("fp16",))

@@ -116,7 +116,7 @@ def waiting(cluster: Cluster, on_signal: str, **variables: int) -> Running:
     return job
 
 
-def test_a_goodbye_that_takes_too_long_is_cut_off_in_time_to_requeue(cluster: Cluster) -> None:
+def test_slow_shutdown_is_cut_off_in_time_to_requeue(cluster: Cluster) -> None:
     job = waiting(cluster, "trap exit TERM", TAPESTRY_GOODBYE_S=2)
     assert job.end(WARNING) == 0
     assert cluster.asked == ["requeue 7"]
@@ -129,20 +129,20 @@ def test_a_task_of_an_array_requeues_only_itself(cluster: Cluster) -> None:
     assert "/tapestry/slurm-c-7_4\n" in job.stdout
 
 
-def test_a_job_that_is_cancelled_during_its_goodbye_is_not_requeued(cluster: Cluster) -> None:
+def test_job_cancelled_during_its_shutdown_is_not_requeued(cluster: Cluster) -> None:
     job = waiting(cluster, "kill $PPID; exit 0")
     assert job.end(WARNING) == 0
     assert cluster.asked == []
 
 
-def test_a_time_limit_within_the_warnings_lead_is_refused(cluster: Cluster) -> None:
+def test_time_limit_shorter_than_the_warning_period_is_refused(cluster: Cluster) -> None:
     job = waiting(cluster, "exit 0", SECONDS=0)
     assert job.end(WARNING) == 1
     assert "--time=30" in job.stderr
     assert cluster.asked == []
 
 
-def test_a_cluster_that_does_not_requeue_is_said(cluster: Cluster) -> None:
+def test_failure_to_requeue_is_reported(cluster: Cluster) -> None:
     cluster.has_program("scontrol", "exit 1")
     job = waiting(cluster, "exit 0")
     assert job.end(WARNING) == 1

@@ -20,7 +20,7 @@ from tests.processes.test_found import Founded
 
 
 @LAB
-def test_set_ban_and_finish(tmp_path: Path) -> None:
+def test_founder_sets_values_bans_a_peer_and_finishes_the_run(tmp_path: Path) -> None:
     with ExitStack() as stack:
         run = Founded(tmp_path, stack)
         server = run.bootstrap()
@@ -114,7 +114,7 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
 
 @LAB
 @pytest.mark.parametrize("is_in_time", [True, False])
-def test_more_days(is_in_time: bool, tmp_path: Path) -> None:
+def test_founder_can_extend_a_run_before_or_after_it_expires(is_in_time: bool, tmp_path: Path) -> None:
     """The founder extends the run before its days run out, or afterwards."""
     expires_s = unix_s() + 60
     with ExitStack() as stack:

@@ -56,7 +56,7 @@ def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(fleet: Fleet
         assert not peer.happened(events.FrameRefused)
 
 
-def test_a_peer_says_where_the_time_to_its_first_counted_update_went(fleet: Fleet) -> None:
+def test_peer_reports_the_time_spent_before_its_first_counted_update(fleet: Fleet) -> None:
     counted = fleet["cy"].wait_for(events.FirstCounted)
     names = ("imports_s", "daemon_s", "charter_s", "directory_s", "state_s", "steps_s", "round_s")
     parts_s = [getattr(counted, name) for name in names]
@@ -68,7 +68,7 @@ def test_a_peer_says_where_the_time_to_its_first_counted_update_went(fleet: Flee
     wait_for("the line in the terminal", lambda: re.search(said, fleet["cy"].stdout) is not None)
 
 
-def test_peers_hold_each_others_ledgers_to_what_was_signed(fleet: Fleet) -> None:
+def test_peers_notarise_each_others_ledgers(fleet: Fleet) -> None:
     three = [fleet[name] for name in ("ada", "bo", "cy")]
     for peer in three:
         others = [other.state for other in three if other is not peer]
@@ -119,7 +119,7 @@ def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(fleet: Fl
 
 
 @pytest.mark.parametrize("part", long_after(1, PARTS))
-def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(fleet: Fleet, part: str) -> None:
+def test_peer_that_loses_a_subprocess_reports_it_and_the_others_continue(fleet: Fleet, part: str) -> None:
     peer = fleet["cy"]
     parts = [peer.child(name) for name in PARTS]
     os.kill(peer.child(part), signal.SIGKILL)

@@ -19,7 +19,7 @@ COLUMNS = 150
 LINES = 45
 
 
-def test_a_terminal_shows_it_and_q_leaves(tmp_path: Path) -> None:
+def test_watch_draws_in_a_terminal_and_q_quits(tmp_path: Path) -> None:
     folder = write_logs(tmp_path, [*story(), spent()])
     controller, terminal = pty.openpty()
     ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", LINES, COLUMNS, 0, 0))

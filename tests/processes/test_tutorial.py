@@ -1,4 +1,4 @@
-"""The lines of docs/start/consortium.md, on one machine."""
+"""Runs the commands of docs/start/consortium.md on one machine."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -45,7 +45,7 @@ def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
 
 
 @pytest.mark.timeout(900)
-def test_the_lines_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
+def test_tutorial_commands_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
     said = follow({"--adopt": make_model("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
     before = done("eval", tmp_path / "tiny", "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
     assert said["eval"]["loss"] < before["loss"] - 0.05
@@ -71,7 +71,7 @@ def is_german(text: str) -> bool:
 
 @LAB
 @pytest.mark.timeout(7200)
-def test_the_lines_give_a_model_that_answers(follow: Follow) -> None:
+def test_tutorial_commands_give_a_model_that_answers_in_german(follow: Follow) -> None:
     said = follow({})
     assert said["eval"]["change_percent"] <= -10
     assert is_german(said["sample"]["text"]), said["sample"]["text"]

@@ -126,7 +126,7 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
 
 @LAB
 @pytest.mark.timeout(900)
-def test_a_peer_of_release_0_8_that_returns_long_after_the_upgrade_is_named_and_forks_nothing(
+def test_returning_peer_of_release_0_8_is_reported_and_forks_nothing(
     credentials: Credentials, older: Path, tmp_path: Path
 ) -> None:
     """Meanwhile the others have dropped it as a voter, and have discarded the results that it has missed."""

@@ -1,7 +1,8 @@
-"""The WAN lab for real: rates, delays, borders, NAT, and nothing left over.
+"""Tests of the WAN lab on real network namespaces: rates, delays, borders, NAT and cleanup.
 
-A busy machine only makes links slower, so the bounds here hold on any. `make lab NAME=timing` has the other side.
-Where a system has no network namespaces for this user, each test asserts that the lab says so in one line.
+A busy machine only makes links slower, so these bounds hold on any machine. `make lab NAME=timing` checks the
+opposite bounds. If this user cannot create network namespaces, each test asserts that the lab reports that in one
+line.
 """
 
 import os
@@ -56,7 +57,7 @@ def filled(carried_bytes: int, rate_bps: int, transfer: Transfer) -> float:
     return carried_bytes / (rate_bps / 8 * transfer.seconds + SUPER_PACKET_BYTES)
 
 
-def test_no_link_is_faster_than_it_was_made() -> None:
+def test_no_link_exceeds_its_configured_rate() -> None:
     hosts = (Host(rate_bps=20 * _MBIT), Host(rate_bps=20 * _MBIT), Host(rate_bps=5 * _MBIT))
     with refusal_expected_where_impossible(), lab.start_lab(Topology(hosts=hosts, round_trip_s=_ROUND_TRIP_S)) as built:
         assert probe.round_trip_s(built, 0, 1) >= _ROUND_TRIP_S

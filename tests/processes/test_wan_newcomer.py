@@ -1,6 +1,6 @@
-"""A newcomer in the WAN lab for real, with real processes, lanes and links: a small state, and one donor that lies.
+"""Tests a newcomer's download in the WAN lab, with real processes and links, and one source peer that lies.
 
-Where a system has no network namespaces for this user, the test asserts that the lab says so in one line.
+If this user cannot create network namespaces, the test asserts that the lab reports that in one line.
 """
 
 from benchmarks.wan import state_measure
@@ -14,7 +14,7 @@ _MB = 1_000_000
 
 
 @LAB
-def test_a_liar_costs_a_piece_and_never_a_wrong_byte() -> None:
+def test_lying_source_costs_a_piece_and_never_a_wrong_byte() -> None:
     hosts = tuple(Host(rate_bps=rate * _MBIT) for rate in (40, 40, 120))
     scenario = StateScenario(name="small", about="", topology=Topology(hosts=hosts, round_trip_s=0.02), liars=1, mb=8)
     with refusal_expected_where_impossible():

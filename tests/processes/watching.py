@@ -1,4 +1,6 @@
-"""An observer without a screen, for a namespace of its own: prints the view once so many peers tell their own figures.
+"""An observer without a screen, to run in its own network namespace.
+
+It prints its view once PEERS peers have reported their figures.
 
 python -m tests.processes.watching MULTIADDR KEY PASSPORT PEERS
 """
