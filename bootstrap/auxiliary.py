@@ -46,7 +46,8 @@ def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events
 
     async def on_listening(engine: Engine, own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
         assert config.charter, "a bootstrap node has its charter"
-        # An auxiliary peer leads round 1 itself, so it does not need the key with which a plain node starts a run.
+        # A bootstrap node that is not a peer needs this founder's key to appoint a leader for round 1 (`opening.py`).
+        # An auxiliary peer leads that round itself.
         remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
         await first_of(
             keep_announcing(engine, offered_by(engine.caller.peer_id, own, outside)),

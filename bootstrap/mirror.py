@@ -1,6 +1,7 @@
 """Copies the corpora and older checkpoints that a server lacks from the run's other servers.
 
-No server is trusted, so text is checked against the charter, and checkpoints against the commit records.
+A *server* is a member's auxiliary peer that others can dial. No server is trusted, so text is checked against the
+charter, and checkpoints against the commit records.
 """
 
 import asyncio
@@ -91,7 +92,8 @@ async def _copy_checkpoints(engine: Engine, server: PeerId, last_round: int, sta
     store = engine.ctx.replica.store
     offered_rounds = await _ask_restorable(engine, server, last_round)
 
-    # The server also offers rounds that it could only replay. It refuses to send those, and the next best are tried.
+    # The other server also lists rounds whose state it could only rebuild by replaying. It refuses to send those, so
+    # the next most wanted round is tried.
     while True:
         number = await engine.history.most_wanted(offered_rounds)
         if number is None:

@@ -6,10 +6,11 @@ the complete new charter, the digest of the previous epoch, and the round from w
 
 An amendment may change the keys in `MAY_CHANGE`. These include the members and their rules, the inner learning rate and
 its decay, the length of a round, and the end of the run. It may add regions, but not change an existing one, because
-single updates travel within it.
+peers' individual updates travel freely within it.
 
 Everything else is fixed, so that earlier training stays valid: the model and its initial weights, the other training
-rules, the outer optimizer, the layout of chunks, how updates are summed and kept private, the founders and the genesis.
+rules, the outer optimizer, the layout of chunks, how updates are summed and kept private, the founders, and the voters
+of the first round (`genesis`).
 
 No amendment affects a member's own policy file, which the gate enforces, and a member needs no amendment to leave.
 """

@@ -1,7 +1,10 @@
 """Collects signatures on a *proposal*: amendments, revocations or a restart that still need more of them.
 
+An amendment replaces the charter and begins its next *epoch*, a revocation withdraws a key or passports, and a restart
+appoints new voters for the rounds. Members sign the first two, whereas founders sign restarts.
+
 A proposal has one document per line, and each signer signs them all. It travels from signer to signer through the run's
-peers, or as a file. Members sign amendments and revocations, whereas founders sign restarts.
+peers, or as a file.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -96,7 +99,10 @@ def with_valid_signatures(document: D, signatures: Iterable[Signature], among: C
 
 
 def is_open(documents: Sequence[Document], rules: Rules, next_term: int) -> bool:
-    """Return whether a proposal could still take effect with enough signatures, or has been overtaken.
+    """Return True if a proposal could still take effect with enough signatures, and False if it has been overtaken.
+
+    Args:
+        next_term: The lowest term (serial number) that a new restart may have.
 
     Raises:
         CharterError: One of its documents breaks a rule.

@@ -5,8 +5,9 @@
     shard-0-000007.tokens.bin, .idx   a shard's files
     shard-0-000008.tokens.bin.part    an unfinished file, whose pieces are checked again after a restart
 
-A file gets its final name only once all of it has been checked. `tapestry corpus pack` writes the same layout, with all
-shards.
+A corpus is tokenized text, split into *shards* that a peer can download and delete one by one. Each file arrives in
+*pieces* of 1 MiB, and gets its final name only once all of it has been checked. `tapestry corpus pack` writes the same
+layout, with all shards.
 """
 
 import os

@@ -2,7 +2,10 @@
 
     STATE/frozen/                      the model's config, its safetensors files and their index
     STATE/model-files/frozen.pieces    the list of those files, which every peer has even if it lacks the weights
-    STATE/frozen.searched              while this exists, the node may write to the folder, and otherwise the supervisor
+    STATE/frozen.searched              exists while it is the node's turn to write to the folder
+
+Two processes take turns to fill the folder. The peer's supervisor searches this machine and the Hugging Face Hub, and
+then creates `frozen.searched`. The node asks other peers, and removes that file to have the supervisor search again.
 
 The weights travel like a corpus with one shard, and the charter names the digest of their list of files. A file may be
 a hard link to one of the user's own, so it is only ever replaced or removed, and never written to.

@@ -57,7 +57,7 @@ def digest_over(files: Files) -> str:
 
 
 def max_untrained_bytes(parameters: int) -> int:
-    """Return the size limit for `UNTRAINED_NAME`. Large models have large towers, so it grows with the model."""
+    """Return the size limit for `UNTRAINED_NAME`: that of the model itself in float32, but at least `MAX_BYTES`."""
     return max(MAX_BYTES, 4 * parameters)
 
 

@@ -1,9 +1,11 @@
-"""Checks every outgoing frame against its permit, and writes it to the ledger before it leaves.
+"""Checks every outgoing message (frame) against its permit, and writes it to the ledger before it leaves.
 
 These classes wrap any transport and any DHT, and they are the only way in which protocol code can send. They decide
 nothing themselves. The data policy's gate has already decided which kinds of frame may go to which recipients, and has
 stated that in a `Permit`. Because the ledger entry comes first, a crash can leave an entry for a frame that was never
 sent, but never a frame without an entry.
+
+Frames of the protocol itself, such as requests and votes, all use one permanent permit, called `standing` here.
 """
 
 import asyncio
@@ -26,7 +28,7 @@ _BURST_S = 0.5
 F = TypeVar("F")
 
 DIRECTORY = "directory"
-"""The recipient that the ledger names for announcements."""
+"""The recipient that the ledger names for announcements, which stands for the DHT."""
 SEND_LIMIT_S = 30.0
 """A peer that takes longer than this to read one frame counts as lost, so that frames for it do not pile up."""
 
@@ -257,7 +259,7 @@ class AuditedStream:
         A field that is a memoryview is valid only until the next frame is received.
         """
         payload = await self._stream.receive(max_bytes)
-        inbox = self._ledger.inbox
+        inbox = self._ledger.inbox  # It collects the digests of received frames, for which this peer signs receipts.
         if inbox is not None:
             digest = await compute(len(payload), self._ledger.digest, payload)
             inbox.note(self.remote, payload, digest)

@@ -1,8 +1,10 @@
 """Implements `Transport` on libp2p, by driving the p2pd daemon through hivemind's `P2P` client.
 
-Small messages use libp2p's own streams. Bulk data uses a lane (`tcp/lanes.py`) if the other end can be dialled, either
-directly or by a tunnel through a proxy (`tunnels.py`). Besides the run's protocol, the transport serves two small ones:
-one issues tickets for lanes, and one dials a peer back to test whether it is reachable (`nat/dialback.py`).
+Small messages use libp2p's own streams. Bulk data uses a *lane* (`tcp/lanes.py`), a direct encrypted TCP connection
+that bypasses the daemon, if the other end can be dialled, either directly or by a tunnel through a proxy
+(`tunnels.py`). Besides the run's protocol, the transport serves two small ones. One issues *tickets*, which hold the
+addresses and the secret for opening a lane. The other dials a peer back to test whether it is reachable
+(`nat/dialback.py`).
 
 This module and `dht/node.py` are the only two adapters to hivemind.
 """
@@ -61,7 +63,7 @@ _RELEASES = {
     _FIRST_PROTOCOL if release == serialization.FIRST_RELEASE else f"/tapestry/{release}": release
     for release in reversed(serialization.RELEASES)
 }
-"""The release of each libp2p protocol name, newest first. Two peers agree on the first name that both know."""
+"""The Tapestry release of each libp2p protocol name, newest first. Two peers agree on the first name that both know."""
 TICKET_PROTOCOL = "/tapestry/lane/1"
 DIAL_BACK_PROTOCOL = "/tapestry/dial-back/1"
 _CONNECT_LIMIT_S = 10.0

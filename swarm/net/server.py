@@ -1,13 +1,14 @@
 """Decides who may make which request on an incoming stream, and answers the requests that need no passport.
 
-Each stream begins with a hello and one request. What the caller may request depends on the passport in its hello:
+Each stream begins with a `Hello` message and one request. What the caller may request depends on the passport in its
+hello, which certifies that the run has admitted it:
 
 - A stranger, who has no valid passport, may ask for the charter, its amendments and the time. It may also measure its
   link, answer an invitation, ask for or deliver a passport, and send `Observe`.
 - An observer may additionally ask a relay for a peer, which then checks the observer's passport itself.
 - All other requests are for admitted peers, and are passed to the node's `dispatch` function.
 
-A stream that breaks these rules is closed. Its frame is counted and reported, and changes nothing else.
+A stream that breaks these rules is closed. The violation is counted and reported, and has no other effect.
 """
 
 import asyncio
@@ -32,6 +33,7 @@ from swarm.net.link_trial import LinkTrials
 from swarm.net.transport import Stream, StreamLostError
 
 ASK_EVERY_S = 2.0
+"""How often a peer that waits for a passport asks for it."""
 FORGET_AFTER_S = 600.0
 MAX_WAITING = 1024
 """The most peers that may wait for a passport. Beyond this, the one that has been silent longest is forgotten."""

@@ -1,8 +1,8 @@
 """Defines the interfaces of a network: streams of frames between authenticated peers, and a DHT to find the peers.
 
-Protocol code sees only these types. They are implemented twice: for real networks by `libp2p.py` and `dht/kademlia.py`,
-and for simulations by `benchmarks.memory_network`, which has seeded latency, failing peers, partitions and virtual
-time.
+A *frame* is one message, which always arrives whole. Protocol code sees only these types. They are implemented twice:
+for real networks by `libp2p.py` and `dht/kademlia.py`, and for simulations by `benchmarks.memory_network`, which has
+seeded latency, failing peers, partitions and virtual time.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence

@@ -7,9 +7,13 @@ The sandbox is built in three nested processes:
                   system call filter, and waits for the program
         program   applies Landlock as well, and only then executes the command
 
-Layers that the host refuses are left out, as are those above the highest level that was requested. Each step notes its
-failure in a dictionary `missing`, from which the level is finally derived. All three processes exist at every level, so
-that nothing outlives the launcher. For a quick start, this module imports only what loads in milliseconds.
+The new root, called the *view*, contains only the files that the program needs (`view.py`). Landlock is the Linux
+feature with which a process gives up access to files.
+
+Layers that the host refuses are left out, as are those above the highest level of isolation that was requested
+(`levels.py`). Each step notes its failure in `missing`, which maps a level to the reason why it was not reached, and
+the final level is derived from that. All three processes exist at every level, so that nothing outlives the launcher.
+For a quick start, this module imports only what loads in milliseconds.
 """
 
 import json
@@ -52,7 +56,7 @@ def main() -> NoReturn:
     entered = _enter_namespaces(spec, missing)
     kernel.die_with_parent()  # A change of credentials can reset this.
 
-    # Nothing is written to the lifeline. It reaches its end when the launcher dies, which tells the guard.
+    # Nothing is ever written to the lifeline pipe. The guard reads end-of-file from it when the launcher dies.
     lifeline_read, lifeline_write = os.pipe()
     status_read, status_write = os.pipe()
     guard_pid = os.fork()
@@ -186,7 +190,10 @@ def _enter_view(spec: Spec, entered: Namespaces) -> tuple[str, ...]:
 
 
 def _choose_sockets(spec: Spec, entered: Namespaces, uncovered: tuple[str, ...]) -> seccomp.Sockets:
-    """Return the sockets that the program may use without being able to reach anything outside the sandbox."""
+    """Return the sockets that the program may use without being able to reach anything outside the sandbox.
+
+    `uncovered` lists the folders of the view in which other programs' unix sockets can still be reached.
+    """
     if entered.has_view and not uncovered:
         return seccomp.Sockets.ALL_OWN
     # Other programs' unix sockets may be reachable. The filter cannot tell families apart in `connect`, so the program

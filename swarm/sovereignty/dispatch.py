@@ -9,7 +9,8 @@ later. The rules, in order:
      used together anywhere.
   4. A run in `gradient` mode takes only open data, because it may reveal single steps. So does a run with the quorum
      `available`, in which any part of the swarm may continue alone.
-  5. To train the Shared Base, the run and this machine must provide every protection that the policy demands.
+  5. To train the Shared Base, the run and this machine must provide every protection that the policy demands, such as
+     secure aggregation or differential privacy.
 """
 
 from collections.abc import Set

@@ -4,8 +4,9 @@ The restrictions form a lattice, whose `join` never loosens anything. Residencie
 protections accumulate, and the stricter label and the higher isolation level win. The join is associative, commutative,
 idempotent and monotone, so more or stricter inputs never give a looser result. `gate.py` enforces that result.
 
-Protections accumulate because none implies another. Differential privacy does not hide an update from its recipients,
-and secure aggregation does not limit what can be learnt from the sum.
+A *protection* is a measure such as differential privacy or secure aggregation. Protections accumulate because none
+implies another. Differential privacy does not hide an update from its recipients, and secure aggregation does not limit
+what can be learnt from the sum.
 """
 
 from collections.abc import Iterable
@@ -33,7 +34,7 @@ class Restrictions:
     privacy: frozenset[Privacy] = frozenset()
     """The protections, beyond licence checks, that anything derived from it needs before it leaves."""
     votes: bool = True
-    """Whether quality votes on candidate bases that were scored on it may leave."""
+    """Whether a peer may score a round's proposed model on this data, and send out its vote on the model's quality."""
 
     def join(self, other: "Restrictions") -> "Restrictions":
         """Return the restrictions on anything that is made from both."""
@@ -104,7 +105,7 @@ def restrictions_of(dataset: Labelled, isolation: str) -> Restrictions:
 
     # A quality vote is derived from the data that it was scored on, and no mask or privacy budget covers it. Data that
     # requires a protection therefore yields no votes, and private data does so only if its owner has opted in.
-    needs_protection = dataset.privacy is not Privacy.LICENCE
+    needs_protection = dataset.privacy is not Privacy.LICENCE  # `LICENCE` means that licence checks are enough.
     owner_allows_votes = dataset.label is not Label.PRIVATE or dataset.votes
 
     return Restrictions(

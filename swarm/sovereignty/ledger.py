@@ -1,4 +1,4 @@
-"""The ledger: a peer's append-only log of every frame that it sends, with a Merkle tree over the entries.
+"""The ledger: a peer's append-only log of every message (frame) that it sends, with a Merkle tree over the entries.
 
     STATE/ledger.jsonl    one JSON line for each frame or gate decision (`swarm.sovereignty.entry`)
     STATE/ledger.tree     the nodes of the Merkle tree (`TreeFile`)
@@ -9,8 +9,9 @@ The ledger keeps three invariants:
     ledger may therefore list a frame that never left, but not the reverse. Only a power cut can lose the newest lines.
   - The file only grows. A line that a crash or a full disk has torn is closed with a newline and never rewritten.
     Readers skip it, because its frame did not leave.
-  - Only durable entries are signed. `Ledger.grow` syncs the file and adds the new lines to the tree before a tree head
-    is signed (`heads.py`). Other peers keep those heads (`notary.py`), so signed history cannot be changed unnoticed.
+  - Only durable entries are signed. `Ledger.grow` syncs the file and adds the new lines to the tree before its size and
+    root, the *tree head*, are signed (`heads.py`). Other peers keep those heads (`notary.py`), so signed history cannot
+    be changed unnoticed.
 
 Writing a line costs only the hash of its payload, and adding it to the tree costs O(log n) hashes. The ledger counts
 the payload bytes that are handed to the transport, so encryption, acknowledgements and the DHT's own upkeep come on
@@ -51,11 +52,13 @@ _LINES_PER_TURN = 64
 
 def stored_nodes(size: int) -> int:
     """Return the number of complete nodes, including leaves, in a tree of `size` entries."""
+    # The leaves form one perfect tree for each set bit of `size`, and a perfect tree of k leaves has 2k - 1 nodes. For
+    # example, 6 leaves form trees of 4 and 2, with 7 + 3 = 10 nodes.
     return 2 * size - size.bit_count()
 
 
 def node_position(level: int, index: int) -> int:
-    """Return the number of nodes that precede a node in the tree file."""
+    """Return the number of nodes that precede a node in the tree file. Leaves are at level 0."""
     # A node is stored after the last leaf under it, and after the lower nodes which that leaf completes.
     last_leaf = ((index + 1) << level) - 1
     return stored_nodes(last_leaf) + level

@@ -1,6 +1,7 @@
 """Stores the signed tree heads of other peers' ledgers, as evidence in case one of them rewrites its ledger.
 
-A peer that keeps another's heads is its *notary*. The folder on disk is called `witness`:
+A tree head states a ledger's size and Merkle root, and a peer that keeps another's heads is its *notary*. The folder on
+disk is called `witness`:
 
     STATE/witness/<peer id>.jsonl            heads that were each proven to extend the previous one, newest last
     STATE/witness/<peer id>.unproven.jsonl   heads whose author left before it had proven them

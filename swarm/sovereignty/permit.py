@@ -1,4 +1,4 @@
-"""The answers of the policy gate: a `Permit`, without which no frame leaves the machine, or a `Denied`.
+"""The answers of the policy gate: a `Permit`, without which no message (frame) leaves the machine, or a `Denied`.
 
 This module also defines the kinds of frames that a permit can cover, and how a `Decision` is written to the ledger.
 """
@@ -28,7 +28,7 @@ class Kind(StrEnum):
     """Joins, rosters, proposals and status."""
     VOTE = "vote"
     VERDICT = "verdict"
-    """This peer's own vote on a candidate base, which it has scored on held-out data."""
+    """This peer's own vote on the model that a round proposes, which it has scored on held-out data."""
     ANNOUNCE = "announce"
     """This peer's entry in the DHT: passport, addresses and progress."""
     CHARTER = "charter"
@@ -73,7 +73,7 @@ PROTOCOL_KINDS = frozenset(Kind) - {
     Kind.MODEL_FILES,
     Kind.DECISION,
 }
-"""The kinds that carry no data, single update or fresh aggregate, and may therefore go to any participant."""
+"""The kinds that carry no data, single update or not yet committed sum, and may therefore go to any participant."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -93,10 +93,7 @@ def check_receipt(receipt: Receipt | None, budget: Budget) -> tuple[Reason, str]
 
 
 def find_fault(spent: Spent) -> str | None:
-    """Describe a value that no honest trainer would report, such as a number out of range.
-
-    Return None if all is well.
-    """
+    """Describe a value that no honest trainer would report, such as a number out of range, or return None."""
     if not (math.isfinite(spent.epsilon) and spent.epsilon >= 0):
         return "epsilon is negative or not finite"
     if not 0 < spent.delta < 1:

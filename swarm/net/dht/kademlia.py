@@ -1,8 +1,11 @@
 """Publishes and looks up a run's announcements in a Kademlia DHT. `node.py` makes the single calls and stores entries.
 
-All announcements live under one key, so the nodes nearest to that key each store all of them. hivemind's own search
-would find those nodes anew at every look-up, and fetch every copy. This client instead remembers the nearest nodes,
-asks one of them at a time, and merges the answers into what it already knows.
+An announcement is a peer's signed entry with its addresses and progress. All of them live under one key, so the nodes
+nearest to that key (the *holders*) each store all of them. hivemind's own search would find those nodes anew at every
+look-up, and fetch every copy. This client instead remembers the nearest nodes, asks one of them at a time, and merges
+the answers into what it already knows.
+
+In this file, an integer called `node` is a position in the DHT, and `peer` is the peer id of the machine there.
 
 A node that does not answer is skipped for at most `_MAX_BACKOFF_S`, because a longer backoff would keep peers apart for
 minutes after an outage.
@@ -154,9 +157,10 @@ class KademliaDHT:
             await self._store_at_all(self._node.me, sealed, expires_s)
 
     async def pass_on(self, authors: Collection[PeerId]) -> None:
-        """Publish the new entries that these peers have left at this node, for peers that can reach no other node."""
+        """Publish the new entries that these peers have stored here, because they can reach no other node."""
         stored: Mapping[PeerId, tuple[bytes, float]] = self._node.kept if authors else {}
         entries = {peer: entry for peer, entry in stored.items() if peer in authors}
+        # An entry is a pair of announcement and expiry time, so a different expiry shows that it has been renewed.
         new_entries = {peer: entry for peer, entry in entries.items() if entry[1] != self._passed_on.get(peer)}
         self._passed_on = {peer: expires_s for peer, (_, expires_s) in entries.items()}
         with suppress(TimeoutError):  # The author's next entry will follow before this one expires.

@@ -1,8 +1,9 @@
 """Decides which entries a DHT node keeps, and which few of them it gives to an ordinary peer in a large swarm.
 
-If each of n peers read all n entries, the 20 nodes that keep them would have to send n² entries. Most peers need only
-the auxiliary peers and a few download sources and relays, which a sample provides. When they are about to dial a
-particular peer, they ask for its entry by name. This module does no I/O.
+An entry is one peer's signed announcement (`sealed`). If each of n peers read all n entries, the 20 nodes that keep
+them would have to send n² entries. Most peers need only the auxiliary peers and a few download sources and relays,
+which a sample provides. When they are about to dial a particular peer, they ask for its entry by name. This module does
+no I/O.
 """
 
 import math

@@ -6,6 +6,9 @@ hivemind's protocol trusts the id that a node claims, lets the newest entry win,
 bad entry. Each of these would let a stranger hide peers from each other, so the subclasses here override them. A node
 also validates every entry that it stores or receives. It must have the run's key, a bounded size, the signature of the
 peer in its sub-key, and content that `accept` allows, and all entries together must fit into one answer (`listing.py`).
+
+This module adds one call to the protocol, `some`, which asks for a sample of the entries instead of all of them.
+`sealed` always holds an encoded, signed announcement.
 """
 
 import asyncio
@@ -50,6 +53,7 @@ Accept = Callable[[PeerId, bytes], float | None]
 COPIES = 20
 """The number of nodes that keep each entry, which is also the number of neighbours named in an answer."""
 _SPLITS = 5
+"""Kademlia's parameter b, which decides when a bucket of the routing table is split (hivemind's `depth_modulo`)."""
 _ANSWER_LIMIT_S = 3.0
 _MAX_LIFETIME_S = 600.0
 _MAX_SUBKEY_BYTES = 80

@@ -32,7 +32,10 @@ class AskDialBack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ports: tuple[int, ...]
     """The ports on which the asker's libp2p listens."""
     lane: Ticket
-    """A ticket for the asker's lanes. Only its ports are used, at the host from which the question came."""
+    """The secret and ports for a lane, which is a direct encrypted connection to the asker.
+
+    The ticket's hosts are ignored in favour of the one from which the question came.
+    """
 
     def check(self) -> None:
         """Raise ProtocolError for an invalid port, or for more than `MAX_PORTS` ports."""

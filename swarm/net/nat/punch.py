@@ -5,6 +5,9 @@ reserve a port, and tell each other over a relayed stream at which address it wi
 the two attempts meet, which is TCP's simultaneous open. This fails with routers that choose a new port for every
 destination, in which case the relay continues to carry the data.
 
+The resulting connection becomes a *lane*, Tapestry's encrypted stream for bulk data. The answering end supplies the
+secret for it in a *ticket* (`swarm.net.tcp.lanes`).
+
 p2pd's own hole punching needs a public address that four other hosts have seen, which a small run cannot provide.
 """
 
@@ -42,7 +45,9 @@ class Punch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def open_lane(lanes: Lanes, arrange: Arrange, host: str) -> Lane:
     """Open a lane to the peer that `arrange` reaches. `host` is this peer's public address. Raises StreamLostError."""
-    arranging_lock = asyncio.Lock()  # The other end parks only one stream at a time.
+    # On a lossy link, the lane later punches extra connections (stripes). They are arranged one after another, because
+    # the other end keeps only one stream waiting at its relay.
+    arranging_lock = asyncio.Lock()
 
     async def connect_stripe() -> StreamPair:
         async with arranging_lock:

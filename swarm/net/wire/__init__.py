@@ -1,4 +1,4 @@
-"""Defines all frames that peers exchange, as typed msgpack structures.
+"""Defines all messages (*frames*) that peers exchange, as typed msgpack structures.
 
 A stream begins with `Hello`, followed by one request, whose docstring lists the possible answers. Every frame is
 received with a size limit, and the numbers in it are checked where they are used. Statements that third parties must

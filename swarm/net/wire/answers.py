@@ -1,4 +1,8 @@
-"""Defines the frames that answer a request (`requests.py`), and those that follow on the same stream."""
+"""Defines the messages (frames) that answer a request (`requests.py`), and those that follow on the same stream.
+
+A name that ends in `Is` or `Are` delivers the thing named, so `CharterIs` carries the charter. `Sealed` and `Signed`
+are envelopes with a signature, and `statements.py` defines the statements inside `Sealed`.
+"""
 
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire.frame import Frame, Sealed
@@ -14,11 +18,14 @@ class Refusal(Frame, frozen=True):
 
 
 class Missing(Frame, frozen=True):
-    """The other end does not have the requested data."""
+    """The other end does not have the requested data. It also serves to end a list, and as an empty acknowledgement."""
 
 
 class ProveHead(Frame, frozen=True):
-    """A notary's answer to `ShowHead`: it has stored the receipts, and wants proof that the ledger has only grown."""
+    """The answer to `ShowHead`, from a peer (notary) that keeps signed hashes (heads) of the other end's ledger.
+
+    It confirms that the receipts are stored, and asks for proof that the ledger has only grown.
+    """
 
     size: int
     """The number of entries under the newest head of that ledger that the notary knows, or 0 if it knows none."""
@@ -69,6 +76,7 @@ class Status(Frame, frozen=True, forbid_unknown_fields=False):
     head_digest: bytes
     """The digest of that round's record, which is empty for round 0."""
     attempt: int
+    """The peer's current attempt at the round after `head`."""
     phase: str
     term: int = 0
     """The number of the founders' restart that is in force."""
@@ -100,7 +108,10 @@ class Propose(Frame, frozen=True):
 
 
 class NeedRecords(Frame, frozen=True):
-    """A witness's answer that it first needs the records from round `first` on, which are sent with `PushRecord`."""
+    """The answer of a witness (a voter without a model) that it first needs the records from round `first` on.
+
+    They are sent with `PushRecord`.
+    """
 
     first: int
 
@@ -261,6 +272,7 @@ class Restorable(Frame, frozen=True):
     record: bytes
     """Digest of that round's record; empty for round 0."""
     age_s: float | None
+    """The seconds since the peer wrote that round to its disk, or None if that is unknown."""
 
 
 class DocumentsAre(Frame, frozen=True):

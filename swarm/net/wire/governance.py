@@ -1,7 +1,8 @@
 """Defines the frames and signed statements with which members invite new members and collect signatures.
 
 A proposal is a set of documents, such as an amendment, that still needs signatures. An invitation lets its holder join
-as a new member. `swarm.governance` implements both.
+as a new member. It contains the private key of a one-off key pair, whose public key is called its *ticket*.
+`swarm.governance` implements both.
 """
 
 from typing import Literal

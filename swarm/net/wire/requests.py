@@ -1,6 +1,8 @@
-"""Defines the frames that begin a stream: `Hello`, and then one request.
+"""Defines the messages (frames) that begin a stream: `Hello`, and then one request.
 
-Each request's docstring lists its answers, which `answers.py` defines. A "stranger" is a caller without a passport.
+Each request's docstring lists its answers, which `answers.py` defines. A *stranger* is a caller without a passport. A
+*witness* is a voter that keeps no model. A *value* is the outcome of a round that voters are asked to accept. A
+*restart* is a document with which the founders appoint new voters, and restarts are numbered by their *term*.
 """
 
 from swarm.identity.peer_id import PeerId
@@ -35,7 +37,10 @@ class JoinRound(Frame, frozen=True):
 
     join: Sealed
     refused: tuple[Sealed, ...] = ()
-    """The `MeanMade` statements of refused means. A peer repeats them until a record bars their authors."""
+    """The signed `MeanMade` statements of means that were rejected as faulty.
+
+    A peer repeats them until a commit record bars the owners that signed them.
+    """
 
 
 class OpenReduce(Frame, frozen=True):
@@ -105,7 +110,10 @@ class GetState(Frame, frozen=True):
     round: int
     wanted: tuple[int, ...]
     follows: bool = False
-    """Whether the downloader follows new rounds. If so, the source may answer `Missing` once its head has moved."""
+    """Whether the downloader keeps up with new rounds meanwhile, and so does not depend on this round's state.
+
+    If so, the source may answer `Missing` once its head has moved.
+    """
 
 
 class GetCorpus(Frame, frozen=True):
@@ -196,7 +204,9 @@ class PushRestarts(Frame, frozen=True):
 
 
 class ShowHead(Frame, frozen=True):
-    """Shows a notary the newest signed head of the sender's ledger, and receipts for what the notary has sent it.
+    """Shows a peer the newest signed hash (head) of the sender's ledger, which that peer keeps as its *notary*.
+
+    It also delivers receipts for the frames that the notary has sent.
 
     The notary answers with `ProveHead`, and the sender then proves with `HeadProof` that its ledger has only grown.
     """

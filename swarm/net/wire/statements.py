@@ -1,6 +1,10 @@
 """Defines the statements that peers sign, so that third parties can verify them later.
 
 A statement travels inside a `Sealed` envelope, and "the author" below means the peer that signed that envelope.
+
+A round is decided by Paxos, in one or more *attempts*. The *value* that is voted on describes the round's outcome. In a
+*secure sum*, each contributor hides its update under masks that cancel in the sum, and under one *self-mask* of its
+own, which it reveals only once all masked updates have arrived.
 """
 
 import msgspec
@@ -150,7 +154,10 @@ class Roster(Frame, frozen=True):
     short_seats: bytes = b""
     """Compact entries for further volunteers, which only the leader vouches for (`swarm.chain.compact_entries`)."""
     refused: tuple[Sealed, ...] = ()
-    """The `MeanMade` statements of refused means. Their authors own no chunks here, unless nobody else can."""
+    """The `MeanMade` statements of means that peers have rejected as faulty.
+
+    The owners that signed them get no chunks in this roster, unless nobody else can own any.
+    """
     same_address: tuple[tuple[int, ...], ...] = ()
     """Under `quorum.spread`, the groups of participants (by index) that reached the leader from the same IP address."""
 
@@ -170,11 +177,11 @@ class MeanMade(Frame, frozen=True):
     rms: float
     """The root mean square of the encoded mean."""
     least_rms: float
-    """The lower limit for `rms`, which follows from the last record and the roster."""
+    """The minimum that `rms` may be, which follows from the last record and the roster."""
     most_rms: float
-    """The upper limit for `rms`, which follows in the same way."""
+    """The maximum that `rms` may be, which follows in the same way."""
     products: bytes = b""
-    """The digest of the frame's `products`, if it has any."""
+    """The digest of the `products` in the `Sum` or `ChunkResult` that carries this statement, if it has any."""
     agreement: float = 1.0
     """The weighted mean of those products, which is close to 1 for the true mean of the updates."""
 
@@ -266,7 +273,9 @@ class RoundTold(msgspec.Struct, frozen=True):
     """The time at which this peer committed the round, in Unix seconds."""
     seconds: float
     form_s: float | None
+    """The seconds spent forming the roster."""
     reduce_s: float | None
+    """The seconds spent in the all-reduce."""
     inside_bytes: int | None
     """The bytes sent within the region, from the node's start to the round's end. `across_bytes` counts the rest."""
     across_bytes: int | None
@@ -288,7 +297,9 @@ class Summary(Frame, frozen=True, forbid_unknown_fields=False):
     round: int
     """The last round that this peer has committed."""
     isolation: str
+    """The level of the trainer's sandbox (`swarm.sandbox.levels`)."""
     reach: str
+    """How other peers can reach this one, such as "direct" or "behind NAT"."""
     tokens_per_s: float
     loss: float | None
     """None if the peer's data is private, or its trainer reports no loss."""
@@ -298,6 +309,7 @@ class Summary(Frame, frozen=True, forbid_unknown_fields=False):
     denied: int
     """The number of updates that the data policy's gate held back."""
     aborted: int
+    """The number of attempts at a round that were aborted."""
     lost: int
     """How often a peer that this one relied on stopped answering."""
     epsilon: float | None

@@ -1,7 +1,7 @@
 """Asks peers for a run's charter, and for the amendments and revocations that have followed it.
 
-Any peer may serve them, because a charter is valid only if its founders' signatures verify and its run id is the one
-that the user has pinned. If a peer serves another charter or none, the next peer is asked.
+Any peer may serve them, because a charter is valid only if its founders' signatures verify, and its digest matches the
+run id if the user has given one. If a peer serves another charter or none, the next peer is asked.
 """
 
 from collections.abc import Callable, Sequence
@@ -103,7 +103,8 @@ async def apply_documents(run: Run, documents: Sequence[bytes], store: Store) ->
     document_store = DocumentStore(store)
     document_store.scan_folder(run.rules)
 
-    # This peer may have left with an amendment that later lost to a rival one, on which the others have built.
+    # Two amendments can compete for the same place in the sequence (epoch). This peer may have gone offline with the
+    # one that then lost, so it drops that if the others are further ahead.
     their_rules = newest_of(run.rules, DocumentStore(MemoryStore()).take(run.rules, documents))
     our_rules = newest_of(run.rules, document_store.held)
     if their_rules.epoch > our_rules.epoch:

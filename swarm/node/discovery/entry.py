@@ -1,6 +1,6 @@
 """Makes a peer's first connection to the swarm, at an address that the user gave or the state folder remembers.
 
-The node dials these addresses itself, because p2pd would not report one that does not answer.
+The node dials these addresses itself, because the libp2p daemon would not report one that does not answer.
 """
 
 import asyncio
@@ -52,7 +52,10 @@ async def try_connect(dialler: Dialler, addresses: Sequence[Multiaddr]) -> bool:
 
 
 async def dial_all(dialler: Dialler, addresses_by_peer: Mapping[PeerId, Sequence[Multiaddr]]) -> list[Multiaddr]:
-    """Dial all peers in parallel, and return one address of each that answers first or soon after, in order."""
+    """Dial all peers in parallel, and return one address for each that has answered, in the order given.
+
+    This waits only `MORE_LIMIT_S` beyond the first answer, so slower peers are left out.
+    """
     tasks = {
         peer: asyncio.create_task(try_connect(dialler, addresses)) for peer, addresses in addresses_by_peer.items()
     }

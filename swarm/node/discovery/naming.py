@@ -1,7 +1,8 @@
 """Distributes the display names and countries that a run's public page shows for its peers.
 
 Each peer sends its signed name to a few *keepers*, which are the charter's first peers and some auxiliary peers. A
-keeper stores the names that it receives, and serves them to observers.
+keeper serves the names to observers. It saves a name only once a round has *counted* an update from its peer, so that
+only real contributors appear.
 """
 
 import asyncio
@@ -122,10 +123,11 @@ class Naming:
         return has_counted
 
     def _is_due(self, keeper: PeerId, has_counted: bool) -> bool:
-        """Return whether to send the name to a keeper now."""
+        """Return whether to send the name to a keeper now. `has_counted` is whether a new record counts this peer."""
         answer = self._answers.get(keeper)
         if isinstance(answer, wire.NameTaken):
-            # A keeper that restarts forgets what it has not saved, so repeat the name until it has.
+            # A keeper that restarts forgets the names that it has not saved. So repeat the name until it is saved, but
+            # only once that is possible, which takes a counted update.
             return not answer.is_saved and (answer.has_counted or has_counted)
         return answer is None and keeper != self._me
 

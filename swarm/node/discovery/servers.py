@@ -24,7 +24,7 @@ def with_servers(invite: Invite, known: Mapping[PeerId, wire.Announcement]) -> I
     addresses_by_peer = group_by_peer([parse_join_address(text) for text in invite.addresses])
     for peer in servers_in(known):
         usable = [address for address in addresses_of(known[peer]) if len(address.to_bytes()) <= MAX_ADDRESS_BYTES]
-        widest_scope = min(map(scope_of, usable), default=None)
+        widest_scope = min(map(scope_of, usable), default=None)  # Wider scopes sort first.
         addresses_by_peer.setdefault(peer, [address for address in usable if scope_of(address) == widest_scope])
 
     # Space is limited, so every peer gets one address before any gets a second.

@@ -58,9 +58,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     restrictions: Restrictions = NOTHING_ALLOWED
     """The restrictions on all the data that this peer trains on, and therefore on its updates."""
     held_out: Restrictions | None = None
-    """The restrictions on the data that candidate bases are scored on, and therefore on this peer's quality votes.
+    """The restrictions on the data that a round's proposed model is scored on, and so on this peer's quality votes.
 
-    This is None if they are scored on the training data, or on data that the user's own script chooses.
+    This is None if it is scored on the training data, or on data that the user's own script chooses.
     """
     data: tuple[DataUsed, ...] = ()
     """The data sets, which the peer records in its state folder."""

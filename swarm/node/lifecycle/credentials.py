@@ -53,7 +53,11 @@ class Credentials:
         self._note = say
 
         self.trust = "first use"
-        """Why the charter is trusted, as `CharterReady` reports it."""
+        """Why the charter is trusted, as `CharterReady` reports it.
+
+        It is "pinned" if the user named the run's id, "remembered" if the state folder has the charter from an earlier
+        start, and otherwise "first use".
+        """
         if config.run_id is not None:
             self.trust = "pinned"
         elif self._stored_path.exists():
@@ -211,8 +215,8 @@ async def import_initial_weights(config: NodeConfig, run: Run, store: Store, say
     if base_N is not None:
         if base_N.size >= _SLOW_ELEMENTS:
             say(f"checking and copying the model of round 0 ({4e-9 * base_N.size:.1f} GB)")
-        matches_charter = await asyncio.to_thread(initial_state_leaves, run, base_N)
-        if matches_charter:
+        verified_leaves = await asyncio.to_thread(initial_state_leaves, run, base_N)
+        if verified_leaves:  # There are none if the weights do not match the charter's digest.
             await store.save_snapshot(0, (base_N, *initial_outer_state(run)))
         else:
             where = "on this machine" if config.charter is None else f"beside {config.charter}"

@@ -1,7 +1,7 @@
 """Counts a peer's traffic against `--monthly-gb`.
 
-The node writes each day's bytes to a file, and the supervisor reads it.
-Internet providers start their months on different days, so the cap applies to any 31 consecutive days.
+The node writes each day's bytes to a file, and the peer's supervisor process reads it. Internet providers start their
+months on different days, so the cap applies to any 31 consecutive days.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ class DataCap:
         for day, day_bytes in sorted(self._bytes_by_day().items(), reverse=True):
             used_bytes += day_bytes
             if used_bytes >= limit_bytes:
-                return min(day, date.max - _WINDOW) + _WINDOW
+                return min(day, date.max - _WINDOW) + _WINDOW  # The `min` keeps an absurd date from overflowing.
         return None
 
     async def count(self, carried_bytes: Callable[[], int]) -> None:

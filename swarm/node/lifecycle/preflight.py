@@ -57,7 +57,7 @@ _ASK_LIMIT_S = 5.0
 _MAX_TRIAL_PEERS = 2
 """The number of peers with which the link is measured. The best result counts, since their link may be the slow one."""
 _MAX_TRIAL_BYTES = 4 * _MAX_TRIAL_PEERS * sum(LOADS_BYTES)
-"""The traffic of two trials with each of those peers, in both directions."""
+"""The most traffic that measuring the link can cause: two trials with each of those peers, in both directions."""
 _ENOUGH_BPS = 20e6
 """No further trial follows once one has reached this rate in both directions."""
 
@@ -133,6 +133,7 @@ class Preflight:
         present = [entry for entry in entries if entry is not None]
         trainers = [entry for entry in present if entry.phase not in ("auxiliary", "leaving")]
         others = [entry for entry in present if entry.peer != me and entry.phase != "leaving"]
+        # A large DHT returns only a sample. The peers outside it are assumed to be trainers.
         unread_entries = max(0, total - len(sample))
 
         reachable = await self._check_reachability(network, peers)

@@ -1,8 +1,9 @@
 """Confines a node process to its state folder, its credentials and Python's files, so that it cannot open the data.
 
-The node has the network, so this keeps it from reading data that it could then send. The Landlock rules are applied
-between fork and exec, and programs that the node starts, such as p2pd, inherit them. On a kernel without Landlock, the
-node has all of its user's access, and says so.
+The node has the network, so this keeps it from reading data that it could then send. It uses Landlock, the Linux
+feature with which a process gives up access to files. The rules are applied between fork and exec, and programs that
+the node starts, such as the libp2p daemon p2pd, inherit them. On a kernel without Landlock, the node has all of its
+user's access, and says so.
 """
 
 import os

@@ -1,4 +1,7 @@
-"""Builds the parts of a node that last for one session: the store, the gate and the record of its data."""
+"""Builds the parts of a node that last for one session, from its start to its end.
+
+These are the store on disk, the data policy's gate, and the record of which data the peer trains on.
+"""
 
 import math
 import shutil
@@ -33,7 +36,7 @@ def with_placement(config: NodeConfig, charter: Charter, sink: events.Sink) -> N
     if placement != IN_MEMORY:
         written_bytes = footprint(charter, placement, has_trainer=config.has_trainer).written_bytes
         needed_bytes = footprint(charter, IN_MEMORY, has_trainer=config.has_trainer).memory_bytes
-        needed_gb = math.ceil(needed_bytes / 1e8) / 10
+        needed_gb = math.ceil(needed_bytes / 1e8) / 10  # Rounded up to a tenth of a GB.
         text = (
             f"some of the node's vectors are stored in files, which take {written_bytes / 1e9:,.3g} GB of writes a "
             f"round: swarm.join(memory_gb={needed_gb:g}) keeps all in memory"

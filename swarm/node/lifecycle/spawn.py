@@ -1,7 +1,11 @@
 """The parent's side of a node process: starting it in its sandbox, reading its events, and explaining why it ended.
 
-The process runs `python -m swarm.node`, and follows orders from its standard input. This module imports neither torch
-nor hivemind.
+The process runs `python -m swarm.node`, and follows orders from its standard input. It may first be told to inspect the
+run (`Look`, the *preflight*), and is finally told to run as a node (`Become`). `Child` is the process before that
+order, and `NodeProcess` after it. This module imports neither torch nor hivemind.
+
+A node that votes on rounds does not stop at once. It first *hands over* its vote, by staying until a commit record has
+replaced it as a voter.
 """
 
 import os
@@ -35,7 +39,7 @@ _TICK_S = 0.2
 _MFD_CLOEXEC = 1
 _KEPT_ERRORS_BYTES = 2**20
 SECOND_INTERRUPT_AFTER_S = 1.0
-"""A second Ctrl+C after this time ends everything at once. An earlier one is the same signal by another route."""
+"""A second Ctrl+C after this time ends everything at once. An earlier one is taken for a duplicate of the first."""
 CUT_OFF = events.Note(
     text="the hand-over was cut off, so this peer may still be a voter. Committed rounds are safe. If rounds pause, "
     "start this peer again",
@@ -47,6 +51,7 @@ class Look(msgspec.Struct, frozen=True, tag=True):
     """The order to inspect the run, or to wait for a passport after an inspection (`preflight.py`)."""
 
     waits: bool
+    """True to wait for a passport, and False to inspect the run."""
 
 
 class Become(msgspec.Struct, frozen=True, tag=True):
@@ -56,7 +61,11 @@ class Become(msgspec.Struct, frozen=True, tag=True):
 
 
 class Child:
-    """A sandboxed child process that can become a node. `control`, `shared_fd` and `file_fd` are for its trainer."""
+    """A sandboxed child process that can become a node.
+
+    Its trainer needs three things from here: the socket `control`, and the descriptors of the vectors that it shares
+    with the node in memory (`shared_fd`) and in a file (`file_fd`).
+    """
 
     def __init__(self, settings: NodeConfig, data: Sequence[Path], shared_fd: int) -> None:
         """Start the process with access to the files that `settings` names, but not to the folders `data`."""
@@ -168,7 +177,7 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
         Args:
             data: The folders that the node must not be able to open.
             required: The isolation that the policy demands of the trainer. "confined" also applies to the node.
-            scout: A running preflight process that should become the node, instead of a new one.
+            preflight: A process that has already inspected the run, and should become the node instead of a new one.
 
         Raises:
             PolicyError: The node could open the data, and the policy demands that it cannot.

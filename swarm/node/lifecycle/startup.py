@@ -9,6 +9,7 @@ from collections.abc import Callable
 from swarm import events
 
 _PARTS = ("imports", "daemon", "charter", "directory", "state", "steps", "round")
+"""The parts in order. "directory" is joining the DHT, "state" is obtaining the model, and "steps" is training."""
 
 
 class Startup:

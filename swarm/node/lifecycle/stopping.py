@@ -1,7 +1,8 @@
 """Stops a node cleanly, so that the run continues without it and nothing is lost.
 
-First a voter hands over its vote, by staying until a record has replaced it. The trainer then finishes its step and
-gets the latest Shared Base. Finally, the peer reports what it has saved and announces its departure.
+A peer that votes on rounds first *hands over* its vote, by staying until a commit record has replaced it as a voter.
+The trainer then finishes its step and gets the latest Shared Base. Finally, the peer reports what it has saved and
+announces its departure.
 """
 
 import asyncio
@@ -71,6 +72,10 @@ class Stopping:
         """Run `taking_part` until it ends, the trainer goes away or a stop is requested, and then stop cleanly.
 
         An error in the rounds or in any of the tasks is raised, after reporting what was saved.
+
+        Args:
+            link: The connection to the trainer, or None for an auxiliary peer.
+            daemon_watch: A task that fails if the libp2p daemon dies.
         """
         listening = asyncio.create_task(asyncio.Event().wait() if link is None else link.listen())
         rounds = asyncio.create_task(taking_part)

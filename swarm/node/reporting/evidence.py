@@ -1,6 +1,7 @@
 """Exchanges evidence about ledgers: after each round, a peer shows its signed tree head and its receipts to others.
 
-The peer that is shown a head acts as its notary:
+A *tree head* states the size and Merkle root of a peer's ledger, and a *receipt* confirms which messages (frames) have
+arrived from another peer. The peer that is shown a head keeps it, and so acts as the *notary* of the ledger's owner:
 
     owner  -> notary   ShowHead(the new head, receipts for the notary's frames)
     notary -> owner    ProveHead(size of the head that the notary knows, receipts for the owner's frames)
@@ -33,7 +34,8 @@ from swarm.sovereignty.receipts import MAX_RECEIPTS_PER_FRAME, Receipts
 from swarm.sovereignty.signed import MAX_RECEIPT_BYTES, Signed, TreeHead
 
 MAX_NOTARIES_PER_ROUND = 16
-"""The number of peers that are shown each head. They change every round, so a fork would have to fool all for ever."""
+"""The number of peers that are shown each head. They are drawn anew in every round, so an owner cannot keep showing two
+different histories to two groups of peers."""
 CALL_LIMIT_S = 10.0
 LAST_CALL_LIMIT_S = 0.4
 """The time limit for showing the last head when a peer leaves, which means that only fast peers see it."""
@@ -156,4 +158,5 @@ class EvidenceExchange:
         if len(receipts) > MAX_RECEIPTS_PER_FRAME or any(receipt.author != author for receipt in receipts):
             raise ProtocolError("receipts of another peer, or more than go at once")
         for receipt in receipts:
+            # Each frame that was sent has a ledger entry, so the ledger's size bounds what receipts can cover.
             self._receipts.keep(receipt, self.ledger.size)

@@ -1,5 +1,8 @@
 """Audits a ledger offline, without trusting its owner: on its own, and against the tree heads that notaries keep.
 
+A ledger has one entry for each message (frame) that a peer has sent. A *tree head* is the peer's signed statement of
+the ledger's size and Merkle root, and a *notary* is another peer that keeps such heads.
+
 On its own, a ledger can only be self-consistent: each line's checksum follows from the previous one, and the entries
 match the heads that the owner signed. However, the owner could sign a different history that is just as consistent.
 Notaries prevent this, because a head that an honest peer has kept fixes every entry under it. Entries after the newest
@@ -29,7 +32,7 @@ from swarm.sovereignty.signed import Signed, TreeHead
 from swarm.text.escaping import printable
 
 _FRAMING_BYTES = 4 + 16
-"""The length prefix and the authentication tag that a lane adds to each frame."""
+"""The length prefix and the authentication tag that a direct connection (`swarm.net.tcp.lane`) adds to each frame."""
 _SEGMENT_BYTES = 1448
 """The TCP payload of a full packet of 1,500 bytes."""
 _HEADER_BYTES = 14 + 20 + 32
@@ -39,7 +42,7 @@ _MAX_NAMED_FAULTS = 5
 _MAX_LISTED_ROWS = 20
 """The number of rows in a table of the text report. The JSON report has them all."""
 Recognise = Callable[[Entry], Kind | None]
-"""A function that returns the kind which an old `corpus` entry would have today, or None if it cannot tell."""
+"""Classifies a `corpus` entry from before release 0.10 as either text or model files, or returns None if it cannot."""
 
 
 def on_wire_bytes(payload_bytes: int) -> int:

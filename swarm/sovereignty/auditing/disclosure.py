@@ -1,7 +1,8 @@
 """Summarises in plain words whether a ledger shows that text has left the machine, and how far that can be trusted.
 
 The summary is the first paragraph of an audit's report. A ledger lists only what the node sent, so it can rule out a
-leak only if every trainer ran in a sandbox without a network.
+leak only if every trainer ran in a sandbox without a network. Entries are *notarised* if another peer keeps a signed
+hash of them, which proves that they have not been rewritten.
 """
 
 from dataclasses import dataclass, field
@@ -38,7 +39,8 @@ class Disclosure:
         """Account for the next ledger entry.
 
         Args:
-            permit: The entry's permit field, or an empty string if an export hides it.
+            permit: The entry's permit field, or an empty string if an export hides it. In entries that are decisions,
+                this field says what was decided, such as the trainer's sandbox (`permit.Decision`).
             recognised: The kind that an old `corpus` entry would have today, if that is known.
         """
         if Kind.MODEL_FILES in (kind, recognised):

@@ -1,9 +1,12 @@
 """Exports a ledger for outside readers at one visibility tier, and verifies such exports.
 
-An export is a file of JSON lines: a signed tree head, followed by entries under that head. Each entry has the content
-of its Merkle leaf, and the salts and fields of the revealed tiers. The other fields stay hidden behind their
-commitments. If the export contains all entries, they reproduce the head's root. Otherwise, each entry comes with an
-inclusion proof.
+The tiers are `public` (time, kind and size of each message), `consortium` (also its recipient and permit) and `private`
+(also its digest).
+
+An export is a file of JSON lines: a *tree head*, which is the ledger's signed size and Merkle root, followed by entries
+under that head. Each entry has the content of its Merkle leaf, and the salts and fields of the revealed tiers. The
+other fields stay hidden behind their commitments, which are salted hashes. If the export contains all entries, they
+reproduce the head's root. Otherwise, each entry comes with an inclusion proof.
 """
 
 from collections import Counter

@@ -1,8 +1,9 @@
 """Reconciles two peers' ledgers with each other's receipts, in both directions, for `tapestry audit reconcile`.
 
-A receipt for a frame that is missing from the sender's ledger is a contradiction between two signed documents. A frame
-without a receipt is not: its stream may have broken, it may still be in flight, or the receiver may have died before
-signing. Receipts are read from both peers' state folders, and one copy of each is enough.
+A ledger lists the messages (frames) that a peer has sent, and the receiver *countersigns* those that arrive by listing
+them in a signed receipt. A receipt for a frame that is missing from the sender's ledger is a contradiction between two
+signed documents. A frame without a receipt is not: its stream may have broken, it may still be in flight, or the
+receiver may have died before signing. Receipts are read from both peers' state folders, and one copy of each is enough.
 """
 
 from collections import Counter, defaultdict
@@ -41,7 +42,6 @@ class Direction:
     """The numbers of the first few of those entries in the sender's ledger."""
     received_only_frames: int
     """The number of frames that the receiver has countersigned, but that are not in the sender's ledger."""
-    """Countersigned by the receiver, not in the sender's ledger."""
 
     @property
     def text(self) -> str:

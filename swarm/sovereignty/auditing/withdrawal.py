@@ -2,7 +2,8 @@
 
 A round is affected if its commit record counts an update that a peer made while it was using the data set. Every base
 from the first such round onwards is affected too, because each is made from the previous one. The inputs are the chain
-of commit records and each peer's *trail*, which consists of its sessions and its gate's decisions.
+of commit records and each peer's *trail*. That consists of its *sessions*, which name the data sets that it used after
+each start, and of the ledger entries in which its data policy's gate let an update leave.
 
 The commit records are signed and complete, whereas a trail can be lost or restored from an old backup. One of the
 member's counted updates is therefore considered clean only if a trail shows that it was made from other data.
