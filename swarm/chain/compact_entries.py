@@ -1,8 +1,9 @@
 """Packs volunteers into compact roster entries of 66 bytes, in place of signed joins of about a kilobyte.
 
-A volunteer signs its own passport, so its signature proves little, and a large open run can do without it. A compact
-entry is merely the leader's claim, which the volunteer checks against its own join before it sends an update. Voters
-always keep their signed joins (`voter_set.build_roster`). On the wire, the entries are `wire.Roster.short_seats`.
+A *join* is a peer's request to take part in a round. A volunteer signs its own passport, so its signature proves
+little, and a large open run can do without it. A compact entry is merely the leader's claim, which the volunteer checks
+against its own join before it sends an update. Voters always keep their signed joins (`voter_set.build_roster`). On the
+wire, the entries are `wire.Roster.short_seats`.
 """
 
 import math
@@ -62,7 +63,8 @@ def allows_compact_entries(run: Run) -> bool:
 def may_be_compact(participant: Participant) -> bool:
     """Return whether a participant's join may be replaced by a compact entry.
 
-    Only a volunteer's may, and only without a statement of privacy, which its author reads back from the records.
+    Only a volunteer's may. It must also state no spent privacy budget, because its author needs to read that back from
+    the records (`swarm.node.training.spending`).
     """
     return participant.member == OPEN_MEMBER and not participant.adds_noise
 
@@ -142,6 +144,7 @@ def _is_possible(entry: _Entry) -> bool:
     if has_unknown_flags or (entry.flags & _AUXILIARY and entry.flags & _CONTRIBUTES):
         return False
     floats = (entry.up_bps, entry.down_bps, entry.reduce_s, entry.tokens_per_s, entry.held_out)
+    # `MAX_ROUND` serves here as a general bound on large numbers, as it does for a join.
     return (
         math.isfinite(sum(floats))
         and min(floats) >= 0

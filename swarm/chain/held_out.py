@@ -3,6 +3,9 @@
 Trainers on a run's shared corpus all score the same held-out sequences. Each states its newest score in its join,
 together with the age of the scored base. So every peer reads the same curve from the records, and raises the same
 alarms: a *jump* when the loss is well above its usual value, and a *stall* when it has long stopped improving.
+
+Alarms compare against two figures. The *usual* loss is the second lowest so far, and the *level* is the median of the
+last few scores. A *gain* is an improvement of the level.
 """
 
 from collections.abc import Callable
@@ -30,9 +33,10 @@ _MIN_GAIN = 0.001
 _CREEP = 0.02
 """The loss is creeping upwards if all recent scores are above its best level by this share."""
 _PATIENCE = 1.25
-"""Losses fall with a power of the rounds, so the wait for a gain grows with the run, to this multiple of its age."""
+"""Losses fall ever more slowly, so a gain in round R is followed by no stall before this multiple of R."""
 _MAX_WAIT_ROUNDS = 600
-"""Two days of a public run, whose loss rises every morning when the PCs that trained overnight leave."""
+"""The limit on `Curve.wait_rounds`. That is two days of a public run, whose loss rises every morning when the PCs that
+trained overnight leave."""
 
 
 def loss_in(roster: Roster) -> Point | None:
@@ -50,11 +54,13 @@ def loss_in(roster: Roster) -> Point | None:
     by_loss = sorted(scores, key=lambda score: score[1])
     middle_scores = by_loss[(len(scores) - 1) // 2 : len(scores) // 2 + 1]
     _, loss = min(middle_scores, key=lambda score: abs(score[0] - median_age))
-    return max(0, roster.round - 1 - median_age), loss
+    return max(0, roster.round - 1 - median_age), loss  # an age of 0 means the base that this round started from
 
 
 def loss_near(roster_of: RosterOf, state: int, fragments: int = 1) -> Point | None:
-    """Return the first loss measured at or after round `state`, which shows any damage to it, or else the last before.
+    """Return the first loss measured at or after round `state`, or failing that, the last one before it.
+
+    A later loss is preferred, because it shows any damage to that round's state.
 
     Trainers score once per pass over the fragments, which may take more rounds than a join repeats a score for.
     """
@@ -105,7 +111,9 @@ class Curve:
     stall: Jump | None = None
     """The current stall, which lasts until the level improves or the loss jumps."""
     recent: tuple[Point, ...] = ()
+    """The last `_RECENT_SCORES` scores, oldest first."""
     best: Point | None = None
+    """The lowest score so far."""
     gain: Point | None = None
     """The round of the level's last improvement, and the level that it reached."""
     since_gain: int = 0
@@ -113,7 +121,7 @@ class Curve:
     noise: float = 0.0
     """A moving average of the change from one score to the next."""
     wait_rounds: int = 0
-    """Twice the longest stall that a gain has ended. Shorter stalls raise no further alarms."""
+    """Twice the length of the longest stall that ended with a gain after all. Shorter stalls raise no more alarms."""
     low_round: int = 0
     """The last round in which the loss was not creeping upwards."""
 
@@ -140,6 +148,7 @@ class Curve:
         recent = (*self.recent, point)[-_RECENT_SCORES:]
         curve = replace(self, round=round_number, recent=recent, best=best)
 
+        # A loss near the usual one ends a jump, and one above the whole margin begins a jump.
         # Between these two thresholds the alarm stays as it is, so that a noisy loss does not switch it on and off.
         usual_loss = max(self.lowest, default=loss)
         margin = max(_JUMP_NATS, _JUMP_SHARE * usual_loss)

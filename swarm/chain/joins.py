@@ -45,7 +45,7 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Participant]:
 
     if join.is_auxiliary and join.contributes:
         raise ProtocolError("a join of an auxiliary peer with an update")
-    # Verdicts can take away another peer's weight and vote, so only a member's server may state them.
+    # The verdicts of spot checks can take away a peer's weight and vote, so only a member's server may state them.
     if join.verdicts is not None and (participant.member == OPEN_MEMBER or not join.is_auxiliary):
         raise ProtocolError("a join with verdicts, from a peer that is no member's auxiliary peer")
     newest_verdicts([join.verdicts])  # raises if they are malformed
@@ -69,7 +69,10 @@ def _check_passport(participant: Participant, run: Run) -> None:
 
 
 def _check_figures(join: wire.Join, run: Run) -> None:
-    """Check that everything a join states is in range. Each condition is written so that a NaN fails it."""
+    """Check that everything a join states is in range. Each condition is written so that a NaN fails it.
+
+    `wire.MAX_ROUND` serves here as a general bound on large numbers.
+    """
     if not 0 <= join.tokens <= wire.MAX_ROUND:
         raise ProtocolError("a join with an impossible number of tokens")
     if not 0 <= join.tokens_per_s <= wire.MAX_ROUND:

@@ -1,7 +1,8 @@
 """Defines a participant: one peer's entry in a roster, with everything that it stated when it joined.
 
-An entry is made from a signed join (`joins.py`), or for most volunteers of a large run, from a compact entry
-(`compact_entries.py`). Both kinds must keep the limits in this file.
+An entry is made from a *join*, the peer's signed request to take part (`joins.py`). For most volunteers of a large run,
+it is made from a *compact entry*, an unsigned summary of that join (`compact_entries.py`). Both kinds must keep the
+limits in this file.
 """
 
 import math

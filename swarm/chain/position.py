@@ -3,6 +3,9 @@
 Each record is verified against the voters that the previous record left, starting from the charter. A `ChainPosition`
 holds everything that this takes. Records are verified before they are saved, so the `stored_*` functions trust the
 disk and read only the few records that they need. A long chain therefore does not slow down a peer's start.
+
+A record may carry *documents*, which are amendments and revocations and so change the *rules*. It may also carry the
+founders' *restarts*, each of which names new voters and begins a new *term*.
 """
 
 from bisect import bisect_left
@@ -61,7 +64,7 @@ class ChainPosition:
     rules: Rules
     """The rules in force after that record."""
     step: OuterStep | None = None
-    """That record's `Value.step`."""
+    """The outer learning rate and momentum in that record, if the schedule is adaptive."""
 
     @classmethod
     def genesis(cls, run: Run) -> "ChainPosition":
@@ -269,6 +272,7 @@ def _term_of(record: Record) -> int:
 
 def last_round(is_stored: Callable[[int], bool]) -> int:
     """Return the last round that has a record, or 0 if none has. Records are stored from round 1 on without gaps."""
+    # Double the round until one is missing, and then bisect between the last two.
     stored = 0
     missing = 1
     while is_stored(missing):

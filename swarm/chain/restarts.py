@@ -31,8 +31,8 @@ _CACHED_RESTARTS = 64
 def ballot_term(run: Run, restart: Restart) -> int:
     """Return the term that ballots, voter sets and statuses have under a restart.
 
-    Its last digits come from the restart's digest. Paxos therefore treats two restarts of the same term as two terms,
-    and every peer regards the same one as the later.
+    This is the restart's own term, followed by digits from its digest: term 2 may become 2,417,093,865. Paxos therefore
+    treats two restarts of the same term as two terms, and every peer regards the same one as the later.
     """
     ranks = restart_ranks(run.charter)
     rank = int.from_bytes(restart_documents.restart_digest(restart)) % ranks

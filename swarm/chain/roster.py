@@ -1,8 +1,9 @@
 """Verifies the roster of an attempt: the leader's signed list of the peers that take part.
 
-A roster consists of signed joins (`joins.py`) and compact entries (`compact_entries.py`). Every peer sorts them by peer
-id and derives the same weights, so that an *index* into the roster means the same peer everywhere. A set of
-participants, such as the contributors to one chunk, travels as a *bitmap* over those indices.
+A roster consists of *joins*, the peers' signed requests to take part (`joins.py`), and of *compact entries*, which are
+unsigned summaries of joins (`compact_entries.py`). Every peer sorts them by peer id and derives the same weights, so
+that an *index* into the roster means the same peer everywhere. A set of participants, such as the contributors to one
+chunk, travels as a *bitmap* over those indices.
 """
 
 import hashlib
@@ -80,7 +81,7 @@ class Roster:
 
     @cached_property
     def standing(self) -> dict[PeerId, Standing]:
-        """Each peer's standing, according to the verdicts in this roster."""
+        """Whether each peer has passed or failed its spot checks, or is unchecked, by the verdicts in this roster."""
         return standings(self.peers, (participant.verdicts for participant in self.participants))
 
     @cached_property
@@ -315,7 +316,7 @@ def sites_of(run: Run, participants: Sequence[Participant], same_address: Sequen
         for index in group:
             if 0 <= index < len(participants):
                 site_of_index[index] = group[0]
-    # Each of the three possible faults makes the left side smaller than the right.
+    # A group that is too small, an index out of range and a repeated index all make the left side the smaller one.
     if len(site_of_index) != sum(max(2, len(group)) for group in same_address):
         raise ProtocolError("a roster whose groups by address are not groups of its participants")
     return {participant.peer: site_of_index.get(index, index) for index, participant in enumerate(participants)}

@@ -1,9 +1,10 @@
 """Lets the peers of an old run upgrade, and preserves what its charter meant to earlier releases.
 
-An *old* charter is one without `round_seconds` that releases before 0.10 can read. In a run with such a charter,
-upgraded peers state their release in joins and announcements. They refuse joins without it, and older leaders refuse
-joins with it, so no roster has both kinds of peer. A voter keeps its file of promises through the upgrade, and any two
-quorums share a voter, so each round still has only one record, whichever side makes it.
+A charter's `needs` names the oldest release that may take part. An *old* charter is one without `round_seconds` that
+releases before 0.10 can read. In a run with such a charter, upgraded peers state their release in their announcements,
+and in their *joins*, the requests to enter a roster. They refuse joins without it, and older leaders refuse joins with
+it, so no roster has both kinds of peer. A voter keeps its file of promises through the upgrade, and any two quorums
+share a voter, so each round still has only one record, whichever side makes it.
 """
 
 import json
@@ -87,8 +88,8 @@ def scoring_rounds(charter: Charter) -> int:
 def restart_ranks(charter: Charter) -> int:
     """Return how many ranks there are for ordering the restarts of one term (`swarm.chain.restarts.ballot_term`).
 
-    An old run has only one, and so refuses a second restart. The other number is small enough to keep terms exact in
-    JSON.
+    An old run has only one, and so refuses a second restart of a term. Other runs have 10**9, which is small enough to
+    keep terms exact in JSON.
     """
     return 1 if _is_old(charter) else 10**9
 
@@ -114,9 +115,10 @@ def first_final_round(charter: Charter) -> int:
 
 
 def expert_dimensions(training: Training) -> int:
-    """Return the dimensions of the experts' tensors that Muon steps.
+    """Return how many dimensions a mixture-of-experts tensor must have for the Muon optimizer to step it.
 
-    In a run without `round_seconds`, stored optimizer states have no stacks of experts.
+    Three selects stacks of experts' matrices. A run without `round_seconds` has two, because its stored optimizer
+    states have no such stacks.
     """
     return 3 if training.round_seconds else 2
 

@@ -7,6 +7,9 @@ Every roster has a `RecordFormat`, which `swarm.chain` consults wherever such a 
  3. The value always has results, and has no packed fields, no service and no lengths.
  4. An amendment never appears in a record before its `from_round`.
 
+*Service* counts the rounds in which each peer has helped (`swarm.chain.committee`), and *lengths* summarise the norms
+of recent means (`swarm.chain.lengths`).
+
 A value that was voted for before an upgrade keeps its bytes when it is proposed again, so these rules apply to it too.
 """
 

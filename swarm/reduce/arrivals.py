@@ -1,7 +1,8 @@
 """Times the frames that reach an owner, to adapt the next deadline and to find peers whose links are too slow.
 
-`Reduction` reports every part and sum to its `Arrivals`. During a timed round, it also asks regularly whether a sender,
-or this peer itself, is holding the round up. Afterwards, the round's deadlines learn from `deadline_sample_s`.
+`Reduction` reports every *part* (a chunk of one update) and *sum* (a group's mean of a chunk) to its `Arrivals`. If
+rounds are due by the clock, it also asks regularly whether a sender, or this peer itself, is holding the round up.
+Afterwards, the round's deadlines learn from `deadline_sample_s`.
 """
 
 from collections import Counter, defaultdict
@@ -27,6 +28,7 @@ class Arrivals:
         """For each sender, how long this peer stopped reading from it because other chunks had to be closed first."""
         self._stragglers = StragglerDetector(self._allowed_part_s)
         self._waits_for_all = attempt.run.charter.training.due != "seconds" or attempt.run.secure is not None
+        """Whether slow peers are never left behind: rounds are due after a fixed amount of work, or sums are secure."""
         self._slowest_s: float | None = None
         """The longest time that a part or sum has taken to arrive."""
         self.took_s: float | None = None
@@ -40,7 +42,8 @@ class Arrivals:
         own_index = self._attempt.index
         self._stragglers.parts_received[sender] += 1 if isinstance(frame, wire.Part) else 0
 
-        # A frame that reaches an heir first went to an owner that failed, so its time says nothing about the link.
+        # Time only the frames for which this peer is the first choice of owner. Any other frame first went to an owner
+        # that failed, so its time says nothing about the link.
         if not isinstance(frame, wire.GetReduced) and plan.upstream(sender, chunk, frozenset()) == own_index:
             elapsed_s = arrived_s - self._began_s - self._held_back_s[sender]
             if isinstance(frame, wire.Sum) and not self._has_all(frame.contributors, plan.branch(own_index, sender)):
@@ -76,7 +79,7 @@ class Arrivals:
         """Return the awaited senders that the round should continue without, and warn about each of them."""
         attempt = self._attempt
         roster = attempt.roster
-        # After an owner has failed, the parts for its heir are late through no fault of their senders.
+        # After an owner has failed, the parts for its substitute are late through no fault of their senders.
         if self._waits_for_all or attempt.failed:
             return []
 
@@ -108,7 +111,7 @@ class Arrivals:
         if self._waits_for_all or attempt.results.are_complete or monotonic_s() - self._began_s < attempt.limit_s:
             return False
 
-        is_owner = attempt.plan.vectors_through(attempt.index) > 1
+        is_owner = attempt.plan.vectors_through(attempt.index) > 1  # it transfers more than just its own update
         is_leader = roster.peers[attempt.index] == roster.ballot.leader
         if not (is_owner or is_leader) or attempt.delivery.contribution is None:
             return False

@@ -2,6 +2,10 @@
 
 `Reduction` creates an `Attempt`, and hands it to the code that sends parts (`exchange.py`) and to the code that sums
 them (`owner.py`). Both add to the attempt's `ChunkResults`, and the all-reduce ends when every chunk has a result.
+
+A *part* is one chunk of one peer's update, a *sum* is a group's mean of a chunk, and a *result* is its final mean. They
+travel on *lanes*, which are streams between a peer and an owner. Groups form a tree (`plan.py`), with level 0 at its
+leaves.
 """
 
 import asyncio
@@ -179,7 +183,7 @@ class Attempt:
     @property
     def window_chunks(self) -> int:
         """How many chunks a sender may be ahead of an owner's first unfinished chunk."""
-        divisor = min(self.run.coarseness, _MAX_WINDOW_DIVISOR)
+        divisor = min(self.run.coarseness, _MAX_WINDOW_DIVISOR)  # `coarseness` is the chunk size over the default size
         return -(-WINDOW_CHUNKS // divisor)
 
     @property

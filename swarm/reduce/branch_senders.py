@@ -1,7 +1,8 @@
 """Decides from whom an owner accepts the sum of another branch of the plan, such as another region.
 
-Only the branch's owner of a chunk may send its sum, or an heir once all owners before it are lost. This keeps any other
-peer from replacing its region's sum.
+Peers average in a tree of groups (`plan.py`). A sender's *branch* is the largest group that contains it but not the
+receiver. Only the branch's owner of a chunk may send its sum, or an *heir*, one of the substitutes that take over in a
+fixed order, once all owners before it are lost. This keeps any other peer from replacing its region's sum.
 
 An heir may learn of an owner's failure before the receiver does. The receiver then defers the heir's frame, one for
 each sender and chunk, until it has lost the earlier owners too. At the chunk's deadline, the frames that are still

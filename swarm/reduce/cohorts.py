@@ -1,11 +1,11 @@
 """Chooses the owners of a large region's cohorts, and computes how many auxiliary peers a swarm needs.
 
-This applies to runs with timed rounds, where `plan.py` divides a large region into groups called cohorts. An owner's
-*capacity* is the number of peers to which its link can send all results in half a round. The other half is reserved
-for forming the roster, voting, late peers, and taking over the cohort of an owner that fails.
+If the charter sets `round_seconds`, `plan.py` divides a large region into groups called *cohorts*, sized by their
+owners' links. An owner's *capacity* is the number of peers to which its link can send all results in half a round. The
+other half is reserved for forming the roster, voting, late peers, and taking over the cohort of an owner that fails.
 
 The fastest owners are chosen until their capacities cover all peers. A server gets a cohort of its own, whereas home
-PCs share one as a *team*. As a result, most peers open a single lane, and volunteers own nothing while the servers
+PCs share one as a *team*. As a result, most peers talk to a single owner, and volunteers own nothing while the servers
 suffice.
 
 All functions are pure and use only integers, so that all peers reach the same result.
@@ -18,7 +18,7 @@ from swarm.chain.run import Run
 SERVER_BPS = 940_000_000
 """TCP's rate on a link of 1 Gbit/s, which is assumed for an auxiliary peer until a round has measured it."""
 MAX_COHORT_PEERS = 256
-"""The maximum capacity of one owner, for which every peer costs a lane and the memory for a window of parts."""
+"""The maximum capacity of one owner, for which every peer costs a stream and the memory for its pending chunks."""
 _UNITS_PER_PEER = 1000
 
 Capacities = dict[int, int]
@@ -36,7 +36,7 @@ def choose_owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers:
     """Return the fewest owners that can serve a region, fastest first, or all of them if even they are too few.
 
     Args:
-        proven: The rates of the candidates with enough past service, by roster index.
+        proven: The rates of the candidates that have helped in enough rounds to be trusted, by roster index.
         unproven: The rates of the others, which are chosen only if the proven ones would need more than a whole round.
         peers: The number of peers in the region.
         peer_bps: The rate that an owner needs for each peer that it serves (`Run.peer_bps`).
@@ -69,6 +69,7 @@ def form_teams(capacities: Capacities, peers: int, max_peers: int) -> list[Capac
     cohorts of up to about `max_peers` peers.
     """
     total = sum(capacities.values())
+    # An owner's share of the region is capacity / total x peers. The comparison is multiplied out to stay in integers.
     large_owners = [index for index, capacity in capacities.items() if 2 * capacity * peers >= max_peers * total]
     small_owners = [index for index in capacities if index not in large_owners]
 

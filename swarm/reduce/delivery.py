@@ -1,7 +1,8 @@
 """Encodes this peer's update for one attempt, and keeps the quantisation errors for error feedback.
 
-Whatever quantisation or a missed round has lost is a peer's *residual*, which it adds to its next update. An update is
-the Shared Base minus the local weights, and a residual is "intended minus applied" in the same direction:
+A *part* is one chunk of an update. Whatever quantisation or a missed round has lost is a peer's *residual*, which it
+adds to its next update. An update is the Shared Base minus the local weights, and a residual is "intended minus
+applied" in the same direction:
 
     x        = update + residual          frozen at a round's first attempt, so that retries encode the same values
     residual = x - decode(encode(x))      if the chunk was counted (`Codec.encode` computes this in the same pass)
@@ -92,7 +93,7 @@ class Delivery:
         if chunk not in self._mean_ids:
             return self._mean_errors.encode_keeping_error(chunk, mean_n, codec, own_share)
 
-        # This peer quantised its group's sum before it inherited the result, so both errors count.
+        # This peer quantised its group's sum, and then took over from the failed owner above. Both errors count.
         error_n = scratch(mean_n.size)
         data = codec.encode(mean_n, error_n)
         scale_error(error_n, own_share)

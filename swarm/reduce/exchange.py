@@ -1,7 +1,8 @@
 """The sender's side of a lane, which is a stream between a peer and one owner of chunks.
 
-Parts and sums go up to the owner while the results come back on the same stream. `Reduction` opens the lane and calls
-`exchange`. The owner's side is `Reduction.serve`.
+*Parts* (chunks of this peer's update) and *sums* (its group's means of chunks) go up to the owner, while the *results*,
+the final means, come back on the same stream. `Reduction` opens the lane and calls `exchange`. The owner's side is
+`Reduction.serve`.
 """
 
 import asyncio
@@ -40,7 +41,7 @@ async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[
     """Send this peer's part of each chunk, or only request the results if it has no update for this owner."""
     contribution = attempt.delivery.contribution
     recipient = attempt.roster.index[stream.remote]
-    # A single update never leaves its leaf group.
+    # A single update never leaves the peer's lowest group in the plan, which is at most its region.
     if contribution is None or recipient not in attempt.plan.neighbours(attempt.index):
         for start in range(0, len(chunks), _MAX_CHUNKS_PER_REQUEST):
             await stream.send(_result_request(attempt, chunks[start : start + _MAX_CHUNKS_PER_REQUEST]))

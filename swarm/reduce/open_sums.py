@@ -3,6 +3,9 @@
 `owner.py` decides when a sum closes. `OpenSums` computes the plain weighted mean, and `GuardedOpenSums` applies the
 guards of `guarded_sum.py`. Threads may work on different chunks at once, but never on the same one.
 
+The inputs are *parts*, which are chunks of single updates, and the means of other groups of peers (`wire.Sum`). A peer
+is *settled* for a chunk once nothing more is awaited or accepted from it. Peers are named by their roster indices.
+
 The bytes of a part or sum are only borrowed from their stream, so they are accumulated or copied before a method
 returns. A sum's own buffer comes from a small pool. `take` hands it to the caller, who returns it with `recycle` once
 the mean is encoded, and must not read it afterwards.
@@ -280,7 +283,8 @@ class GuardedOpenSums(OpenSums):
         left_out = {self._roster.index[peer] for peer in merged.left_out}
         counted = frozenset(open_sum.counted) - left_out
 
-        # The factor is remembered, because an heir's own update enters its second sum only as part of its first.
+        # If this peer takes over from the owner above, it sums the chunk a second time, and its own update is then only
+        # inside its first sum. So the factor from the first time is remembered.
         if merged.own_factor:
             self._own_factors[chunk] = merged.own_factor
         own_weight = self._roster.weights[own_index] * self._own_factors.get(chunk, 0.0)

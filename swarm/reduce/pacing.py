@@ -1,8 +1,9 @@
 """Keeps the lanes of an all-reduce at equal progress, so that they all finish together.
 
-TCP does not share a link evenly among lanes. A lane that gets more bandwidth finishes early, and the others are slow to
-use what it frees. A lane therefore waits for slower ones, with some slack early in a round and none towards the end. It
-never waits for long, because a stalled peer must not hold up the others.
+A *lane* is a stream between a peer and one owner of chunks. TCP does not share a link evenly among lanes. A lane that
+gets more bandwidth finishes early, and the others are slow to use what it frees. A lane therefore waits for slower
+ones, with some slack early in a round and none towards the end. It never waits for long, because a stalled peer must
+not hold up the others.
 
 If the owners are unequal, the lanes between two fast peers would also take bandwidth from a slow peer's lanes. Each
 lane is therefore limited to a little more than the rate that the plan gives it, until it is nearly done.

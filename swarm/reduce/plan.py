@@ -307,6 +307,7 @@ class ReducePlan:
                     yield owner
 
     def _is_confined(self, group: Group) -> bool:
+        """Return whether a group lies in regions with too few members for their means to cross a border."""
         return group.indices <= self._confined
 
     # --- traffic ------------------------------------------------------------------------------------------------------
@@ -410,6 +411,8 @@ class ReducePlan:
 
         # Each cohort begins with its team, and is filled up until its size is in proportion to the team's capacity.
         team_capacities = [sum(team.values()) for team in owner_teams]
+        # A cohort's vacancies are capacity / total capacity x peers - team size. They serve only as weights, so they
+        # are multiplied by the total capacity to stay integers.
         vacancies = [
             max(1, capacity * len(shuffled) - len(team) * sum(team_capacities))
             for capacity, team in zip(team_capacities, owner_teams, strict=True)
@@ -464,7 +467,8 @@ class ReducePlan:
                 continue
             rate_bps = measured_bps
             if not weight and self._limits is not None and self._limits.vector_bps:
-                # A timed round continues without a straggler, so a slow peer that owns nothing must not set the pace.
+                # A round that is due by the clock continues without a straggler, so a slow peer that owns nothing must
+                # not set the pace.
                 rate_bps = max(measured_bps, self._limits.unknown_bps)
             sustained_bps.append(rate_bps / (1 + (peers - 2) * weight / sum(weights)))
         return min(sustained_bps)
@@ -479,7 +483,7 @@ class ReducePlan:
         return indices if len(indices) == 1 else ()
 
     def _eligible_owners(self, indices: Sequence[int]) -> tuple[list[int], list[int]]:
-        """Return the peers that are eligible to own chunks, and the proven ones among them.
+        """Return the peers that are eligible to own chunks, and those among them that are not new volunteers.
 
         A trainer that contributes no update is not eligible, because it has no residual to carry the quantisation error
         of its means.

@@ -1,8 +1,8 @@
 """Detects silent peers, which owe this peer something but neither send it nor answer probes.
 
 A probe is a request for the peer's status. It tells a dead, hanging or disconnected peer from a slow or busy one within
-seconds, whatever the size of the model. The all-reduce and a round's leader use this in runs with scaled deadlines
-(`Deadlines.are_scaled`), because those deadlines can be long.
+seconds, whatever the size of the model. The all-reduce and a round's leader use this in runs whose deadlines scale with
+the model's size (`Deadlines.are_scaled`), because those deadlines can be long.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ class SilenceDetector:
 
         Args:
             awaited: Returns the peers that owe something now, each with how long it may do nothing but answer probes.
-            beat_s: The run's `Run.beat_s`, which spares owners with full uplinks from frequent probes in long rounds.
+            beat_s: The run's interval between heartbeats. A long one spares busy owners from frequent probes.
         """
         quiet_s = max(QUIET_S, _QUIET_BEATS * beat_s)
         limits_s: Mapping[PeerId, float] = {}

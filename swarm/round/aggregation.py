@@ -3,6 +3,12 @@
 This is where an update meets the data-policy gate, which must permit it before the all-reduce (`swarm.reduce`) may send
 any of it. With secure sums, this file also decides which peers contribute under a roster, and what joins and values
 must state about them. Once a round is decided, `settle` works out what remains of the update as the new residual.
+
+An *offer* is this peer's update plus its residual, and a *join* is its signed request to enter a roster. In a secure
+sum, the update is hidden by masks. Those shared within a *masking group* cancel in its sum, and the peer reveals its
+own *self-mask* at the end. From then on the update is *spent*, and must not enter a second sum.
+
+Shapes: N elements of the model, K blocks that each have a clipping range.
 """
 
 from collections.abc import Sequence
@@ -62,7 +68,7 @@ class Aggregator:
     """This peer's side of the all-reduce, together with what it remembers from one round to the next."""
 
     def __init__(self, peer: LocalPeer, replica: Replica, deadlines: AdaptiveDeadlines) -> None:
-        """Read from disk the last round in which this peer revealed a self-mask.
+        """Read from disk the last round in which this peer has spent an update in a secure sum.
 
         Raises:
             StateError: That round cannot be read.
@@ -119,7 +125,10 @@ class Aggregator:
         self.reduction = None
 
     def end_round(self) -> None:
-        """End the last reduction, unless its attempt was committed: the deadlines still learn from its late parts."""
+        """End the last reduction, unless its attempt was committed.
+
+        A committed one stays open for slower peers, and so that the deadlines can learn from their late parts.
+        """
         if self.reduction is None:
             return
         roster = self.reduction.roster
@@ -214,7 +223,7 @@ class Aggregator:
     # --- what joins and values state about secure sums ----------------------------------------------------------------
 
     async def weigh(self, offer: Offer | None) -> None:
-        """Have the gate measure an update for a secure sum. Call `announce_update` right afterwards."""
+        """Have the gate measure an update's norm, if the run has secure sums. Call `announce_update` next."""
         if offer is not None and self._replica.run.secure is not None and not offer.is_withheld:
             await self._peer.gate.measure_update(offer.x_N, self._replica.run.grid)
 
@@ -333,7 +342,11 @@ class Masking:
 
 
 def describe_crossing(run: Run, decided: Decided) -> Literal["", "members", "few", "single", "masked"]:
-    """Return how well a round's sums hid single members when they crossed regions, for `RoundCommitted.crossed`."""
+    """Return how well a round's sums hid single members when they crossed regions, for `RoundCommitted.crossed`.
+
+    The result is "" if there was only one region, and "masked" if only masked data crossed. Otherwise it describes the
+    regional mean with the fewest members: "single" for one, "members" for at least `CROSSING_MEMBERS`, or else "few".
+    """
     roster = decided.roster
     if len({participant.region for participant in roster.participants}) == 1:
         return ""
@@ -354,10 +367,15 @@ async def settle(
 ) -> bool:
     """Write what a decided round has left of this peer's offer into `residual`, which starts as zeros.
 
-    A chunk that the round did not count stays whole, and a counted one leaves its quantisation error. If this peer
-    computed the committed mean of a chunk, or its region's sum, the chunk leaves the quantisation error of that mean
-    instead. If the members rejected the round, counted chunks leave nothing, because the trainer starts again from the
-    same base. The offer itself is only read, because it may be stored in a file.
+    Each chunk leaves one of these:
+
+    - All of its values, if the round did not count it.
+    - Its quantisation error, if the round counted it. If this peer computed the committed mean of the chunk, or its
+      region's sum, it keeps the quantisation error of that mean instead.
+    - Nothing, if it was averaged but the members rejected the round, because the trainer starts again from the same
+      base.
+
+    The offer itself is only read, because it may be stored in a file.
 
     Returns:
         False if the update contains a NaN or exceeds the norm bound. No gate would have let it out, so it is dropped

@@ -88,11 +88,11 @@ class Attendance:
         return frozenset((*peers, *self._outdated_witnesses))
 
     def shunned(self) -> frozenset[PeerId]:
-        """Return the peers that no attempt waits for or follows."""
+        """Return the peers that no attempt waits for or follows, because their passport or release is out of date."""
         return self.unadmitted | self.outdated()
 
     def unheard(self) -> frozenset[PeerId]:
-        """Return the voters without a current announcement, apart from witnesses, which never make one."""
+        """Return the other voters that have no current announcement, apart from witnesses, which never make one."""
         voter_set = self._replica.voter_set
         return voter_set.voters - voter_set.witnesses - self._peer.announced().keys() - {self._peer.me}
 

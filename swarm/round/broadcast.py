@@ -7,6 +7,8 @@ message's digest and a list of *holders* to fetch it from. Because of the digest
 Only dialable peers can be asked, so they are the *forwarders*. They form a tree below the leader, and the other peers
 are spread evenly over them. A follower that gets nothing from its parent asks some other forwarders, and the leader
 last. Those others differ between followers, so the children of a bad forwarder do not all turn to the same peer.
+
+*Leaves* are the followers that cannot be dialled. A peer's *service* counts the rounds in which it has helped.
 """
 
 import asyncio
@@ -64,6 +66,7 @@ class CachedFrame:
     data: bytes
     digest: bytes
     max_copies: float = math.inf
+    """To how many different peers it is served. A leader limits this to protect its uplink."""
     recipients: set[PeerId] = field(default_factory=set[PeerId])
     """The peers that have received a copy."""
 
@@ -176,7 +179,8 @@ def holders_for(leader: PeerId, forwarders: Sequence[PeerId], leaves: Sequence[P
             others = (*draw_peers(fallbacks, _FALLBACK_FORWARDERS, peer), *draw_peers(roots, _FALLBACK_ROOTS, peer))
             holders[peer] = list(dict.fromkeys((parent, *others, leader)))
 
-    # A forwarder asks only those before it, so that no two forwarders wait for each other.
+    # The first 8 forwarders are below the leader, the next 8 below forwarder 0, the next 8 below forwarder 1, and so
+    # on. A forwarder asks only those before it, so that no two forwarders wait for each other.
     for position, peer in enumerate(forwarders[FAN_OUT:], FAN_OUT):
         attach(peer, forwarders[position // FAN_OUT - 1], forwarders[:position])
 
@@ -264,7 +268,7 @@ class Broadcast:
         return voters if len(voters) <= max_voters else frozenset()
 
     def _rank_forwarders(self, followers: Sequence[FollowerConnection], committee: frozenset[PeerId]) -> list[PeerId]:
-        """Return the dialable followers, with the most trusted first. Identities cost nothing, but service does."""
+        """Return the dialable followers, most trusted first: voters, then members' peers, then by longest service."""
         service = dict(self._replica.voter_set.origin.service)
 
         def rank(participant: Participant) -> tuple[bool, bool, int]:
@@ -304,7 +308,7 @@ class Broadcast:
         if not holders:
             return {}
 
-        # A participant serves the record only once it has computed the record's state, which takes a pass.
+        # A participant serves the record only once it has computed the record's state, which takes up to `pass_s`.
         run = self._replica.run
         copies_per_holder = 1 + len(peers) // len(holders)
         wait_s = _holder_wait_s(run, len(cached.data) * copies_per_holder) + run.pass_s

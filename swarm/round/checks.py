@@ -9,8 +9,11 @@ An owner signs a *statement* about each of its means (`swarm.chain.owner_stateme
 
 A statement is a *proof* if its own figures are out of range. One that misstates the norm, or is about other bytes,
 proves nothing to a third party, so it keeps its author from owning chunks only under a leader that has refused the mean
-itself. That gives leaders no new power, because they may leave out any peer. A false inner product is visible only to
-the sender of that update, so a leader believes it once most proven peers dispute the same owner.
+itself. That gives leaders no new power, because they may leave out any peer.
+
+An owner may also state the inner product of its mean with each update. Only the sender of that update can see that it
+is false, and then *disputes* the statement in its *joins*, its signed requests to enter a roster. A leader believes
+this once most *proven* peers, which have helped in at least `PROVEN_ROUNDS` rounds, dispute the same owner.
 
 A voter may have fetched results by their digests, without their owners' statements. So it measures them itself.
 """
@@ -154,7 +157,7 @@ class Suspects:
 
 
 def _strength(statement: wire.MeanMade) -> tuple[bool, int]:
-    """Rank statements by how long they bar their author, who could sign a weak one against itself for any round."""
+    """Rank statements: proofs first, then the newest. An owner could otherwise displace a proof with a weak one."""
     return is_proof(statement), statement.round
 
 
@@ -181,6 +184,7 @@ class MeanChecks:
         self.suspects.hear(roster.refused, refused)
         for peer in sorted(refused & roster.index.keys()):
             index = roster.index[peer]
+            # If it would own a chunk once all others had failed, it is still among the possible owners.
             if plan.owner(plan.root, 0, plan.root.indices - {index}) == index:
                 self._peer.warn(warnings.cannot_replace(peer))
 

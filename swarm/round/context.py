@@ -2,6 +2,10 @@
 
 Each component receives only the others that it needs, and none of them knows `Context`. The code that drives a round
 (`round.py`, `lead.py`, `follow.py`) reaches all of them through it, and changes their state only through their methods.
+
+The *head* is the state after the last committed round, and the *open round* is the one after it. The *rules* are the
+charter with its amendments and revocations, and their *epoch* is the number of the last amendment. A *restart* is a
+document with which the founders name new voters, and it begins a new *term*.
 """
 
 from contextlib import suppress
@@ -93,7 +97,7 @@ class Context:
 
     @property
     def is_in_group(self) -> bool:
-        """Whether this peer's attempt has its roster. Such a group ends under the rules that it began with."""
+        """Whether this peer's attempt has its roster. Such an attempt ends under the rules that it began with."""
         return self.open_round.phase is RoundPhase.IN_GROUP
 
     def sink(self, event: events.AnyEvent) -> None:
@@ -184,7 +188,7 @@ class Context:
             self.sink(events.RulesInForce(round=self.round, epoch=rules.epoch, revocations=len(rules.revoked.entries)))
 
     def _store_recorded_documents(self) -> None:
-        """Copy the documents that the records carry into the document store, and report a change of the run's end."""
+        """Copy the amendments and revocations in the records into the document store, and report a new final round."""
         documents = self.replica.rulebook.document_store
         rules = self.head.rules
         documents.carried_since = rules.since
@@ -248,7 +252,7 @@ class Context:
         if status.phase == FORMING or (status.phase == AWAITING_STEPS and not self.peer.makes_steps):
             self.open_round.want_attempt()
 
-        # A peer without a vote also follows its leader back, because that leader may have started again.
+        # A peer without a vote also follows its leader to an earlier attempt, because that leader may have restarted.
         if not self.is_voter and voter == self.ballot(max(1, self.inbox.called_attempt)).leader:
             self.inbox.lower_called_attempt(status.attempt)
         self.inbox.changed.fire()

@@ -25,6 +25,7 @@ _OBSERVATIONS_KEPT = 32
 _SLOWEST_BYTES_PER_S = 500_000.0
 """The slowest link that a peer waits for in its very first round, unless the charter names one."""
 _FIRST_GUESS_FLOORS = 5
+"""The first guess for an all-reduce is this many times the charter's floor, plus the time for its transfers."""
 _MIN_SPREAD = 0.25
 """The smallest MAD, as a share of the median. A few equal observations have none, but say little about the next."""
 _GROWTH_PER_ATTEMPT = 1.5
@@ -94,8 +95,8 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     loads_at_own_rate: list[float] = []
     for load, participant in zip(loads, roster.participants, strict=True):
         rate_bps = min(participant.up_bps, participant.down_bps, rule.fastest_bps)
-        slowness = rule.slowest_bps / max(rate_bps, rule.slowest_bps)
-        loads_at_own_rate.append(load * slowness)
+        time_share = rule.slowest_bps / max(rate_bps, rule.slowest_bps)  # 0.1 on a link that is ten times as fast
+        loads_at_own_rate.append(load * time_share)
 
     needed_s = HEADROOM * run.vector_s * max(loads_at_own_rate)
     ceiling_s = rule.ceiling_s + HEADROOM * run.vector_s * max(loads)

@@ -1,8 +1,9 @@
 """Keeps the quality votes that members send directly to this voter, so that a leader cannot suppress them.
 
-A leader collects the quality votes that its value carries, and could omit some. So every peer of a roster also sends
-its answer to all voters. A voter counts again with those answers, and refuses a value whose outcome they would reverse.
-Answers about other rounds are ignored, and one that reaches neither the leader nor a voter in time counts as silence.
+A *quality vote* is a member's verdict on a *candidate*, the Shared Base that a round would lead to. A leader collects
+these votes into the *value* that it proposes, and could omit some. So every peer of a roster also sends its answer to
+all voters. A voter counts again with those answers, and refuses a value whose outcome they would reverse. Answers about
+other rounds are ignored, and one that reaches neither the leader nor a voter in time counts as silence.
 """
 
 from collections.abc import Mapping

@@ -3,8 +3,11 @@
     seconds          `round_seconds` after the last roster with updates; trainers then contribute their steps so far
     steps, tokens    when every trainer has made its update, or at a deadline that adapts to earlier rounds
 
-`AfterSeconds` and `AfterSteps` implement the two rules behind the interface `DueRule`. With a token target, trainers
-plan their steps so that they finish together (`swarm.node.training.round_length`).
+`AfterSeconds` and `AfterSteps` implement the two rules behind the interface `DueRule`. Rounds under the first are
+called *timed*, and the others *untimed*. With a token target, trainers plan their steps so that they finish together
+(`swarm.node.training.round_length`).
+
+While it waits, a peer *polls* the leader for its status, which shows whether the round has begun or is over.
 """
 
 from collections import deque
@@ -35,7 +38,8 @@ _UNTIMED_POLL_S = 2.0
 """The shortest pause in untimed rounds, where a poll only serves to find a dead leader or a missed record."""
 _OVERLONG_CEILINGS = 10
 _OVERLONG_ROUNDS = 3
-"""A leader waits for peers at their inner steps for ten ceilings or three usual rounds, whichever is longer."""
+"""A leader waits for peers at their inner steps for ten times the longest join deadline, or for three usual rounds,
+whichever is longer."""
 _ROUNDS_REMEMBERED = 5
 
 Announced = Callable[[], Mapping[PeerId, wire.Announcement]]
@@ -60,7 +64,7 @@ def grace_s(run: Run) -> float:
 
 
 def return_s(run: Run) -> float:
-    """Return how long a round waits for an idle voter that it has called.
+    """Return how long a round waits for a voter whose trainer was idle, and may be about to return.
 
     Untimed rounds wait longer, because the first step of a new job may outlast a short round.
     """
@@ -185,7 +189,7 @@ class AfterSeconds:
 
     def receive_time_left(self, left_s: float) -> None:
         self._knows_time = True
-        # The due time only moves forward, so that no peer can postpone rounds.
+        # The due time only ever becomes earlier, so that no peer can postpone rounds.
         if 0 <= left_s < self.left_s:
             self._due_s = monotonic_s() + left_s
 
@@ -314,6 +318,7 @@ class AfterSteps:
         training = all_training & trainers
         finished = trainers - all_training
 
+        # The round can go ahead if half of the trainers are done, and neither a quorum nor a secure sum needs the rest.
         if self._run.secure is not None and len({self._member_of[peer] for peer in finished}) < SECURE_MEMBERS:
             training = all_training  # including a member that has just returned, and is in no record yet
         elif self._voter_set.has_quorum(live_voters - training) and len(training) <= len(finished):

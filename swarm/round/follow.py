@@ -3,6 +3,8 @@
 One stream to the leader carries the whole attempt, so a follower notices a dead leader at once, and a silent one after
 a few missed heartbeats. The leader sends `RosterClosed`, `AskQuality`, `Propose` and `Committed` in that order, but may
 skip any of the first three. For example, a peer that joins late gets no roster.
+
+A leader that is alive but stuck is given up at `_until_s`, which each phase sets anew and each heartbeat checks.
 """
 
 import asyncio
@@ -36,8 +38,8 @@ F = TypeVar("F", bound=wire.Frame)
 _HEARTBEATS_MISSED = 8
 """A leader counts as dead after this many missed heartbeats."""
 _HEARTBEATS_MISSED_SCALED = 30
-"""The same limit under scaled deadlines, where rounds may be long. Heartbeats share a link with the updates there, and
-a new attempt would have to send all updates again."""
+"""The same limit if deadlines scale with the model's size, so that rounds may be long. Heartbeats share a link with the
+updates there, and a new attempt would have to send all updates again."""
 
 
 class Follower:
@@ -58,6 +60,7 @@ class Follower:
         self._reducing: asyncio.Task[None] | None = None
         self._reducing_since_s = 0.0
         self._early_step: EarlyStep | None = None
+        """The outer step, which starts as soon as all results are here instead of waiting for the proposal."""
         self._scoring: asyncio.Task[None] | None = None
         self._scoring_since_s: float | None = None
         self._candidate: Candidate | None = None
@@ -65,8 +68,8 @@ class Follower:
         deadlines = ctx.run.charter.deadlines
         heartbeats = _HEARTBEATS_MISSED_SCALED if deadlines.are_scaled else _HEARTBEATS_MISSED
         self._silence_s = max(deadlines.floor_s, heartbeats * HEARTBEAT_S, _HEARTBEATS_MISSED * ctx.run.beat_s)
-        # A leader waits at most one ceiling before it begins, and another for its quorum. A follower that left sooner
-        # would also be too early for the next leader.
+        # How long to wait for the roster. A leader takes at most the longest join deadline before it begins, and as
+        # long again for its quorum. A follower that left sooner would also be too early for the next leader.
         self._patience_s = 2 * ctx.ceiling_s(Phase.JOIN) + self._silence_s + 3 * grace_s(ctx.run)
         self._until_s = 0.0
         """When this peer gives up on a leader that sends nothing but heartbeats."""
@@ -90,7 +93,7 @@ class Follower:
         # A voter's join is its Paxos promise, so the promise must be on disk before the join is signed.
         if ctx.is_voter and not await ctx.replica.acceptor.promise(ctx.round, self._ballot):
             raise AttemptError("this peer has promised a later attempt")
-        await ctx.aggregator.weigh(self._offer)
+        await ctx.aggregator.weigh(self._offer)  # measures the update's norm, which a join to a secure sum depends on
         self._join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
 
         request = wire.JoinRound(self._join, ctx.means.suspects.for_join)
@@ -111,7 +114,7 @@ class Follower:
             ctx.open_round.note_roster(self._roster)
 
     async def reduce(self) -> None:
-        """Start the all-reduce in the background, and score the resulting base if the leader asks for that."""
+        """Start the all-reduce in the background, and score the new base on held-out data if the leader asks."""
         if self._roster is not None and self._roster.has_updates:
             await self._begin_reducing(self._roster)
 

@@ -1,6 +1,7 @@
 """Keeps track of a leader's followers: the peers that have joined each attempt, their streams, and their answers.
 
-A follower keeps its stream open from its join until the certificate, so either side notices at once if the other dies.
+A follower opens a stream with its *join*, a signed request to take part, and keeps it open until the round's record
+arrives. So either side notices at once if the other dies.
 """
 
 import asyncio
@@ -45,6 +46,7 @@ class FollowerConnection:
         self.quality: wire.CastQuality | wire.NoQuality | None = None
         """The follower's answer about the candidate base."""
         self.is_lost = False
+        """Whether the stream has ended or is ending, for whatever reason."""
         self.is_dismissed = False
         """Whether this leader ended the stream. Otherwise a lost follower has left or died."""
         self.heartbeat = wire.Waiting(0, 0)

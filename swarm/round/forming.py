@@ -1,8 +1,11 @@
 """Collects the joins to a leader's attempt, and decides when its roster can be closed.
 
-This is phase 1 of Paxos. A voter's join carries its promise, and witnesses, which never join, are asked for theirs.
-Beyond that quorum, the leader waits for every peer that it expects, up to a deadline. It probes the missing ones in the
-meantime, so that a dead peer does not cost the whole deadline.
+This is phase 1 of Paxos. A *join* is a peer's signed request to take part. A voter's join carries its promise, and
+witnesses, which never join, are asked for theirs. Beyond that quorum, the leader waits for every peer that it expects,
+up to a deadline. It probes the missing ones in the meantime, so that a dead peer does not cost the whole deadline.
+
+The leader also *calls* the missing peers, in one of two ways. `AWAITING_STEPS` asks only the peers that do not train to
+join now, while trainers finish their inner steps. `FORMING` asks everybody to join now.
 """
 
 import asyncio
@@ -151,7 +154,7 @@ class Forming:
         is_stuck = self._trying_s >= limit_s and not ctx.voter_set.has_quorum(promised)
         self._call_peers(FORMING if is_stuck else AWAITING_STEPS)
 
-        # Idle voters come at once, unless a new job is about to deliver its first steps, which is worth waiting for.
+        # A voter whose trainer was idle may be about to deliver its first steps, so do not start the deadline yet.
         if self._trying_s < return_s(ctx.run) and self._missing() & ctx.attendance.idle_voters():
             return 0.0, limit_s
         if steps_wait.since_s is None:
@@ -165,7 +168,7 @@ class Forming:
 
     @property
     def _trying_s(self) -> float:
-        """For how long this leader has had a chance of a quorum."""
+        """How long this attempt has been forming, not counting the time in which it needed peers that still trained."""
         return monotonic_s() - max(self.began_s, self._ctx.due.early_s)
 
     def _has_enough_promises(self, promised: Set[PeerId], limit_s: float) -> bool:
@@ -221,7 +224,10 @@ class Forming:
 
     @cached_property
     def _stragglers(self) -> set[PeerId]:
-        """The non-voters that were too slow for the last timed round, and are still fetching its results."""
+        """The non-voters that were too slow for the last round, and are still fetching its results.
+
+        There are none unless the charter sets a `round_seconds` that is long enough for announcements to be current.
+        """
         ctx = self._ctx
         last = ctx.replica.archive.committed(ctx.head.round)
         if last is None or ctx.run.charter.training.round_seconds < 2 * RENEWED_WITHIN_S:

@@ -28,6 +28,7 @@ ALONE_S = 600.0
 """In a finishing run, a trainer stops if it meets no other peer for this long, because they have probably all ended."""
 _CHECK_EVERY_S = 0.2
 _HANDOVER_GRACE_TIMES = 8
+"""The time that a handover allows for its attempts, in multiples of `grace_s`."""
 _SCORING_S = 1800.0
 """How much longer the last record waits for a trainer that is online, because a step on a CPU can take many minutes."""
 _MIN_STAY_S = 5.0
@@ -68,14 +69,14 @@ def wants_record(ctx: Context) -> bool:
     has_trainer = ctx.attendance.have_trainer()
     if _has_pending_documents(ctx):
         return not has_trainer or waited_s >= handover_limit_s(ctx.run)
-    is_finishing = ctx.head.rules.last_round > 0
+    is_finishing = ctx.head.rules.last_round > 0  # 0 means that no final round has been set
     due_s = handover_limit_s(ctx.run) if has_trainer else ctx.run.charter.training.round_seconds
     return is_finishing and waited_s >= due_s
 
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:
     """Return whether a roster without updates is worth a record."""
-    # A peer whose self-mask is spent can contribute to a secure sum again only in the next round.
+    # A peer that has used up its update in a secure sum can contribute again only in the next round.
     has_spent_peer = any(participant.is_spent for participant in roster.participants)
     if _has_pending_documents(ctx) or ctx.head.rules.last_round > 0 or has_spent_peer:
         return True

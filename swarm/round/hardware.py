@@ -33,7 +33,7 @@ class HardwareCheck:
         self._aggregator = aggregator
 
     async def ensure_unflipped(self) -> bool:
-        """Do as `ensure_intact`, but cheaply enough for every round: hash only if a checksum is wrong or unknown."""
+        """Like `ensure_intact`, but cheap enough for every round: hash only if a checksum is wrong or unknown."""
         replica = self._replica
         if not replica.inbox.is_state_suspect and await has_checksums(replica.run, replica.head, self._round_chunks):
             return True

@@ -1,8 +1,9 @@
 """Makes a peer's signed join to an attempt, and judges the earlier votes that voters report in theirs.
 
-A voter's join is its Paxos promise, and reports its highest earlier vote in the round. The leader must propose the
-value of the highest reported vote again, because it may have been decided. There are two exceptions: a value that
-provably was not decided, and, with the `available` quorum, a value that the peers present could never decide.
+A *join* is a peer's request to be in an attempt's roster. A voter's join is also its Paxos promise, and reports its
+highest earlier vote in the round. The leader must propose the value of the highest reported vote again, because it may
+have been decided. There are two exceptions: a value that provably was not decided, and, with the `available` quorum, a
+value that the peers present could never decide.
 """
 
 from collections.abc import Mapping, Set
@@ -70,8 +71,8 @@ def make_signed_join(
 def _is_spent(ctx: Context) -> bool:
     """Return whether this peer can enter no further secure sum in this round.
 
-    That is so once it has voted, because it then keeps the update in that value, or if an earlier process of this peer
-    revealed a self-mask in the round.
+    That is so once it has voted, because its update then belongs to the value that it voted for. It is also so if,
+    before a restart, it revealed the mask that kept its update's sum unreadable (its *self-mask*) in this round.
     """
     has_voted = ctx.run.secure is not None and ctx.replica.acceptor.accepted_in(ctx.round) is not None
     return has_voted or ctx.aggregator.masks.spent_before == ctx.round
@@ -162,8 +163,8 @@ def _is_void(
 
     An undecided value is normally still worth proposing again. There are two reasons not to:
 
-    - The run has quality votes. A leader that omits some is left alone with its own vote (`QualityFloor.hear_members`).
-      If another leader proposed that value again, members that were not there to refuse it could pass it.
+    - The run has quality votes. Voters refuse a value whose leader has omitted some (`QualityFloor.hear_members`), so
+      only that leader has voted for it. If it were proposed again, members that missed the omission could pass it.
     - Several attempts have failed. A voter may be reporting a value whose results nobody has.
     """
     voter_set = replica.voter_set

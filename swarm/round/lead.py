@@ -5,6 +5,10 @@
     vote      propose the value, and collect a quorum of votes, which form the certificate                (phase 2)
     commit    store the record, which is the value with its certificate, and send it to everybody
 
+A *join* is a peer's signed request to take part, and the *value* is the round's outcome (`swarm.chain.records.Value`).
+Each phase leaves its outcome in attributes for the next: `form` sets `_own_join`, `reduce` sets `_candidate`, and
+`vote` sets `_certificate`, `_roster` and `_have_value`.
+
 A leader that finds earlier votes among its promises must propose the value of the highest one again, because that value
 may already be decided. Only if there is no such vote may it make a value of its own.
 """
@@ -73,7 +77,7 @@ class Leader:
         if not await acceptor.promise(ctx.round, self._ballot):
             raise AttemptError("this peer has promised a later attempt")
 
-        await ctx.aggregator.weigh(self._offer)
+        await ctx.aggregator.weigh(self._offer)  # measures the update's norm, which a join to a secure sum depends on
         self._own_join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
         self._has_begun_forming = True
         await self._forming.run()
@@ -111,7 +115,7 @@ class Leader:
         # A vote binds later leaders to its value. So before it votes for a new value, the leader waits for a second
         # opinion on the state: one that a faulty processor has computed could be neither committed nor replaced.
         asked: list[FollowerConnection] = []
-        if roster.ballot == self._ballot:
+        if roster.ballot == self._ballot:  # the value is new, and not one from an earlier ballot
             await save_results(ctx, chosen)
             asked = self._propose(proposal)
             await self._confirm_state(asked, until_s)
@@ -137,8 +141,8 @@ class Leader:
         record = wire.encode(records.Record(self._candidate.encoded, self._certificate, voter_set.restarts))
         outcome = await commit(ctx, record, self._candidate, [])
 
-        # A committee decides before most followers have answered. They can still do without the value in the record,
-        # because the proposal is ahead of it on their stream.
+        # Followers that were sent the proposal get the record without its value. That holds even for those that have
+        # not answered yet, because the proposal is ahead of the record on their stream.
         brief_record = wire.encode(records.Record(records.VALUE_LEFT_OUT, self._certificate, voter_set.restarts))
         ctx.broadcast.send_to_all(self._have_value, wire.Committed(brief_record))
 
@@ -261,7 +265,7 @@ class Leader:
         means = [result.data for result in chunk_results]
         digests = reduction.results.digests()
         await ctx.hardware.ensure_unflipped()
-        run = ctx.replica.run_of(empty_value)  # a finish gets its rounds only from the value that carries it
+        run = ctx.replica.run_of(empty_value)  # the rules including the amendments that this value carries
         step = ctx.replica.step_for(run, roster, contributors)
         successor = await ctx.replica.compute(means, roster.effective_peers(contributors), step)
 
@@ -287,6 +291,8 @@ class Leader:
 
     def _check_contributors(self, roster: Roster, contributors: tuple[bytes, ...]) -> Service:
         """Check that a value with these contributors is worth proposing, and return the service that it must state.
+
+        *Service* counts for each peer the rounds in which it has helped (`swarm.chain.committee`).
 
         Raises:
             ProtocolError: No update was counted, the means break the charter, or the next round would have no quorum.
@@ -337,7 +343,7 @@ class Leader:
         chosen = self._candidate
         # One faulty follower must not stop a sole voter that could train alone.
         could_be_alone = len(followers) == 1 and ctx.voter_set.voters <= {ctx.me} and self._offer is not None
-        trusts_itself = not followers or (could_be_alone and self._ballot.attempt > 1)
+        may_confirm_itself = not followers or (could_be_alone and self._ballot.attempt > 1)
 
         while not any(self._has_valid_vote(follower) for follower in followers):
             may_still_vote = any(not follower.is_lost and follower.vote is None for follower in followers)
@@ -348,7 +354,7 @@ class Leader:
             recomputed = chosen.successor
             if not chosen.value.keeps_base:
                 recomputed = await ctx.hardware.compute_again(chosen.value, chosen.results, chosen.successor)
-            if not trusts_itself or recomputed.state_digest != chosen.value.state_digest:
+            if not may_confirm_itself or recomputed.state_digest != chosen.value.state_digest:
                 raise ProtocolError("the state that this leader has computed was not confirmed")
             return
 
@@ -438,6 +444,7 @@ class Leader:
         self._silence_watch = asyncio.create_task(silence.watch(self._owing_votes))
 
     def _owing_votes(self) -> dict[PeerId, float]:
+        """Return the followers that have not voted. They have no time limit, and are dropped only if probes fail."""
         return {follower.peer: math.inf for follower in self._forming.followers if follower.vote is None}
 
     def _drop_follower(self, peer: PeerId) -> None:

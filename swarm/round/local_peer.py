@@ -32,8 +32,8 @@ class OwnPassport:
     """The passport that this peer shows. A volunteer signs itself a new one halfway through the old one's lifetime.
 
     The passport is renewed when it is read rather than by a timer, so that the first message after a long sleep carries
-    a valid one. Renewal disturbs nothing: other peers check a passport only when a stream opens, and a peer's recorded
-    service belongs to its key.
+    a valid one. Renewal disturbs nothing: other peers check a passport only when a stream opens, and the records credit
+    a peer's past rounds to its key.
     """
 
     def __init__(
@@ -91,14 +91,15 @@ class LocalPeer:
     """Returns the newest verified announcement of each peer, including this one."""
     is_dialable: bool
     seeds: tuple[PeerId, ...] = ()
-    """The peers through which this one joined. They also get new rules, for the newcomers that join there later."""
+    """The peers through which this one joined. They are also sent new amendments, to pass on to later newcomers."""
     is_part_time: bool = False
     is_auxiliary: bool = False
     is_idle: bool = False
     """Whether rounds must not count on this peer's trainer, as with a gateway between one job's end and the next job's
     first update."""
     back_s: float | None = None
-    """When an idle trainer came back. Because it began late, it contributes whatever steps it has when it is called."""
+    """When an idle trainer came back, or None if it has not, or has delivered an update since. Because it began late,
+    it contributes whatever steps it has when a leader calls it."""
     _warned: set[str] = field(default_factory=set[str])
     """The warnings shown in this round, which later attempts need not repeat."""
     _background: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])

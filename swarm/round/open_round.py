@@ -73,7 +73,8 @@ class OpenRound:
     attempt: int = 0
     """The attempt that this peer is in, or was in last. It is 0 before the first."""
     call: str = ""
-    """What this peer's status says while it collects joins as a leader: `FORMING` or `AWAITING_STEPS`."""
+    """What this peer's status says while it collects joins as a leader: the constant `FORMING` or `AWAITING_STEPS` from
+    `replica.py`, or else an empty string."""
     lost_leaders: set[PeerId] = field(default_factory=set[PeerId])
     """Leaders whose streams broke. They count as dead after one more missed probe."""
     partition: Partition = field(default_factory=Partition)
@@ -85,7 +86,7 @@ class OpenRound:
     proposed: bytes | None = None
     """The last encoded value whose results this peer has saved, whether or not it then voted."""
     wanted_s: float | None = None
-    """Since when this peer has known that somebody wants an attempt."""
+    """When this peer first learnt that it or another peer wants an attempt, or None if none is wanted."""
     no_record_until_s: float = 0.0
     """Until this time, this voter does not ask for a record without updates."""
 

@@ -27,7 +27,8 @@ class Offer:
     ballots: set[wire.Ballot] = field(default_factory=set[wire.Ballot])
     """The attempts whose all-reduce the update has entered. Only their rosters can have counted it."""
     is_spent: bool = False
-    """Whether the update's self-mask was revealed in a secure sum. It may then be in that sum, and in no other."""
+    """Whether this peer has revealed the mask that kept the update's secure sum unreadable (its *self-mask*). The
+    update may then count in that sum, and in no other."""
     is_withheld: bool = False
     """Whether the gate kept the update out of a secure sum. Later joins then announce no update, because such a sum
     waits for every announced one."""
@@ -82,6 +83,7 @@ class HeldOutScore:
     """The loss of a round's base on the run's held-out text."""
 
     term: int
+    """The term in which it was measured. A rollback begins a new term, where this round may have another base."""
     round: int
     loss: float
 

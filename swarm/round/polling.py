@@ -1,8 +1,8 @@
 """Polls other peers for their progress, and exchanges amendments and revocations with them.
 
 Polling is how a peer learns of a record that it has missed, of the attempt that the others are in, and of a dead
-leader. Amendments and revocations apply from the next roster on: a group that has its roster ends under the rules that
-it began with, while an attempt that is still forming begins again under the new rules.
+leader. Amendments and revocations, together called *documents*, apply from the next roster on. An attempt that has its
+roster ends under the rules that it began with, while one that is still forming begins again under the new rules.
 """
 
 import asyncio
@@ -23,7 +23,8 @@ from swarm.round.local_peer import SHORT_CALL_S
 from swarm.telemetry import warnings
 
 _MAX_POLLED = 32
-"""How many peers are polled after a failed attempt, a new sample each time. Polling all would fail the next one too."""
+"""How many peers are polled after a failed attempt, in a new sample each time. Polling all of them could take so long
+that the next attempt fails too."""
 _LARGE_ROSTER = 64
 _LARGE_ROSTER_SLOWDOWN = 5
 _VOTERS_POLLED = 3
@@ -168,6 +169,7 @@ async def _push_missing_record(ctx: Context, peer: PeerId, status: wire.Status) 
     record = ctx.replica.store.load_record(status.head + 1)
     if record is None:
         return
+    # `is_drawn` picks only a few peers at random, so that the voter does not get a copy from everybody.
     if monotonic_s() - ctx.open_round.began_s > grace_s(ctx.run) and ctx.broadcast.is_drawn():
         await ctx.peer.push([peer], wire.PushRecord(record))
 

@@ -1,5 +1,8 @@
 """Lets the members vote on the quality of a candidate base, between an attempt's all-reduce and its proposal.
 
+This happens only if the charter sets a *quality floor*. The *candidate* is the Shared Base that the round would lead
+to, and a member *scores* it by comparing its loss on held-out data with that of the present base.
+
     leader      tells its followers which state the results lead to, scores it itself, and collects their votes until
                 all have answered or time is up. The votes go into the value, and `swarm.chain.quality` counts them.
     follower    computes the candidate from its own results, has its trainer score it, and sends its vote to the leader
@@ -40,7 +43,8 @@ from swarm.sovereignty.permit import Denied, Permit
 from swarm.storage.head import Successor, unchanged_successor
 
 _IN_TRANSIT_SHARE = 0.5
-"""How long a voter waits after a proposal for quality votes that are still in transit, as a share of `floor_s`."""
+"""How long a voter waits after a proposal for quality votes in transit, as a share of the charter's shortest deadline
+(`floor_s`, which is unrelated to the quality floor)."""
 
 
 @dataclass(frozen=True)

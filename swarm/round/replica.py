@@ -1,5 +1,9 @@
 """Holds this peer's copy of the run: its head, the rules in force, its Paxos promises, and its inbox.
 
+The *head* is the state after the last committed round, the *open round* is the next one, and a *successor* is a state
+that the open round would lead to. The *rules* are the charter with its amendments and revocations. A *restart* is a
+document with which the founders name new voters, and it begins a new *term*.
+
 Nothing here sends a message. At most one successor of the head occupies the chunk store, because computing a new one
 releases the previous one. Failed attempts and competing values therefore do not pile up.
 """
@@ -30,8 +34,8 @@ from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.outer import OuterStep
 
 MAX_ATTEMPT = 2**40
-"""The highest valid attempt. It is never reached, because a claim raises the attempt by at most `MAX_STEP`, and each
-such step takes an attempt."""
+"""The highest valid attempt. It is never reached, because another peer's claim raises the attempt by at most
+`MAX_STEP`, and this peer makes an attempt before it follows the next claim."""
 MAX_STEP = 2**16
 """The most attempts that a peer skips at once to follow others. Idle voters make no attempts, so they cannot follow in
 small steps."""
@@ -181,7 +185,10 @@ class Replica:
     def step_for(
         self, run: Run, roster: Roster, bitmaps: Sequence[bytes], *, is_rejected: bool = False
     ) -> OuterStep | None:
-        """Return the `Value.step` that the open round must state, given the contributors to each of its chunks."""
+        """Return the outer learning rate and momentum that the open round must state, or None if they are fixed.
+
+        `bitmaps` names the contributors to each chunk, and is empty for a round without updates.
+        """
         if not run.is_adaptive:
             return None
         if is_rejected or not bitmaps:
@@ -193,6 +200,8 @@ class Replica:
 
     async def compute(self, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None) -> Successor:
         """Compute the state that these results lead to. Its vectors last until the next call, or until the head moves.
+
+        The arguments are those of `compute_successor`.
 
         Raises:
             StateError: The disk refuses the new state.

@@ -2,6 +2,10 @@
 
 The node calls `serve_round` once it has checked the sender's passport. Nothing else in a request is trusted, and an
 invalid one raises `ProtocolError`, which affects only its own stream.
+
+A *join* is a peer's signed request to take part in an attempt, and a *lane* is its all-reduce stream to the owner of
+some chunks. A *term* begins with each of the founders' *restarts*, which name new voters. *Documents* are amendments
+and revocations.
 """
 
 import asyncio
@@ -26,8 +30,8 @@ from swarm.storage.stored_chain import load_restarts
 from swarm.vector.threads import Yielder
 
 _ROSTER_RACE_S = 10.0
-"""How long an all-reduce stream may wait for this peer to receive its roster. The time of a pass over the state is
-added, because the gate may judge this peer's update first."""
+"""How long an all-reduce stream may wait for this peer to receive its roster. `Run.pass_s` is added, because the gate
+may have to read this peer's whole update first."""
 _MAX_JOIN_BYTES = MAX_PASSPORT_BYTES + 4 * wire.KIB
 """The longest join, apart from a voter's earlier vote. Rosters repeat joins, so one long join could make every roster
 too long to send."""

@@ -1,7 +1,8 @@
 """Implements the steps that a leader and its followers share: reduce, verify a proposed value, vote, and commit.
 
-A value names its results only by their digests. So a voter saves the results to disk before it saves its vote.
-Otherwise a power cut at all voters could leave a decided round that can be neither completed nor replaced.
+A *value* is the outcome that a leader proposes for a round, and its *results* are the averaged chunks. It names them
+only by their digests, so a voter saves the results to disk before it saves its vote. Otherwise a power cut at all
+voters could leave a decided round that can be neither completed nor replaced.
 """
 
 import asyncio
@@ -135,7 +136,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
     )
     ctx.attendance.saw_roster(roster)
     ctx.aggregator.serve_reduction(reduction)
-    ctx.inbox.changed.fire()  # wakes the lanes of peers that received the roster first
+    ctx.inbox.changed.fire()  # wakes the all-reduce streams of peers that received the roster first
     return reduction
 
 

@@ -6,6 +6,12 @@
 
 A run without trainers therefore makes no rounds, and a slow trainer votes and receives results without delaying anyone.
 While too few members train for a secure sum, the others hold their updates back.
+
+Three times steer the decision:
+
+    ctx.due.left_s             how long it is until updates are due
+    ctx.open_round.wanted_s    since when an attempt has been wanted, or None if none is
+    ctx.peer.back_s            when an idle trainer came back, or None if it has not just done so
 """
 
 import asyncio

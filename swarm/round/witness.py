@@ -3,9 +3,10 @@
 A witness follows the chain of records, so it knows the open round, the leader of each attempt, and which values may
 follow. No peer can make it promise a round that is not next, or another peer's ballot.
 
-A witness does not hold the results. It therefore votes only for a value that already has the votes of more than half of
-its roster's vote weight, so that a majority of the holders has the results on disk. A value that a later attempt
-proposes again needs only that leader's vote, because members are then missing, and no other value may replace it.
+A value is a round's proposed outcome, and names its *results*, the averaged chunks, only by their digests. A witness
+does not hold the results. It therefore votes only for a value that already has the votes of more than half of its
+roster's vote weight, so that a majority of the holders has the results on disk. A value that a later attempt proposes
+again needs only that leader's vote, because members are then missing, and no other value may replace it.
 
 Like any voter, a witness refuses a value if the quality votes that members sent it directly would reverse the outcome.
 """

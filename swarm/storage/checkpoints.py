@@ -2,8 +2,9 @@
 
 A committed round is safe without a checkpoint. Its record and results are on disk before the peer acts on it
 (`swarm.round.shared_steps.commit`), and a restart replays them on the newest checkpoint. A checkpoint is therefore
-written only when the rounds to replay are nearly as many as other peers keep results for, and when the peer leaves. A
-peer that trains also stays within the budget of `write_budget.py`. If the disk cannot keep up, the rounds wait for it.
+written only when the peer leaves, and shortly before the rounds since the last one exceed `Run.kept_rounds`, for which
+peers keep results. A peer that trains also stays within the budget of `write_budget.py`. If the disk cannot keep up,
+the rounds wait for it.
 
 The residual is in no record. It is saved after each round if the budget allows that, and otherwise only when the peer
 leaves. A crash before that write loses the residual, just as it loses the current inner steps.
@@ -100,9 +101,12 @@ class Checkpoints:
         await all_of(self._residuals.run(self._write_residual), self._states.run(self._write_snapshot))
 
     async def keep(self, head: Head, residual: Residual, carried_tokens: int) -> None:
-        """Queue what a training peer should save after a round: its residual, and the head if a checkpoint is due."""
+        """Queue what a training peer should save after a round: its residual, and the head if a checkpoint is due.
+
+        `carried_tokens` counts the tokens of the updates that missed their rounds and now wait in the residual.
+        """
         charter = head.rules.charter
-        if not write_budget.fits_every_round(charter, self._run.grid.elements):
+        if not write_budget.fits_every_round(charter, self._run.grid.elements):  # one byte for each element
             if self._unsaved is None:
                 # The coming rounds use up the saved residual, and no newer one will replace its file.
                 self._store.drop_residual()
@@ -158,7 +162,7 @@ class Checkpoints:
         """Return the residual from when this peer last stopped, or an empty one if that is unusable at `head`."""
         store = self._store
         empty = SavedResidual(Residual(self._run.fragments, store.chunks))
-        if store.load_residual(0, 0) is None:
+        if store.load_residual(0, 0) is None:  # reading no bytes only tests whether the file exists
             return empty
 
         try:

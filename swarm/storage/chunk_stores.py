@@ -1,7 +1,7 @@
 """Creates the chunk stores of one peer, each in memory or in a nameless file in its state folder.
 
-A chunk store (`swarm.vector.chunk_store`) has slots of a single size, so a peer needs one for each kind of vector. The
-peer's `Placement` decides which of them are files.
+A chunk store (`swarm.vector.chunk_store`) keeps each chunk in a *slot*, and all its slots have the same size. So a peer
+needs one store for each kind of vector. The peer's `Placement` decides which of them are files.
 """
 
 from collections.abc import Sequence

@@ -24,8 +24,10 @@ if TYPE_CHECKING:  # that module imports numpy, which a command that only writes
 _WRITES = count()
 """Numbers the temporary files of this process."""
 _SYNC_EVERY_BYTES = 32 * 1024 * 1024
-"""A large file is synced after this many bytes. A vote's sync waits for all unsynced data, so there must be little."""
+"""A large file is synced whenever this many bytes have been written. Saving a Paxos vote has to wait for all data that
+is not synced yet, so there must never be much of it."""
 _MIN_HOLE_BYTES = 2**20
+"""A part of at least this size that is all zeros is not written, and becomes a hole in a sparse file."""
 
 
 def read_file(path: Path) -> bytes | None:
@@ -51,7 +53,10 @@ def free_bytes(path: Path) -> float:
 
 
 def require_free_space(path: Path, size_bytes: int) -> None:
-    """Raise StateError if a file cannot fit. Merely trying would fill the disk for a moment, and break the ledger."""
+    """Raise StateError if a file cannot fit.
+
+    Merely trying to write it would fill the disk for a moment, which would make writes to the ledger fail too.
+    """
     with suppress(OSError):  # the write itself will report the cause
         if free_bytes(path.parent) < size_bytes:
             disk_full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -59,7 +64,7 @@ def require_free_space(path: Path, size_bytes: int) -> None:
 
 
 async def write_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) -> None:
-    """Call `replace_file` in a thread, because a disk can be slow."""
+    """The asynchronous form of `replace_file`, which runs in a thread because a disk can be slow."""
     await asyncio.to_thread(replace_file, path, parts, mode=mode)
 
 
@@ -171,7 +176,7 @@ def sync_folder(folder: Path) -> None:
 def remove_half_written(folder: Path) -> None:
     """Remove the temporary files that a crash has left in a folder. May raise OSError."""
     for path in folder.glob("*.new"):
-        if not path.is_dir():  # a folder is left by an interrupted final export, and the next export empties it
+        if not path.is_dir():  # such a folder is an interrupted export of the final model, which the next one empties
             path.unlink()
 
 

@@ -4,6 +4,8 @@ Each document is a file in STATE/governance, and a file that somebody puts there
 rules in force follow from a verified record together with these documents (`swarm.charter.holdings`). Documents are
 kept even after a record has carried them, so that a peer that asks gets all of them, and can verify every one starting
 from the charter.
+
+Rules are *on record* once a commit record has carried their documents. An *epoch* is the number of an amendment.
 """
 
 from collections.abc import Sequence
@@ -42,6 +44,7 @@ class DocumentStore:
     def take(self, rules: Rules, documents: Sequence[bytes]) -> list[bytes]:
         """Accept and return the new documents that are valid under the rules on record and the documents held."""
         # One document may become valid only through another, so rejected ones are tried again while any is accepted.
+        # Each pending document maps to the code and the reason of its latest rejection.
         pending: dict[bytes, tuple[str, str]] = dict.fromkeys(documents[:MAX_AT_ONCE], ("", ""))
         accepted: list[bytes] = []
         made_progress = True

@@ -29,11 +29,11 @@ _CHOSEN_BY_LOSS = 2
 """The maximum number of checkpoints that are kept because of their held-out loss."""
 _MIN_RISE = 0.02
 """A smaller relative rise of the held-out loss is only noise."""
-# Within the last hour, there are checkpoints at spacings of 4, 8, 16 and more rounds, and this many of each.
+# For the last hour, checkpoints are kept at spacings of 4, 8, 16 and more rounds, with six at each spacing.
 _SMALLEST_SPACING_ROUNDS = 4
 _KEPT_PER_SPACING = 6
-# A founder needs time to choose a round, so the results of short rounds are kept for this long, but within this share
-# of the budget.
+# A founder needs time to choose a round to roll back to. So the results of short rounds are kept for `_RECENT_S`, as
+# long as they take no more than `_RECENT_SHARE` of the budget.
 _RECENT_S = 600.0
 _RECENT_SHARE = 0.1
 _SMALL_FILES_BYTES = 4 * 2**20
@@ -98,7 +98,10 @@ def _alternate(lists: Sequence[list[int]]) -> list[int]:
 
 
 def coverage(count: int) -> tuple[int, int]:
-    """Return the hours of hourly checkpoints, and the days of daily ones, that this many checkpoints cover at least."""
+    """Return for how many hours back there is at least an hourly checkpoint, and for how many days a daily one.
+
+    `count` is the number of older checkpoints that fit into the budget.
+    """
     chosen_by_age = max(0, count - _CHOSEN_BY_LOSS)
     hours = min(HOURS_A_DAY, chosen_by_age // 2)
     days = max(0, chosen_by_age - hours - 1)

@@ -1,8 +1,8 @@
 """Keeps the display names and countries that peers have chosen, in the file STATE/names.
 
 A peer signs a statement with its name, and sends it to the peers that keep a `NameRegistry`. Those save the newest
-statement of each peer that a record has counted, and readers check them with a `NameVerifier`. Names are in no commit
-record, so that their authors can change and withdraw them, and nothing in a round depends on them.
+statement of each peer whose update a round has counted, and readers check them with a `NameVerifier`. Names are in no
+commit record, so that their authors can change and withdraw them, and nothing in a round depends on them.
 """
 
 from collections.abc import Iterable

@@ -24,6 +24,8 @@ from swarm.storage.store import result_rounds, snapshot_rounds
 def read_trail(state: Path) -> Trail:
     """Read one peer's training sessions and permitted updates, and check the sessions against its ledger.
 
+    A *session* is the peer's own note of what it trained on under which policy. The ledger holds its digest.
+
     Every session that is missing, or that does not match its digest in the ledger, is reported in the trail's faults.
 
     Raises:

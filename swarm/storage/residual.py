@@ -1,8 +1,8 @@
 """Holds a peer's *residual*: what earlier rounds did not take of its updates, which is added to its next ones.
 
-The residual is kept in int8 (`swarm.vector.stored`), in memory or in a file. Eight bits suffice, because it is itself a
-small error. It does not decay, since that gained nothing with int2. If a round averages one fragment of the model, only
-that fragment of the residual is added and replaced.
+The residual is kept in int8 (`swarm.vector.stored`), in memory or in a file. Eight bits suffice, because it is usually
+just a small quantisation error. It can also hold *whole updates*, which missed their rounds. It does not decay over
+time. If a round averages one fragment of the model, only that fragment of the residual is added and replaced.
 
 The saved file begins with the round after which it was saved, and the tokens of any whole updates in it. The int8
 encoding of each chunk follows, and a BLAKE3 digest of all this ends the file.
@@ -28,8 +28,8 @@ from swarm.vector.threads import Yielder, map_chunks, root_of_largest
 _DIGEST_BYTES = 32
 _HEADER = struct.Struct("<QQ")
 _BY_CHUNK = 1 << 63
-"""A flag in the header's round number, for files with several fragments: their codes follow the whole grid's chunks.
-Release 0.5 cut such files differently, and did not set it."""
+"""A flag in the header's round number, set if the model has several fragments. It says that the chunks are stored in
+the whole model's order. Release 0.5 stored them fragment by fragment, and did not set it."""
 
 ReadAt = Callable[[int, int], bytes | None]
 """Given an offset and a length, returns at most that many bytes of a file, or None if the file does not exist."""
@@ -58,7 +58,7 @@ class Residual:
         return all(chunks is None for chunks in self._kept)
 
     async def add_to(self, fragment: int, x_F: Writable, scale: float = 1.0) -> float | None:
-        """Set `x = scale * x + residual`. Return the `largest_rms` of the result if this pass has measured it."""
+        """Set `x = scale * x + residual`. Return the result's largest RMS in any chunk, or None if not measured."""
         return await self._apply(fragment, x_F, scale, 1.0)
 
     async def subtract_from(self, fragment: int, x_F: Writable) -> None:

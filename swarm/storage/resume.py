@@ -1,8 +1,9 @@
 """Restores a head from a state folder, by loading a snapshot and replaying the rounds after it.
 
-A node calls `resume` when it starts, and uses a `Restorer` to go back to an earlier state in a rollback. Every snapshot
-and every replayed round is checked against the state digest in its record. Damaged files are reported and set aside
-under another name, because the swarm still has their content.
+A *head* is the state after a committed round, a *snapshot* is a checkpoint of it on disk, and a round's *results* are
+its averaged chunks. A node calls `resume` when it starts, and uses a `Restorer` to go back to an earlier state in a
+rollback. Every snapshot and every replayed round is checked against the state digest in its record. Damaged files are
+reported and set aside under another name, because the swarm still has their content.
 """
 
 import asyncio
@@ -39,7 +40,7 @@ async def resume(run: Run, store: Store, report: Callable[[str], None], *, until
     """
     candidates = [number for number in store.snapshots() if number <= until]
     for round_number in candidates:
-        if until == wire.MAX_ROUND:
+        if until == wire.MAX_ROUND:  # without a limit, the caller may continue with rounds from this head
             damaged_round = _find_damaged_ranges(run, store, round_number)
             if damaged_round is not None:
                 _set_aside_record(store, damaged_round, report)
@@ -103,11 +104,11 @@ def _has_model_shape(run: Run, vector_N: Readable) -> bool:
 
 
 def _find_damaged_ranges(run: Run, store: Store, snapshot_round: int) -> int | None:
-    """Return a round before a snapshot whose record is damaged or missing, although a secure sum needs its ranges."""
+    """Return an earlier round whose record is damaged or missing, although the next secure sums need it, or None."""
     if run.secure is None:
         return None
 
-    # Each fragment's next secure sum takes its ranges from the last record of that fragment.
+    # Each fragment's next secure sum takes the ranges to which it clips updates from that fragment's last record.
     first_needed = max(1, snapshot_round - run.fragments.count + 1)
     with suppress(ProtocolError):  # if the snapshot's own record is damaged, `_load_snapshot` refuses it
         for number in reversed(range(first_needed, snapshot_round)):

@@ -1,14 +1,14 @@
 """Defines `Store`, a peer's durable storage, and implements it as a state folder on disk.
 
     STATE/acceptor              the promises and votes of the open round, which are synced before a vote is sent
-    STATE/restarts              the founders' restarts that this peer has accepted last (swarm.chain.restarts)
+    STATE/restarts              the founders' latest orders to replace the voters (swarm.chain.restarts)
     STATE/governance/*          amendments and revocations, one per file (swarm.storage.documents)
     STATE/records/000007        the commit record of round 7
     STATE/tokens                a cache of the run's token count at some rounds (swarm.storage.tokens)
     STATE/results/000007-ab12   the encoded means of a value that was proposed in round 7, in the order of chunks
     STATE/snapshots/000007      the base and the outer optimizer's state after round 7, as safetensors
     STATE/residual              what no round has taken of this peer's updates yet (swarm.storage.checkpoints)
-    STATE/spent                 the last round in which this peer revealed a self-mask (swarm.reduce.secure)
+    STATE/spent                 the last round in which this peer's update entered a readable secure sum
 
 Results are kept for the last `kept_rounds` rounds and for all rounds since the newest snapshot, or for ever with
 `tapestry join --archive`. The last two snapshots are kept, or as many as `--checkpoints` says, plus the initial state
@@ -177,11 +177,14 @@ class Store(Protocol):
         ...
 
     async def save_spent(self, round_number: int) -> None:
-        """Save the round in which this peer is about to reveal a self-mask (swarm.reduce.secure)."""
+        """Save the round in which this peer is about to reveal its self-mask, which makes a secure sum readable.
+
+        Its update must then enter no other sum, even after a crash (swarm.reduce.secure).
+        """
         ...
 
     def load_spent(self) -> int:
-        """Return the last round in which this peer revealed a self-mask, or 0 if there was none."""
+        """Return the round that `save_spent` saved last, or 0 if there was none."""
         ...
 
 

@@ -3,6 +3,9 @@
 `swarm.sync.client` fetches the records, and `StoredChain` saves each one as soon as it is verified, together with any
 restarts that the founders have signed. A long chain therefore takes no memory, and the next process resumes after the
 last saved record. `Archive` reads past rounds back, for replays and for other peers.
+
+A record's *value* is what its round has decided, and its *results* are the round's averaged chunks. A *restart* is a
+document with which the founders name new voters after some record. Each begins a new, higher *term*.
 """
 
 import asyncio
@@ -263,7 +266,7 @@ class Archive:
         return self._store.chunks.of("results", self._run.whole.encoded_bytes(0))
 
     def hold(self, result: bytes) -> Buffer:
-        """Return a result in the form in which it should wait for the others of its round.
+        """Return a buffer in which to keep a result until the others of its round have arrived.
 
         If the state is kept in files and the disk has space, that is a copy in a file, which saves memory.
         """

@@ -22,14 +22,15 @@ from swarm.net import wire
 from swarm.storage.disk import read_file, replace_file
 from swarm.versioning import serialization
 
-# A claim counts for at most this many usual updates, and this many times the median claim of its round.
+# A claim counts for at most 16 times the tokens that the charter plans for a round, and 4 times the median claim.
 _MAX_USUAL_UPDATES = 16
 _MAX_MEDIANS = 4
-# In timed rounds, claims follow the peers' speeds. The limits are then a round's work of 200 gaming GPUs, and three
-# rounds' work of a peer with ten times the median speed.
+# If the charter sets `round_seconds`, claims follow the peers' speeds, so both limits are wider. The first is what 200
+# gaming GPUs compute in a round. The second is three rounds' work of a peer with ten times the median speed.
 _MAX_FLOPS = 2e15
 _MAX_MEDIANS_IF_TIMED = 32
 _FLOPS_PER_PARAMETER_AND_TOKEN = 6
+"""The usual estimate for training: 2 in the forward pass, and 4 in the backward pass."""
 TOKENS_NAME = "tokens"
 SUM_EVERY = 128
 """The number of rounds between two cached totals, so that a start or a rollback reads fewer records than this."""

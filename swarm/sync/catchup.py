@@ -10,6 +10,9 @@ Rounds continue during a download. Because the outer step works chunk by chunk, 
 the same steps (`partial.py`), and the download then continues with the newer state.
 
 No source is trusted. Each result and each piece is checked against a digest that a quorum has signed.
+
+The *results* of a round are its averaged chunks, and a *piece* is one chunk of one of the state's vectors. A source can
+*pin* a state, which keeps it available while its own head moves on. A *survey* asks all sources for their heads.
 """
 
 import asyncio
@@ -35,7 +38,7 @@ from swarm.sync.results import fetch_results
 from swarm.vector.grid import Buffer
 
 _MAX_PASSES = 6
-"""The most passes, in case rounds are quicker than a pass. The leader then hands over the last records."""
+"""The maximum number of passes, in case rounds commit faster than a pass. The leader then supplies the last records."""
 _ROUNDS_AT_ONCE = 8
 _BYTES_AT_ONCE = 2**22
 """Small results of several rounds are fetched concurrently. If trainers do not wait, rounds follow each other without a
@@ -43,8 +46,9 @@ pause, and a peer that paid a round trip for each would never catch up."""
 _LONG_ROUND_S = 30.0
 """With rounds this long, a download moves to the new state at every commit. With shorter ones, sources pin a state."""
 _HELD_FOR_S = 300.0
+"""The download of a pinned state moves to a newer one after this time."""
 _COLLECTED_BYTES = 2**28
-"""The download of a pinned state moves to a newer one after this time, or once the results since take this memory."""
+"""It also moves once the results of the rounds since that state take this much memory."""
 _POLLS_PER_ROUND = 20
 _MIN_POLL_S = 0.5
 _REPORT_EVERY_S = 15.0
@@ -174,6 +178,7 @@ class CatchUp:
 
     @property
     def _head_round(self) -> int:
+        """The round of the head, or -1 if this peer has no state yet."""
         return -1 if self._head is None else self._head.round
 
     # --- records ------------------------------------------------------------------------------------------------------
@@ -189,6 +194,7 @@ class CatchUp:
         # If that was not enough, try the silent sources too, because they may only have a slow link.
         silent_sources = answers.sources[len(answers.statuses) :]
         for source in silent_sources:
+            # `furthest` is the highest round that any source has claimed, and negative if none has answered.
             has_all_claimed = 0 <= answers.furthest <= self.records.position.round
             if not has_all_claimed:
                 await self._client.fetch(self._caller, source)
@@ -280,7 +286,7 @@ class CatchUp:
         await self._roll_forward()
         newest = self.records.position
         download = await self._download_at(newest)
-        if download.leaves or not download.is_refused:
+        if download.leaves or not download.is_refused:  # It has Merkle leaves once any source has offered the state.
             return download.has_gained
 
         # Nobody has that state. Unless the run has simply moved on, settle for an older one.

@@ -3,11 +3,15 @@
 Peers, the bootstrap node, observers and the readers of state folders all use this client. `take` and `follow` read from
 one source of records. `sync` uses many peers at once, in three steps:
 
-1. Old records come in batches from all of them, and are checked by their certificates (`records.py`).
+1. Old records come in batches from all of them, and only their links and votes are checked (`records.py`).
 2. The newest records come from one peer at a time, and are verified in full (`records.py`).
 3. If a peer is on a different chain, and that chain is better, it replaces the stored one (`forks.py`).
 
 A peer's status is only a hint about whom to ask. No record is kept until it verifies against the one before it.
+
+A peer's *head* is its last committed round. The founders can *restart* a run from an earlier record, which begins a
+higher *term*, and a chain of a higher term always wins. Where a method takes a `floor`, the records up to that round
+must not be replaced, because the caller's own state depends on them.
 """
 
 import asyncio
@@ -101,6 +105,7 @@ class ChainClient:
         """Create a client. `progress` receives a line whenever the chain grows, and `say` receives peers' faults."""
         self.stored = chain
         self.received_bytes = 0
+        """The size of all records that were added."""
         self.proven_round = 0
         """The highest round that the run is known to have reached, on any chain."""
         self.is_rolled_back = False

@@ -144,7 +144,10 @@ class DownloadStore:
     def __init__(
         self, run: Run, folder: Path | None, say: Callable[[str], None], chunks: ChunkStores | None = None
     ) -> None:
-        """Create a store whose file is in `folder`. If that is None, the download does not outlive the process."""
+        """Create a store whose file is in `folder`. If that is None, the download does not outlive the process.
+
+        `say` reports a message to the user, and `chunks` provides the space for the vectors.
+        """
         self._run = run
         self._file = None if folder is None else DownloadFile(folder, run.grid, run.rule.dtypes)
         self._chunks = chunks or ChunkStores()
@@ -182,7 +185,10 @@ class DownloadStore:
         return self._current
 
     def steppable(self, partial: PartialState) -> list[int]:
-        """Return the chunks of the next round's fragment that are present in all vectors, numbered within it."""
+        """Return the chunks that can take the next outer step, because they are present in all vectors.
+
+        They are numbered within the next round's fragment.
+        """
         present = partial.held | partial.unchecked
         chunks = self._next_chunks(partial)
         return [offset for offset, chunk in enumerate(chunks) if present.issuperset(self._pieces_of(chunk))]

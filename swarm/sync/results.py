@@ -27,6 +27,7 @@ _HEAD_START_S = 1.0
 _HELPERS = 5
 """The number of helping holders, because a home link receives about five times as fast as it sends."""
 _BATCHES = 24
+"""Each helper asks for one of this many equal shares of the chunks at a time."""
 _MAX_HOLDERS_PER_CHUNK = 3
 """The most holders that are asked for the same chunk at a time."""
 MAX_ASKED = 8_192

@@ -32,7 +32,7 @@ _MAX_ASKED = 2
 _NEWEST_SHARE = 0.3
 """The weight of the newest piece in a source's moving average of the time per piece."""
 _UNPROVEN_S = 1.0
-"""The time per piece that is assumed for a source without any so far, when it might take over another's piece."""
+"""The time per piece that is assumed for a source that has sent none yet, when it might take over another's piece."""
 ASK_LIMIT_S = 5.0
 STALL_LIMIT_S = 30.0
 """How long a source may be silent. Sources that have nothing else to do take over its pieces sooner."""
@@ -41,6 +41,7 @@ _TURN_LIMIT_S = 600.0
 _MAX_WAITS = 2 * round(_TURN_LIMIT_S / KEEP_ALIVE_EVERY_S)
 """The most keep-alives for one piece, because a flood of them would keep this peer busy."""
 _BUSY_PAUSE_S = 5.0
+"""A busy source is asked again after this time, or after `_BUSY_BEATS` polling intervals if that is longer."""
 _BUSY_BEATS = 6
 _BUSY_PATIENCE_S = 600.0
 """How long to keep asking a busy source."""

@@ -16,7 +16,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import ModelError
 
 BUDGET_BYTES = 16 * 1024
-"""The most that a trainer may send at once, or save up. Its first messages take about a thousand bytes."""
+"""The most that a trainer may send at once, and the most that it can accumulate. Its first messages take about 1 kB."""
 BUDGET_BYTES_PER_BASE = 1024
 """What is added for each base that the trainer gets. Its report on a round takes about 200 bytes."""
 BUDGET_BYTES_PER_S = 512

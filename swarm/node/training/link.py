@@ -6,6 +6,9 @@ have no locks, because the messages decide who may touch them:
   a base       Only the node writes it. The node pins each base that a message names, until the trainer has moved on to
                a newer one or has finished scoring it.
   update_F     It belongs to the trainer from `Base` until its `UpdateMade`, and then to the node until the next `Base`.
+
+A *base* is a version of the Shared Base, and a *pin* keeps its memory from being reused. A message names a base by its
+*table*, which says where each of its chunks is in the shared memory.
 """
 
 import asyncio
@@ -120,7 +123,7 @@ class NodeEnd:
         """The number of the latest `Score` request. Answers to earlier ones are ignored."""
 
         self._pinned_bases: list[StoredVector] = []
-        """The newest base, last, and older ones that the trainer may still need to move on from."""
+        """The pinned bases, oldest first. The trainer may need the older ones until it has moved to the newest."""
         self._sending_base: asyncio.Task[None] | None = None
         """The task that sends a base, which may take a while. Later messages must not overtake it."""
         self._has_base_since_release = False
@@ -275,7 +278,7 @@ class NodeEnd:
         self._pinned_bases.append(shared_N)
         self._has_base_since_release = True
         self._is_free.clear()
-        self.control.grant()
+        self.control.grant()  # lets the trainer send the bytes of one more report
         self._write(msgspec.structs.replace(order, table=shared_N.version.table, account=self.account()))
 
     async def _share(self, base_N: Readable) -> StoredVector:

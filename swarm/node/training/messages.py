@@ -156,7 +156,7 @@ class Account(msgspec.Struct, frozen=True):
     counted_round: int = 0
     """The last round whose base includes an update of this trainer."""
     carried_tokens: int = 0
-    """The tokens of whole updates that have missed their own rounds, and that the node keeps for the coming one."""
+    """The tokens of the updates that have missed their own rounds, and that the node keeps for the coming one."""
     round_limit_s: float = 0.0
     """The longest that a round takes, provided that the run can commit it."""
 
@@ -182,7 +182,7 @@ class Base(Message, frozen=True):
     inner_lr: float | None = None
     """The peak learning rate in force, if the charter has been amended."""
     outer_step: OuterStep | None = None
-    """The outer step in the last record, if the schedule is adaptive."""
+    """The outer learning rate, momentum and related settings in the last record, if the schedule is adaptive."""
     is_final: bool = False
     """Whether this is the run's final model. The trainer scores it before its update, which no round will take."""
     account: Account = Account()

@@ -1,12 +1,17 @@
 """Plans how long a trainer's inner steps may take in each round.
 
-In timed rounds, the trainer simply gets the time until the round is due. With a token target, all trainers aim to
-finish together when the swarm has made that many tokens:
+The charter chooses one of three kinds of round:
+
+- With `round_seconds`, rounds are *timed*, and the trainer gets the time until the round is due (`TimeBudget`).
+- With `target_tokens`, all trainers aim to finish when the swarm has made that many tokens (`StepBudget`).
+- With neither, each trainer makes `inner_steps` steps, which a planned time of None stands for (also `StepBudget`).
+
+For a token target, the time is planned like this:
 
     planned seconds = the charter's target_tokens / the sum of the paces in the last committed roster
 
-Every join states its peer's *pace* in tokens per second, and every peer has the same last roster. So all peers plan the
-same length without a common clock, and a fast peer makes more inner steps in that time than a slow one.
+Every roster entry states its peer's *pace* in tokens per second, and every peer has the same last roster. So all peers
+plan the same length without a common clock, and a fast peer makes more inner steps in that time than a slow one.
 
 In a run's first round no pace is known, so that round has the charter's `inner_steps`. If a plan turns out to be too
 long, the progress that peers announce in the DHT ends the round.
@@ -27,6 +32,7 @@ from swarm.storage.head import Head
 LARGEST_PACE = 32.0
 """A pace counts for at most this many times the median, so that one peer's claim cannot make the rounds empty."""
 LONGEST_S = 86_400.0
+"""No round is planned to take longer than a day."""
 EXCESS = 1.1
 """Announced progress is a few seconds old, so it ends a round only at this multiple of the target."""
 OLDEST_PROGRESS_S = 5.0
@@ -34,7 +40,7 @@ OLDEST_PROGRESS_S = 5.0
 OVERRUN = 0.01
 """A trainer may exceed its time by this share, so that it still makes a step that almost fits."""
 _ONE_STEP_S = 0.001
-"""A time that asks for an update as soon as it has one step. With 0 seconds, a trainer would deliver even none."""
+"""A time that asks for an update after exactly one step. With 0 seconds, a trainer would deliver without any step."""
 
 
 def planned_s(target_tokens: int, paces: Sequence[float]) -> float | None:
@@ -103,7 +109,8 @@ class StepBudget:
         self._me = me
         self._sink = sink
         self._is_outsider = False
-        """Whether this peer has no vote and was not in the last roster with updates, so its join starts no deadline."""
+        """Whether this peer has no vote and was not in the last roster with updates. The leader's deadline then does
+        not start when it joins."""
         self._has_warned = False
         self._began_s: float | None = None
         """When the steps of the next update began."""
@@ -134,7 +141,7 @@ class StepBudget:
 
         Args:
             is_late: Whether a round has gone by without the steps made so far.
-            has_carried: Whether the residual has whole updates.
+            has_carried: Whether the residual holds entire updates that earlier rounds have not taken.
         """
         left_s = self._left_s
         # A late update would stay late for ever if it were given as many steps again. An outsider gets each base after

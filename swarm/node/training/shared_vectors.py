@@ -83,7 +83,7 @@ class SharedVectors:
         return cls(fd, file_fd, folder)
 
     def base(self, table: bytes) -> StoredVector:
-        """Return the base that a message from the node names by its `table`."""
+        """Return the base that a message from the node names. `table` says where each of its chunks is in the store."""
         return StoredVector(self.grid, self.bases.borrow(table))
 
 

@@ -1,9 +1,13 @@
 """Drives the state machine of `phases.py` in one attempt, and holds the attempt's secrets.
 
-The machine's events and actions travel as signed *statements* on the lanes that also carry the parts. A receipt goes
-from an owner to one sender. Acknowledgements and self-masks are gossiped: each lane carries, once, those of this peer
-and those that it has received from others. A self-mask that has reached one peer therefore reaches all owners that need
-it, even if its author has died. Statements are verified before they count or are passed on.
+A contributor hides each *part* (one chunk of its update) under pairwise masks, which cancel in the sum of its *masking
+group*, and under a *self-mask* that only it knows. It reveals the self-mask once the owners have everybody's parts. Its
+update is then *spent*, and must not enter another sum.
+
+The machine's events and actions travel as signed *statements* on the *lanes*, the streams that also carry the parts. A
+receipt goes from an owner to one sender. Acknowledgements and self-masks are gossiped: each lane carries, once, those
+of this peer and those that it has received from others. A self-mask that has reached one peer therefore reaches all
+owners that need it, even if its author has died. Statements are verified before they count or are passed on.
 
 If the sum cannot be completed, the driver forgets its secrets, and ends the attempt with all its lanes.
 """
@@ -69,7 +73,7 @@ class SecureSumDriver:
     """This peer's index in the roster."""
     masking_groups: MaskingGroups
     ranges_K: Vector
-    """The public clipping range of each block of the vector."""
+    """For each of the vector's K blocks, the public range to which its values are clipped."""
     secrets: Secrets | None
     """None if this peer contributes nothing, and after the sum has ended."""
     seal: Callable[[wire.Frame], wire.Sealed]

@@ -1,5 +1,8 @@
 """Holds an owner's sums of masked parts, and unmasks each sum once all self-masks of the masking group are known.
 
+A *part* is one chunk of one peer's update. It is hidden by pairwise masks, which the peers of a *masking group* share,
+and by a *self-mask*, which its peer reveals once all parts have arrived.
+
 Masked parts are added modulo 2**16. If peers mask by region, an owner unmasks its own group's sum and then treats it
 like any other mean, and the sums from other groups arrive as plain means. If peers mask across regions, sums stay
 masked on their way up, and only the root's owner unmasks the total.
@@ -57,7 +60,7 @@ class MaskedOpenSums(OpenSums):
             self._accumulate(chunk, {own_index}, self._parts.masked(chunk))
 
     def copy_for_later(self, group_sum: wire.Sum) -> wire.Sum:
-        """Refuse an heir's sum, because the failure of an owner ends a secure sum."""
+        """Refuse a sum from a failed owner's substitute, because the failure of an owner ends a secure sum."""
         raise ProtocolError("a secure sum from an heir: no owner is replaced there")
 
     def waits_for(self, chunk: int, scope: Set[int]) -> Set[int]:

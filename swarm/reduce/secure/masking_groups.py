@@ -6,7 +6,7 @@ regions. It needs at least three distinct members, because from a sum of two, ea
 peer that is in no masking group contributes nothing to this round.
 
 All peers compute the same groups, or refuse the roster for the same reason. The groups of a roster also proceed
-together: no peer reveals its self-mask until the contributors of all groups are ready.
+together: no peer reveals its *self-mask*, the last mask on a sum, until the contributors of all groups are ready.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,8 @@
 """Rounds and masks this peer's parts for a secure sum, and keeps their errors for error feedback.
 
-This replaces the encoding of `swarm.reduce.delivery`. Here an owner rounds and masks even its own part, because the sum
-is exact only if all parts are integer codes. The rounding is stochastic, and drawn from a secret seed of this attempt,
-so that encoding a chunk again gives the same codes and the same error.
+A *part* is one chunk of an update. This replaces the encoding of `swarm.reduce.delivery`. Here an owner rounds and
+masks even its own part, because the sum is exact only if all parts are integer codes. The rounding is stochastic, and
+drawn from a secret seed of this attempt, so that encoding a chunk again gives the same codes and the same error.
 """
 
 from contextlib import suppress

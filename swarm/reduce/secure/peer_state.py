@@ -1,8 +1,8 @@
 """What a peer keeps for secure sums between attempts: its next secrets, and the last round whose update it spent.
 
-Revealing a self-mask makes a sum readable, so the update in it is *spent* and must not enter another sum. The peer
-saves that round's number to disk first. After a restart it would train on the same data again, so it contributes
-nothing more to that round.
+A *self-mask* is the random mask on an update that only its peer knows. Revealing it makes a sum readable, so the update
+in that sum is *spent* and must not enter another. The peer saves that round's number to disk first. After a restart it
+would train on the same data again, so it contributes nothing more to that round.
 """
 
 import os

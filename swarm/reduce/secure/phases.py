@@ -1,5 +1,8 @@
 """The phases of a secure sum for one peer and one attempt, as a pure state machine that turns events into actions.
 
+A *part* is one chunk of an update. Each contributor hides its parts under pairwise masks, which cancel in the sum of
+its *masking group*, and under a *self-mask*, which keeps that sum unreadable until the contributor reveals it.
+
     phase  the peer waits for                                          and then
     A      a signed receipt from each owner of its masked parts        acknowledges that it has them all (`SendAck`)
     B      such an acknowledgement from every contributor              reveals its self-mask (`Reveal`)

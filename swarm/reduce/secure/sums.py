@@ -1,7 +1,11 @@
 """Adapts the ordinary all-reduce to secure aggregation.
 
-A `Reduction` that is given `MaskedSums` instead of `PlainSums` routes its chunks in the same way, but its lanes also
-carry the statements of the secure sum, its owner sees only masked parts, and the loss of any peer ends the attempt.
+A `Reduction` that is given `MaskedSums` instead of `PlainSums` routes its chunks in the same way, with three changes:
+
+- Its *lanes*, the streams between senders and owners, also carry the signed *statements* of `driver.py`.
+- Its owner sees only masked *parts*, which are chunks of single updates. It can read their sum once every contributor
+  has revealed its *self-mask*.
+- The loss of any peer ends the attempt.
 """
 
 import asyncio
@@ -110,7 +114,11 @@ class MaskedOwner(Owner):
         self._driver = driver
 
     async def wait_for_window(self, chunk: int, frame: UpwardFrame) -> None:
-        """Wait only until this peer owns the chunk. A window would deadlock, as no sum closes before the last part."""
+        """Wait only until this peer owns the chunk.
+
+        A plain owner holds back senders that are far ahead. That would deadlock here, because no sum closes before the
+        last part has arrived.
+        """
         while chunk not in self._attempt.results and chunk not in self._queue:
             await self._attempt.changed.wait()
 
