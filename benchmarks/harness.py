@@ -3,8 +3,9 @@
 A measurement yields one `Sample` for each repetition. `summarise` turns the samples into a result, whose type declares
 and explains the figures. `show` and `save` write a document of results, together with the commit that was measured.
 
-The package `workers` runs the processes of the engines under test, and `report.py` makes tables and plots. This file
-must stay quick to import, because the help of `tapestry bench` loads it.
+The package `workers` runs the processes of the *engines*, which are the systems under test, such as Tapestry and
+hivemind. `report.py` makes tables and plots. This file must stay quick to import, because the help of `tapestry bench`
+loads it.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Measures all-reduce engines from outside. Each engine has one worker process per peer, and all start a round at once.
 
-Every engine's rounds are measured in the same way:
+An *engine* is a system that averages vectors, such as Tapestry or hivemind. All are measured in the same way:
 
 - `form_s` and `data_s` are the engine's own two phases, and `round_s` is their sum. Each is that of the slowest peer,
   because a round ends when the last peer has finished.

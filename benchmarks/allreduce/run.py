@@ -1,4 +1,4 @@
-"""`tapestry bench allreduce`: our engine and its competitors, taking turns on the same vectors.
+"""`tapestry bench allreduce`: times our *engine* for averaging vectors and its competitors, on the same vectors.
 
 A repetition starts new processes for all engines, which then play their rounds in turn while the others are idle. Each
 repetition gives one ratio between the engines, and the result has the median and range of these ratios.

@@ -4,6 +4,9 @@ Comparisons are paired: a training is compared with a baseline of the same seed,
 batches. For codecs the baseline is float32. A "nudged" float32 training, in which one update is changed by one unit in
 the last place (ulp), shows how large a difference must be to mean anything.
 
+A "bar" is the largest acceptable difference for a codec. A "pacing" is a case that varies whether trainers wait for
+rounds (see `setup.py`).
+
 Shapes: S seeds, R scored rounds.
 """
 
@@ -66,7 +69,7 @@ class Paced(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     peers: int
     bytes_per_parameter: float
-    """What a peer sends in each phase."""
+    """The bytes per parameter that a peer sends to average the whole model once."""
     bits_per_byte: float
     """The held-out loss after the last round, as the mean of the seeds."""
     change_percent: float

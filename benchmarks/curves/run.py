@@ -1,7 +1,8 @@
 """`tapestry bench curves`: trains small models under different charters, and compares their held-out loss.
 
-The benchmark has four parts: codecs, the pacing of rounds, faulty peers, and a model of a million parameters.
-`setup.py` lists their cases, `training.py` trains one, and `report.py` compares trainings that have the same seed.
+The benchmark has four parts: codecs, *pacing* (whether trainers wait for rounds), faulty peers, and a model of a
+million parameters. `setup.py` lists their cases, `training.py` trains one, and `report.py` compares trainings that have
+the same seed.
 
 Each training takes one processor. The text and the arithmetic of a round are real. There is no network, because its
 speed does not change the loss.
@@ -50,7 +51,8 @@ def run(
     corpus = prepare(default_cache(), say)
     codec_variants = variants(codecs) if "codecs" in parts else ()
 
-    # Each of the other parts has a setup, its cases and a length, which for pacings is counted in phases.
+    # Each of the other parts has a setup, its cases and a length. A pacing's length is counted in phases, in each of
+    # which every fragment of the model is averaged once.
     phases = max(1, rounds * setup.inner_steps // PHASE_STEPS)
     other_parts = {
         "pacing": (setup, PACINGS, phases),

@@ -61,7 +61,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def size(self) -> Size:
-        """The model's size: a byte-level Llama like the pilot's, but smaller."""
+        """The model's size: a byte-level Llama like the demo's, but smaller."""
         return Size(
             hidden_size=self.hidden_size,
             intermediate_size=self.intermediate_size,
@@ -141,7 +141,7 @@ NUDGED = "float32, one ulp"
 def variants(codecs: Iterable[CodecName]) -> tuple[Variant, ...]:
     """Return the variants that compare these codecs with float32.
 
-    float32 and its nudged copy come first. A codec that has a bar appears both with and without error feedback.
+    float32 and its nudged copy come first. A codec with a target in `BAR_PERCENT` also appears without error feedback.
     """
     selected = [Variant(name=REFERENCE, codec="float32"), Variant(name=NUDGED, codec="float32", is_nudged=True)]
     for codec in dict.fromkeys(codecs):

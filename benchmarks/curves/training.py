@@ -2,6 +2,9 @@
 
 All peers of a training are simulated in one process, with the trainers of `tapestry bench scaling`. The same seed gives
 every variant the same initial weights and the same batches, so their losses can be compared in pairs.
+
+A `Variant` changes how updates are encoded or which peers are faulty, and a `Pacing` whether trainers wait for rounds
+(see `setup.py`). N is the number of elements in the model, and F that in one fragment.
 """
 
 import math

@@ -1,7 +1,8 @@
 """`tapestry bench device`: measures how well this machine can train a model, using the trainer's own step.
 
-For each memory mode it measures the speed, the memory and the first losses (`memory_modes.py`). In float32 mode it also
-measures two more things:
+A *memory mode* is the way in which the trainer holds the model: in plain float32, in fewer bits (*lean*), or in the
+host's memory, from where layers are copied to the GPU as needed (*streamed*). For each mode, this measures the speed,
+the memory and the first losses (`memory_modes.py`). In float32 mode it also measures two more things:
 
 - for each precision that the device supports, the micro-batch that the trainer settles on and its tokens per second;
 - for each kind of optimizer state, whether it works here, its size, and the time of an optimizer step.
@@ -324,7 +325,7 @@ def state_bytes(optimiser: torch.optim.Optimizer) -> int:
 def sample_model(device: Device) -> tuple[str, Training, str]:
     """Return the config, the training settings and the source of the model to measure when there is no charter.
 
-    On an accelerator it has the sizes of SmolLM2-135M. On a CPU it is the pilot's model with a real vocabulary.
+    On an accelerator it has the sizes of SmolLM2-135M. On a CPU it is the demo's model with a real vocabulary.
     """
     config = PILOT_MODEL | {"vocab_size": VOCABULARY_SIZE}
     training = Training(recipe=usual_optimizer_settings("diloco", "adamw", Training().inner_steps, None))
@@ -339,7 +340,7 @@ def _sample_name(device: Device) -> str:
 
 
 def charter_model(charter: Path | None) -> tuple[str, Training, str]:
-    """Return the config, the training settings and the source of a charter's model, or of the pilot's for None.
+    """Return the config, the training settings and the source of a charter's model, or of the demo's for None.
 
     Raises:
         CharterError: The charter cannot be read, or contains no model.

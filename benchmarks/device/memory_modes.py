@@ -4,7 +4,9 @@ Each job runs in its own process, so that the process's peak memory is the job's
 same weights and repeat the same batch, which makes their losses comparable. No step is compiled, because the streamed
 mode's cannot be.
 
-The memory modes are ordered from the "highest", float32, through lean to streamed.
+A *memory mode* is the way in which the trainer holds the model. From the "highest" to the lowest, they are plain
+`float32`, `lean`, which uses fewer bits, and `streamed`, which keeps the model in the host's memory and copies layers
+to the GPU as needed.
 """
 
 import os

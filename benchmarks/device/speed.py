@@ -1,8 +1,8 @@
 """`tapestry bench` without a subcommand: measures within a minute how many tokens a second this machine trains.
 
-It times the trainer's own step on random weights and tokens. The device, precision, mode and threads are those that
-`join` would choose for a volunteer, and the batch is the one that `found` plans for this kind of device. Steps are not
-compiled, because that takes minutes.
+It times the trainer's own step on random weights and tokens. The device, precision, memory mode and threads are those
+that `join` would choose for a volunteer, and the batch is the one that `found` plans for this kind of device. Steps are
+not compiled, because that takes minutes.
 
 The GPU in the comparison is the one that `found` and `join` plan with, so all three commands use the same scale.
 """
@@ -155,7 +155,7 @@ def _build_step(name: str, charter: Charter, device: Device) -> InnerStep:
     limit_memory(device)
     mode_selector = MemoryModeSelector(charter, setup, device)
     model = model_for(charter.model.config_json, memory_mode=mode_selector.memory_mode)
-    is_weightless = mode_selector.memory_mode != "float32"
+    is_weightless = mode_selector.memory_mode != "float32"  # the other modes build the model without initial values
     options = StepOptions(mode_selector=mode_selector, host_bytes=mode_selector.host_bytes, boundary=BOUNDARY)
     step = InnerStep(model, charter.training, device, options)
     if is_weightless:

@@ -49,6 +49,7 @@ def fill_weights(model: Any, kind: str) -> None:
             piece = slice(start, min(start + _PIECE_ELEMENTS, parameter.numel()))
             values_n = torch.empty(piece.stop - start, device=kind).normal_(std=0.02)
             if corrected.correction_of(parameter) is None:
+                # The parameter is an ordinary tensor. Otherwise it has a correction that adds precision to its 16 bits.
                 parameter.view(-1)[piece].copy_(values_n)
             else:
                 corrected.assign(parameter, values_n, piece)
@@ -143,7 +144,7 @@ def _measure_copies(host_N: Tensor, device: Device) -> Speed:
 
 @contextmanager
 def without_copies() -> Generator[None]:
-    """Turn off the streamed mode's copies, so that its passes can be timed without them.
+    """Turn off the copies of the streamed mode, which keeps the model on the host, to time its passes without them.
 
     The passes then compute on random weights that the device generates, so their results are meaningless. Timing the
     copies with device events instead would miss the time that the host spends staging them while the device is idle.

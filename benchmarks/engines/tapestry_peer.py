@@ -1,7 +1,10 @@
 """Sets up one peer of our own engine for a benchmark: its keys, libp2p daemon, charter, DHT and passport.
 
+The *engine* is the protocol code that a real node runs. Each peer is a worker process of the benchmark, and its *rank*
+is its number among them.
+
 Three things differ from a real peer. The keys and the charter are made for this one run, the store has no disk
-(`volatile_store.py`), and the ledger only keeps totals, without writing lines or hashing frames.
+(`volatile_store.py`), and the ledger only keeps totals, without writing lines or hashing messages.
 """
 
 import asyncio
@@ -43,7 +46,7 @@ from swarm.vector.grid import Vector
 
 _LIFETIME_S = 7 * 24 * 3600
 _DEADLINES = manifest.Deadlines(floor_s=30.0, ceiling_s=120.0)
-"""Longer than the charter's defaults: on a machine with too few cores a slow peer is no lost peer."""
+"""Longer than the charter's defaults, so that peers on a machine with too few cores do not count as lost."""
 _DIALS = 5
 _DIAL_PAUSE_S = 3.0
 _NO_DIGEST = "0" * 64
@@ -57,7 +60,7 @@ class Introduction(msgspec.Struct, frozen=True, kw_only=True):
     jurisdiction: str
     addresses: tuple[str, ...]
     is_late: bool
-    """Whether the peer is a newcomer, which is not in genesis."""
+    """Whether the peer is a newcomer, which the charter does not name as a first voter."""
 
 
 def zeros(elements: int) -> Vector:
@@ -82,6 +85,7 @@ class PeerSetup:
     abroad: frozenset[PeerId]
     """Peers of another jurisdiction."""
     base: Callable[[int], Vector]
+    """Makes the initial weights, given their number."""
     ledger: Ledger = field(default_factory=lambda: Ledger(None, unix_s))
 
     async def start_engine(self, store: Store, sink: events.Sink, transport: Transport | None = None) -> Engine:
@@ -105,7 +109,7 @@ class PeerSetup:
         return engine
 
     def gate(self) -> Gate:
-        """The gate of a peer whose data is open."""
+        """Return the data-policy gate of a peer whose data is open."""
         return Gate(region=self.passport.payload.region, label=Label.OPEN, min_contributors=self.run.min_members)
 
 

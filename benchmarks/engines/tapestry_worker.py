@@ -1,8 +1,13 @@
-"""The workers of our own engine, which run real rounds of `swarm.node.engine.Engine`, from joins to the outer step.
+"""The benchmark workers that run real rounds of `swarm.node.engine.Engine`, from forming the roster to the outer step.
 
-`form_s` ends when this peer has the closed roster, and `data_s` when it has the last chunk's mean. `commit_s` ends when
-the votes are counted and the head and the residual are updated. Error feedback is on, so each vector is averaged
-together with the peer's residual.
+A *worker* is one peer of a benchmark, in a process of its own (`benchmarks.workers.interface`). It hands the
+benchmark's vector to its engine as an update, and times three phases of the round:
+
+- `form_s` ends when this peer has the closed roster.
+- `data_s` ends when it has the last chunk's mean.
+- `commit_s` ends when the votes are counted, and the state and the residual are updated.
+
+Error feedback is on, so each vector is averaged together with the peer's residual.
 """
 
 import asyncio
@@ -121,7 +126,8 @@ class TapestryWorker(Worker):
             commit_cpu_s=self._round_context.replica.step_cpu_s,
             closed_bytes=meter.take_closed_bytes(),
             abroad_bytes=self._abroad_bytes() - abroad_bytes,
-            # base and outer state, the residual in int8, and the result as it travels
+            # The vectors that the algorithm needs: the base and the outer state in float32, the residual in int8, and
+            # the encoded means.
             named_bytes=(4 * (1 + run.rule.vectors) + 1) * run.grid.elements + run.encoded_bytes_total,
             group_size=min(counted_peers(self._engine, self._round_context.head.round)),
         )
@@ -141,7 +147,7 @@ class TapestryWorker(Worker):
         await self._setup.stack.aclose()
 
     async def _ready(self) -> None:
-        """Returns when the engine waits for the next update; if the engine has ended, its error is raised."""
+        """Wait until the engine asks for the next update. If it has failed instead, raise its error."""
         began = asyncio.create_task(self._trainer.began.wait())
         await asyncio.wait([began, self._engine_task], return_when=asyncio.FIRST_COMPLETED)
         began.cancel()
@@ -149,14 +155,14 @@ class TapestryWorker(Worker):
             self._engine_task.result()
 
     def _watch(self, event: events.AnyEvent) -> None:
-        """Notes when the phases of a round end."""
+        """Note when the phases of a round end."""
         if isinstance(event, events.RosterReady):  # if there are several attempts, the last one counts
             self._rostered_s = monotonic_s()
         elif isinstance(event, events.Reduced):
             self._averaged_s = monotonic_s()
 
     def _abroad_bytes(self) -> int:
-        """Bytes of all frames so far to peers of other jurisdictions."""
+        """Return the bytes sent so far to peers in other jurisdictions."""
         return sum(self._setup.ledger.sent_to[peer] for peer in self._setup.abroad)
 
     @property
@@ -198,7 +204,7 @@ class StoredWorker(TapestryWorker):
     def _chunk_stores(self, context: WorkerContext, run: Run, folder: Path) -> ChunkStores:
         descriptor = make_shared_fd()
         shared = SharedVectors.lay_out(descriptor, run.fragments)
-        os.close(descriptor)  # it is mapped
+        os.close(descriptor)  # the mapping stays valid
         context.vector.data = torch.from_numpy(shared.update_F[:])
         return ChunkStores(bases=shared.bases)
 

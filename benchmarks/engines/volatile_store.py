@@ -1,6 +1,7 @@
 """An in-memory store for one peer of a benchmark. It keeps every record, but the results of only one round.
 
-Vectors and results are kept by reference, so timings include no `fsync`, and memory grows by only one record a round.
+A round's *results* are the encoded means of its chunks. They and the vectors are kept by reference, so timings include
+no `fsync`, and memory grows by only one commit record a round.
 """
 
 from collections.abc import Sequence
@@ -36,7 +37,7 @@ class VolatileStore(MemoryStore):
         return b"".join(data.values()) if (kept_round, kept_digest) == (round_number, digest) else None
 
     def forget_results(self) -> None:
-        """Drops the results of the round before. On a disk they would take no memory."""
+        """Drop the previous round's results, which a real peer would keep on disk and not in memory."""
         self._latest = (0, b"", {})
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:

@@ -1,4 +1,8 @@
-"""Formats the result of `tapestry bench home` as a table and as a plot."""
+"""Formats the result of `tapestry bench home` as a table and as a plot.
+
+`figures.py` defines the figures, and their targets, which are called *bars*. A *rough* run, which has unequal links and
+broken PCs, shows other figures than a plain one.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,8 @@
 """An in-memory network for simulated peers, with seeded latency, limited bandwidth, kills, freezes and partitions.
 
 `MemoryNetwork` is the whole network, on which a test injects faults. `MemoryTransport` is one peer's access to it, and
-implements the same interface as the real transport. Each stream is a pair of `StreamEnd` objects.
+implements the same interface as the real transport. Each stream is a pair of `StreamEnd` objects, and carries messages
+called *frames*. A *bulk* stream is one for large data, such as chunks of the model.
 """
 
 import asyncio
@@ -74,10 +75,12 @@ class MemoryNetwork:
         self._frozen: set[PeerId] = set()
         self._undialable: set[PeerId] = set()
         self._side_of: dict[PeerId, int] = {}
+        """During a partition, the number of each peer's side. Unlisted peers form one more side."""
         self._thawed = Signal()
         self._deaths: Counter[PeerId] = Counter()
         self._slowness: dict[PeerId, float] = {}
         self.rates_bps: dict[PeerId, tuple[int, int]] = {}
+        """The upload and download rate that each peer's transport reports."""
         self._pipes: dict[PeerId, tuple[_Pipe, _Pipe]] = {}
         """The uplink and the downlink of each peer whose link is limited."""
         self.limits_bps: dict[PeerId, int] = {}
@@ -92,7 +95,7 @@ class MemoryNetwork:
         return MemoryTransport(self, peer)
 
     def kill(self, peer: PeerId) -> None:
-        """Ends the peer's process: all its streams break, and new ones are refused."""
+        """End the peer's process: all its streams break, and new ones are refused."""
         self._deaths[peer] += 1
         self.handlers.pop(peer, None)
         for end in list(self._ends.pop(peer, ())):
@@ -101,7 +104,7 @@ class MemoryNetwork:
             task.cancel()
 
     def freeze(self, peer: PeerId) -> None:
-        """Stops the peer without closing its streams (SIGSTOP): frames to and from it wait."""
+        """Stop the peer without closing its streams, as SIGSTOP does. Frames to and from it wait until `thaw`."""
         self._frozen.add(peer)
 
     def thaw(self, peer: PeerId) -> None:
@@ -113,9 +116,10 @@ class MemoryNetwork:
         self._slowness[peer] = factor
 
     def limit_link(self, peer: PeerId, bytes_per_s: float) -> None:
-        """Limits the peer's link each way, for all bulk streams together. The peer's transport measures that rate.
+        """Limit the peer's link each way, for all bulk streams together. The peer's transport measures that rate.
 
-        Other streams ignore the limit, because with the tiny model of a test, joins would take as long as chunks.
+        Other streams ignore the limit. A test's model is so small that a request to join a round would otherwise take
+        as long as a chunk.
         """
         self._pipes[peer] = _Pipe(bytes_per_s), _Pipe(bytes_per_s)
         self.limits_bps[peer] = int(8 * bytes_per_s)
@@ -132,7 +136,7 @@ class MemoryNetwork:
         return pipes
 
     def declare_rates(self, peer: PeerId, up_bps: int, down_bps: int) -> None:
-        """Sets the rates that the peer's transport reports. Frames go as fast as before."""
+        """Set the rates that the peer's transport reports. Frames go as fast as before."""
         self.rates_bps[peer] = (up_bps, down_bps)
 
     def partition(self, *sides: Iterable[PeerId]) -> None:
@@ -218,6 +222,7 @@ class MemoryTransport:
     def __init__(self, network: MemoryNetwork, peer: PeerId) -> None:
         self._network = network
         self._life = network.kill_count(peer)
+        """The peer's kill count when this transport was made. After another kill, the transport is dead."""
         self.peer_id = peer
 
     async def open(self, peer: PeerId, *, is_bulk: bool = False) -> "StreamEnd":
@@ -339,7 +344,7 @@ class StreamEnd:
             await self._changed.wait()
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
-        """Does nothing, because the network sets the rates of links."""
+        """Do nothing, because the network sets the rates of links."""
 
     def close(self) -> None:
         if self._closed:

@@ -1,12 +1,14 @@
 """Measures each row of `tapestry bench overlap`, with real peers and stand-in trainers on a shaped network.
 
-The engines run by themselves, and the benchmark only observes their commits. After a warm-up, it computes these means
-over peers and rounds:
+The benchmark asks how much of its time a trainer computes while rounds run alongside its steps. A *row* is one size of
+model and link (`rows.py`). The peers run the real protocol on links with emulated rates and delays, and their trainers'
+steps only sleep. The benchmark only observes their commits. After a warm-up, it computes these means over peers and
+rounds:
 
 - `compute_share`: the share of time that the stand-in trainer was inside a step.
 - `steps_per_round`: the steps made in a round. `planned_steps` is the number in the charter.
 - `round_s`: the time from a peer's update to its new base.
-- `counted_share`: the parts that the committed rounds included, as a share of chunks times peers.
+- `counted_share`: the share of the updates' *parts*, one for each chunk and peer, that the committed rounds included.
 - `cpu_wait_share`: the share of time in which the trainer had an update or a base to copy, but no processor. A peer
   with a machine of its own would compute for most of that time too.
 - `cpu_share`: the share of this machine's processor time that the peers and the network emulation used.

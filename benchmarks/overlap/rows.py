@@ -1,5 +1,7 @@
 """The full-size runs that `tapestry bench overlap` is about, and the scaled-down runs that it measures instead.
 
+The benchmark measures how much of its time a trainer computes while rounds run alongside its steps.
+
 How long a trainer waits depends on only two times: that of its inner steps, and that of a round's bytes on its link.
 Both are scaled down to a tenth, so the trainer computes for the same share of the time as at full size:
 
@@ -49,7 +51,7 @@ class Row:
     step_s: float
     inner_steps: int = 50
     phases: int
-    """How many times `inner_steps` are measured, after as many steps of warm-up as one phase has."""
+    """The length of the measurement, in multiples of `inner_steps`. Another `inner_steps` of warm-up come first."""
 
     def scaled_run(self) -> ScaledRun:
         """Return the same run with fewer parameters, in a tenth of the time."""

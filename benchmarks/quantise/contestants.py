@@ -1,7 +1,7 @@
 """The contestants of `tapestry bench quantise`: our own codecs, and those of hivemind and bitsandbytes.
 
-A contestant encodes a chunk and decodes it again. Each is loaded by itself, so that a missing library costs the others
-nothing.
+A contestant encodes a chunk and decodes it again. Each has its own loader, so that the others can still be measured if
+one library is missing.
 """
 
 import os

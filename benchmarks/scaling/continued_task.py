@@ -1,7 +1,7 @@
 """Provides the open model and the three texts that `tapestry bench scaling --adopt` trains and scores.
 
     new       one language of the demo's text; its held-out part is the installation guide in that language
-    replay    English fortunes, mixed into training at the share of `found --replay`
+    replay    English fortunes (the quotes of the `fortune` program), mixed in at the share of `found --replay`
     old       Python's manual, which no peer sees, so that the rise of its loss measures forgetting
 
 The embeddings and the head make up most of a small model. To be fast enough on a CPU, the smaller sizes train and

@@ -1,4 +1,8 @@
-"""The models and texts that `tapestry bench scaling` trains on, and its two kinds of job: a swarm, and a baseline."""
+"""The models and texts that `tapestry bench scaling` trains on, and its two kinds of job: a swarm, and a baseline.
+
+`pool.py` runs the jobs and caches their results. A job's `sources` name the modules whose code its result depends on.
+In a *long* setting all swarms train on the same number of tokens, and otherwise for the same rounds (`setting.py`).
+"""
 
 import json
 import math
@@ -45,6 +49,7 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def parameters(self) -> int:
         width = self.hidden_size
+        # A tied embedding with 256 rows, the final norm, and per layer 4 attention matrices, 3 MLP ones and 2 norms.
         return (256 + 1) * width + self.layers * width * (4 * width + 3 * self.intermediate_size + 2)
 
     @property

@@ -1,4 +1,7 @@
-"""The two plots of `tapestry bench scaling`: loss against tokens, and worth against peers."""
+"""The two plots of `tapestry bench scaling`: loss against tokens, and worth against peers.
+
+A swarm's *worth* is the number of data-parallel replicas that reach the same loss, which is its speed-up over one GPU.
+"""
 
 from collections.abc import Collection, Sequence
 from statistics import mean

@@ -31,6 +31,7 @@ from swarm.errors import TapestryError
 from swarm.node.lifecycle.heap import keep_freed_chunks
 
 _KEPT_BYTES = 2**30
+"""How much freed memory a training's process keeps for reuse, instead of returning it to the system."""
 
 STEP_SOURCES = (
     "benchmarks.scaling.jobs",

@@ -2,6 +2,9 @@
 
 A swarm's "worth" is the number of data-parallel replicas that reach the same loss (`worth.py`). A "bar" is a target
 that the results should meet, such as being no worse than the hyperparameters of release 0.9.
+
+A "row" is the result of one swarm. In a "long" setting all swarms train on the same number of tokens, and in a short
+one they have the same number of rounds (`setting.py`).
 """
 
 from collections.abc import Iterator, Sequence

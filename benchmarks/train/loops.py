@@ -2,7 +2,7 @@
 
 The trainer's real inner loop is in control. It takes its tokens from `_TurnScheduler`, which lets the bare loop catch
 up every few steps and charges the elapsed time to the loop that used it. A thread stands in for the trainer's node, so
-no swarm is needed.
+no swarm is needed. A *pair* is one round of the trainer together with the same number of steps of the bare loop.
 """
 
 import os

@@ -90,7 +90,7 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say:
     """Measure both loops.
 
     Args:
-        charter: The charter whose model and hyperparameters are used. Without one, the pilot's model is trained with
+        charter: The charter whose model and hyperparameters are used. Without one, the demo's model is trained with
             the hyperparameters that `tapestry found` chooses.
         steps: The inner steps in a round.
         count: The number of pairs.

@@ -1,6 +1,8 @@
 """Starts and stops the WAN lab, an emulated network of Linux namespaces, and reads its traffic counters.
 
-A child process (`link_process.py`) builds the network and delays its packets. The network disappears with that process.
+A child process, the *link process* (`link_process.py`), builds the network and delays its packets. The network
+disappears with that process. It has *hosts*, a central router called the *core*, and possibly regions, each of which
+reaches the core over one shared link, its *border* (see `topology.py`).
 
 The lab needs Linux, iproute2, /dev/net/tun, and nftables if a host is behind NAT. It also needs the right to create
 network namespaces, which root and the root of a user namespace have (`privilege.py`). If one of these is missing, the

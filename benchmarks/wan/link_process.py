@@ -1,5 +1,9 @@
 """The child process that builds the WAN lab's network and then delays its packets. `lab.py` starts it.
 
+The lab is an emulated network of Linux namespaces. Its central router, the *core*, sends packets to a TUN device, from
+which this process reads them and to which it writes them back after their delay. A *super packet* is one of up to 64 KB
+that the kernel has not yet cut to the size of the wire.
+
 The namespaces have no names. Only this process's open descriptors keep them alive, so they disappear with it. A worker
 keeps its own namespace a moment longer, but workers also die with the parent. Nothing outside the new namespaces is
 changed.

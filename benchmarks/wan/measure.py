@@ -1,5 +1,8 @@
 """Measures Tapestry's all-reduce on one scenario of the WAN lab, with a worker process on each host.
 
+The lab is an emulated network, and a *scenario* names its hosts and links (`scenarios.py`). A *border* is the link that
+all hosts of a region share to the others, and the *link process* emulates the delay of packets.
+
 A round has three phases: forming the group (`form_s`), exchanging the data (`data_s`) and committing (`commit_s`). The
 workers time them, and the slowest peer counts. From outside, the benchmark measures the bytes over every link and the
 CPU seconds of the workers and of the link process during the whole round, and the machine's load during the data phase.
@@ -7,7 +10,7 @@ The first rounds are not counted, because the engine uses them to learn how fast
 
 Before each round the links are idle for `rest_s`, as they are while a swarm trains. This matters with BBR congestion
 control, which stops a connection for 0.2 s if it has not seen the round trip of an empty queue for ten seconds. An idle
-link also shows it that round trip.
+link lets it see that round trip without stopping.
 """
 
 from collections import Counter

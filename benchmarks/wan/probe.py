@@ -1,4 +1,4 @@
-"""`tapestry bench wan --links`: checks the lab itself, by measuring plain TCP on each scenario's links.
+"""`tapestry bench wan --links`: checks the emulated network, the *lab*, by measuring plain TCP on a scenario's links.
 
 It measures the round trip, a single stream, and a "crowd" of simultaneous streams, in which every host sends to the
 host half-way round the list. With two regions, every such stream crosses the border. Headers take 4.4 % of a link's

@@ -1,5 +1,8 @@
 """The named scenarios that `tapestry bench wan` measures, and the time that an ideal engine would take in each.
 
+A scenario is an emulated network (`topology.py`), in which a *border* is the link that a region's hosts share to the
+others. It measures either all-reduces, or a newcomer's download of the model's state.
+
 Ideal times ignore headers, latency and computation. In an all-reduce of N bytes among n peers, peer i owns a share w_i
 of the vector. It sends the other shares to their owners, which is (1 - w_i) N bytes, and its own result to the n - 1
 other peers, which is w_i (n - 1) N bytes. In total it sends N [1 + (n - 2) w_i] bytes, and it receives the same amount.
@@ -38,6 +41,7 @@ class Scenario(_Network):
     levels: Literal[1, 2] = 2
     """With 2, peers reduce within their regions first and then across borders. With 1, all peers reduce together."""
     min_contributors: int = 1
+    """How many members a region's sum must include before it may cross a border."""
     max_mb: int | None = None
     """A cap on the vector's size, for scenarios that do not measure throughput."""
 

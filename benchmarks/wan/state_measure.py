@@ -1,7 +1,8 @@
 """Measures how fast a newcomer downloads the state from its source peers, and how much that slows their rounds.
 
-Each download gets a new lab and new workers, so that no connection is warm and the newcomer's disk is empty. The effect
-on rounds is measured in a single lab, first without the download and then during it.
+The *source peers* are those that already have the state, and a *lab* is an emulated network (`lab.py`). Each download
+gets a new lab and new workers, so that no connection is warm and the newcomer's disk is empty. The effect on rounds is
+measured in a single lab, first without the download and then during it.
 """
 
 import itertools
@@ -44,9 +45,12 @@ class StateResult(ScenarioResult, frozen=True, kw_only=True):
     donor_cpu_s: float
     """The mean CPU seconds of a source peer."""
     link_cpu_s: float
+    """The CPU seconds of the process that emulates the links' delay."""
     cpu_busy: float
+    """The share of the machine's CPUs that was in use during the download."""
     saturated: bool
     core_drops: int
+    """The packets that the emulation lost because it did not keep up. This should be 0."""
     spread: Spread
     """The minimum and maximum of the times. Those of `seconds` are under `download_s`."""
 

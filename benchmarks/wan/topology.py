@@ -5,9 +5,10 @@
                                            |
                                    every packet waits here for the one-way delay
 
-A region with a border has its own router. Its hosts reach each other through that router without delay, and share the
-border link to everyone else. Hosts in a region without a border are attached directly to the core, so their packets to
-each other are delayed too. `lab.py` builds the network that a topology describes.
+The *core* is the central router, and a *border* is a region's link to it. A region with a border has its own router.
+Its hosts reach each other through that router without delay, and share the border link to everyone else. Hosts in a
+region without a border are attached directly to the core, so their packets to each other are delayed too. `lab.py`
+builds the network that a topology describes.
 """
 
 from ipaddress import IPv4Address, IPv4Network

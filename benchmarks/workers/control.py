@@ -1,5 +1,8 @@
 """Starts the worker processes of a benchmark, sends them commands, and makes sure that they end.
 
+Each worker is one peer of the system under test (`interface.py`), and the calling process is the *harness*. It sends
+"prepare" once, then for each round "fill" (the input vector), "go" and "check", and finally "close".
+
 Every wait has a time limit. If a worker dies, raises an error or exceeds that limit, the caller gets one `BenchError`.
 """
 

@@ -1,5 +1,8 @@
 """The interface between the benchmark harness and an engine under test: the `Worker` protocol and its data types.
 
+The *harness* is the process that runs and measures a benchmark. An *engine* is a system that averages vectors among
+peers, such as Tapestry or hivemind, and a *worker* is one of its peers. A worker's *rank* is its number, from 0.
+
 Each peer's worker class is imported by name in a process of its own. An engine may therefore start any threads and
 child processes. The harness counts their resources, and kills all of them when the benchmark ends.
 """
@@ -29,7 +32,7 @@ class Rendezvous:
         draft.rename(self.folder / name)
 
     async def read(self, name: str) -> str:
-        """Waits until another worker has published `name`; the harness bounds the wait."""
+        """Wait until another worker has published `name`, and return its text. The harness limits the wait."""
         while not (self.folder / name).exists():  # noqa: ASYNC110 (another process publishes)
             await asyncio.sleep(_POLL_S)
         return (self.folder / name).read_text()

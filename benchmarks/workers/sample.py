@@ -14,13 +14,13 @@ PIECE_ELEMENTS = 65_536
 
 
 def fill(vector_N: torch.Tensor, *, round_index: int, rank: int) -> None:
-    """Overwrites the vector with this rank's values of this round."""
+    """Overwrite the vector with the values of the peer with this rank in this round."""
     for index, piece in enumerate(vector_N.split(PIECE_ELEMENTS)):
         _fill_piece(piece, round_index=round_index, rank=rank, index=index)
 
 
 def rms_error(vector_N: torch.Tensor, *, round_index: int, world: int) -> float:
-    """Root mean square error relative to the true average, on the first, middle and last piece.
+    """Return the root mean square error relative to the true mean of `world` peers, on three of the pieces.
 
     An exact mean has 0, an 8-bit codec a few per cent, and a vector without averaging about sqrt(world - 1).
     """

@@ -1,9 +1,9 @@
-"""Trains the models that the pilot compares the Shared Base with, and scores all of them on the same held-out text.
+"""Trains the models that the demo compares its Shared Base with, and scores all of them on the same held-out text.
 
 There are two kinds of baseline:
 
     alone    One model per region repeats the inner steps of the region's peers, on the batches that they drew.
-    clear    Under a privacy tier, the run's rounds are repeated with a plain mean, without masks, clipping or noise.
+    clear    With `--privacy`, the run's rounds are repeated with a plain mean, without masks, clipping or noise.
 
 Both use the inner step, the sampler and the learning rate of the built-in trainer, so that the comparison is fair. The
 models train in threads, since torch computes without the GIL.

@@ -1,10 +1,13 @@
 """Builds each region's own model for `tapestry demo --build`, with `build new`, `build run` and `lineage verify`.
 
-Every process of the shared rounds has ended by now, so the builds use only what is on disk: state folders, key files,
-and the text that the members kept back. The training command runs in an empty network namespace if this machine lets an
-ordinary user create one. The trainer that it starts is sandboxed in either case.
+A *build* fine-tunes the Shared Base in stages, on text that a member has kept out of the shared rounds. Its *lineage*
+is a signed statement of where the resulting model comes from.
 
-A stage that fails the build's quality check ends that region's build, but not the pilot. The region's model is then the
+Every process of the shared rounds has ended by now, so the builds use only what is on disk: state folders, key files,
+and that text. The training command runs in an empty network namespace if this machine lets an ordinary user create one.
+The trainer that it starts is sandboxed in either case.
+
+A stage that fails the build's quality check ends that region's build, but not the demo. The region's model is then the
 result of its last accepted stage.
 """
 

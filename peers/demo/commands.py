@@ -1,4 +1,4 @@
-"""Runs `tapestry` commands as child processes of the pilot.
+"""Runs `tapestry` commands as child processes of the demo, whose run is called the pilot.
 
 The pilot uses the same command lines that a person would type, and reads their results from the output of `--json`.
 """

@@ -1,4 +1,4 @@
-"""Founds the pilot's run: creates its keys, tokenizer, initial weights, charter and passports.
+"""Founds the demo's run, the *pilot*: creates its keys, tokenizer, initial weights, charter and passports.
 
 The work is done by the commands `corpus pack`, `charter new`, `charter sign` and `passport issue`. A member's own key
 is named `member-NAME`, and the key of its first peer `NAME`.

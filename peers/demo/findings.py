@@ -1,6 +1,9 @@
-"""Derives figures and summary sentences from the pilot's result document.
+"""Derives figures and summary sentences from the result document (`result.py`) of the demo's run, the *pilot*.
 
 The terminal and the HTML report both show them. The templates in `templates/` call these functions by name.
+
+Scores are held-out bits per byte, so lower is better. A region *alone* is a baseline that trained only on that region's
+text. A region's *own* model is the one that it fine-tuned from the Shared Base with `--build`.
 """
 
 from collections import Counter
@@ -241,7 +244,7 @@ def _describe_combined_spending(privacy: PrivacyOfRun) -> Iterator[str]:
 
 def _describe_masked_traffic(traffic: MaskedWire) -> str:
     sum_sizes: list[int] = []
-    for member_counts in traffic.circles.values():
+    for member_counts in traffic.circles.values():  # for each masking group, the members in its sum in each round
         sum_sizes.extend(count for count in member_counts if count)
     smallest = min(sum_sizes, default=0)
     return (

@@ -1,4 +1,4 @@
-"""Defines the pilot's members, and divides the text among them by writing a labelled data folder for each.
+"""Defines the members of the demo's run, the *pilot*, and writes each a data folder with its text and its policy.
 
 If a region has several members, each gets its own share of the region's text in every language, and the shares do not
 overlap. If the regions build their own models (`--build`), the first member of each region keeps a part of the text

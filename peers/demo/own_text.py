@@ -8,9 +8,9 @@ The folder holds text that the shared rounds never see, examples made from that 
     FOLDER/held-out/<language>.txt           text to score with, in every language of the pilot
     FOLDER/policy.toml
 
-Everything but the held-out text is labelled `private`, allowed only for a Sovereign Build, and bound to the member's
-jurisdiction. The peers of the shared rounds use a different folder. The examples are real paragraphs that were cut in
-two, so nobody wrote them as answers.
+Everything but the held-out text is labelled `private`, bound to the member's jurisdiction, and allowed only for a
+Sovereign Build, which is the member's own fine-tuning of the Shared Base. The peers of the shared rounds use a
+different folder. The examples are real paragraphs that were cut in two, so nobody wrote them as answers.
 """
 
 import random

@@ -1,8 +1,10 @@
-"""Observes the pilot's peers from outside, and summarizes their events and ledgers for the report.
+"""Observes the peers of the demo's run, the *pilot*, from outside, and summarizes their events and ledgers.
 
 Each peer is a `tapestry peer` process that writes an event log and a ledger to its state folder. A ledger is the peer's
-own account of what it sent. Other peers keep signed heads of it, against which `summarize_outbound_traffic` audits it.
-The functions that read a ledger raise `StateError` if they cannot.
+own account of the messages, or *frames*, that it sent. Other peers keep signed hashes of it, against which
+`summarize_outbound_traffic` audits it. The functions that read a ledger raise `StateError` if they cannot.
+
+The pilot uses secure aggregation, in which peers hide their updates under *masks* that cancel in the sum of a group.
 """
 
 import hashlib
@@ -127,7 +129,7 @@ class Destination(StrEnum):
     ABROAD = "to other regions"
     HOME = "inside the region"
     BOOTSTRAP = "to the bootstrap node"
-    DIRECTORY = "to the directory"
+    DIRECTORY = "to the directory"  # the DHT
     ELSEWHERE = "elsewhere"
 
 
@@ -159,7 +161,7 @@ def count_masked_frames(
     self_masks = 0
     for sender, ledger in ledgers.items():
         for entry in _read_sent_frames(ledger):
-            if entry.kind == Kind.MASK:
+            if entry.kind == Kind.MASK:  # the frame reveals a self-mask, which does not cancel in the sum
                 self_masks += 1
             if entry.kind not in kinds:
                 continue

@@ -1,6 +1,7 @@
 """Runs the three-region pilot of `tapestry demo` from start to finish.
 
-`run_pilot` takes these steps:
+The *pilot* is the demo's run, in which real peers from three regions train one model on this machine. `run_pilot` takes
+these steps:
 
 1. Divide the text among the members (`members.py`), and found the run (`consortium.py`).
 2. Train the Shared Base with real peer processes (`training.py`).
@@ -155,7 +156,10 @@ def _build_own_models(
 def _summarize_run_privacy(
     settings: Settings, charter: Charter, peers: Sequence[PilotPeer], rounds: Sequence[RoundRecord]
 ) -> PrivacyOfRun:
-    """Return each peer's protections, and the evidence in the ledgers that updates were masked."""
+    """Return each peer's protections, and the evidence in the ledgers that updates were masked.
+
+    In secure aggregation, the peers of a *masking group* add masks to their updates that cancel in the group's sum.
+    """
     masks_across_regions = settings.setup.masks_across_regions
     masking_groups: dict[str, list[PilotPeer]] = {}
     privacy_by_peer: dict[str, PeerPrivacy] = {}

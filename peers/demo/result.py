@@ -1,8 +1,8 @@
-"""Defines the pilot's result document, which `tapestry demo --json` prints and the report is rendered from.
+"""Defines the result of the demo's run, the *pilot*, which `tapestry demo --json` prints and the report shows.
 
 `Result`, at the end of the file, is the root. The field names are the document's JSON keys, and the templates in
-`templates/` read them too. A region's "own" or "sovereign" model is the one that it builds from the Shared Base with
-`--build`.
+`templates/` read them too. A region's "own" or "sovereign" model is the one that it fine-tunes from the Shared Base
+with `--build`. A "frame" is one message between peers, and a privacy "tier" is the protection that `--privacy` selects.
 """
 
 import msgspec
@@ -77,7 +77,7 @@ class MaskedWire(msgspec.Struct, frozen=True, kw_only=True):
     parts_abroad: int
     """The number of frames with a part of an update, of any length, that went to another region."""
     self_masks: int
-    """The number of frames that reveal a self-mask or pass one on."""
+    """The number of frames that reveal or pass on a self-mask, the mask of a peer that does not cancel in the sum."""
     circles: dict[str, tuple[int, ...]]
     """For each masking group (a region, or "all regions"), the number of members in its sum in each committed round."""
     ended: dict[str, int]
@@ -202,7 +202,7 @@ class LedgerDuring(msgspec.Struct, frozen=True, kw_only=True):
     root: str
     """Hex Merkle root after the builds."""
     verdict: str
-    """The verdict of auditing the ledger against the heads that the other peers keep."""
+    """The verdict of auditing the ledger against the signed hashes of it that the other peers keep."""
     before: str
     """The hex SHA-256 of the ledger file before the builds."""
     after: str

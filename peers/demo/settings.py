@@ -1,6 +1,7 @@
-"""Defines the options of a pilot run, and derives its training setup, its schedule and its folders from them.
+"""Defines the options of the demo's run, the *pilot*, and derives its training setup, schedule and folders from them.
 
-The option `--privacy` chooses among three setups:
+All setups use secure aggregation, in which members hide their updates under *masks* that cancel in the sum. The option
+`--privacy` chooses a *tier*, which is the protection that the members' data policies demand:
 
     (default)   Each region has one member. All three mask their updates together, so no single update crosses a border.
     dp          Tier 2. As above, and each member also trains under example-level differential privacy.

@@ -1,4 +1,4 @@
-"""Runs the pilot's shared rounds, with a bootstrap node and one peer process per member.
+"""Runs the shared rounds of the demo's run, the *pilot*, with a bootstrap node and one peer process per member.
 
 If the run is long enough, the pilot intervenes three times to show how the swarm copes:
 

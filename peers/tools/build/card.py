@@ -1,6 +1,7 @@
 """Writes the model card (README.md) of a member's own model from the build's manifest, without any I/O.
 
 The card leaves out the names of data sets that are not open, so that publishing the model does not reveal its sources.
+It reports the scores of the last stage's quality check, which `quality_check.py` explains.
 """
 
 from collections.abc import Sequence

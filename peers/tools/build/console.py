@@ -1,4 +1,8 @@
-"""The terminal side of `tapestry build`: chooses the device and sandbox, runs stages, and prints their progress."""
+"""The terminal side of `tapestry build`: chooses the device and sandbox, runs stages, and prints their progress.
+
+A build fine-tunes the Shared Base in *stages*, each of which a sandboxed *worker* trains and scores. A quality check
+then accepts or refuses the stage (`quality_check.py`).
+"""
 
 import os
 from collections.abc import Callable, Generator, Mapping, Sequence

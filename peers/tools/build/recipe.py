@@ -1,6 +1,7 @@
 """Reads and checks a recipe, the TOML file that lists the stages of a build in order.
 
-Its tables correspond to types in `peers.tools.build.manifest`:
+A build fine-tunes the Shared Base into a member's own model. *Canaries* are random secrets that are planted in the data
+to test for memorisation. The recipe's tables correspond to types in `peers.tools.build.manifest`:
 
     version = 1
 

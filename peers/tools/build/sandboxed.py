@@ -1,7 +1,7 @@
 """Runs a build's worker in the sandbox, relays its messages, and stops it cleanly on Ctrl+C.
 
-The worker gets the same sandbox as a trainer (`swarm.sandbox`), so it has no network and sees only the files of its
-job. It always dies with this process.
+The *worker* is the process that trains or scores a member's own model (`worker.py`). It gets the same sandbox as a
+trainer (`swarm.sandbox`), so it has no network and sees only the files of its job. It always dies with this process.
 """
 
 import os

@@ -1,4 +1,8 @@
-"""Scores models on the evaluation tasks of a build's quality check. This runs inside the sandboxed worker."""
+"""Scores models on the evaluation tasks of a build's quality check. This runs inside the sandboxed worker.
+
+The worker calls `TaskScorer.score` for the Shared Base, and for the build's model before and after its job. `scores`
+then combines the three results.
+"""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path

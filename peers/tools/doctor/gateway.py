@@ -131,6 +131,7 @@ def compute_needs(run: Charter, options: RunOptions, checkpoints: int, slowness:
         cores=_CORES_BESIDE_NODE + NODE_CORES,
         round_cpu_s=cpu_s,
         most_round_cpu_s=_IN_FILES_FACTOR * cpu_s,
+        # A fragment's update goes through the folder in one direction, and its new base in the other.
         folder_round_bytes=2 * FLOAT_BYTES * parameters // fragments,
         folder_model_bytes=FLOAT_BYTES * parameters,
         download_bytes=state_bytes(run.outer) * parameters,

@@ -24,7 +24,7 @@ from swarm.node.lifecycle import cgroup
 
 _ACCELERATOR = "accelerator"
 MIN_MEMORY_BYTES = 2 * 10**9
-"""Enough for a node, a trainer with torch imported, and the pilot's model."""
+"""Enough for a node, a trainer with torch imported, and the demo's model."""
 MIN_FREE_DISK_BYTES = 2 * 10**9
 MIN_DESCRIPTORS = 1024
 _SUGGESTED_DESCRIPTORS = 65536

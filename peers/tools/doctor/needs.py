@@ -1,7 +1,11 @@
 """The checks of `tapestry doctor` that compare a machine with a run's needs.
 
 For a given run, they report whether it fits and what a day in it costs. Without one, they report the largest model that
-fits in each memory mode. The predictions themselves come from `peers.machine`.
+fits in each *memory mode*, which is the way in which the trainer holds the model. A node's *placement* says whether it
+keeps its vectors in memory or in files.
+
+The predictions themselves come from `peers.machine`. A `PlannedPeer` has the machine's resources in `room`, and the
+trainer's setup in `choices`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -97,7 +101,7 @@ def _resource_findings(needs: Needs, resources: Resources) -> Iterator[Finding]:
 def daily_findings(
     charter: Charter, others: RunPeers, choices: TrainerSetup, link_bps: float | None = None
 ) -> list[Finding]:
-    """Report what a day costs a trainer among these peers. That is known only for a run with timed rounds."""
+    """Report what a day costs a trainer among these peers. That is known only if rounds are due by time."""
     round_s = charter.training.round_seconds
     if not round_s:
         return []

@@ -1,6 +1,7 @@
 """The checks of `tapestry doctor` on how well this machine can sandbox a trainer and a node.
 
-The trainer's isolation level is found by a trial, in which the launcher starts a program that does nothing.
+An *isolation level* says how well a process is cut off from the network and from files (`swarm.sandbox.levels`). The
+trainer's level is found by a trial, in which the sandbox's launcher starts a program that does nothing.
 """
 
 from collections.abc import Iterator

@@ -26,7 +26,9 @@ _REMARKS = {
     "Combined length of context": "prompts are longer than the context, and lose their beginnings",
     "Label index was not in within range": "examples have an answer that is none of their choices, and count as wrong",
 }
-"""Our wording for each warning of the harness that affects a score, by its first words. Its own may quote the data."""
+"""Our wording for each warning of the harness that affects a score, keyed by the warning's first words.
+
+The harness's own wording is never shown, because it may quote the data."""
 
 
 class CodeError(DataError):

@@ -22,7 +22,7 @@ _REMEDY = "write the model with `tapestry export`, and run `lm-eval` on that fol
 
 
 class _MetricRequested(BaseException):
-    """A task has asked for a metric. This is no `Exception`, which tasks would catch and then report wrong scores."""
+    """A task has asked for a metric. It is not an `Exception`, since tasks catch those and then report wrong scores."""
 
 
 def _refuse_load(path: str, *_: object, **_options: object) -> NoReturn:

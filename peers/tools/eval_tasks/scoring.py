@@ -1,4 +1,4 @@
-"""Scores a model on loaded evaluation tasks, as `lm-eval run --model hf` does with its default seeds."""
+"""Scores a model on tasks with lm-evaluation-harness, as `lm-eval run --model hf` does with its default seeds."""
 
 import math
 import random

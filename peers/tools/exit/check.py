@@ -1,5 +1,11 @@
 """Unpacks and verifies an exit bundle, knowing only the run id: without network, and without trusting its maker.
 
+An *exit bundle* is a tar file with all that a leaving peer takes along: its state folder, its member's private models
+(*builds*), and a signed manifest of the files. Two things in it are called a *head*. The chain's head is the newest
+commit record. A ledger's head is a signed hash of the ledger so far, which other peers keep as its *notaries*. A
+*receipt* is another peer's signature on the messages, or *frames*, that it has received from this one. In the code,
+`steps` are the verified rounds of the chain.
+
 The checks are:
 
     bytes       each byte of the file, headers and padding included, follows from the signed manifest
@@ -130,7 +136,7 @@ def check_bundle(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path
 
 def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> BundleReport:
     peer, manifest = unpack(bundle, into)
-    leaving = manifest.predicate
+    leaving = manifest.predicate  # what the manifest says besides its list of files
     state = into / manifests.STATE_FOLDER
     try:
         run = read_run(state, run_id)
@@ -316,7 +322,7 @@ def _check_evidence(state: Path, run: Run, peer: PeerId) -> tuple[int, frozenset
     with (state / LEDGER_NAME).open("rb") as lines:
         entries = (try_decode_line(line) for line in lines)
         sent = Counter((entry.peer, entry.digest) for entry in entries if entry is not None)
-    receipt_files = sorted((state / RECEIPTS_NAME / "got").glob("*.jsonl"))
+    receipt_files = sorted((state / RECEIPTS_NAME / "got").glob("*.jsonl"))  # one for each peer that issued some
     countersigned = sum(_check_receipts(path, run, peer, sent) for path in receipt_files)
     return countersigned, policies_of(trail.sessions)
 

@@ -1,14 +1,14 @@
 """Selects and copies the files of an exit bundle, so that they are consistent although the peer may be running.
 
-A state folder has three kinds of file:
+An exit bundle is the archive that a leaving peer takes along (`write.py`). A state folder has three kinds of file:
 
 - Small files that the peer replaces atomically are read into memory at once.
 - Logs, which only grow, are copied up to their last complete line.
 - Files that never change (records, checkpoints and means) are listed by name. If one has been deleted by the time that
   `copy_pieces` reaches it, the caller starts again.
 
-A file is always read before the files that it refers to: signed heads and receipts before their ledger, and checkpoints
-before the records that they need. So no reference in the copy is dangling.
+A file is always read before the files that it refers to: the signed hashes of a ledger (its *heads*) and other peers'
+receipts before that ledger, and checkpoints before the records that they need. So no reference in the copy is dangling.
 
 The bundle leaves out residuals (they come from this peer's data alone), event logs, addresses, caches, and the
 frozen weights of an adapter run.

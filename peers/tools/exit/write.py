@@ -2,6 +2,9 @@
 
 Writing needs no network, and the peer may keep running. A bundle is a tar file, so that one digest identifies it and
 any machine can open it. It gets its final name only after passing the same check that a stranger would make.
+
+A `Piece` is one file of the bundle (`contents.py`), and `Leaving` is what the manifest says besides its list of files.
+`_GUIDE` below is the text that goes into each bundle, and describes its layout.
 """
 
 from collections.abc import Callable, Collection, Sequence

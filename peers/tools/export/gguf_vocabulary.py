@@ -45,7 +45,9 @@ _PRE_TOKENIZERS: dict[tuple[tuple[str, ...], bool], str] = {
     ((_LLAMA3,), True): "llama-bpe",
     ((_LLAMA3,), False): "smaug-bpe",
 }
-"""llama.cpp's name for each sequence of patterns, with whether a word that is in the vocabulary skips the merges."""
+"""llama.cpp's names for its splitting rules.
+
+A key has the patterns that are applied in turn, and whether a word that is in the vocabulary skips the merges."""
 _PREPEND_SPACE = {"type": "Prepend", "prepend": SPACE}
 _REPLACE_SPACES = {"type": "Replace", "pattern": {"String": " "}, "content": SPACE}
 

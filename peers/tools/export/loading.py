@@ -1,9 +1,10 @@
 """Loads the model for `tapestry sample` and `tapestry eval` from a state folder, an invite, a folder or the hub.
 
-The model computes in float32, except that an adapter run's weights stay in 16 bits, whether merged or not.
+The model computes in float32. The exception is an *adapter run*, which trains only a LoRA adapter for a frozen model:
+its weights stay in 16 bits, whether the adapter is merged into them or not.
 
-`tapestry eval` compares a model with its run's round 0, so the second half of this module looks for the initial
-weights. Wherever they come from, they are accepted only if they have the digest in the charter.
+`tapestry eval` compares a model with its run's initial weights, called *round 0*, so the second half of this module
+looks for those. Wherever they come from, they are accepted only if they have the digest in the charter.
 """
 
 import os
@@ -62,6 +63,7 @@ class LoadedModel:
     tokenizer: Path
     """The folder with the tokenizer's files."""
     run: Run | None = None
+    """The run that produced the model, or None if it comes from no run."""
     round: int | None = None
     source: Path | Invite | None = None
     """The state folder or invite from which other rounds of the run may be available."""
@@ -209,7 +211,10 @@ def _load_base(opened: LoadedModel, base_N: Readable) -> None:
 def _find_frozen_loader(
     opened: LoadedModel, run: Run, location: str | None, fetcher: BaseFetcher
 ) -> Callable[[], None] | str:
-    """Do the same for an adapter run. Its round 0 is the frozen model, which an adapter of zeros leaves unchanged."""
+    """Do what `find_round_zero_loader` does, for an adapter run.
+
+    Its round 0 is the frozen model, which an adapter of zeros leaves unchanged.
+    """
     spec = run.charter.model
     zeros_N = np.zeros(spec.parameters, np.float32)
     if hasattr(opened.model, "peft_config"):

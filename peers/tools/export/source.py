@@ -1,6 +1,7 @@
 """Gets a verified Shared Base from the SOURCE argument of a command, which is a state folder or an invite.
 
-With an invite, this machine visits the run and downloads the base, for which it needs a passport:
+With an invite, this machine *visits* the run: it connects only to download the base, and takes no part in rounds. For
+that it needs a passport, the certificate that admits a key to the run:
 
 1. With `--identity`, that member's key signs a passport for a throw-away key.
 2. Otherwise, if `tapestry join` has kept a passport for the run, the visit uses that. Two daemons with one key would

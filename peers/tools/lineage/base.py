@@ -92,7 +92,8 @@ def prove_base(
 
     A running peer may remove files meanwhile, so a failure counts only if the folder has not changed.
     """
-    steps: list[VerifiedRound] = []  # referenced between the tries, so that `walk` verifies each record only once
+    # The last try's rounds stay referenced here. That keeps them in a weak cache, so no record is verified twice.
+    steps: list[VerifiedRound] = []
     for tries_left in reversed(range(_MAX_TRIES)):
         last_round = last_record(state)
         checkpoints = snapshot_rounds(state)

@@ -1,6 +1,8 @@
 """Reads a run's charter from disk, and summarises its verified rounds in the form that lineage statements use.
 
-Signing and verifying both call these functions, so that a verifier can recompute what a statement claims.
+A *lineage statement* is a signed account of where a model comes from (`peers.provenance.statement`). Signing and
+verifying both call these functions, so that a verifier can recompute what a statement claims. A parameter called
+`steps` holds verified rounds of the run's chain, in order.
 """
 
 from collections import defaultdict
@@ -74,6 +76,8 @@ def find_round(run: Run, steps: Iterable[VerifiedRound], state: str) -> int | No
 def check_parents(run: Run, steps: Iterable[VerifiedRound], parents: Iterable[Parent]) -> None:
     """Check that the chain contains every Shared Base among the parents, except for those declared withdrawn.
 
+    A base is *withdrawn* if a model was built on it, but its round has been rolled back since.
+
     Raises:
         LineageError: a base is missing from the chain, or is there although it is declared withdrawn.
     """
@@ -91,8 +95,8 @@ def check_parents(run: Run, steps: Iterable[VerifiedRound], parents: Iterable[Pa
 def spans_of(run: Run, steps: Iterable[VerifiedRound]) -> tuple[Span, ...]:
     """Summarise who took part in the rounds. Successive rounds with equal rosters and weights form one span.
 
-    In a run with timed rounds, the weights differ in every round, and a span for each would outgrow a statement within
-    weeks. Such a run has one span, with the summed weights of the updates that counted.
+    If a run's rounds are due by time, the weights differ in every round, and a span for each would outgrow a statement
+    within weeks. Such a run has one span, with the summed weights of the updates that counted.
     """
     rounds = [step.decided for step in steps]
     if run.charter.training.due == "seconds" and rounds:

@@ -41,7 +41,8 @@ def vote_measures(run: Run, steps: Sequence[VerifiedRound]) -> tuple[Measure, ..
     if decided is None or not decided.value.candidate:
         return ()
     value = decided.value
-    run_then = run.under(decided.rules or run.genesis.rules)
+    run_then = run.under(decided.rules or run.genesis.rules)  # the run with the charter of that round
+    # `NoFloor` is the setting under which members do not vote on quality.
     if isinstance(run_then.charter.quality, NoFloor):
         return ()
 
@@ -145,4 +146,5 @@ def score_held_out(
 
 def _may_be_scored(dataset: Dataset) -> bool:
     is_held_out = Use.EVALUATION in dataset.uses and Use.SHARED_BASE not in dataset.uses
+    # `Privacy.LICENCE` is the lowest tier: the data needs neither differential privacy nor secure aggregation.
     return is_held_out and dataset.label is not Label.PRIVATE and dataset.privacy is Privacy.LICENCE

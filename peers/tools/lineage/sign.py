@@ -2,6 +2,9 @@
 
 Every fact in the statement is checked first. The records are verified from the charter on, the rounds are replayed as
 far as the folder has their means and checkpoints, and the model's weights are compared with the base bit for bit.
+
+The statement also lists the data sets that this peer trained on, as far as its `tier` of readers may see them. In the
+code, `steps` are the verified rounds of the chain, and N is the number of elements in the base.
 """
 
 import shutil
@@ -48,7 +51,7 @@ from swarm.vector.grid import Readable
 BaseScorer = Callable[[Run, Readable, Path], tuple[Measure, ...]]
 """A function that scores a base, given as a float32 vector and as a model folder."""
 NO_ACCOUNTANT = "the node's own mark"
-"""What a statement names as its privacy accountant when epsilon comes only from the node's own high-water mark."""
+"""The accountant that a statement names if epsilon comes only from the node's note of the highest one so far."""
 
 
 @dataclass(frozen=True)
@@ -194,8 +197,8 @@ def _read_data_sources(state: Path, tier: Tier) -> tuple[DataSource, ...]:
 def _read_privacy_spent(run: Run, state: Path) -> PrivacySpent | None:
     """Return the differential privacy that this peer has spent, or None if it has spent none. Raises StateError.
 
-    Epsilon comes from the trainer's account of all its training. The node keeps a high-water mark of its own, and the
-    result is never below that.
+    Epsilon comes from the trainer's account, which lists its noisy steps as `charges`. The node separately notes the
+    highest spending so far, its *watermark*, and the result is never below that.
     """
     charges = read_charges(state / "trainer" / ACCOUNT)
     watermark = _read_watermark(state)

@@ -1,5 +1,8 @@
 """Implements `tapestry lineage verify`, which checks a model's signed lineage statement.
 
+The statement says where the model comes from (`peers.provenance.statement`). The model is either a run's Shared Base or
+a *build*, which a member has fine-tuned from one. Its *parents* are the models that it was made from.
+
 These checks need only the model folder:
 
     signature      the signer has signed exactly this envelope

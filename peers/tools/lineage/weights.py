@@ -4,7 +4,10 @@ The weights are always safetensors, in one of three layouts:
 
 - If the charter has a `transformers` config, `transformers` can load the folder.
 - If the members bring their own model, there is one file, with the founder's named tensors or with a single vector.
-- In an adapter run, the folder is an adapter for peft, or the frozen weights with that adapter merged in.
+- In an *adapter run*, which trains only a LoRA adapter for a frozen model, the folder is that adapter for peft, or a
+  *merge*: the frozen weights with the adapter added.
+
+N is the number of elements in the base, and n that of a piece of it.
 """
 
 from collections.abc import Callable

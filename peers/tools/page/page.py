@@ -28,7 +28,8 @@ _SAVE_EVERY_S = 60.0
 _REPUBLISH_S = 60
 """Unchanged figures are published again after this time, because the page shows the minute of its last update."""
 
-# A run counts as paused if it has had no updates for several rounds, or for a fixed time if its rounds are not timed.
+# A run counts as paused if it has had no updates for several times `round_seconds`. If that setting is 0, so that
+# rounds are due by steps or tokens, a fixed time applies.
 _PAUSE_ROUNDS = 3
 _MIN_PAUSE_S = 60.0
 _UNTIMED_PAUSE_S = 1800.0
@@ -50,7 +51,7 @@ class SourceStatus:
 
 
 def refresh_interval_s(run: Run) -> float:
-    """Return the time between two refreshes: a tenth of a round, within 1 to 30 seconds, or 10 for untimed rounds."""
+    """Return the time between two refreshes: a tenth of `round_seconds` within 1 to 30 seconds, or 10 if that is 0."""
     round_s = run.charter.training.round_seconds
     if not round_s:
         return 10.0
@@ -109,7 +110,7 @@ class Page:
             raise StateError(f"{store.folder}: {error}") from None
         rules = newest_of(recorded_rules, documents)
 
-        is_finished = 0 < recorded_rules.last_round <= self._sums.now.round
+        is_finished = 0 < recorded_rules.last_round <= self._sums.now.round  # with 0, the run has no last round
         state = "finished" if is_finished else self._unfinished_state(rules, status, now_s)
         names = self._names.newest(status.names)
         figures = figures_of(self._sums, rules, names, state=state, invite=self._invite or status.invite, now_s=now_s)

@@ -1,6 +1,8 @@
 """Runs `tapestry page`: takes a run's figures from a source, and publishes the files to a folder, a server or both.
 
-The source is either a state folder on this machine, or a `Mirror` of a run that is known only by its invite.
+The page is a run's public website, with its progress and its peers' contributions. Its source is either a state folder
+on this machine, or a `Mirror` of a run that is known only by its invite. A mirror *visits* the run: it connects only to
+read commit records and peers' names, and takes no part in rounds.
 """
 
 import asyncio
@@ -53,7 +55,7 @@ class Mirror:
     """
 
     def __init__(self, invite: Invite, folder: Path, member: Identity | None, report: Callable[[str], None]) -> None:
-        """Prepare a mirror. In a members' run, `member` signs the visitor's passport."""
+        """Prepare a mirror. In a run that admits no volunteers, `member` signs the visitor's passport."""
         self._invite = invite
         self._extended_invite = invite
         """The invite with the addresses of the run's current servers added."""
@@ -62,6 +64,7 @@ class Mirror:
         self._report = report
         self._names: NameRegistries = {}
         self._documents: tuple[bytes, ...] = ()
+        """The governance documents, such as amendments and bans, that were fetched last."""
         self._has_trainers = False
         self._last_round = 0
         self._next_dht_read_s = 0.0
@@ -138,6 +141,7 @@ class Mirror:
         dialable = [peer for peer, entry in announcements.items() if entry.dialable]
         # The choice of extra sources changes with each reading of the DHT.
         extra_sources = sample_peers(dialable, _EXTRA_SOURCES, f"{self._next_dht_read_s}")
+        # The seeds are the peers through which this visitor entered the run.
         await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *extra_sources])))
         if not chain.source_peers:
             raise NetworkError("no peer of the run answers")

@@ -53,7 +53,8 @@ def overview(facts: Facts, figures: Figures | None, now_s: float) -> Overview:
 def _with_page_remarks(facts: Facts, figures: Figures, now_s: float) -> Facts:
     """Add the page's alarm about the loss, and a remark for each trainer that fails its spot checks."""
     remarks: list[Remark] = []
-    # The alarm must come from the side that has read further, because old records would raise old alarms.
+    # The live view raises this alarm too. The page's replaces it only if the page has read at least as far, because old
+    # records would raise old alarms.
     is_page_behind = any(record_of(facts, number) for number in facts.rounds if number > figures.round)
     if figures.curve and not is_page_behind:
         remarks.append(Remark(subject="held-out loss", at=now_s, text=_alarm_text(figures)))

@@ -1,6 +1,8 @@
 """Collects what `tapestry watch` and the dashboard draw, either from a live swarm or from event logs on disk.
 
-A `Source` passes everything that it observes to a `Scene`, from which the displays take their view.
+A `Source` passes everything that it observes to a `Scene`, from which the displays take their view. The scene also
+holds the *figures* of the run's public page, such as its loss curve. A *remark* is a line of status or a warning for
+the user. Each has a subject, under which a later remark replaces it and an empty text clears it.
 
 Logs are read as they grow. If one is in a state folder with commit records, those are verified from the charter on.
 All records must belong to one run, that of the first folder with a validly signed charter. A folder with invalid
@@ -51,7 +53,7 @@ _RECORDS_PER_READ = 64
 """The number of records that are read from one folder before the logs get their turn again."""
 _MAX_LOGS = 256
 _SEARCH_DEPTHS = ("", "*/", "*/*/", "*/*/*/")
-"""Where logs are looked for: in a state folder, a folder of them, a pilot's output, and a folder of those."""
+"""Where logs are looked for: in a state folder, a folder of them, the output of `demo`, and a folder of those."""
 
 
 class Logs:
