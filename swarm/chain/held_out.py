@@ -33,7 +33,7 @@ _MIN_GAIN = 0.001
 _CREEP = 0.02
 """The loss is creeping upwards if all recent scores are above its best level by this share."""
 _PATIENCE = 1.25
-"""Losses fall ever more slowly, so a gain in round R is followed by no stall before this multiple of R."""
+"""Losses fall ever more slowly, so after a gain in round R, a flat loss is no stall before this multiple of R."""
 _MAX_WAIT_ROUNDS = 600
 """The limit on `Curve.wait_rounds`. That is two days of a public run, whose loss rises every morning when the PCs that
 trained overnight leave."""
