@@ -133,7 +133,9 @@ def _require_usable_somewhere(selection: "DataSelection") -> None:
     """Refuse data that no run and no country would allow. A peer checks more, since it has a charter and a passport."""
     per_file = [restrictions_of(file.dataset, selection.rules.isolation) for file in selection.trained]
     combined = join_all(per_file)
-    if combined.residency == frozenset():  # The files' countries have nothing in common.
+    # `residency` is the set of countries in which the data may be used, or None for anywhere. If it is empty, the files
+    # have no country in common.
+    if combined.residency == frozenset():
         countries: set[str] = set()
         for restrictions in per_file:
             countries.update(restrictions.residency or ())
@@ -157,7 +159,7 @@ def _policy_warnings(selection: "DataSelection") -> list[str]:
             warnings.append(f"{warning}: write {likely_code}" if likely_code else warning)
 
     private = [dataset.name for dataset in datasets if dataset.label == "private"]
-    if private and all(dataset.privacy == Privacy.LICENCE for dataset in datasets):
+    if private and all(dataset.privacy == Privacy.LICENCE for dataset in datasets):  # the tier without any protection
         warnings.append(
             f"no update leaves this peer: {private[0]!r} is private, and no data set here names a protection (privacy)"
         )

@@ -168,8 +168,8 @@ def found(
     if not peers and invited and not is_own_model:
         peers = len(invited)
 
-    # The opening key is a second founder, with which the bootstrap node opens the run. The founder's own key can
-    # therefore stay off the server.
+    # The *opening key* counts as a second founder, and stays with the bootstrap node, which begins the run with it. The
+    # founder's own key can therefore stay off the server.
     key_file = identity or arguments.require_new_file(folder.with_name(f"{folder.name}-founder.key"))
     founder = Identity.generate() if identity is None else Identity.load(identity)
     node = Identity.generate()

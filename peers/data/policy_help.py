@@ -31,7 +31,7 @@ _COMMENTS = {
 
 
 def suggested_policy(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> str:
-    """Return the text of a policy for all data files of a folder, with the strictest label that allows rounds.
+    """Return the text of a policy for a folder's data files, with the strictest label that still lets updates out.
 
     Raises:
         DataError: see `data_patterns`.

@@ -11,7 +11,7 @@ from swarm.charter.manifest import Corpus
 from swarm.errors import UsageError
 
 REPLAY_SHARE = 0.25
-"""The share of general text when a model learns a new language. A new domain needs less."""
+"""The default share of `--replay`, general text that keeps a model from forgetting. It suits a new language."""
 _SUM_TOLERANCE = 0.011
 """This lets three times 33 % count as the whole."""
 

@@ -1,7 +1,8 @@
 """Reads a Hugging Face data set as text for `tapestry corpus pack`.
 
 `find_dataset` pins the data set to one commit, selects the files of its training split, and takes the licence and the
-language from its card. The files are not saved to disk: `HubFile` fetches byte ranges as the packer reads them.
+language from its *card*, the data set's README. A card may list several *configs*, which are named subsets of files.
+The files are not saved to disk: `HubFile` fetches byte ranges as they are read for tokenizing.
 """
 
 import io
@@ -224,6 +225,7 @@ class HubFile(io.RawIOBase):
         self._cached_start = 0
         self._range_bytes = _FIRST_RANGE_BYTES
         self.unreported_bytes = size_bytes
+        """The part of the file's size that `progress` has not received yet. The caller reports it when it is done."""
 
     def readable(self) -> bool:
         return True
@@ -308,7 +310,8 @@ class HubText:
         try:
             yield from parts_in(io.BufferedReader(remote), file, remarks)
         except FieldError as error:
-            # Looking for conversations only now saves plain text a second download of its first rows.
+            # The rows have no text field, so they may be conversations. Checking that only now spares plain text a
+            # second download of its first rows. The packer catches this error, and reads the file as conversations.
             if has_conversations_in(io.BufferedReader(self._open(entry, progress)), file):
                 raise ConversationsError(file.name, partial(self._read_rows, entry, file)) from None
             raise DataError(

@@ -1,7 +1,7 @@
-"""The preset of a run whose members bring their own model and training loop (`found --adopt FILE.safetensors`).
+"""Chooses the settings of a run whose members bring their own model and loop (`found --adopt FILE.safetensors`).
 
-Nothing is known of such a model's speed, rate or data. So rounds are due by the clock, and the outer step is the plain
-mean, which suits trained and untrained weights alike.
+Nothing is known of such a model's speed, rate or data. So rounds begin after a fixed time instead of a number of steps,
+and the outer step is the plain mean, which suits trained and untrained weights alike.
 """
 
 from typing import Any
@@ -25,7 +25,10 @@ _DEFAULT_RATE = 1e-3
 
 
 def _complete(draft: Charter, options: RunOptions) -> Charter:
-    """Complete the draft. A small model travels in one fragment, because weights in `channels_last` cannot be cut."""
+    """Complete the draft of the charter.
+
+    A small model travels in one fragment, because weights in `channels_last` cannot be cut.
+    """
     from peers.models.state_dict import read_state_dict  # imports torch
 
     file = options.adopt

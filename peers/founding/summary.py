@@ -2,7 +2,8 @@
 
 `tapestry found` prints this. Most topics have one function that returns fields for `--json`, and one that returns lines
 for people. The JSON keys `recipe`, `rungs` and `enough` are released names for the hyperparameters, the memory modes
-and the useful size of the swarm.
+and the useful size of the swarm. A *memory mode* is the way in which a trainer holds the model: `float32`, the more
+compact `lean`, or `streamed`, which copies layers to the GPU one at a time.
 """
 
 import json
@@ -240,7 +241,10 @@ def format_plan(charter: Charter, options: RunOptions) -> list[str]:
 
 
 def auxiliary_peers_json(charter: Charter) -> list[dict[str, int]]:
-    """Return how many auxiliary peers swarms of several sizes need, for `--json`. Only timed rounds need any."""
+    """Return how many auxiliary peers swarms of several sizes need, for `--json`.
+
+    They need none unless rounds have a fixed length in seconds, within which all traffic has to fit.
+    """
     from swarm.reduce.cohorts import auxiliary_peers_needed  # imports numpy
 
     if not charter.training.round_seconds:

@@ -120,6 +120,7 @@ def _check_role(options: PeerOptions) -> None:
 
 
 def _check_memory_mode(options: PeerOptions) -> None:
+    """Refuse a `--memory-mode`, the way in which the trainer holds the model, that does not suit the other options."""
     mode = options.memory_mode
     if mode == "auto":
         return

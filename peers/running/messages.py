@@ -1,7 +1,10 @@
 """Puts a peer's events into words. `screen.py` decides which of them are shown.
 
 `describe_event` gives the lines for the log, and `activity_after` the status line that a terminal keeps in place. Each
-line has a style of the library rich, and a brief screen shows only those in yellow or red.
+line has a style of the library rich. Unless the user asks for details, a screen shows only those in yellow or red.
+
+Events keep the names with which they were released. In them, an *island* is a network partition, an *audit* is a spot
+check of a peer's updates, *electors* are voting peers, and *donors* are the peers that a download comes from.
 """
 
 import math
@@ -17,6 +20,7 @@ _MAX_FRAGILE_VOTERS = 2
 MANY_SKIPPED = 10
 """This many skipped inner steps in a row are too many to be chance."""
 _CROSSED_BORDERS = {"single": ", single updates crossed borders", "few": ", sums of two members crossed borders"}
+"""The addition to a round's line if updates left their region without being hidden in a larger sum."""
 
 StyledLine = tuple[str, str]
 """A text and its style."""

@@ -50,7 +50,7 @@ def read_activity(state: Path) -> str:
     if pausing.is_idle(state):
         return read_idle_reason(state) or "starting"
 
-    work = "starting"
+    activity = "starting"
     waits = WaitCauses()
     has_trainer = False
     with suppress(OSError), (state / LOG_NAME).open("rb") as log:
@@ -60,11 +60,11 @@ def read_activity(state: Path) -> str:
             with suppress(msgspec.DecodeError, UnicodeDecodeError):  # The first and the last line may be cut.
                 event = events.decode_line(line).event
                 if isinstance(event, events.NodeStarted):
-                    work = "starting"
+                    activity = "starting"
                     waits = WaitCauses()
                     has_trainer = not event.is_auxiliary
                 elif isinstance(event, events.TrainingProgress):  # The start may lie before the part that is read.
                     has_trainer = True
-                work = activity_after(event, has_trainer=has_trainer) or work
+                activity = activity_after(event, has_trainer=has_trainer) or activity
                 waits.see(event)
-    return waits.status_line(work)
+    return waits.status_line(activity)

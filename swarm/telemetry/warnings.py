@@ -1,4 +1,8 @@
-"""Words the warnings that a peer's screen, `tapestry watch` and the dashboard have in common."""
+"""Builds the warnings that a peer's screen, `tapestry watch` and the dashboard have in common.
+
+In the names of functions, an *owner* is the peer that averages a chunk of the model. In the messages, "its owner" is
+the person who runs the machine.
+"""
 
 from collections.abc import Sequence
 

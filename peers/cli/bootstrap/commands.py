@@ -2,8 +2,8 @@
 
 The command goes through up to three stages:
 
-1. It obtains a signed charter. A second server fetches it from the run (`admission.py`), and for a draft it first
-   collects the members' signatures (`draft.py`).
+1. It obtains a signed charter. An additional (*second*) server fetches it from the run (`admission.py`). For a *draft*,
+   a charter that its founding members have yet to sign, it first collects their signatures (`draft.py`).
 2. It decides whether the node is an auxiliary peer, which keeps the model and may vote, or only lets peers in
    (`role.py`).
 3. It serves until Ctrl+C, and prints the invite as soon as peers can dial it.
@@ -268,6 +268,7 @@ def bootstrap(
     from swarm.node import lost_votes
 
     if join and has_lost_state(start):
+        # The node no longer knows its earlier votes, so it must not vote until the founders have restarted the run.
         asyncio.run(lost_votes.suspend(DiskStore(folder)))
     config = replace(
         config,
@@ -307,9 +308,11 @@ class _InviteAnnouncer:
     listen: str
     corpora: list[Path]
     has_frozen: bool
+    """Whether the node serves the frozen weights of a LoRA run."""
     has_own_model: bool
     """Whether peers bring their own training loop, and so join with `swarm.join`."""
     is_peer: bool
+    """Whether the node is an auxiliary peer, and not a plain node that only lets peers in."""
     is_second_server: bool
     was_draft: bool
     as_json: bool

@@ -1,4 +1,7 @@
-"""Decides what a server tells the founder's hook: alarms, pauses, the coming decay or expiry, and the finish."""
+"""Decides which notices a bootstrap server sends to the founder's `--hook`, a command or a URL (`hook.py`).
+
+It reports alarms, pauses of the run, the coming decay of the learning rate, the charter's expiry, and the finish.
+"""
 
 import asyncio
 import math
@@ -60,6 +63,7 @@ class Notices:
             self._notify("recovered", text)
             return
 
+        # An alarm is a warning that holds the node up, or any event that a screen would show in red.
         is_held_up = isinstance(event, events.Note) and event.is_warning and event.holds_up
         is_alarm = is_held_up or any("red" in style for _, style in lines)
         # A broken peer may cause the same alarm in every round, so each subject is repeated only rarely.
@@ -106,6 +110,7 @@ class Notices:
     async def _watch_decay(self, engine: Engine) -> None:
         """Report once when the learning rate's decay is near and once when it has begun, for each plan of the decay."""
         token_count = TokensOnRecord(engine.run_info.genesis.charter, engine.load_record)
+        # For each plan, the time at which it was first seen, and the progress towards its decay at that time.
         first_seen: dict[RateDecay, tuple[float, float]] = {}
         reported: set[tuple[RateDecay, bool]] = set()
         while True:
@@ -143,6 +148,7 @@ class Notices:
             run = engine.head.rules.charter.run
             lifetime_s = run.expires - run.created
             left_s = run.expires - engine.membership.wall_clock()
+            # The number of thresholds that have been passed. Each is reported once for each expiry date.
             stage = len([share for share in _EXPIRY_NOTICE_SHARES if 0 < left_s <= share * lifetime_s])
             if stage and (run.expires, stage) not in reported and not engine.head.rules.last_round:
                 reported.add((run.expires, stage))

@@ -1,6 +1,8 @@
 """`tapestry charter restart`: founders give a run new voters when the majority of its old ones is lost for good.
 
-These commands work on files alone. `tapestry run recover` and `run rollback` do the same over the network.
+A *restart* is a document that names the last record that counts, the new voters, and its *term*, a sequence number of
+which the highest wins. These commands work on files alone. `tapestry run recover` and `run rollback` do the same over
+the network.
 """
 
 import sys
@@ -204,6 +206,8 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
     newest_rules = newest_of(last.rules, document_store.held)
     check_not_expired(newest_rules.charter, unix_s())
 
+    # A peer is banned if it is a revoked volunteer, which is its own issuer, or if the rules now refuse the passport
+    # with which it voted. A peer that still votes at the chain's end is judged by its newer passport.
     banned: set[str] = {entry.peer for entry in newest_rules.revoked.entries if entry.key == entry.peer}
     banned |= last.voter_set.withdrawn(newest_rules)
     banned |= target.voter_set.withdrawn(newest_rules) - last.voter_set.peers

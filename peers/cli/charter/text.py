@@ -32,6 +32,7 @@ def charter_warnings(charter: Charter) -> list[str]:
     if charter.quorum.kind == "committee" and charter.admits_volunteers:
         warnings.append("volunteers may vote, unless three admitted peers, two of them dialable, take part")
 
+    # `genesis` is the charter's table of the peers that vote in the first round, each perhaps with its member.
     peers_with_member = [name for name in charter.genesis.members if name]
     peers_without_member = len(charter.genesis.peers) - len(peers_with_member)
     members = len(charter.members)

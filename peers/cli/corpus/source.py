@@ -1,7 +1,9 @@
 """Finds the text that `tapestry corpus pack` is given, with its labels: a data folder, or a Hugging Face data set.
 
-A folder without a policy is labelled by `--licence`, or by questions in a terminal. The labels are saved as the
-folder's policy, where its owner can change them. An existing policy is never changed.
+*Labels* say how text may be used: its licence, its country, and whether it may be shared. They come from the folder's
+`policy.toml`, or for a data set, from its card. A folder without a policy is labelled by `--licence`, or by questions
+in a terminal. The labels are saved as the folder's policy, where its owner can change them. An existing policy is never
+changed.
 """
 
 import os
@@ -206,6 +208,10 @@ def ask_for_labels(folder: Path, country: str | None, *, shows_all: bool) -> Non
     """Ask for a folder's labels and save them, for `tapestry join`.
 
     Without a terminal this does nothing, and the peer later refuses the folder.
+
+    Args:
+        country: The default answer for the text's country, if one is known.
+        shows_all: Whether the user's own script trains, which sees files of all formats.
     """
     if folder.is_dir() and has_terminal():
         try:

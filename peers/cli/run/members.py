@@ -63,6 +63,7 @@ async def post_invitation(name: str, country: str, secret: bytes, visit: Visit) 
     steering = await open_steering(visit)
     rules = steering.rules
     charter = rules.charter
+    # `found` gives this kind of quorum to the runs of a lone founder.
     if charter.quorum.kind == "committee":
         raise CharterError(
             "this run has a lone founder: `tapestry admit` lets machines in, and "
@@ -118,7 +119,7 @@ async def leave_run(visit: Visit) -> Outcome:
     key = visit.key.peer_id
     rules = steering.rules
     name = next(member.name for member in rules.charter.members if member.key == key)
-    if len(rules.voters) == 1:
+    if len(rules.voters) == 1:  # `rules.voters` are the members' keys, and not the peers that vote on rounds
         raise StateError("you are the only member: `tapestry run finish` ends the run")
 
     voter_set = steering.end.voter_set

@@ -1,7 +1,8 @@
 """Defines, reads and verifies a corpus's manifest, which lists its shards, their data sets and its tokenizer.
 
-A corpus is a folder with the manifest `corpus.json`, `tokenizer/`, `policy.toml`, and two files for each shard. A shard
-holds either plain text or conversations from one data set, so every token's label, language and licence are known.
+A corpus is a folder with the manifest `corpus.json`, `tokenizer/`, `policy.toml`, and two files for each *shard*, which
+is one part of its tokens with an index (`layout.py`). A shard holds either plain text or conversations from one data
+set, so every token's label, language and licence are known.
 """
 
 from pathlib import Path
@@ -27,7 +28,9 @@ class Source(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     name: str
     label: Label
+    """How freely the text may be shared, such as open or private."""
     residency: str
+    """The country whose law applies to it."""
     licence: str
     language: str
 

@@ -1,6 +1,7 @@
 """Keeps a Linux desktop from suspending while it is idle. The screen still blanks and locks.
 
-wakepy takes the inhibitor, which the desktop drops by itself if this process dies. This module decides when to hold it:
+An *inhibitor* is a request to the desktop not to suspend. The library wakepy takes it, and the desktop drops it by
+itself if this process dies. This module decides when to hold it:
 
 - A service starts before its user logs in, and outlasts the logout, so it has to find each new desktop.
 - GNOME and Cinnamon turn the inhibitor into a lock that can also refuse a suspend that the owner asks for. So it is
