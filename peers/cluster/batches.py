@@ -2,7 +2,8 @@
 
 A loader splits the text by that number, so a position in the text means nothing under another split. The first job's
 split therefore stays. Its ranks' shares are called *streams*, and the ranks of later jobs take their batches in turn:
-batch n is batch n // streams of stream n % streams.
+batch n is batch n // streams of stream n % streams. For example, if the first job had 2 ranks and this one has 3, its
+ranks begin with the batches 0 of stream 0, 0 of stream 1, and 1 of stream 0.
 """
 
 import logging

@@ -94,13 +94,19 @@ class Engine:
                 module.reshard()
 
     def tune(self, rate: float, weight_decay_share: float, lag: float | None) -> None:
-        """Set the next step's learning rate and weight decay, and limit the steps by which its momentum lags."""
+        """Set the next step's learning rate, and apply the run's limits to the job's own settings.
+
+        Args:
+            weight_decay_share: The factor for the job's own weight decay.
+            lag: The maximum number of steps by which momentum may delay a gradient. None and 0 set no limit.
+        """
         for group, own in zip(self._param_groups(), self._own_settings, strict=True):
             group["lr"] = rate
             if "weight_decay" in own:
                 group["weight_decay"] = weight_decay_share * own["weight_decay"]
 
-            # AdamW's momentum b lags by b / (1 - b) steps. Muon's is Nesterov's, and lags by b * b / (1 - b).
+            # AdamW's momentum b lags by b / (1 - b) steps. Muon's is Nesterov's, and lags by b * b / (1 - b). The two
+            # limits below are these equations solved for b.
             if "betas" in own:
                 max_beta = lag / (1 + lag) if lag else 1
                 group["betas"] = (min(own["betas"][0], max_beta), *own["betas"][1:])

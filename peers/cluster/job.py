@@ -5,6 +5,10 @@
             ...  # forward, backward, optimizer.step()
             gateway.count_step(tokens, loss)
 
+The *gateway* is the Tapestry peer that represents this job, and the two share only a folder. The gateway writes
+numbered *orders* there, such as to load some rows of weights, or to make steps at given learning *rates*. The job
+writes an *answer* to each, and a status file as its *heartbeat*. It makes a step only while it has a rate for it.
+
 Rank 0 reads the orders and writes the answers and the heartbeat, while every rank reads and writes its own *box*, or
 rectangular shard, of each tensor. `torch.distributed.checkpoint` plans those boxes, and the files have its format. Its
 `save` and `load` are not used, because they want whole tensors, and would read every header again for each layer.
@@ -100,7 +104,7 @@ class Gateway:
         self._step_settings: dict[int, tuple[float, float, float | None]] = {}
         """The arguments of `Engine.tune` for each step that the job may make."""
         self.position: list[int] = []
-        """The `position` of the last step that any earlier job has handed over, once `next_step` has returned."""
+        """The position in the text up to which earlier jobs' steps were shared. It is set once `next_step` returns."""
         self._order_number = 0
         self._is_stopped = False
 

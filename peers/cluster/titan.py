@@ -5,6 +5,10 @@
 
 The run's learning rate replaces the schedule. The job ends with the run, or after its own `training.steps`.
 
+The gateway is the Tapestry peer that represents this job (`job.py`). It knows tensors by Hugging Face's names. An
+*adapter* here is torchtitan's `state_dict_adapter`, which converts between those and torchtitan's *native* names.
+Losses are reported as means over *pieces*, which are token positions or calls of the validator's loss function.
+
 Shapes: B sequences of L tokens, a vocabulary of V.
 """
 

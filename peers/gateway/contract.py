@@ -1,7 +1,9 @@
-"""Specifies the files through which a gateway and a job talk, and reads and writes them. A job's are untrusted.
+"""Specifies the files through which a gateway and a job talk, and reads and writes them. A job's files are untrusted.
 
-This is version 1, which any framework can implement. JSON is written under another name and then renamed, readers
-ignore unknown fields, and neither side reads the other's clock. The gateway removes the folders of ended jobs.
+The *job* is a cluster's training job, and the *gateway* is the peer that represents it in a run. The gateway writes
+*orders*, and the job answers them. This is version 1, which any framework can implement. JSON is written under another
+name and then renamed, readers ignore unknown fields, and neither side reads the other's clock. The gateway removes the
+folders of ended jobs. The table lists each file, its writer and its content:
 
     gateway.json        gateway  version, run, sequence_length, batch_size, recipe; `ended` once no job may start
     model/              gateway  config.json and the tokenizer, if the run has them
@@ -14,7 +16,7 @@ ignore unknown fields, and neither side reads the other's clock. The gateway rem
 
 A status names the `run` that the job found at its start, and the narrowest `precision` of its forward pass. Tokens are
 the whole job's, each counted once. Before each step, the job obeys all waiting orders by their numbers. If it cannot,
-it answers with an `error`, drops its rates and waits.
+it answers with an `error`, drops its learning rates and waits. The table lists each verb, its fields and its meaning:
 
     check    shapes, fixed, position  fail unless it has these tensors and trains, in float32, only those not `fixed`
     set      rows, files              load these rows

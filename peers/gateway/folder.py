@@ -1,7 +1,14 @@
 """Watches the jobs in the shared folder, chooses the one to work with, and passes orders to it.
 
-A job is alive while the `beat` in its status file rises (`contract.py`). The gateway works with one *chosen* job. If a
-second one appears, it is refused as long as the chosen job is healthy, and takes over if that one is silent or stuck.
+A *job* is one start of a cluster's training job, and an *order* is a numbered file that tells it what to do
+(`contract.py`). The gateway works with one *chosen* job. Any other job that is alive is a *rival*. A job is:
+
+    alive     while the `beat` in its status file rises
+    silent    while that heartbeat is overdue
+    stuck     if it has a heartbeat, but an answer or a step is overdue
+    refused   once it has been ordered to stop, for good
+
+A rival is refused as long as the chosen job is healthy, and takes over if that one is silent or stuck.
 """
 
 import fcntl
@@ -46,7 +53,7 @@ SLOW_AFTER_S = 120.0
 LONGEST_STEP_S = 600.0
 """A job that makes no step for this long counts as stuck. It is the default timeout of NCCL's collectives."""
 RIVAL_BEATS = 3
-"""The heartbeats that decide between two jobs. The older one stays if both beat this often, and goes if it is stuck."""
+"""A rival is refused after this many heartbeats beside a healthy chosen job, and replaces a stuck one after as many."""
 MAX_JOBS = 1024
 _REMOVED_AFTER_S = 3600.0
 _SCAN_INTERVAL_S = 0.25

@@ -1,8 +1,10 @@
 """Checks that a job computes the run's model, by comparing its loss on each token of a fixed sequence with our own.
 
-Names and shapes do not reveal another row order, activation or RoPE, and the mean loss of an untrained model hardly
-does. Such a model's attention is so even that bfloat16 hides a wrong row order in every token, so a `SharpenedBase` is
-scored too.
+The *job* is a cluster's training job, which has its own implementation of the model. Equal names and shapes do not rule
+out another order of rows, activation or RoPE, and the mean loss of an untrained model hardly shows such a difference.
+
+An untrained model also attends to all tokens almost evenly, so that in bfloat16 even single tokens' losses hide a wrong
+order of rows. The job therefore also scores a `SharpenedBase`, whose weights make the attention selective.
 """
 
 import math

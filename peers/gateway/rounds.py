@@ -1,9 +1,15 @@
 """The gateway's main loop, which takes a job through the rounds as `swarm.diloco.optimizer` takes a training loop.
 
-To its node, the gateway is an ordinary trainer. Without a job it reports that it is idle, and the peer keeps its vote.
+The *job* is a cluster's training job, which the gateway reaches only through a shared folder (`contract.py`). To its
+node, the gateway is an ordinary trainer. Without a job it reports that it is idle, and the peer keeps its vote.
 
-The loop handles the node's messages first. Otherwise it tends the job: it loads the Shared Base into a new one, sends
-it learning rates for the steps ahead, and collects its update when a round is due. A job steps only while it has rates.
+The loop handles the node's messages first, and otherwise tends the job:
+
+1. It *admits* a new job: it loads the Shared Base into it, and *probes* it, which means comparing the job's losses with
+   its own to check that both compute the same model (`probe.py`).
+2. It sends the job *rates*, one learning rate for each step ahead. A job steps only while it has rates.
+3. When a round is due, it collects the job's update for that round's fragment of the model, and *hands it over* to the
+   node. When the next Shared Base arrives, it moves the job's weights onto that.
 """
 
 import math
@@ -36,7 +42,10 @@ from swarm.vector.stored import StoredVector
 RATES_AHEAD = 256
 """The number of steps for which a job gets rates ahead, and so the most that it makes after its gateway has died."""
 SCORED_EVERY_PASSES = 3
-"""The passes over all fragments between two scores. A score sends the whole base, which adds a sixth to the traffic."""
+"""The base is scored once in this many passes over all fragments.
+
+A score sends the whole base to the job, which adds a sixth to the traffic.
+"""
 RETRY_S = 2.0
 """The first pause after a failed exchange with the job. It doubles up to `_MAX_RETRY_S`."""
 _MAX_RETRY_S = 300.0
@@ -71,7 +80,7 @@ class Gateway:
         Args:
             path: The folder that is shared with jobs.
             scratch: The gateway's own folder, which jobs do not see.
-            probe: None for a model that only its members can compute.
+            probe: None for a custom model, which the gateway cannot compute because it knows only its tensors.
         """
         self._training = charter.training
         self._fragments = fragments_of(charter)
@@ -84,7 +93,7 @@ class Gateway:
         # The link to the node.
         self._inbox = deque[messages.FromNode]()
         self._text_budget_s = 0.0
-        """The time up to which earlier texts have used the allowance of one in `_TEXT_EVERY_S`."""
+        """The rate limit on texts. Each text moves this time on by `_TEXT_EVERY_S`, up to a burst ahead of now."""
         self._reported_s = 0.0
         self._is_idle = False
 
@@ -158,7 +167,8 @@ class Gateway:
         """Admit a new job, keep it supplied with rates, and hand its update over when that is due."""
         if not self._base.round or process_s() < self._retry_at_s:
             return
-        # With no seconds to train, the node wants to offer what it has carried over, and does not wait for a step.
+        # A round of 0 seconds means that the node wants to send an earlier update that missed its round. An update of
+        # zeros lets it do so without waiting for a step.
         is_wanted_at_once = self._is_update_awaited and self._base.seconds == 0.0
         if is_wanted_at_once and not (self._weights and self._weights.new_work.steps):
             self._hand_over_zeros()
@@ -222,8 +232,8 @@ class Gateway:
         previous_N = self._base_N
         self._begin_round(base)
 
-        # The job's steps are dropped unless the node keeps them. A job that has not stepped yet has none to drop.
-        # Without that exception, one whose load outlasts a round would load forever where late steps are dropped.
+        # Unless the node lets the job keep its steps (`base.keeps`), it is admitted anew, and loads the whole base.
+        # A job that has not stepped yet is exempt. Otherwise one whose load outlasts a round would load forever.
         is_unstepped = self._weights is not None and not self._weights.had_rates and base.round > previous.round
         keeps_weights = base.keeps or (is_unstepped and not base.is_fresh)
         if not keeps_weights:
@@ -273,6 +283,7 @@ class Gateway:
     def _run_probe(self, probe: Probe, weights: JobWeights) -> None:
         job = weights.job
         probe.check(self._base_N, weights.losses(probe.tokens), job.status.precision)
+        # bfloat16 can hide a wrong attention, so a new job is also tested with weights that make attention matter.
         if job is not self._probed_job and job.status.precision != "float32":
             sharpened_N = SharpenedBase(self._base_N, self._tensors.shared)
             weights.set_rows(sharpened_N, sharpened_N.changed)

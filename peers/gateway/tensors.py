@@ -1,7 +1,8 @@
 """Maps between the run's flat vector and the named tensors of a Hugging Face checkpoint, which are all a job knows.
 
-A round exchanges one fragment of the vector, whereas an order names whole rows of tensors. This module finds the rows
-that hold a fragment.
+The *job* is a cluster's training job, and an *order* is the gateway's instruction to it (`contract.py`). A round
+exchanges one *fragment* of the vector, whose borders need not be those of tensors, whereas an order names whole rows of
+tensors. This module finds the rows that hold a fragment.
 """
 
 import math
@@ -104,7 +105,7 @@ class CheckpointTensors:
 
     @classmethod
     def of_layout(cls, layout: Layout) -> Self:
-        """Return the tensors of the members' own model."""
+        """Return the tensors of a custom model, of which the run knows only the names and shapes."""
         shared: list[Rows] = []
         offset = 0
         for name in sorted(layout.shared, key=schema_key):

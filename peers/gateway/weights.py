@@ -1,10 +1,15 @@
-"""Does the arithmetic of `swarm.diloco.inner_steps` on weights that only a job has.
+"""Computes a cluster job's updates, and moves its weights onto each new Shared Base, through orders in a shared folder.
+
+This is the arithmetic of `swarm.diloco.inner_steps`, for weights that only the job has:
 
     z   the job's weights now
-    y   the weights that it last gave, or the base, if that came later
+    y   the anchor: the weights that the job last gave to the gateway, or the base, if that came later
 
-    an update       `give`: the update is y - z, and y becomes z
-    a new base B    `add` B - y: steps since the last update stay on top of B, and y becomes B
+    an update       order `give`, which fetches z: the update is y - z, and y becomes z
+    a new base B    order `add` with B - y: steps since the last update stay on top of B, and y becomes B
+
+Both apply to one *fragment*, the part of the model that a round averages. A job steps only while it has *rates*, one
+learning rate for each step ahead. Its *fixed* tensors are buffers that the run does not train.
 
 Where y is not the base, it is stored in a file, because a fragment may be the whole model. The job's own files would
 do, but reading them again would add half to the traffic of the shared file system.
@@ -161,7 +166,7 @@ class JobWeights:
     def follow(self, before_N: Readable, base_N: Readable, changed: Iterable[int]) -> None:
         """Move the job from one base to the next, in which the fragments `changed` differ.
 
-        After a failed secure sum the two bases are the same, and this takes back the steps that were handed over.
+        After secure aggregation has failed, the two bases are the same, and this undoes the steps of the failed update.
         """
         for fragment in sorted({*changed, *self._y}):
             self._follow_fragment(before_N, base_N, fragment)
@@ -177,10 +182,11 @@ class JobWeights:
                 np.subtract(base_N[piece.in_vector], _read_y(piece, y_F, before_N), out=change_n[piece.in_rows])
             return torch.from_numpy(change_n)
 
-        # Statistics are measurements. Their change on top of a base that has made the same change would overshoot.
+        # Running statistics, such as batch norm's, are measurements. Adding their change to a base that has made the
+        # same change would overshoot.
         self._send("add", [rows for rows in pieces if not is_statistic(rows.name)], base_minus_y)
-        # A job that paused gets the base's statistics. Otherwise a part of its own would be in the next update too, and
-        # so in two sums.
+        # A job that has paused since its update gets the base's statistics. Otherwise a part of its own would be in the
+        # next update too, and so in two secure sums.
         if y_F is not None and self._was_paused_at_update:
             self.set_rows(base_N, [rows for rows in pieces if is_statistic(rows.name)])
 

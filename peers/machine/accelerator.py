@@ -21,11 +21,15 @@ Precision = Literal["fp32", "bf16", "fp16"]
 Split = Literal["auto", "whole", "parts"]
 """Whether each of several devices gets the whole model or a part of it."""
 FrozenFormat = Literal["bf16", "nf4"]
-"""How a device holds the frozen weights of an adapter run. "bf16" also stands for a float16 checkpoint's own bits."""
+"""How a device holds the frozen weights under a LoRA adapter: in 16 bits (also for float16), or in 4-bit NF4."""
 Frozen = Literal["auto", "bf16", "nf4"]
 """A `FrozenFormat`, or "auto" for the best one that fits."""
 MemoryMode = Literal["float32", "lean", "streamed"]
-"""How a trainer holds all weights. Each mode needs less device memory than the one before it, and is slower."""
+"""How a trainer holds all weights. Each mode needs less device memory than the one before it, and is slower.
+
+`lean` has bf16 weights and an 8-bit optimizer state. `streamed` keeps those in host memory, and copies each layer to
+the accelerator when it is needed.
+"""
 MemoryModeChoice = Literal["auto", "float32", "lean", "streamed"]
 States = Literal["full", "8bit"]
 """The precision of AdamW's states in float32 mode."""

@@ -1,4 +1,4 @@
-"""Detects whether this machine runs on battery, in which case a shared machine pauses its training."""
+"""Detects whether this machine runs on battery, in which case a peer on its owner's everyday machine pauses."""
 
 import sys
 from contextlib import suppress

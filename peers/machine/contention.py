@@ -3,6 +3,9 @@
 Such a program is typically a game. It shows either in the GPU's utilisation, or as growth of the memory that is not the
 trainer's. Under WSL2 the driver does not attribute memory to processes, so the trainer reports its own through files,
 and the rest must be other programs'. This module does not import torch.
+
+`Contention.watch` polls the machine about once a second. The supervisor reads `Contention.reason`, and pauses the peer
+while that is not empty. A *rank* is one of the trainer's processes, of which there is one for each GPU.
 """
 
 import math
@@ -83,6 +86,7 @@ class Contention:
         self._until_s = -math.inf
         """The time until which the peer stays paused."""
         self._calm_s = CALM_S
+        """How long the current pause lasts after the last sign of a game."""
 
     @property
     def reason(self) -> str:
@@ -146,6 +150,7 @@ class Contention:
 
     def observe_training(self, cards: list[Load], own_bytes: list[int]) -> None:
         """Take one poll into account while a trainer runs. `own_bytes` are its reports before and after the poll."""
+        # The trainer's own memory may have changed during the poll, so that of other programs is known only as a range.
         used_bytes = sum(card.used_bytes for card in cards)
         max_other_bytes = used_bytes - min(own_bytes)
         min_other_bytes = used_bytes - max(own_bytes)

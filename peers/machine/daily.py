@@ -3,6 +3,15 @@
 `tapestry join` and `tapestry doctor` show these figures. They are estimates for 24 hours among the same peers, made by
 counting a typical round's messages. `tapestry bench home` and `make lab NAME=disk` compare them with simulated and with
 real peers. All functions are pure.
+
+The model counts these things:
+
+- A *frame* is one message. Each sent frame gets an entry in the peer's *ledger*, its tamper-evident log.
+- A *notary* is another peer that keeps the signed *head* (the latest hash) of that ledger. In the same exchange, peers
+  give each other *receipts*, which list the frames that have arrived.
+- In the all-reduce, the model is cut into chunks, and each is averaged by its *owner*. Only *dialable* peers, which
+  others can connect to, own chunks. A *lane* is the stream between a peer and one owner.
+- The *committee* is the set of peers that vote. One of them leads each round, which ends in a signed *commit record*.
 """
 
 import math
@@ -148,6 +157,7 @@ class PeerInRun:
         exchanges = self._notary_exchanges()
         record_bytes = self._record_bytes()
 
+        # All sizes from here on are for one round.
         # Every frame is listed on a receipt, and those that it sends are also in its ledger.
         frame_bytes = (chunks_sent + small_frames) * (ENTRY_BYTES + DIGEST_BYTES)
         frame_bytes += (chunks_received + small_frames) * DIGEST_BYTES
@@ -181,7 +191,7 @@ class PeerInRun:
         """The dialable peers' shares of the chunks, as the plan of an all-reduce assigns them. This peer is first."""
         participants = self.company.participants
         dialable = max(1, self.company.dialable)
-        if not self.charter.training.round_seconds:
+        if not self.charter.training.round_seconds:  # only rounds of a fixed duration weight owners by their speed
             return [1 / max(dialable, participants // MAX_GROUP_PEERS)] * dialable
 
         other_owners = dialable - 1 if self.is_dialable else dialable
@@ -212,6 +222,8 @@ class PeerInRun:
         """Return the numbers of frames with chunks of updates or means that it sends and receives in a round."""
         owned = self.owned
         own_updates = 1 if self.choices.has_trainer else 0
+        # For a chunk that it owns, it receives the other trainers' updates and sends the mean to everybody else. For
+        # any other chunk, it sends its own update and receives the mean.
         sent_per_chunk = own_updates * (1 - owned) + owned * (self.company.participants - 1)
         received_per_chunk = owned * (self.company.trainers - own_updates) + 1 - owned
         chunks = self._run.grid.chunks

@@ -1,8 +1,10 @@
 """Finds the device that this machine trains on, before anything is downloaded and without importing torch.
 
 `tapestry join`, `tapestry doctor` and `tapestry bench device` all call `find`. The driver's files show whether there is
-an accelerator. A throwaway process then tests whether it starts, and at which level of the trainer's sandbox. An
-accelerator that starts at no level is an error, which names the cause and a remedy. We fall back to the CPU only for
+an accelerator. A throwaway process then tests whether it starts, and at which *level* of the trainer's sandbox. The
+levels go from `none` up to `confined`, the strictest (`swarm.sandbox.levels`).
+
+An accelerator that starts at no level is an error, which names the cause and a remedy. We fall back to the CPU only for
 integrated graphics and for a card without a driver, and never without a warning.
 """
 

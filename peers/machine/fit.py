@@ -2,6 +2,9 @@
 
 A peer calls `check_fit` before it starts. Other commands use the same comparisons to find the largest model that a
 machine could train.
+
+A *memory mode* is the way in which the trainer holds the model: `float32`, `lean` or `streamed`. An *adapter run*
+trains only LoRA matrices, on top of frozen weights that a peer holds in bf16 or in the 4-bit format NF4.
 """
 
 from bisect import bisect_left
@@ -48,7 +51,7 @@ class Comparison:
     available: float
     remedy: str
     min_share: float = _MIN_SHARE
-    """The share of the need below which a peer refuses to start."""
+    """The share of the need below which a peer refuses to start. With 0, a shortfall causes only a warning."""
 
     @property
     def fit(self) -> Fit:
@@ -116,6 +119,7 @@ class PlannedPeer:
     room: Resources
     """The machine's resources, measured before the peer's processes started."""
     choices: TrainerSetup = field(default_factory=TrainerSetup)
+    """The user's options for the trainer, with the facts about its device and its data."""
     upload_bps: int = 0
     """The user's upload limit, or 0 for none."""
     anyway: bool = False

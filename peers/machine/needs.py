@@ -1,8 +1,17 @@
 """Predicts from a charter what a run needs of a peer's machine, and chooses the settings with which it fits.
 
-The settings are the trainer's memory mode, and the *placement*, which says whether each of the node's large vectors is
-kept in memory or in a file. All figures are peaks, and `make lab NAME=billion` compares them with real peers. Nothing
-slow is imported, so that a peer can refuse a run before torch is loaded.
+There are two settings. The *placement* says whether each of the node's large vectors is kept in memory or in a file.
+The *memory mode* is the way in which the trainer holds the model. From the fastest to the smallest, the modes are:
+
+    float32   ordinary training, with the whole model or an FSDP shard on each *rank* (one process for each device)
+    lean      bf16 weights and gradients, and an 8-bit optimizer state
+    streamed  like lean, but the model stays in host memory, and its layers visit the accelerator one by one
+
+An *adapter run* trains only LoRA matrices, and chooses a format for its frozen weights instead of a memory mode.
+
+`needs_of` is the entry point. The parameter `choices` always holds the user's options and the facts about the machine.
+All figures are peaks, and `make lab NAME=billion` compares them with real peers. Nothing slow is imported, so that a
+peer can refuse a run before torch is loaded.
 """
 
 import math
@@ -60,7 +69,7 @@ class Needs:
     disk_bytes: int
     """The size of the state folder once the run is under way, without the files that keep growing (`daily.py`)."""
     round_bytes: int
-    """The bytes sent in each round if the charter's first peers are all alike. About as many are received."""
+    """The bytes sent in each round if the run's founding peers share the work equally. About as many are received."""
     min_link_bps: float
     """Rounds do not wait for a peer whose link is slower than this."""
     frozen: FrozenFormat | None = None
@@ -124,7 +133,7 @@ def needs_of(charter: Charter, choices: TrainerSetup = _ON_A_CPU) -> Needs:
 def available_memory_modes(charter: Charter, choices: TrainerSetup) -> tuple[MemoryMode, ...]:
     """Return the memory modes that such a peer can use in this run, the fastest first."""
     is_plain_training = charter.training.mode == "diloco" and not (charter.model.is_adapter or choices.is_private)
-    wants_sharding = choices.split == "parts" and ranks_of(charter, choices) > 1
+    wants_sharding = choices.split == "parts" and ranks_of(charter, choices) > 1  # "parts" asks for FSDP
     if not is_plain_training or not choices.is_built_in or wants_sharding:
         return ("float32",)
     can_stream = choices.on_accelerator and choices.found_kind != "mps" and shape_of(charter.model).is_chain
@@ -177,7 +186,11 @@ def _modes_for_accelerator(
 
 
 def headroom_bytes(charter: Charter, choices: TrainerSetup) -> int:
-    """Return the accelerator memory to leave free: a tenth on a shared machine, and on a Mac all the host needs."""
+    """Return the accelerator memory that the trainer should leave free.
+
+    On a machine that its owner also uses, this is up to a tenth of the device. A Mac's GPU uses host memory, so there
+    it also includes whatever the host cannot spare.
+    """
     memory_mode = choose_memory_mode(charter, choices)
     left_bytes = _free_device_bytes(choices) - _trainer_peak(charter, choices, memory_mode).accelerator_bytes
     headroom = 0
@@ -304,10 +317,11 @@ def _memory_for_vectors(choices: TrainerSetup, trainer: PeakMemory) -> int | Non
 def _persistent_disk_bytes(charter: Charter, choices: TrainerSetup, memory_mode: MemoryMode) -> int:
     """Return the size of the state folder's files that remain when the peer stops."""
     parameters = charter.model.parameters
-    fragments = charter.training.fragments
+    fragments = charter.training.fragments  # each round averages one fragment of the model
     state_element_bytes = state_bytes(charter.outer)
     result_element_bytes = result_bytes(charter.reduce)
 
+    # A state is the Shared Base with the outer optimizer's state, and a result is the mean update of one round.
     # One more checkpoint exists while it is being written. A bootstrap node also has the initial weights.
     states = choices.checkpoints + 1
     if charter.model.is_from_folder:

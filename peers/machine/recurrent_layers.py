@@ -1,8 +1,11 @@
 """Predicts the extra activations of a model's recurrent layers: Mamba, Mamba 2 and gated DeltaNet.
 
-Without packages such as `mamba-ssm`, transformers computes their scans in plain torch, which keeps several times as
-much for the backward pass as attention does. The counts below follow those implementations. With such a package they
-are too high. Imports nothing slow.
+A recurrent layer's *scan* is the loop that carries its state from token to token. Without packages such as `mamba-ssm`,
+transformers computes scans in plain torch, which keeps several times as much for the backward pass as attention does.
+With such a package, the predictions here are too high. `step_memory.py` adds them to an ordinary layer's activations.
+
+Each formula counts the values that transformers' scan saves for one token. Every term is the size of a kind of tensor,
+and its coefficient is roughly the number of saved tensors of that kind. This module does not import torch.
 """
 
 from dataclasses import dataclass
@@ -24,10 +27,10 @@ class RecurrentLayers:
     count: int = 0
     float32_values: int = 0
     product_values: int = 0
-    """Operands of matrix products, which have the precision of the passes."""
+    """The values that are operands of matrix products, and so have the precision in which the model computes."""
 
     def token_bytes(self, product_bytes: int) -> int:
-        """Return the memory of one layer's scan for one token."""
+        """Return the memory of one layer's scan for one token, if each of `product_values` takes `product_bytes`."""
         return 4 * self.float32_values + product_bytes * self.product_values
 
 
@@ -39,7 +42,8 @@ def recurrent_layers(config: Config, layers: int, width: int) -> RecurrentLayers
     inner_width = width * _size(config, "mamba_expand", "expand", default=2)
     if config.get("model_type") in _MAMBA_1:
         state = _size(config, "mamba_d_state", "state_size", default=16)
-        states = inner_width * state  # the scan keeps several tensors with every token's state
+        # A token's state has `state` values for each channel. The scan keeps about 3.5 tensors with all tokens' states.
+        states = inner_width * state
         return RecurrentLayers(count, float32_values=7 * states // 2)
     if config.get("model_type") in _MAMBA_2:
         return _mamba2(config, count, inner_width)
@@ -74,7 +78,11 @@ def _mamba2(config: Config, count: int, inner_width: int) -> RecurrentLayers:
     head_width = _size(config, "mamba_d_head", "mamba_head_dim", default=inner_width // heads)
     state = _size(config, "mamba_d_state", "ssm_state_size", "state_size", default=128)
     chunk = _size(config, "mamba_chunk_size", "chunk_size", default=256)
-    # Each head has a square matrix for every chunk of tokens, and its own copies of the state's projections.
+    # The scan works on chunks of tokens. For one token and one head, the terms are:
+    #   chunk                        a row of a [chunk, chunk] matrix that relates the tokens of a chunk to each other
+    #   state                        the head's own copy of a projection into or out of the state (Mamba's B and C)
+    #   head_width                   a vector of the head's inputs or outputs
+    #   head_width * state // chunk  the token's share of a state, which is kept once for each chunk
     float32_values = chunk + state + 6 * head_width
     product_values = 2 * chunk + 4 * state + 4 * head_width + 2 * head_width * state // chunk
     return RecurrentLayers(count, heads * float32_values, heads * product_values)
@@ -84,7 +92,9 @@ def _gated_delta_net(config: Config, count: int) -> RecurrentLayers:
     heads = _size(config, "linear_num_value_heads", "linear_num_heads", default=32)
     key_width = _size(config, "linear_key_head_dim", "linear_head_dim", default=128)
     value_width = _size(config, "linear_value_head_dim", "linear_head_dim", default=128)
-    state = key_width * value_width // _DELTA_CHUNK  # one for each chunk
+    # For one token and one head, the terms are a row of a [chunk, chunk] matrix, a vector of the size of a key, one of
+    # the size of a value, and the token's share of the [key, value] state, which is kept once for each chunk.
+    state = key_width * value_width // _DELTA_CHUNK
     float32_values = 2 * _DELTA_CHUNK + 6 * key_width + 5 * value_width + state
     product_values = 3 * _DELTA_CHUNK + 6 * key_width + 3 * value_width + state
     return RecurrentLayers(count, heads * float32_values, heads * product_values)

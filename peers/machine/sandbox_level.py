@@ -1,8 +1,11 @@
 """Chooses the level of a trainer's sandbox: the highest at which its accelerator starts and its ranks can connect.
 
-The data decides how low that level may be. With open text it may go down to `none`. Any other text needs a trainer
+The trainer's *ranks* are its processes, one for each device. `swarm.sandbox.levels` describes the levels, of which
+`confined` is the highest and `none` the lowest. `FILTERED`, a system call filter, is the lowest without network.
+
+The data decides how low the level may be. With open text it may go down to `none`. Any other text needs a trainer
 without network, unless its owner asks for a lower level with `--sandbox`. Nothing goes below the policy's `isolation`.
-Each level is tested with a throwaway process. `swarm.sandbox.levels` describes the levels.
+Each level is tested with a throwaway process.
 """
 
 import sys
@@ -55,7 +58,10 @@ class SandboxChoice:
     lowest: str = NONE
     """The lowest acceptable level."""
     highest: str = CONFINED
-    """The launcher's limit. If the host stops first, this is above `level`, so that the host's reason is recorded."""
+    """The highest level that the sandbox's launcher will try.
+
+    If the host itself is the limit, this stays above `level`, so that the launcher meets that limit and records it.
+    """
     has_driver: bool = False
     """Whether the trainer starts an accelerator's driver."""
     ranks: int = 1

@@ -1,4 +1,8 @@
-"""Runs one short program inside a trainer's sandbox, to test what works there, and returns its outcome."""
+"""Runs one short program inside a trainer's sandbox, to test what works there, and returns its outcome.
+
+The *launcher* is the process that sets the sandbox up and then starts the program. It applies as much isolation as the
+host allows, and reports that as a *level*, from `none` up to `confined` (`swarm.sandbox.levels`).
+"""
 
 import os
 import signal

@@ -1,6 +1,19 @@
 """Predicts the temporary memory of an inner step, which comes on top of weights, gradients and optimizer state.
 
-The counts describe today's decoder models, and come from the model's config alone, so nothing slow is imported.
+An inner step is one ordinary optimizer step. Its memory depends on how the trainer holds the model, and
+`trainer_memory.py` calls the function for each case:
+
+    on_cpu_bytes          float32 weights on a CPU, with all activations kept
+    min_whole_bytes       float32 weights, all on one accelerator
+    min_sharded_bytes     float32 weights, divided among several accelerators (*ranks*) by FSDP
+    min_lean_bytes        *lean* mode, with bf16 weights and gradients
+    min_streamed_bytes    *streamed* mode, in which the model stays in host memory and its layers visit the device
+    adapter_passes_bytes  an *adapter run*, which trains LoRA matrices on top of frozen weights
+
+The `min_` functions describe the smallest possible step: one sequence of `length` tokens, with activation
+checkpointing. The *passes* are the forward and the backward pass. The *head* is the output layer that computes logits.
+
+The counts describe today's decoder models, and come from the model's config alone, so that torch is not imported.
 `tests/lab/sizes` compares those for accelerators with torch's memory tracker. `tests/lab/adapter_memory` does so for an
 adapter run's frozen weights and passes, also with real processes.
 """
@@ -16,17 +29,17 @@ from swarm.charter.model import Model, text_config
 FLOAT_BYTES = 4
 HALF_BYTES = 2
 """The size of bf16 and fp16, in which accelerators compute."""
-# The floats that the forward pass keeps for each token, as multiples of the model's width and inner width in every
-# layer, and of the vocabulary at the end.
+# For each token, the forward pass saves these activations for the backward pass: in every layer, 10 vectors of the
+# model's width and 4 of the feed-forward width, and after the last layer, 3 vectors of the vocabulary's size.
 _KEPT_WIDTHS = 10
 _KEPT_INNER_WIDTHS = 4
 _KEPT_LOGITS = 3
 _LOSS_PIECE_ENTRIES = 4096
-"""The loss handles this many entries of the vocabulary at a time, with two floats per token (`peers.models.loss`)."""
+"""`peers.models.loss` computes the logits in pieces of this many vocabulary entries. A logit there takes two floats."""
 _STREAMED_HIDDEN_COPIES = 3
-"""The copies of the hidden states and their gradient that streaming holds besides the layers' inputs."""
+"""Streamed mode holds this many tensors of hidden states or their gradients, besides the layers' saved inputs."""
 MUON_STACK_ELEMENTS = 2**21
-"""The size of a stack of matrices that Muon steps together. A larger matrix keeps a device busy by itself."""
+"""The Muon optimizer stacks small matrices up to this many elements, and steps them together. Larger ones go alone."""
 _MUON_COPIES = 6
 """The number of float32 copies of one stack that suffice for its step."""
 
@@ -44,7 +57,8 @@ _CONFIG_KEYS = {
 _EXTRA_INPUT_KEYS = ("hidden_size_per_layer_input", "num_kv_shared_layers")
 """Keys that give a layer inputs besides the hidden states. `peers.training.streamed.parts` detects any others."""
 NF4_BLOCK = 64
-"""The number of NF4 weights that share a scale."""
+"""The number of weights that share one float32 scale in NF4, a 4-bit format for frozen weights."""
+# The code that loads and multiplies frozen weights imports the next two limits.
 MOVED_AT_ONCE = 2**21
 """The number of weights that are moved from the files to a device in one piece."""
 CONVERTED_AT_ONCE = 2**26
@@ -153,13 +167,18 @@ def min_whole_bytes(shape: DecoderShape, length: int) -> int:
 
     This assumes activation checkpointing, and a loss that is computed in pieces.
     """
+    # The layer that is being recomputed has its activations, and half-precision copies of its weights and gradients.
     activation_bytes = HALF_BYTES * (length * shape.layer_activations + 2 * shape.layer_parameters)
     layer_bytes = activation_bytes + _scan_bytes(shape, length, HALF_BYTES)
     return _backward_peak_bytes(shape, length, FLOAT_BYTES, layer_bytes)
 
 
 def kept_bytes(shape: DecoderShape, length: int) -> int:
-    """Return the further memory for one sequence without checkpointing: activations, and weights in half precision."""
+    """Return what one sequence needs on top of `min_whole_bytes` if activation checkpointing is turned off.
+
+    Every layer then keeps its activations and a half-precision copy of its weights until the backward pass.
+    """
+    # Besides its half-precision activations, a layer keeps a few vectors per token in float32.
     token_bytes = HALF_BYTES * shape.layer_activations + FLOAT_BYTES * (2 * shape.width + shape.inner_width)
     layer_bytes = length * token_bytes + HALF_BYTES * shape.layer_parameters
     # One layer's activations are needed even with checkpointing.
@@ -168,20 +187,24 @@ def kept_bytes(shape: DecoderShape, length: int) -> int:
 
 
 def min_sharded_bytes(shape: DecoderShape, length: int, ranks: int) -> int:
-    """Return the memory for one sequence on one rank under FSDP, which gathers half and scatters float32 precision."""
-    input_bytes = HALF_BYTES * length * shape.layers * shape.width
-    gathered = 2 * HALF_BYTES  # per parameter: a weight and its gradient
+    """Return the memory for one sequence on one rank under FSDP.
 
-    # Beside a layer, the device holds the next one, and the previous one's float32 gradient on its way to other ranks.
-    weight_bytes = (gathered + HALF_BYTES + FLOAT_BYTES) * shape.layer_parameters
+    FSDP all-gathers each layer's weights in half precision, and reduce-scatters its gradient in float32.
+    """
+    input_bytes = HALF_BYTES * length * shape.layers * shape.width
+    gathered_parameter_bytes = 2 * HALF_BYTES  # a weight and its gradient
+
+    # For each parameter of a layer, the device holds the current layer's weight and gradient, the next layer's weight
+    # in half precision, and the previous layer's float32 gradient, which is on its way to the other ranks.
+    weight_bytes = (gathered_parameter_bytes + HALF_BYTES + FLOAT_BYTES) * shape.layer_parameters
     activation_bytes = HALF_BYTES * length * shape.layer_activations + _scan_bytes(shape, length, HALF_BYTES)
     layer_or_loss_bytes = max(weight_bytes + activation_bytes, loss_piece_bytes(shape, length))
-    during_passes = input_bytes + gathered * shape.embedding_parameters + layer_or_loss_bytes
+    during_passes = input_bytes + gathered_parameter_bytes * shape.embedding_parameters + layer_or_loss_bytes
 
-    # The embedding's gradient is scattered last, while a separate head is still there.
-    scattered = FLOAT_BYTES + FLOAT_BYTES / ranks
-    separate_head = 0 if shape.is_tied else HALF_BYTES
-    at_end = (gathered + scattered + separate_head) * shape.embedding_parameters
+    # The embedding's gradient is scattered last, while the weights of an untied head are still gathered.
+    scattered_parameter_bytes = FLOAT_BYTES + FLOAT_BYTES / ranks  # the full gradient, and this rank's shard of it
+    head_parameter_bytes = 0 if shape.is_tied else HALF_BYTES
+    at_end = (gathered_parameter_bytes + scattered_parameter_bytes + head_parameter_bytes) * shape.embedding_parameters
     return round(max(during_passes, at_end))
 
 
@@ -195,8 +218,9 @@ def min_streamed_bytes(shape: DecoderShape, length: int, precision: Precision) -
     bytes_per_weight = 2 * HALF_BYTES + FLOAT_BYTES  # a weight, its gradient, and the sum of its gradients
     at_head = bytes_per_weight * shape.embedding_parameters + loss_piece_bytes(shape, length)
 
-    # Beside a layer, the device holds the next one, and a gradient on its way to the host. The layer's activations are
-    # freed before its gradients are summed.
+    # Three half-precision tensors of a layer's size are always on the device: the current layer's weights, the next
+    # layer's, and a gradient on its way to the host. On top of them come either the passes with their new gradient, or
+    # the float32 sum of gradients. These do not overlap, because activations are freed before gradients are summed.
     during_passes = HALF_BYTES * shape.layer_parameters + _lean_layer_bytes(shape, length, precision)
     during_sum = FLOAT_BYTES * shape.layer_parameters
     at_layer = 3 * HALF_BYTES * shape.layer_parameters + max(during_passes, during_sum)
@@ -241,7 +265,10 @@ def _lean_layer_bytes(shape: DecoderShape, length: int, precision: Precision) ->
 
 
 def _scan_bytes(shape: DecoderShape, tokens: int, product_bytes: int) -> int:
-    """Return what one recurrent layer keeps beyond an ordinary layer's activations, or 0 if the model has none."""
+    """Return what one recurrent layer keeps beyond an ordinary layer's activations, or 0 if the model has none.
+
+    `product_bytes` is the size of one element in the precision of matrix products, which is 2 or 4.
+    """
     return tokens * shape.recurrent.token_bytes(product_bytes)
 
 
@@ -267,11 +294,11 @@ def adapter_passes_bytes(shape: DecoderShape, tokens: int, product_bytes: int, *
     """Return the memory of an adapter run's forward and backward pass, with the loss computed in pieces.
 
     Args:
-        product_bytes: the size of a value in the precision of the passes.
+        product_bytes: the size of one element in the precision of matrix products, which is 2 or 4.
         computes_twice: whether activation checkpointing is used.
     """
     layer_bytes = product_bytes * tokens * shape.layer_activations
-    if product_bytes < FLOAT_BYTES:  # norms compute in float32, and peft widens the factors' inputs
+    if product_bytes < FLOAT_BYTES:  # norms compute in float32, and peft casts the LoRA matrices' inputs to float32
         layer_bytes += FLOAT_BYTES * tokens * (2 * shape.width + shape.inner_width)
     scan_bytes = _scan_bytes(shape, tokens, product_bytes)
 

@@ -1,7 +1,16 @@
 """Predicts a trainer's peak memory for each way of holding a model. `needs.py` chooses among these ways.
 
 A prediction adds up the processes themselves, the weights with their gradients and optimizer state, and the temporary
-tensors of the smallest possible step (`step_memory.py`). All functions are pure.
+tensors of the smallest possible step (`step_memory.py`). All functions are pure. There is one for each case:
+
+    float32_peak   ordinary training, with the whole model or an FSDP shard on each *rank* (one process for each device)
+    lean_peak      bf16 weights and gradients, and an 8-bit optimizer state
+    streamed_peak  like lean, but the model stays in host memory, and its layers visit the accelerator one by one
+    adapter_peak   LoRA matrices are trained on top of frozen weights
+    gateway_peak   a cluster's job trains elsewhere, and this process only passes its tensors on
+
+The charter's `training.mode` is a different matter. In mode `diloco` a peer makes optimizer steps of its own, whereas
+in mode `gradient` it only sums gradients.
 """
 
 from dataclasses import dataclass
@@ -29,10 +38,11 @@ _ACCELERATOR_HOST_BYTES = 2 * 10**9
 DRIVER_BYTES = 10**9
 """The memory that they take on each accelerator."""
 _LEAN_WEIGHT_BYTES = 3
-"""The size of a weight in bf16 with its correction byte."""
+"""The size of a weight in bf16, plus the *correction byte* that stores further bits of its precision."""
 _STATE_8BIT_BYTES = 1 + 4 / 256
 """The size of an element of an 8-bit optimizer state, with its share of its block's scale."""
 _LEAN_PIECE_ELEMENTS = 2**23
+"""A lean optimizer steps a tensor in pieces of at most this many elements."""
 _LEAN_PIECE_ELEMENT_BYTES = 48
 """The memory for each element of a piece that a lean optimizer steps (`peers.training.lean.stepping`)."""
 _MAX_PINNED_BYTES = 2**30
@@ -49,7 +59,7 @@ class TrainerSetup(TrainerOptions):
     """The kind of device that the supervisor has found for the option `device`. A plug-in of torch may add kinds."""
     on_accelerator: bool = False
     device_bytes: int = 0
-    """The memory of the smallest accelerator, or 0 if unknown. It decides the memory mode and the split `auto`."""
+    """The memory of the smallest accelerator, or 0 if unknown. It decides the memory mode, and whether to shard."""
     device_free_bytes: int = 0
     """The free part of that, or 0 if unknown. Ranks shard a model that would fit only into an empty device."""
     is_private: bool = False
@@ -135,7 +145,7 @@ def float32_peak(charter: Charter, setup: TrainerSetup, *, is_sharded: bool) -> 
     ranks = ranks_of(charter, setup)
     rank_share = 1 / ranks if is_sharded else 1
 
-    # These two are in bytes per parameter.
+    # Both are in bytes per parameter. The built-in trainer holds a weight, its gradient and its optimizer state.
     copies = _host_copy_bytes(charter, FLOAT_BYTES, FLOAT_BYTES)
     resident = FLOAT_BYTES if setup.own_trainer else 2 * FLOAT_BYTES + inner_state_bytes(charter, setup)
 
@@ -156,7 +166,7 @@ def float32_peak(charter: Charter, setup: TrainerSetup, *, is_sharded: bool) -> 
     else:
         step_bytes = step_memory.min_whole_bytes(shape, training.sequence_length)
     has_unfused_adamw = training.mode == "diloco" and training.recipe == Recipe() and setup.inner_state == "full"
-    if has_unfused_adamw:  # it copies one of its states
+    if has_unfused_adamw:  # its step makes a temporary float32 copy of one of its two moments
         step_bytes = max(step_bytes, round(rank_share * FLOAT_BYTES * parameters))
     if training.recipe.optimizer == "muon":
         step_bytes = max(step_bytes, _muon_bytes(shape))
@@ -170,7 +180,8 @@ def lean_peak(charter: Charter, setup: TrainerSetup) -> PeakMemory:
     resident_bytes = lean_bytes(charter)
     passes_bytes = step_memory.min_lean_bytes(shape, charter.training.sequence_length, _precision(setup))
     step_bytes = max(passes_bytes, _lean_optimizer_bytes(charter, setup))
-    # Weights in host memory need no copy while a proposed model is scored, because their gradients' space is free.
+    # To vote on a proposed model, the trainer loads that model and sets its own weights aside. On a CPU this takes no
+    # extra memory, because it can put them where their gradients were.
     scoring_copy = HALF_BYTES if setup.on_accelerator else 0
     copy_bytes = round(_host_copy_bytes(charter, scoring_copy, HALF_BYTES) * charter.model.parameters)
 
@@ -260,7 +271,7 @@ def _host_copy_bytes(charter: Charter, scoring_bytes: int, in_flight_bytes: int)
     copy_bytes = 0.0
     if isinstance(charter.quality, QualityVotes):
         copy_bytes += scoring_bytes
-    if not charter.training.waits:
+    if not charter.training.waits:  # the trainer continues to train while its update is being averaged
         copy_bytes += in_flight_bytes / charter.training.fragments
     return copy_bytes
 

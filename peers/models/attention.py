@@ -1,13 +1,16 @@
 """Gives `transformers` models a causal attention that stays inside packed documents, without a mask of L x L values.
 
+Training text is *packed*: one sequence holds several documents, whose tokens must not attend to each other.
+
 `transformers` asks one registered function for a mask, and hands the result to another one in every layer. Our "mask"
 only says where documents begin. With padding or a cache, both functions fall back to those of `sdpa`. The models get
 text, never images. There are two ways to compute the attention:
 
     varlen      one call of FlashAttention for all documents, where a trial shows that the device computes it correctly
-    by spans    everywhere else: torch's `scaled_dot_product_attention`, document by document
+    by spans    everywhere else: torch's `scaled_dot_product_attention`, for a long document or a few short ones a call
 
-A list of *borders* holds each document's first position among the T flattened tokens, followed by T.
+A list of *borders* holds each document's first position among the T flattened tokens, followed by T. For example,
+documents of 3 and 5 tokens have the borders [0, 3, 8].
 
 Shapes: B sequences of L tokens, T = B x L; H heads of queries and K of keys and values, each of E values.
 """

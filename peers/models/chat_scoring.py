@@ -1,4 +1,7 @@
-"""Scores a model on the answers of held-out conversations, for quality votes: in bits per byte, like plain text.
+"""Scores a model on the answers of held-out conversations, in bits per byte like plain text.
+
+Peers use these scores in *quality votes*, where they judge a proposed Shared Base. The conversations are divided into
+*pieces* that are scored separately, so that the spread of the scores shows how certain they are.
 
 Shapes: T tokens of one conversation; b sequences of L tokens each, plus the token to predict.
 """

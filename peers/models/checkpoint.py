@@ -5,7 +5,7 @@
     tokenizer.json ...     the tokenizer; without one the tokens are bytes, and the vocabulary has to be 256
     LICENSE ...            other files that belong to the model (`peers.models.files`)
 
-Nothing is fetched, and no code from the folder is run.
+A run that begins from such a folder is said to *adopt* it. Nothing is fetched, and no code from the folder is run.
 """
 
 import json
@@ -137,6 +137,8 @@ def adopt(
     require_size(sum(map(len, files.values())), folder)
 
     warnings: list[str] = []
+    # Of a model for text and images, `transformers` may load only the language model. The other tensors, such as the
+    # vision tower's, then travel in a file of their own, so that exports can restore them.
     may_have_tower = lora is None and "text_config" in config
     if may_have_tower and model.config.model_type != config["model_type"]:
         untrained = _untrained_file(folder, model, state.parameters)
@@ -201,7 +203,7 @@ def _untrained_file(folder: Path, language_model: Any, parameters: int) -> bytes
 
 
 def _load_with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, dict[str, bytes]]:
-    """Return the adapted model, its adapter's description, and the files that list and sketch its frozen weights."""
+    """Return the adapted model, its adapter's description, and two files by which peers verify the frozen weights."""
     model = load_frozen(folder)
     forget_after_use(model)
     targets = targets_in(model, lora.targets)

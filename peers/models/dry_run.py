@@ -37,7 +37,7 @@ def logits_of(model: Any, tokens: tuple[int, ...] = _TOKENS) -> Tensor:
 
 
 def try_model(charter: Charter, base_N: np.ndarray, files: Mapping[str, bytes], adopted_LV: Tensor | None) -> None:
-    """Build a charter's model on the memory of `base_N`, and make one forward and backward pass. Raises ModelError.
+    """Build a charter's model on the flat weights `base_N`, and make one forward and backward pass. Raises ModelError.
 
     Args:
         adopted_LV: The `logits_of` the adopted checkpoint, which a peer's model must reproduce.

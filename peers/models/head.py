@@ -1,7 +1,9 @@
 """Finds out how a model makes its logits, and lets a loss take the place of its head.
 
-A loss that never holds all logits (`loss.py`) needs both. They go through the model's own `forward`, because under FSDP
-the head's weights are whole only during that call.
+The *head* is the model's last linear layer, and its raw outputs are called *products* here. Some models scale these, or
+soft-cap them with `cap * tanh(x / cap)`, to make the logits. A loss that never holds all logits (`loss.py`) needs that
+transform, and the head's input. Both are found through the model's own `forward`, because under FSDP the head's weights
+are whole only during that call.
 
 Shapes: B sequences of L tokens, D hidden values, a vocabulary of V.
 """

@@ -1,6 +1,7 @@
 """Downloads the files that a run needs of a Hugging Face model into the shared cache, all from one commit.
 
-`huggingface_hub` transfers and resumes files, and shows progress in a terminal. It names a file only once it is whole.
+`huggingface_hub` transfers and resumes files, and shows progress in a terminal. It gives a file its final name only
+once it is complete, so a file that exists needs no download. A *snapshot* is the cache's folder for one commit.
 """
 
 import errno
@@ -26,8 +27,10 @@ from swarm.errors import ModelError, StateError, TapestryError, UsageError
 from swarm.storage.disk import replace_file
 
 ANSWER_S = 10.0
-"""The time that the hub has to list a model's files."""
+"""The timeout of the request that lists a model's files."""
 _TOKENIZER_NAME = "tokenizer.json"
+# Matches the small files that go with the weights. Line by line: configs, the tokenizer's JSON files, its other files,
+# chat templates, the model card, and licences.
 _BESIDE_WEIGHTS = re.compile(
     r"((generation|tokenizer|processor|preprocessor|video_preprocessor)_)?config\.json"
     r"|(tokenizer|special_tokens_map|added_tokens|vocab|chat_template)\.json"
@@ -56,7 +59,8 @@ def download(hub_id: HubId, *, weights: bool) -> Path:
         raise
     _check_listing(hub_id, files, weights=weights)
 
-    # Tokenizer and weights come last, because without a network they are the sign of a complete snapshot.
+    # Tokenizer and weights come last, because without a network they are the sign of a complete snapshot. The sort key
+    # is true only for the tokenizer, which moves it to the end.
     folder = hub_id.cache / "snapshots" / commit
     small_files = sorted(filter(_BESIDE_WEIGHTS.fullmatch, files), key=lambda name: name == _TOKENIZER_NAME)
     _fetch(hub_id, folder, [files[name] for name in small_files])

@@ -1,7 +1,8 @@
 """Writes a run's initial state as a safetensors file, with a tensor named "base" and the model's files.
 
-The base is built in the file's own pages, so it takes no memory except the kernel's cache, and is on the disk only
-once. The header is written last, into space that was left for it. Like the charter, the file is readable by all.
+The *base* is the flat float32 vector of the model's weights, and the model's files are its tokenizer and the like. The
+base is built in the file's own pages, so it takes no memory except the kernel's cache, and is on the disk only once.
+The header is written last, into space that was left for it. Like the charter, the file is readable by all.
 """
 
 import json

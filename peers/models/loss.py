@@ -1,5 +1,8 @@
 """The loss of a causal language model: the mean over the batch's targets (`peers.data.masks`), or 0 without any.
 
+A *target* is a token that the model is trained to predict, which a conversation's prompt is not. The *head* is the
+linear layer that turns hidden states into logits.
+
 Where all logits at once would be too large, the loss is computed in pieces, which are slices of the vocabulary. The
 forward pass keeps only each token's log-sum-exp, and the backward pass computes the logits again (arXiv 2411.09009).
 Gradients are therefore made after fp16's loss scale has arrived. Each row of the head is read once a pass, and its
@@ -209,6 +212,7 @@ class _Piece(NamedTuple):
         """Return the gradients of the head's products [T, v] and of its bias [v]."""
         logits_Tv, index_T1, is_here_T1 = self._compute_logits()
         cap = self.transform.cap
+        # A soft-capped logit is cap * tanh(x / cap), whose derivative is 1 - (logit / cap)**2.
         tanh_slope_Tv = logits_Tv.square().div_(-cap * cap).add_(1) if cap else None
 
         # The logits' gradient is the softmax minus the one-hot target. It is computed in the logits' memory.

@@ -2,6 +2,9 @@
 
 A *base* is the model's flat float32 vector. It holds the floating-point parameters in the order of their names
 (`swarm.vector.flatten`). Weights are read and written as safetensors only.
+
+A *router* is the part of a mixture-of-experts layer that chooses experts. Some balance their experts with a bias
+that is a buffer, not a parameter. The config key `SHARES_BIAS` says that such biases are part of the base too.
 """
 
 import json

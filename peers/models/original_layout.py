@@ -1,4 +1,4 @@
-"""Restores an adopted checkpoint's layout in an export, if the run trains only its language model.
+"""Restores the layout of a run's original checkpoint in an export, if the run trains only its language model.
 
 Of a model for text and images such as Qwen3.5, `transformers` builds a causal LM without the vision tower, and renames
 the remaining tensors. Only those are in the run's vector. One of the model's files therefore keeps all other tensors,

@@ -1,4 +1,11 @@
-"""Opens packed text for the built-in trainer, and wraps losses so that attention stays inside documents."""
+"""Opens packed text for the built-in trainer, and wraps losses so that attention stays inside documents.
+
+*Packed* text is tokenized and stored in files called shards, with one document after the other, so a sequence may hold
+several. In plain text, the *boundary* token ends a document. In conversations, a mark in a token's high bits begins one
+(`peers.data.masks`). BOS is the token with which some models expect every sequence to begin.
+
+Shapes: B sequences of L tokens.
+"""
 
 import inspect
 from collections.abc import Sequence
@@ -88,7 +95,10 @@ def after_bos(loss: Loss, bos: int) -> Loss:
 
 
 def positions(tokens_BL: Tensor, boundary: int, bos: int | None = None) -> Tensor:
-    """Return each token's position in its document. Given these, `transformers` keeps attention inside documents."""
+    """Return each token's position in its document. Given these, `transformers` keeps attention inside documents.
+
+    For example, the tokens `a b | c d`, where `|` is the boundary, have the positions 0 1 2 0 1.
+    """
     indices_BL = torch.arange(tokens_BL.shape[1], device=tokens_BL.device).expand_as(tokens_BL)
     starts_BL = torch.zeros_like(indices_BL)
 

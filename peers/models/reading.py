@@ -1,9 +1,9 @@
-"""Defines how a model reads text: as bytes, or in the tokens of the adopted checkpoint.
+"""Defines how a model reads text: as bytes, or in the tokens of the checkpoint that the run began from (adopted).
 
 The charter decides, by the tokenizer's digest. The peer's tokenizer folder must have exactly that digest.
 
-When a model of bytes leaves a run, it gets a tokenizer that `transformers` loads by itself (`peers.data.byte_tokens`).
-That adds no token to the model's vocabulary, so an adapter fits every later Shared Base.
+When a model of bytes is exported, it gets a tokenizer that `transformers` loads by itself (`peers.data.byte_tokens`).
+That adds no token to the model's vocabulary, so an adapter that was trained on the export fits every later Shared Base.
 """
 
 import json

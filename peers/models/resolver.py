@@ -1,4 +1,4 @@
-"""Finds weights by the charter's digests: in folders of this machine, at the hub, or at other peers.
+"""Finds weights by the charter's digests: in folders of this machine, at the Hugging Face hub, or at other peers.
 
 `find` returns the first of several locations whose weights have the digest. It serves for initial weights, and for
 frozen weights that are used where they are.
@@ -6,6 +6,9 @@ frozen weights that are used where they are.
 `fill` asks sources in order until a folder is complete. The list of contents that the charter names gives each file's
 size and digest, and a file gets its name in the folder only once it has both. So no source needs to be trusted, and
 each continues where another has stopped. `lora/frozen_sources.py` decides who asks which sources.
+
+Files are identified by their `number` in that list. A *part* is a file that is still being written, and a *fault* is a
+sentence on why a source did not give a file. The callback `count` is called with the number of bytes just processed.
 """
 
 import fcntl
@@ -195,12 +198,13 @@ def _clone_file(source: Path, folder: CorpusFolder, number: int, count: Count) -
 
     part.unlink(missing_ok=True)
     with suppress(OSError):
-        os.link(source.resolve(), target)  # never by way of the part, which a download writes to
+        # Link under the final name. A download writes to the part, and would change the user's file through the link.
+        os.link(source.resolve(), target)
         return
 
     frozen.check_free_space(folder)
     for index, piece in enumerate(pieces_of(source)):
-        count(0)  # the check has counted these bytes
+        count(0)  # the check has counted these bytes, but the callback may want to raise and end the copy
         folder.put(number, index, piece)
     folder.finish(number)
 

@@ -1,4 +1,4 @@
-"""Writes a base as the safetensors files of a model folder, one tensor at a time.
+"""Writes a base, the run's flat vector of weights, as the safetensors files of a model folder, one tensor at a time.
 
 Each file has the same bytes that `save_pretrained` would write. That function needs a whole shard in memory, and so
 does safetensors' own writer. Here a first pass without weights plans every tensor's offset, and a second one fills it.
@@ -41,7 +41,7 @@ def save_weights(
     say: Say,
     layout: OriginalLayout | None = None,
 ) -> None:
-    """Write a weightless model's buffers, and a base as its parameters.
+    """Write the buffers of a model whose parameters are on the meta device, and a base as its parameters.
 
     Args:
         float32_names: The tensors that stay float32 instead of being cast to `dtype`.

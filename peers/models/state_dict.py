@@ -1,4 +1,8 @@
-"""Reads the safetensors file of a founder's own model, and turns a base back into tensors of the same names."""
+"""Reads the safetensors file of a founder's own model, and turns a base back into tensors of the same names.
+
+This serves models that `transformers` does not know. A *base* is the run's flat vector, which holds the *shared*
+tensors. Integers and masks are *constants*, which stay outside it (`swarm.diloco.layout`).
+"""
 
 import math
 from collections import Counter
@@ -63,7 +67,7 @@ def read_state_dict(path: Path) -> StateDict:
     vector = {schema_key(name): to_vector_form(name, tensor) for name, tensor in shared.items()}
     for name in shared:
         key = schema_key(name)
-        if key != name and not vector[key].isfinite().all():
+        if key != name and not vector[key].isfinite().all():  # only running statistics have another key
             raise ModelError(f"{printable(name)} in {path} has a NaN, an infinity or a negative variance: reset it")
 
     entries = {

@@ -1,4 +1,4 @@
-"""Detects when a run's model has a vision tower that an export or a private build leaves out."""
+"""Detects when a run's model has a vision tower (an image encoder) that an export or a fine-tuned copy leaves out."""
 
 import json
 from pathlib import Path
@@ -10,7 +10,7 @@ _TOWER_KEY = "vision_config"
 
 
 def has_tower(config_json: str) -> bool:
-    """Return whether a config describes a vision tower. The config of the members' own model is empty."""
+    """Return whether a config describes a vision tower. The config is "" for a model that is not of `transformers`."""
     return bool(config_json and json.loads(config_json).get(_TOWER_KEY))
 
 

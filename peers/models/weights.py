@@ -1,5 +1,9 @@
 """Converts between a flat base, a `transformers` model and a model folder, with safetensors only and no foreign code.
 
+A *base* is the run's flat float32 vector of parameters. An *outline* is a model without weights, with which a large
+one can be loaded one parameter at a time (`outline.py`). The parameter `files` is a folder with the run's model files,
+such as the tokenizer and the buffers, or None if it has none.
+
 `transformers` renames, splits and fuses tensors between files and modules, so folders are read and written through it.
 """
 
@@ -233,7 +237,7 @@ def save_model(
     original = json.loads(model.config_json)
     has_original_tensors = layout is not None or original["model_type"] == config["model_type"]
     if model.checkpoint_digest and has_original_tensors:
-        # An adopted config stays in its authors' spelling, which older readers know.
+        # A run that began from a checkpoint keeps that checkpoint's own config, which older libraries can also read.
         config = {"architectures": config["architectures"]} | original
     write_config(config, folder, dtype)
 

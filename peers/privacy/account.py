@@ -5,7 +5,7 @@
     guarantee  (epsilon, delta) for adding or removing one example, over all steps together (Mironov et al. 2019,
                arXiv 1908.10530; conversion of Balle et al. 2020, arXiv 1905.09982)
 
-Epsilon comes from Opacus's RDP analysis of the sampled Gaussian. Opacus is imported only when a figure is needed.
+Epsilon comes from Opacus's Renyi DP (RDP) analysis of the sampled Gaussian. Opacus is imported only when it is needed.
 
 Each step's charge is on the disk before its batch is drawn, so after a crash the account shows at least as much as was
 spent. The account is not part of a checkpoint, so a restore cannot lower it, and neither can any code here. A damaged
@@ -91,7 +91,10 @@ class _AccountFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     version: Literal[1] = 1
     charges: tuple[Charge, ...]
     unit_of_text: str = ""
-    """The unit in which steps have drawn text. It is empty if none has, or if an earlier release did not note it."""
+    """The privacy unit, `sequence` or `document`, for which the charges hold.
+
+    It is empty if no step has drawn plain text, or if an earlier release did not note the unit.
+    """
 
 
 def read_charges(path: Path) -> tuple[Charge, ...]:

@@ -1,4 +1,7 @@
-"""Writes a copy of a member's policy that is tightened to the differential privacy which a charter demands."""
+"""Writes a copy of a member's policy that is tightened to the differential privacy which a charter demands.
+
+The policy is the file that labels a member's data sets and states their permitted uses. The charter is the run's rules.
+"""
 
 from pathlib import Path
 
@@ -18,7 +21,7 @@ from swarm.versioning import serialization
 BATCH_EXAMPLES = 64
 """The default number of examples in a step. A smaller batch would drown in noise."""
 PLANNED_EXAMPLES = 3072
-"""`found` chooses the noise for a member with this many examples. With fewer, the budget ends before the run."""
+"""`tapestry found` chooses the noise for a member with this many examples. With fewer, the budget runs out early."""
 
 
 def write_policy(path: Path, choice: DataSelection, charter: manifest.Charter) -> DpRules:
@@ -46,7 +49,8 @@ def write_policy(path: Path, choice: DataSelection, charter: manifest.Charter) -
         )
     dp = replace(dp, epsilon=min(dp.epsilon, privacy.epsilon))
 
-    # A data set names only one protection, which is about to be replaced. So the run must give that one in any case.
+    # A data set names only one protection, which is about to be replaced by differential privacy. So the run must
+    # give the original one anyway. `LICENCE` asks for no protection.
     trained = {file.dataset for file in choice.trained}
     for dataset in trained:
         if dataset.privacy not in {Privacy.LICENCE, Privacy.DP, *protections_of(charter)}:

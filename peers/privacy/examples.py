@@ -16,7 +16,7 @@ the others. Batches therefore differ in size, and one may be empty. The rate is 
 examples, with that number rounded down to two significant binary digits. So the rate, and with it epsilon, does not
 reveal the exact count. It also stays the same when one example comes or goes, unless the rounded count changes.
 
-Shapes: R examples; a draw of one has T tokens, at most L+1.
+Shapes: R examples, D documents, F files; a draw of one example has T tokens, at most the sequence length plus one.
 """
 
 import os
@@ -86,7 +86,8 @@ class TextExamples:
         if self.encoding is None:
             return np.frombuffer(piece, np.uint8).astype(np.int64)
 
-        # An example of exactly one full sequence is seldom the last of its document.
+        # A piece that reaches the end of its example is taken to end a document. The exception is an example of exactly
+        # one full sequence, which has usually been cut from the middle of a longer text.
         ends = offset + size == length and length != max_bytes
         return self._encode_piece(self.encoding, piece, random, begins=offset == 0, ends=ends)
 

@@ -2,9 +2,11 @@
 
     gradient = (sum over the batch of  g_i x min(1, C / |g_i|)  +  noise of deviation z C) / expected batch
 
+Here g_i is the gradient of example i, C is `max_norm`, and z is `noise_multiplier`.
+
 Each example has its own forward and backward pass, so none can change another's gradient: not through attention or a
 router, and not through padding or the rounding of 16-bit products. This also works with every layer, with 4-bit weights
-and with activation checkpointing. Only trained parameters get gradients, which for an adapter are its factors.
+and with activation checkpointing. Only trained parameters get gradients, which for a LoRA adapter are its matrices.
 
 The divisor is the expected batch size, a constant, because the size that was drawn is private.
 

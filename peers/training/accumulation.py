@@ -83,8 +83,9 @@ class Accumulator:
         self._shortage = Shortage(device)
         self._last_growth_s = -math.inf
         self._unreported_reason = ""
-        """The reason for the latest change. Only a search's end is reported, since a node takes few bytes a second."""
+        """The reason for the latest change. It is reported only once a batch fits, to keep messages to the node few."""
         self._total = torch.zeros(())
+        """The loss [] of the current batch."""
         self._sums = GradientSums(device)
 
     @property
@@ -207,7 +208,7 @@ class Accumulator:
             compute_loss = compiled if compiled is not None and is_full else self._loss
             with self.autocast():
                 loss = compute_loss(self._model, piece_bL)
-            with self._sums.adding(self._parameters or (), index):
+            with self._sums.adding(self._parameters or (), index):  # rounds long sums of bf16 gradients stochastically
                 self.scaler.scale(loss * (share / divisor).float()).backward()
             self._total += loss.detach() * share.float()
 

@@ -1,8 +1,9 @@
 """Runs work that may run out of memory, so that all ranks learn the outcome and react in the same way.
 
-Every attempt ends with one vote among the ranks on whether any of them failed. Under FSDP, each collective begins with
-such a vote too (`stop_if_another_failed`). A rank that fails in the middle of a layer therefore meets the others at
-their next collective, and none of them waits forever.
+A *rank* is one of the trainer's processes, of which there is one for each device. Every attempt ends with one *vote*,
+an all-reduce that tells all ranks whether any of them failed. Under FSDP, each collective begins with such a vote too
+(`stop_if_another_failed`). A rank that fails in the middle of a layer therefore meets the others at their next
+collective, and none of them waits forever.
 
 If other programs hold the device's memory, `MemoryWaiter` waits for it instead of ending the peer.
 """

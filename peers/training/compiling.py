@@ -5,6 +5,9 @@ so it tries only after the trainer has worked for a while. Compiled code is cach
 
 Layers are compiled one by one, and equal layers share their code. One graph of the whole model would take longer with
 every layer, and would return all gradients at once, in addition to the sums of earlier micro-batches.
+
+A *plain* pass is an uncompiled forward and backward pass. A *setting* is the size of the micro-batch together with
+whether activation checkpointing is on, and compiled code is valid for one setting only.
 """
 
 import re
@@ -60,11 +63,14 @@ class StepCompiler:
         self._tried_setting: Setting | None = None
         self._tried_at_s = process_s()
         self.unused: set[torch.Tensor] = set()
-        """The parameters that get no gradient in a plain pass. Given one of zeros, weight decay would shrink them."""
+        """The parameters that get no gradient in a plain pass.
+
+        They must not be given a gradient of zeros, because weight decay would then shrink them.
+        """
 
     @property
     def is_due(self) -> bool:
-        """Whether the current setting is untried, and compiling would take little time beside the time worked."""
+        """Whether the current setting is untried, and the last try was long enough ago for another to be worth it."""
         return self._tried_setting != self._accumulator.setting and process_s() - self._tried_at_s > WORTH_AFTER_S
 
     def attempt(self) -> str:

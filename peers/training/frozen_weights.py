@@ -1,4 +1,7 @@
-"""Keeps the frozen weights of an adapter run on the trainer's device: in 16 bits if they fit, and else in NF4."""
+"""Keeps the frozen weights of an adapter run on the trainer's device: in 16 bits if they fit, and else in NF4.
+
+An *adapter run* trains only LoRA matrices, on top of a model that stays frozen. NF4 is bitsandbytes' 4-bit format.
+"""
 
 from typing import Any
 
@@ -32,6 +35,7 @@ class FrozenWeights:
         self.form: FrozenFormat = holding.form
         self.precision: Precision = holding.precision
         self.computes_twice = holding.computes_twice
+        """Whether activation checkpointing is planned."""
         self._model = model
         self._device = device
         self._ranks = ranks
@@ -74,6 +78,7 @@ class FrozenWeights:
 
     def _place(self) -> None:
         spare_bytes = round(_SPARE_SHARE * self._device.memory_bytes) if self._may_step_down else 0
+        # This tensor is never used. It only makes the placement fail unless that much memory is left over.
         spare = torch.empty(spare_bytes, dtype=torch.uint8, device=self._device.kind)
         try:
             place(self._model, self._device.kind, self.form)

@@ -1,6 +1,7 @@
 """Scores a Shared Base on text that the trainer never trains on. Scoring is skipped while it does not fit into memory.
 
-The held-out loss takes at most a hundredth of a round's computing, except in runs with few and small steps.
+`HeldOutText` measures the loss that the peer shows, which takes at most a hundredth of a round's computing, except in
+runs with few and small steps. `make_vote_scorer` serves *quality votes*, in which peers judge a proposed Shared Base.
 
 Shapes: H sequences of L tokens each, plus the token to predict.
 """
@@ -102,7 +103,8 @@ def make_vote_scorer(
         return [*text_scores, *answer_scores]
 
     def score(model: Any) -> Sequence[float]:
-        # A scorer of bytes halves larger passes by itself, and would leave the other ranks in the middle of a layer.
+        # On running out of memory, the text's scorer would halve its pass on this rank alone. Under FSDP, that would
+        # leave the other ranks waiting in the middle of a layer, so passes are as small as possible from the start.
         max_pass_size = 1 if is_sharded(model) else WINDOWS_AT_ONCE
         scores = scorer(model, lambda size: score_pieces(model, size), max_pass_size)
         return scores or ()

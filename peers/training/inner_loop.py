@@ -1,8 +1,11 @@
 """The built-in trainer's loop without differential privacy: batches, inner steps and progress reports.
 
-`train_on_tokens` sets up the packed text, the step, the saved optimizer state and the held-out loss, and then calls
-`run_inner_loop`. One round ends and the next begins inside `optimizer.count_step`, which waits for the new Shared Base.
-Apart from that, the loop waits for the device only to read a loss that is shown.
+`train_on_tokens` sets up the packed (tokenized) text, the step, the saved optimizer state and the held-out loss, and
+then calls `run_inner_loop`. One round ends and the next begins inside `optimizer.count_step`, which waits for the new
+Shared Base. Apart from that, the loop waits for the device only to read a loss that is shown.
+
+The text is either the peer's own, or *provided* by the run, in which case its shards are downloaded from other peers.
+The parameter `run` is the trainer's context, and `end` is its end of the link to the node.
 """
 
 import math
@@ -53,7 +56,7 @@ _SKIP_CHECK_INTERVAL_S = 0.5
 
 
 class SkippedSteps:
-    """Counts skipped steps, and reports the first, second, fourth, eighth and so on, so that reports stay rare."""
+    """Counts steps that were skipped for a gradient that is not finite. Reports the 1st, 2nd, 4th, 8th and so on."""
 
     def __init__(self, report: Callable[[int, int], None]) -> None:
         """`report` is called with the total number of skipped steps, and the number skipped in a row."""
@@ -193,7 +196,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
         position = CorpusPosition(run.scratch, training, seed, packed.digest)
         sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, position.load())
     else:
-        # The mixture of the run's text both draws sequences and saves its position.
+        # A `Mixture` of the run's corpora does both jobs: it draws sequences, and saves its position.
         position = run.provided
         sampler = run.provided
 
@@ -230,7 +233,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
 
     optimizer.at_final_base = at_final_base
     with ExitStack() as stack:
-        # Only the first rank draws tokens and takes part in spot checks.
+        # Only the first rank draws tokens. It also takes part in spot checks, in which peers test each other's updates.
         feed = None
         checker = None
         if ranks.is_first:
@@ -262,7 +265,8 @@ def save_position(save: Callable[[int], None], sequences: int, charter: Charter)
     try:
         save(sequences)
     except StateError as error:
-        # The same update in two secure sums would cancel out of their difference, and hide no other.
+        # After a restart, the peer would repeat its batches. The same update in two secure sums cancels out of their
+        # difference, and so no longer hides the other members' updates.
         if isinstance(charter.aggregation, SecureSum):
             rule = "Under secure sums, no update leaves before the position in the text is saved"
             raise StateError(f"{error}. {rule}: repair the disk or make room, and start again") from error

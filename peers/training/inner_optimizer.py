@@ -9,7 +9,8 @@ Muon's steps are scaled to the size of AdamW's, so that one learning rate fits b
 choose bitsandbytes' 8-bit states for AdamW, which take a quarter of the memory. Embeddings keep 32-bit states, since
 the moments of rare tokens would round to nothing beside those of frequent ones (arXiv 2110.02861).
 
-A lean model gets the same optimizers from `peers.training.lean`, whose states always have 8 bits.
+A *lean* model, whose matrices are bfloat16 with a correction byte, gets the same optimizers from `peers.training.lean`.
+Their states always have 8 bits. The charter stores the optimizer's hyperparameters as `training.recipe`.
 """
 
 import math
@@ -321,6 +322,7 @@ class Updater:
             self._make_replicas_equal()
             raise NoMemoryError(what, self._device, failure.cause)
 
+        # A finite loss with an infinite gradient means that fp16's loss scale was too large.
         has_overflowed = scale > 1 and not self._is_finite and math.isfinite(loss)
         if has_overflowed:
             return False
@@ -347,6 +349,7 @@ class Updater:
         if max_norm and not _is_known_to_be_within(norm, max_norm):
             nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
 
+        # Torch's fused optimizers skip their step if `found_inf` is set, which is how `GradScaler` talks to them.
         skips_on_device = getattr(self._inner, "_step_supports_amp_scaling", False)
         if self._moves_weights and skips_on_device:
             self._inner.found_inf = (~is_finite).float()

@@ -44,11 +44,12 @@ NODE_GONE = 3
 HANGS_AFTER_S = 120.0
 """A rank hangs if it does no work for this long, while it waits neither for another rank nor for a round."""
 _NCCL_BYTES = 2**29
+"""The free space in /dev/shm below which NCCL is told not to use it."""
 _POLL_INTERVAL_S = 1.0
 _SUSPENDED_AFTER_S = 5.0
 """A poll that comes this late means that all processes were suspended together with their terminal."""
 _SETTLE_S = 1.0
-"""The time in which other ranks may end because of the first one. They may even be seen first."""
+"""How long to wait for more ranks to end after one has failed. The first one seen need not be the cause."""
 
 
 class StderrTail:
@@ -319,7 +320,8 @@ def _collect_further_ends(ended: "queue.Queue[_Rank]") -> list[_Rank]:
 def _explain_failure(ended: Sequence[_Rank], count: int) -> int:
     """Return `NODE_GONE` if the ranks failed because the node ended. Otherwise raise a DeviceError with the cause."""
     causes = {rank.number: read_cause(rank.stderr.after_end(), rank.process.returncode) for rank in ended}
-    # A rank that was killed, or knows its cause, comes before ranks that only miss another rank.
+    # The likeliest cause is a rank that a signal has killed (a negative code). Ranks with code 1 come last, because
+    # that is also the code of a rank that fails only since another has gone.
     culprit = min(ended, key=lambda rank: (rank.process.returncode > 0, rank.process.returncode == 1, rank.number))
     if culprit.process.returncode == NODE_GONE:
         return NODE_GONE

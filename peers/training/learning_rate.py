@@ -1,8 +1,11 @@
 """Computes the learning rate of an inner step, as a share of the charter's `inner_lr`.
 
-The rate depends only on the commit records and the inner steps since, so a newcomer has the same rate as other peers.
+The rate depends only on the committed rounds and the inner steps since, so a newcomer has the same rate as other peers.
 
     share = warm-up x decay      each rises or falls in a straight line, and is 1 where the charter has none
+
+`training.due` says what ends a round. If that is a time, progress is measured in the tokens of all peers
+(`share_by_tokens`). If it is a number of steps or of tokens, progress is measured in rounds and steps (`share_at`).
 """
 
 from swarm.charter.manifest import WARM_UP_SHARE, RateDecay, Training
@@ -42,7 +45,7 @@ def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tok
     """
     step_tokens = training.batch_size * training.sequence_length
     warm_up_tokens = training.recipe.warmup_steps * step_tokens
-    if decay.tokens:
+    if decay.tokens:  # the schedule has a length in tokens, of which the warm-up takes at most `WARM_UP_SHARE`
         warm_up_tokens = min(warm_up_tokens, WARM_UP_SHARE * decay.tokens)
 
     warm_up = min(1.0, (tokens + step_tokens) / max(1, warm_up_tokens))
@@ -64,6 +67,6 @@ def share_at(training: Training, decay: RateDecay, round_number: int, step: int,
 
     warmup_steps = training.recipe.warmup_steps
     warm_up = step_of_run / warmup_steps if step_of_run < warmup_steps else 1.0
-    if decay.tokens:
+    if decay.tokens:  # as above, the warm-up ends after `WARM_UP_SHARE` of the schedule's tokens at the latest
         warm_up = min(1.0, max(warm_up, tokens / decay.tokens / WARM_UP_SHARE))
     return warm_up * decay.share(round_number + step / training.round_steps, tokens)

@@ -1,5 +1,9 @@
 """Tracks a trainer's memory mode, and decides whether it falls back to a lower one when memory runs out.
 
+A memory mode is the way in which the trainer holds the model. From the highest to the lowest, they are `float32`,
+`lean` (bf16 weights and an 8-bit optimizer state) and `streamed` (like lean, but kept in host memory). Each needs less
+of the device than the one before.
+
 A running trainer never returns to a higher mode. So if another program leaves too little memory for any mode, the
 trainer waits for that program instead of stepping down.
 """

@@ -3,8 +3,8 @@
 Torch's version loops over single matrices, in bf16 on every device. This one stacks matrices of equal shape, transposes
 included, and multiplies in the type that it is given. A parameter of three dimensions is a stack of experts' matrices.
 
-Ranks take turns with the stacks, and send each other the results. If every rank did all the work, Muon's time would not
-fall with the number of devices, as that of the passes does.
+With several devices, each has its own process (*rank*). Ranks take turns with the stacks, and send each other the
+results. If every rank did all the work, more devices would speed up the forward and backward passes, but not Muon.
 
 Shapes: S matrices of R rows and C columns, R <= C.
 """
@@ -32,7 +32,7 @@ _MIN_NORM = 1e-7
 _MIN_ROWS_FOR_PAIRS = 32
 """Iterations are paired only with this many rows, over which their rounding errors average out."""
 _RMS = 0.2
-"""The RMS of a step in learning rates. It is about AdamW's, so that one rate fits both (arXiv 2502.16982)."""
+"""The RMS of a step, divided by the learning rate. It is about AdamW's, so one rate fits both (arXiv 2502.16982)."""
 _foreach: Any = torch
 
 
@@ -56,7 +56,7 @@ def orthogonalise(x_SRC: Tensor) -> Tensor:
     Shapes: S matrices of R rows and C columns, R <= C.
     """
     _, rows, columns = x_SRC.shape
-    pairs_are_cheaper = 2 * columns > 3 * rows
+    pairs_are_cheaper = 2 * columns > 3 * rows  # the same as 12 C + 22 R < 20 C + 10 R
     if rows >= _MIN_ROWS_FOR_PAIRS and pairs_are_cheaper:
         iterations = (_iterate_twice, _iterate_twice, _iterate_once)
     else:
@@ -162,6 +162,7 @@ class MuonSteps(torch.optim.Optimizer, ABC, Generic[M]):
                 steps_SRC = torch.empty((len(stack), rows, columns), dtype=self._dtype, device=kind)
             stop_if_another_failed(ranks)
             ranks.copy([steps_SRC], number)
+            # An orthogonal [R, C] matrix has an RMS of 1 / sqrt(C), so this gives the step an RMS of `_RMS` times `lr`.
             self._subtract(stack, steps_SRC, group["lr"] * _RMS * math.sqrt(columns), group)
 
 

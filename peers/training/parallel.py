@@ -1,7 +1,9 @@
 """Connects the ranks of the built-in trainer, and shares batches among them.
 
-The first rank gets the charter from the node and passes it on. Only as many ranks work as can share a batch evenly. If
-the model and its training state fit one device, every rank has the whole model, and gradients are summed after each
+A *rank* is one of the trainer's processes, of which there is one for each device. The first rank gets the charter from
+the node and passes it on. Ranks must share a batch evenly, so any that are left over exit.
+
+If the model and its training state fit one device, every rank has the whole model, and gradients are summed after each
 batch. Otherwise each rank has a part of the model (`sharding.py`), and no device ever holds all of it.
 """
 

@@ -1,7 +1,10 @@
 """The built-in trainer's loop under differential privacy (DP-SGD).
 
-    while the budget affords one more:  charge the account (on disk) -> Poisson batch -> noisy gradient -> step
-    afterwards:                         no more steps; the peer only follows the rounds
+    while the budget allows one more step:  charge the account -> Poisson batch -> noisy gradient -> step
+    afterwards:                             no more steps; the peer only follows the rounds
+
+The *budget* is the policy's limit on epsilon. The *account* is a file that counts every private step that this peer has
+made, from which the epsilon spent so far is computed.
 
 No loss is reported, and the report of a step contains only the charter's numbers, which are the same for every step.
 The duration of a step does depend on the drawn examples, and is not hidden.

@@ -1,13 +1,14 @@
 """The built-in trainer's part in spot checks: it lists the sequences that it has read, and checks other peers' lists.
 
-A peer's update should point in the direction of the gradients of the sequences that it claims to have read. The checker
-computes those gradients at its own current weights, so it loads no Shared Base, and reports their cosines with the
-updates to its node (`swarm.node.spot_checks`).
+A *spot check* tests whether a peer's update comes from the run's public text. With each update, a peer makes a *claim*,
+which lists the sequences that it has read. Its update should point in the direction of those sequences' gradients. The
+checker computes these at its own current weights, so it loads no Shared Base, and reports their cosines with the
+updates to its node (`swarm.node.spot_checks`). Only some chunks of each update are compared.
 
 A few directions dominate the gradients of any text, and would hide one sequence in an update. Gradients are therefore
 whitened by the covariances of their rows and columns, in tiles as in Shampoo, and updates are orthogonalised.
 
-Shapes: P checked peers, n elements of their parts, L tokens, T tiles of R rows and C columns.
+Shapes: P checked peers, n checked elements of an update, L tokens, T tiles of R rows and C columns.
 """
 
 import math
@@ -36,7 +37,10 @@ from swarm.vector.grid import Vector
 _MAX_TILE_SIDE = 128
 _DAMPING = 0.01
 _COVARIANCE_PASSES = 16
-"""The sequences that estimate the covariances. They are passed twice, since their gradients would take 270 MB."""
+"""The number of sequences that estimate the covariances.
+
+Their gradients are computed a second time for the cosines, because keeping them would take 270 MB.
+"""
 
 
 class SpotChecker:
@@ -57,6 +61,7 @@ class SpotChecker:
         Args:
             taken: The number of all sequences that steps have taken so far.
         """
+        # `_starts` also holds sequences that were drawn ahead and that no step has taken yet. Those stay in the queue.
         count = min(len(self._starts), taken - self._claimed)
         starts = [self._starts.popleft() for _ in range(count)]
         self._claimed = taken
@@ -69,11 +74,12 @@ class SpotChecker:
 
     @property
     def _can_check(self) -> bool:
-        # Ranks would have to pass single sequences together, and streamed layers would travel for each of them.
+        # A check computes one sequence at a time. Several ranks would all have to join in, and in streamed mode the
+        # whole model would be copied to the device for every sequence.
         return self._step.options.ranks.count == 1 and self._step.memory_mode != "streamed"
 
     def advance(self) -> None:
-        """Work on the current spot check between two steps: half a batch, so that the trainer's update is on time."""
+        """Continue the current spot check between two steps, by at most half a batch so that updates stay on time."""
         if not self._can_check:
             return
         request = self._files.take()
@@ -146,6 +152,7 @@ class _Piece(NamedTuple):
     def tiles(self, values_n: Tensor) -> Tensor:
         """Lay values out like this piece of the tensor, pad them with zeros, and cut them into tiles [T, R, C]."""
         width = self.span.whole.shape[-1] if self.span.whole.ndim else 1
+        # A piece may begin and end in the middle of a row, so it is first padded to whole rows.
         matrix = pad(values_n, (self.start % width, -self.stop % width)).view(-1, width)
         rows = _tile_side(len(matrix))
         columns = _tile_side(width)

@@ -4,10 +4,15 @@
     step.compile()
     loss = step(tokens_BL)
 
-When memory runs out, the accumulator first shrinks the passes, down to `step.accumulator.setting = (1, True)`: one
-sequence, with activation checkpointing. If not even that fits, the weights take a smaller form where they may, which
-is a lower memory mode, or NF4 for frozen ones. Parameters stay the same objects, and so do the optimizer's `state` and
-`param_groups`.
+A batch is computed in several *passes* (forward and backward), each on one micro-batch. When memory runs out, the
+accumulator first shrinks these, down to one sequence with activation checkpointing, which is
+`step.accumulator.setting = (1, True)`. If not even that fits, the weights take a smaller form where they may:
+
+- A run that trains all weights moves to a lower *memory mode*: from `float32` to `lean` (bf16 weights and an 8-bit
+  optimizer state), and from there to `streamed` (the model stays in host memory, and its layers visit the device).
+- An *adapter run*, which trains only LoRA matrices, quantises its frozen weights to the 4-bit format NF4.
+
+Parameters stay the same objects, and so do the optimizer's `state` and `param_groups`.
 
 To run on fake tensors, pass a device of the kind "cpu" with a card's memory, a `precision`, and `Ranks(0, count)` over
 torch's `fake` process group.
@@ -100,7 +105,7 @@ class InnerStep:
         accumulator: Computes a batch's gradients.
         updater: Applies them to the weights.
         compiler: Decides whether the passes are compiled.
-        loss_of_text: The loss without a router's term, for scoring.
+        loss_of_text: The loss for scoring, which leaves out the load balancing of mixture-of-experts routers.
     """
 
     def __init__(
@@ -321,18 +326,19 @@ class InnerStep:
         options = self.options
         is_on_cpu = self.device.kind == "cpu"
         is_lean = self.memory_mode == "lean"
-        is_tight_adapter = options.frozen is not None and options.frozen.computes_twice and is_on_cpu
+        # In these two cases, only activation checkpointing makes the passes fit.
+        is_adapter_short_of_memory = options.frozen is not None and options.frozen.computes_twice and is_on_cpu
         is_widened = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
 
         # Under FSDP each micro-batch gathers the model, so a few large ones with checkpointing are faster.
-        if options.is_sharded or is_tight_adapter or is_widened:
+        if options.is_sharded or is_adapter_short_of_memory or is_widened:
             enable_activation_checkpointing(self.model)
-        if is_on_cpu and (is_tight_adapter or is_widened):
+        if is_on_cpu and (is_adapter_short_of_memory or is_widened):
             return_freed_between_layers(self.model)
 
         if not is_on_cpu:
             micro_batch = self._accelerator_micro_batch()
-        elif is_tight_adapter or is_lean:
+        elif is_adapter_short_of_memory or is_lean:
             micro_batch = min(self.rows, 1)
         else:
             micro_batch = min(self.rows, cpu_micro_batch(self.training, is_adapter=options.frozen is not None))
@@ -357,7 +363,8 @@ class InnerStep:
         """Return a compiled loss for the accumulator's current setting."""
         micro_batch, is_checkpointing = self.accumulator.setting
         has_spare_memory = not is_checkpointing and self._precision != "fp32" and self.options.frozen is None
-        # Whole logits save a product. Fused and in 16 bits, they take a third of the memory of plain ones.
+        # Computing all logits at once saves a matrix product over computing them in pieces. When compiled and in 16
+        # bits they take a third of their usual memory, so only a third of the sequences is budgeted for.
         logit_rows = micro_batch / 3 if has_spare_memory and micro_batch > 1 else 0
         loss = self._make_loss(router=self.training.router_loss, rows=logit_rows)
 
@@ -372,7 +379,8 @@ class InnerStep:
             if type(module) in (torch.nn.Linear, Bf16Head) and module.weight not in self.compiler.unused
         ]
         has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
-        # Long sums of lean gradients need stochastic rounding, which the summing layers cannot do.
+        # The linear layers of `summing.py` add straight into their gradients. They cannot round stochastically, which
+        # bf16 gradients need in a sum of more than `PLAIN_TERMS` micro-batches.
         adds_plainly = self.memory_mode == "float32" or self.rows <= PLAIN_TERMS * micro_batch
         may_sum_in_place = has_spare_memory and has_cublas and adds_plainly
         return compile_by_layer(loss, self.model, linear_layers if may_sum_in_place else ())
@@ -386,8 +394,8 @@ class InnerStep:
         """
         options = self.options
         tokens = round((rows or self.rows) * self.training.sequence_length)
-        # A model is sharded because memory is short, so none is spent on whole logits. Beside frozen weights it is
-        # short too, and beside lean ones unless the caller has found that several `rows` fit.
+        # With a memory budget of 0, `loss_for` computes the logits in pieces. Sharded models and adapter runs are
+        # always that short of memory. So are lean and streamed models, unless the caller has found that `rows` fit.
         is_lean_and_tight = self.memory_mode != "float32" and not rows
         is_memory_short = options.is_sharded or options.frozen is not None or is_lean_and_tight
         loss = loss_for(self.model, tokens, 0 if is_memory_short else self.device.memory_bytes, router=router)

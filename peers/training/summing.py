@@ -1,8 +1,9 @@
 """Linear layers whose backward product adds straight into the weight's gradient, as Megatron-LM's do.
 
 For each micro-batch, autocast and autograd move 24 bytes a parameter to cast a float32 weight and to add up its
-gradient. Here weights are cast once a batch, and only the sums are rounded. Only cuBLAS is known to have such a
-product. Embeddings add into their gradient in the same way.
+gradient. Here weights are cast only once a batch, and the product that computes a gradient accumulates into the
+existing sum, without a rounded temporary. Only cuBLAS is known to have such a product. Embeddings add into their
+gradient in the same way. `compiling.compile_by_layer` installs both.
 
 Shapes: a matrix has O rows of I weights.
 """

@@ -5,6 +5,9 @@ folder, and the socket and shared memory from its node process.
 
 This module sets the trainer up, hands over to `inner_loop.py` or `private_loop.py`, and exports the result. Slow
 imports happen inside functions, because the gateway shares `main`, and because torch must see the allocator's settings.
+
+With several devices, this module runs once for each, as a *rank*. Only the first rank talks to the node. The text is
+the peer's own, which may already be *packed* into tokens, or else it is *provided* by the run as shards of tokens.
 """
 
 import gc
@@ -121,8 +124,8 @@ def train(config: TrainerConfig) -> None:
         frozen_folder = broadcast_path(ranks, lambda: await_frozen(link, Path(config.state), charter.model))
         end.send(Busy("the trainer loads the frozen weights"))
         model = map_adapted(frozen_folder, charter.model.adapter)
-        holding = needs.choose_adapter_layout(charter, choices)
-        frozen = FrozenWeights(model, holding, device, ranks, is_auto=options.frozen == "auto")
+        adapter_layout = needs.choose_adapter_layout(charter, choices)
+        frozen = FrozenWeights(model, adapter_layout, device, ranks, is_auto=options.frozen == "auto")
     else:
         mode_selector = MemoryModeSelector(charter, choices, device, ranks)
         end.send(Busy("the trainer builds the model"))
@@ -142,7 +145,7 @@ def train(config: TrainerConfig) -> None:
         packed = PackedText(broadcast_path(ranks, lambda: mixture.await_first(link)))
         provided = mixture
 
-    # Find the folder with the model's files, such as its tokenizer.
+    # Find the folder with the model's files, such as its tokenizer. `adopted` names the model that the run began from.
     folder = config.adopted
     if not folder and packed is not None:
         folder = str(packed.tokenizer)

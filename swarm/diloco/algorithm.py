@@ -9,6 +9,11 @@ The DHT, Paxos, the ledger and the sandbox are left out, since they change no nu
     error feedback     arXiv 1901.09847   the error of quantising goes into the next round
     MuLoCo             arXiv 2505.23725   DiLoCo with two bits a parameter and error feedback
 
+A *fragment* is the part of the model that one round averages, and consists of *chunks*, each averaged by one peer. A
+peer's *offer* is its pseudo-gradient (starting weights minus trained weights) plus its *residual*, the error feedback
+buffer. A mean is *in flight* until its outer step is taken. *Guards* limit or exclude outlying offers, and each peer's
+`Judge` holds the evidence for them.
+
 Unlike in Streaming DiLoCo, fragments are cut by chunks, not by layers. A late result is not blended with a peer's
 weights: the peer's newer steps stay whole on top of it.
 
@@ -165,7 +170,7 @@ class DiLoCo:
 
         # Nesterov momentum (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + fade * weight * m)
         fragments = self.run.fragments
-        step_count = (number - 1) // fragments.count + 1
+        step_count = (number - 1) // fragments.count + 1  # the outer steps of this fragment, including this one
         chunk_slices = fragments.chunk_slices(fragments.of_round(number))
         for (in_model, in_fragment), peers in zip(chunk_slices, reduced.peers, strict=True):
             base_n = self.base_N[in_model]
@@ -250,6 +255,7 @@ def all_reduce(
         own_n = x_MF[owner][bounds]
         if judges is None:
             mean_n = _plain_mean(codec, parts, owner, own_n, weights)
+            # The owner's residual enters the next mean only with the owner's share, so it is scaled up to match.
             error_factor = sum(weights) / weights[owner]
             counted_weights = weights
         else:

@@ -1,7 +1,8 @@
-"""Keeps a restarted `Trainer` from training on the batches of its earlier updates, as secure aggregation requires.
+"""Keeps a restarted Hugging Face `Trainer` from repeating batches, which secure aggregation forbids.
 
-A repeated update could cancel out between two sums, and so expose another member's. The order of a Hugging Face
-`Trainer`'s batches follows from its seed, so after a restart it would repeat all batches since its last checkpoint.
+Secure aggregation reveals only the sum of several members' updates. If the same update were in two sums, subtracting
+one from the other would cancel it, and could expose another member's. The order of a `Trainer`'s batches follows from
+its seed, so after a restart it would repeat all batches since its last checkpoint.
 """
 
 import logging
@@ -19,7 +20,7 @@ _SEED_BITS = 62
 
 
 class FreshBatches:
-    """Gives a shuffled data set a new order. If the order is fixed, tracks the steps that were shared before instead.
+    """Reshuffles the data with a new seed, or if their order is fixed, remembers which steps were already shared.
 
     Args:
         loader: The Trainer's data loader.

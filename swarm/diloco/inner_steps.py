@@ -6,9 +6,12 @@ the last update if that came later:
     making an update    update = anchor - weights, and then anchor = weights, so no step is in two updates
     a new base arrives  weights = base + (weights - anchor), and then anchor = base
 
-If a round averages only one fragment of the model, this happens to that fragment alone. A fragment's anchor takes
-memory only while it differs from the base. Weights in bfloat16, with or without a correction byte, hold a rounded base.
-The loop did not cause that rounding, so the anchor is rounded too, and unchanged weights give an update of exactly 0.
+If a round averages only one *fragment* of the model, this happens to that fragment alone. A fragment's anchor takes
+memory only while it differs from the base.
+
+Weights may be stored in bfloat16, either plain or *corrected*, which means with an extra byte of precision. Both kinds
+hold a rounded base. The loop did not cause that rounding, so the anchor is rounded too, and unchanged weights give an
+update of exactly 0.
 
 If several ranks train the model, each does this for its own part of the weights. Everything proceeds in small pieces,
 each within one tensor and one chunk, so that no second copy of the model is needed.
@@ -106,8 +109,8 @@ class InnerSteps:
         # Plain 16-bit weights would lose steps when they are rounded, so their anchor has to keep the difference.
         is_coarse = any(span.tensor.itemsize < 4 and not span.is_corrected for span in self._weights)
 
-        # The paused fragment is reset even if it has not changed. After a failed secure sum, the node asks for a new
-        # update on the same base, and that must not repeat the spent steps.
+        # The paused fragment is reset even if it has not changed. After secure aggregation has failed, the node asks
+        # for a new update on the same base, and that must not repeat the steps that were in the failed sum.
         fragments = set(changed)
         if self._paused_fragment is not None:
             fragments.add(self._paused_fragment)

@@ -1,8 +1,12 @@
 """Plans how a loop that ends before its run hands over its last steps, and warns its user if they are lost.
 
-`SwarmOptimizer.finish` carries the plan out. The steps leave in one update for each fragment of the model. An update
-that is too late for its round stays in the node's residual, and needs another handover to enter the next round. Apart
-from these, a loop that has ended makes no updates, so no round waits for one.
+`SwarmOptimizer.finish` carries the plan out. To *hand over* steps is to give the node an update that contains them.
+Each round averages one *fragment* of the model, so the last steps leave in one update for each fragment.
+
+An update that is too late for its round is *carried* forward: it stays in the node's residual (its error feedback
+buffer), and needs another handover to enter the next round. With every new Shared Base, the node sends an `Account`,
+which says what has been counted and what is carried. Apart from these updates, a loop that has ended makes none, so no
+round waits for it.
 """
 
 import logging
@@ -74,7 +78,7 @@ class LastSteps:
         self.settle(base.account)
         if base.is_final:
             self._updates_left = 0
-        if self._unsent and not base.keeps:
+        if self._unsent and not base.keeps:  # this base discards the steps that are in no update yet
             self.give_up(_NOT_COUNTED)
 
     def next_update(self, round_number: int, account: Account) -> int | None:

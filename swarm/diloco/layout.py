@@ -1,14 +1,15 @@
-"""Describes which tensors of a custom model form the run's vector, and in which form (`model.named_tensors`).
+"""Describes which tensors of a custom model form the run's flat vector of shared values, and in which form.
 
-Such a run is founded from a safetensors file. The names, shapes and dtypes of its tensors reach every peer together
-with the model's other files. There are three kinds of tensor:
+This applies to runs that were founded from a safetensors file, whose charters set `model.named_tensors`. The names,
+shapes and dtypes of the file's tensors reach every peer together with the model's other files. There are three kinds:
 
-    running statistics   are at the front of the vector, scaled down, with each variance stored as its square root
-    other floats         follow unchanged: parameters, and buffers such as a router's bias
+    running statistics   (of batch norm) are at the front, scaled down, with each variance stored as its square root
+    other floats         follow unchanged: parameters, and buffers such as the bias of a mixture-of-experts router
     constants            are not in the vector: integers, and masks that hold minus infinity
 
-The square root of a variance has the same unit as the mean beside it, so both suit one block of the quantiser. Its
-square is also never negative, whatever the outer step and the rounding do to it.
+The quantiser gives each block of neighbouring values one scale, so they should be of similar size. The square root of a
+variance has the same unit as the mean beside it. Its square is also never negative, whatever the outer step and the
+rounding do to it.
 """
 
 import math
@@ -33,7 +34,7 @@ _VARIANCE = "running_var"
 _FRONT_PREFIX = "\0"
 """A prefix that sorts before every name."""
 _STATISTICS_SCALE = 1 / 16
-"""Statistics move by whole units in a round and weights by hundredths, but limits and ranges are made for weights."""
+"""Statistics move by whole units in a round, but the limits on updates assume weights, which move by hundredths."""
 
 Float = Literal["float64", "float32", "bfloat16", "float16"]
 

@@ -12,6 +12,9 @@ the new base (`inner_steps.py`). Buffers are averaged too if the charter include
 
 A user's own loop is also watched for weights that it has loaded instead of trained (`weight_guard.py`), and hands over
 its last steps if it ends before the run does (`last_steps.py`).
+
+A *rank* is one of the trainer's processes, of which there is one for each device. A *fragment* is the part of the model
+that one round averages. Shapes: N elements of the whole model, F of a fragment.
 """
 
 import logging
@@ -246,12 +249,12 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     @property
     def tokens_on_record(self) -> int:
-        """Tokens of all peers before this round, if the schedule follows them."""
+        """The tokens of all peers before this round, if the learning rate's schedule depends on them."""
         return self._run_tokens.on_record
 
     @property
     def tokens_of_run(self) -> int:
-        """The tokens on record, and an estimate of those that all peers have trained on since."""
+        """`tokens_on_record`, plus an estimate of the tokens that all peers have trained on since."""
         return self._run_tokens.estimate(self._pace.tokens)
 
     @property
@@ -495,12 +498,12 @@ class SwarmOptimizer(torch.optim.Optimizer):
         match message:
             case Base():
                 self._handle_base(message)
-            case Release():
+            case Release():  # the node no longer wants this round's update
                 self._is_update_awaited = False
                 self._end.send(Released())
-            case Finish(round_number):
+            case Finish(round_number):  # the node wants this round's update now
                 self._is_update_urgent = round_number == self._round
-            case Score(number, table):
+            case Score(number, table):  # `table` locates a proposed base in the shared memory
                 candidate = temporarily_load(self._model, self._weights, self._shared.base(table), self._buffers)
                 self._end.send(score_candidate(number, candidate, self.score_pieces_with, self.score_with))
             case Stop():
@@ -521,6 +524,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._load_base(base)
         # The first rank's next message lets the node free the previous base, so no rank may still be reading that.
         self._ranks.wait()
+        # `base.keeps` says that the steps since the last update survive on the new base.
         if not (base.keeps and self.steps):
             self._start_counting()
 

@@ -2,6 +2,13 @@
 
 `SwarmOptimizer` uses `StepPace` for the loop's own progress in a round, and `RunTokenEstimate` for that of the whole
 swarm, which the learning rate's schedule may follow.
+
+The charter chooses one of three kinds of round:
+
+    counted in steps  The update is due after `training.round_steps` steps, and `planned_s` is None.
+    token target      The node plans how long the swarm needs to reach the target. A loop may shorten its last step,
+                      by making it with a smaller batch, so that it ends on time. The first round is counted in steps.
+    timed             `training.round_seconds` is not 0. The node plans the time, and steps are never shortened.
 """
 
 import math
@@ -25,8 +32,13 @@ _MAX_EXTRAPOLATED_ROUNDS = 2.0
 class StepPace:
     """Tracks the steps since the last update, and how fast they are.
 
-    The first rank's clock decides for all ranks, so that they make the same number of steps. In several methods,
-    `min_step_tokens` is the size of the smallest step that the loop can make, or None if it cannot shorten a step.
+    The optimizer calls `begin_round` when a new Shared Base arrives, `report` and `count_step` for each step, and then
+    `is_due`. Once the update is due, it calls `update_made` and `restart`. A loop may keep training while it waits for
+    the next base, so the count of steps can restart well before the next round begins.
+
+    A trainer has one process, or *rank*, for each device. The first rank's clock decides for all ranks, so that they
+    make the same number of steps. In several methods, `min_step_tokens` is the size of the smallest step that the loop
+    can make, or None if it cannot shorten a step.
     """
 
     def __init__(self, training: Training, ranks: Ranks) -> None:
@@ -41,15 +53,15 @@ class StepPace:
         self._full_step_tokens = 0
         """The tokens of the largest step so far."""
         self._token_s: float | None = None
-        """The moving average of the time per token."""
+        """The moving average of the seconds per token, or None before the first step."""
         self._planned_s: float | None = None
         """The time from the round's start until its update is due, or None if the round is counted in steps."""
 
         now_s = process_s()
-        self._counting_since_s = now_s
-        self._round_began_s = now_s
-        self._last_report_s = now_s
-        self._last_step_s = now_s
+        self._counting_since_s = now_s  # the last `restart`, from which throughput is measured
+        self._round_began_s = now_s  # the time from which `_planned_s` counts
+        self._last_report_s = now_s  # the last progress report to the node
+        self._last_step_s = now_s  # the end of the last step, from which the next one is timed
 
     def begin_round(self, planned_s: float | None, since_s: float | None) -> None:
         """Begin a round whose update is due `planned_s` after the time `since_s`, which defaults to now."""
@@ -96,7 +108,10 @@ class StepPace:
         return max(0.0, round_s - elapsed_s)
 
     def tokens_left(self) -> int | None:
-        """Return how many tokens still fit into a round with a token target, or None if nothing limits a step."""
+        """Return how many tokens still fit into a round with a token target.
+
+        Returns None in the other two kinds of round, and while the pace is still unknown.
+        """
         if self._planned_s is None or not self._token_s or self._training.round_seconds:
             return None
         return self._ranks.broadcast(int(self.left_s() / self._token_s))
@@ -120,7 +135,10 @@ class StepPace:
         return Progress(round_number, self.steps, self._finite_loss(), tokens, tokens_per_s)
 
     def update_made(self, round_number: int, min_step_tokens: int | None, receipt: Receipt | None) -> UpdateMade:
-        """Return the message that announces an update of the steps so far."""
+        """Return the message that announces an update of the steps so far.
+
+        `receipt` states the update's differential privacy accounting, and is None without differential privacy.
+        """
         tokens, tokens_per_s = self._throughput()
         step_s = self._shortest_step_s(min_step_tokens)
         loss = self._finite_loss()
@@ -152,16 +170,16 @@ class StepPace:
 
 @dataclass
 class RunTokenEstimate:
-    """Estimates how many tokens all peers have trained on, between two commit records.
+    """Estimates how many tokens all peers have trained on. The exact count arrives only once a round, with the base.
 
-    One round may hold a large share of a short run's tokens. A learning rate that changed only with each record would
-    then stay high past the end of its schedule.
+    One round may hold a large share of a short run's tokens. A learning rate that changed only once a round would then
+    stay high past the end of its schedule.
     """
 
     on_record: int = 0
-    """The tokens of all peers in the newest base."""
+    """The exact number of tokens, of all peers, on which the newest Shared Base has been trained."""
     handed_over: int = 0
-    """This trainer's tokens in the update that it has handed over since."""
+    """The tokens in the update that this trainer has given to its node since that base arrived, or 0 if none."""
     _round: int = 0
     _own_per_round: int = 0
     """This trainer's tokens in the last round."""
@@ -169,7 +187,7 @@ class RunTokenEstimate:
     """All other peers' tokens in the last round."""
 
     def follow(self, round_number: int, on_record: int) -> None:
-        """Adopt the count that arrives with a base, and learn from it how much the other peers train."""
+        """Adopt the exact count that arrives with a new base, and learn from it how much the other peers train."""
         if self.handed_over and round_number > self._round and on_record > self.on_record:
             all_per_round = (on_record - self.on_record) // (round_number - self._round)
             self._own_per_round = self.handed_over
@@ -181,5 +199,6 @@ class RunTokenEstimate:
     def estimate(self, since_update: int) -> int:
         """Return the estimate for all peers, given the tokens that this trainer has seen since its last update."""
         own_tokens = self.handed_over + since_update
+        # If this trainer has done half of its usual round, assume that the others have done half of theirs.
         rounds = min(_MAX_EXTRAPOLATED_ROUNDS, own_tokens / max(1, self._own_per_round))
         return self.on_record + own_tokens + round(self._others_per_round * rounds)

@@ -1,7 +1,7 @@
 """Evaluates a base in the loop's own model, and restores the model's weights afterwards.
 
-`SwarmOptimizer` needs this to vote on the quality of a candidate base, and for `evaluate_base`. Reusing the model saves
-the device memory of a second one.
+A *base* is a version of the model that all peers share, as one flat vector. `SwarmOptimizer` needs this to vote on the
+quality of a candidate base, and for `evaluate_base`. Reusing the model saves the device memory of a second one.
 """
 
 import math

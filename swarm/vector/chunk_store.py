@@ -5,8 +5,8 @@
     with new.writing(3, size) as data: ...  chunk 3 of `new` gets a slot of its own, and `old` is unchanged
     old.release()                           slots that no other version refers to become free
 
-A `Version` is a table from chunks to *slots*, and the store counts the references to each slot. Ownership follows from
-that count:
+A *chunk* is a slice of a vector, and a *slot* is a buffer that holds one. A `Version` is one vector's table from chunks
+to slots, and the store counts the references to each slot. Ownership follows from that count:
 
 - A slot with several references is never written. A slot with only one is overwritten in place.
 - `read` returns a view of a slot, not a copy. It is valid until its version is released or that chunk is written, and
@@ -139,6 +139,7 @@ class Slots:
 
     def _locate(self, slot: int) -> tuple[int, int]:
         """Return a slot's segment, and the offset of its first byte in that segment."""
+        # Segments 0, 1, 2, ... have 16, 32, 64, ... slots, so segment s begins with slot 16 * (2**s - 1).
         segment = (slot // _FIRST_SEGMENT_SLOTS + 1).bit_length() - 1
         slots_before = _FIRST_SEGMENT_SLOTS * (2**segment - 1)
         return segment, (slot - slots_before) * self._stride

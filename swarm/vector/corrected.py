@@ -21,7 +21,8 @@ _NAN_BITS = 0x7FC00000
 
 def split(values: Tensor) -> tuple[Tensor, Tensor]:
     """Round float32 values to 24 bits, and return their bfloat16 part and their int8 correction."""
-    # Adding 0x80 before dropping a byte rounds to nearest. The low byte, read as signed, undoes the second rounding.
+    # First round to 24 bits, whose lowest byte becomes the correction, and then round those to the 16 bits of bfloat16.
+    # Adding 0x80 before dropping a byte rounds to nearest. The correction, read as signed, undoes the second rounding.
     bits = values.view(torch.int32).clamp(max=_NAN_BITS).add_(0x80).bitwise_right_shift_(8)
     correction = bits.to(torch.int8)
     weights = bits.add_(0x80).bitwise_right_shift_(8).to(torch.int16).view(torch.bfloat16)

@@ -3,6 +3,8 @@
 The state consists of the Shared Base followed by the outer optimizer's vectors. Each chunk of each vector has one
 *leaf*, which holds the chunk's digest, position and length, so that equal bytes in another position give another root.
 A peer that has the leaves can verify every chunk on its own, whoever sent it.
+
+Shapes: N elements of a vector, V vectors of the outer optimizer.
 """
 
 import asyncio

@@ -141,6 +141,7 @@ class FewBitCodec(Codec):
 
     def _codes_at(self, packed_KQ: _Bytes, positions_K: _Bytes) -> _Bytes:
         """Return the code at one given position in each block, without unpacking the others."""
+        # Byte i holds two bits of value i of each quarter of the block, and likewise for third bits and eighths.
         blocks_K = np.arange(positions_K.size)
         quarter = self._block // 4
         quarters_K, bytes_K = np.divmod(positions_K, np.uint8(quarter))

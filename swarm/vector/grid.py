@@ -1,8 +1,11 @@
 """Defines the basic vector types, and cuts a model's flat vector into chunks and fragments.
 
-Every peer of a run uses the same `Grid` for owners, frames, results and hashes, so one number identifies a chunk
-everywhere. A chunk of the default size fits into a second-level cache, yet is large enough to make the cost of a frame
-and its ledger entry negligible.
+A *chunk* is the unit in which the vector is averaged, sent and hashed. Every peer of a run uses the same `Grid`, so one
+number identifies a chunk everywhere. A chunk of the default size fits into a second-level cache, yet is large enough to
+make the overhead of its message negligible. A *fragment* is the set of chunks that one round averages.
+
+A *block* is a run of elements that share a quantisation scale, and a *tile* is a run that a loop handles at once. A
+*state* is the Shared Base together with the outer optimizer's vectors.
 
 Shape suffixes in this package: N elements of a vector (or of the slice at hand), n elements of a chunk or tile, V state
 vectors, K blocks, B elements of a block.
@@ -171,6 +174,7 @@ class Fragments:
         usual_chunks, longer_fragments = divmod(self.whole.chunks, self.count)
         if chunk < longer_fragments * (usual_chunks + 1):
             return divmod(chunk, usual_chunks + 1)
+        # Past the longer fragments, removing one chunk for each of them makes all fragments equally long.
         return divmod(chunk - longer_fragments, usual_chunks)
 
     def chunk_slices(self, fragment: int) -> Iterator[tuple[slice, slice]]:

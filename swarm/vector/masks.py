@@ -2,17 +2,20 @@
 
     y_i = w_i code_i  +  sum over k > i of PRG(K_ik)  -  sum over k < i of PRG(K_ik)  +  PRG(b_i)      modulo 2**16
 
-K_ik is a secret that peers i and k share, from X25519 with keys that live for one attempt. b_i is a secret of peer i
-alone, drawn for one attempt. In the sum over all peers, the pairwise masks cancel, but the self-masks remain until
-every b_i is known. Without self-masks, the parts of a failed attempt would already give its sum. A next attempt without
-one peer would then reveal that peer's update, as the difference of both sums. The scheme is from Bonawitz et al.,
-"Practical Secure Aggregation", 2017, without its secret sharing. Each chunk has its own keys:
+A *part* y_i is peer i's masked update for one chunk, w_i is its weight, and code_i its quantised values. An *attempt*
+is one try at a round. The *pairwise masks* come from K_ik, a secret that peers i and k share, from X25519 with keys
+that live for one attempt. The *self-mask* comes from b_i, a secret of peer i alone, which is drawn for one attempt.
+
+In the sum over all peers, the pairwise masks cancel, but the self-masks remain until every b_i is known. Without
+self-masks, the parts of a failed attempt would already give its sum. A next attempt without one peer would then reveal
+that peer's update, as the difference of both sums. The scheme is from Bonawitz et al., "Practical Secure Aggregation",
+2017, without its secret sharing. Each chunk has its own keys:
 
     key = HKDF-SHA256(secret, salt = group, info = "tapestry/secagg/v1" || purpose || chunk)
     PRG = AES-256-CTR from zero: a key is used for one stream
 
 No mask may hide two different parts, or their difference would be readable. `group` is therefore a digest of the run,
-the round, the roster and the ranges. All functions are pure, and `swarm.reduce.secure` sends the masked parts.
+the round, the roster and the quantiser's ranges. All functions are pure, and `swarm.reduce.secure` sends the parts.
 """
 
 import hashlib

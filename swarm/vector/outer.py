@@ -6,6 +6,10 @@ multiply-add. Constants are computed with the same operations in Python floats, 
 use `pow`, which differs between C libraries. The rules are elementwise, so they can be applied chunk by chunk.
 
 The loops are compiled C if the build had a compiler (`_outer.c`), and numpy otherwise (`fallback/outer.py`).
+
+In the formulas, g is the mean update, which serves as the gradient, and t is the round number. Under a *constant*
+schedule a rule uses its own settings. Under an *adaptive* one, each round's commit record holds an `OuterStep`, which
+`NesterovRule` follows. Shapes: N elements of the slice at hand, V state vectors.
 """
 
 import math

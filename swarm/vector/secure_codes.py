@@ -6,10 +6,10 @@ codes. The second line decodes a sum with the weights w_i, whose total is W:
     code = floor(clip(x, -C, C) / s + u) + L        u is uniform in (0, 1), which makes the rounding unbiased
     sum of w_i x_i = (sum of w_i code_i - W L) s    the sum does not wrap around while W (2**bits - 1) < 2**16
 
-All peers must use the same ranges, so these cannot depend on anyone's private update. A block's range is kappa times
-its root mean square in the last committed mean. The charter sets a floor for that root mean square, and the range
-before the first mean. Ranges are bfloat16, with the same bits on every CPU. The sender keeps the error from clipping
-and rounding in its residual.
+All peers must use the same ranges, so these cannot depend on anyone's private update. A block's range is its root mean
+square in the last round's mean update, times the charter's factor `kappa`. The charter also sets a floor for that root
+mean square, and the range for the first round. Ranges are bfloat16, with the same bits on every CPU. The sender keeps
+the error from clipping and rounding in its residual, and so adds it to a later update.
 
 Shape letters: N elements of a slice, K blocks, B elements of a block.
 """
@@ -89,8 +89,9 @@ class SecureCodes:
     def next_ranges(self, mean_N: Vector, statistics: int = 0, *, kappa: float, floor_rms: float) -> Vector:
         """Return the ranges that follow from the committed mean of one chunk, with the same bits on every CPU.
 
-        The first `statistics` elements are running statistics, whose blocks get a range of at least twice their last
-        move. A few of them may have far to go, and yet would hardly raise their block's root mean square.
+        The first `statistics` elements are running statistics, such as batch norm's. A few of these may need to change
+        a lot, and yet would hardly raise their block's root mean square. Their blocks therefore get a range of at least
+        twice the largest of their values in this mean.
         """
         # Only operations that IEEE 754 rounds correctly are used, in a fixed order: + * / and square roots.
         mean_squares_K = np.empty(self.blocks(mean_N.size), np.float64)

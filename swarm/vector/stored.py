@@ -1,7 +1,13 @@
 """Typed vectors on top of a chunk store: `StoredVector` for the state, and `Int8Chunks` for residuals.
 
-Each wraps one `Version` and follows its rules of ownership (`chunk_store.py`). Whoever creates or pins a vector must
-release it, and the views that it hands out are valid only until then.
+A `Grid` cuts a vector into chunks of equal length, except for a shorter last one. A `ChunkStore` keeps each chunk in a
+*slot*, a block of memory or of a file. A `Version` maps one vector's chunks to slots, and shares those with other
+versions until it writes to them (`chunk_store.py`). To *pin* a vector is to take such a copy-on-write snapshot.
+
+Each class here wraps one `Version`. Whoever creates or pins a vector must release it, and the views that it hands out
+are valid only until then.
+
+Shapes: N elements of a whole vector, n of a chunk.
 """
 
 from collections.abc import Iterable
@@ -168,6 +174,7 @@ class Int8Chunks:
         If the disk refuses, the error is dropped instead of failing, because other peers are waiting for the bytes.
         """
         try:
+            # Some codecs can encode the values and quantise their error to int8 in a single pass.
             if isinstance(codec, BlockCodec) and codec.encodes_twice:
                 with self._version.writing(chunk, self._chunk_bytes(chunk)) as error_out:
                     return codec.encode_twice(values_n, factor, error_out)
@@ -200,7 +207,7 @@ class Int8Chunks:
     def get(self, chunk: int) -> Vector:
         """Return a chunk's values as a new array."""
         values_n = np.empty(self.grid.length(chunk), np.float32)
-        INT8_CODEC.decode_into(self.codes(chunk), values_n, is_checked=True)
+        INT8_CODEC.decode_into(self.codes(chunk), values_n, is_checked=True)  # stored codes are known to be valid
         return values_n
 
     def codes(self, chunk: int) -> Buffer:

@@ -140,7 +140,7 @@ async def compute(size_bytes: int, work: Callable[[*Arguments], T], *arguments: 
 
 
 async def in_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-    """Call `work` in a thread. Even a cancelled caller waits for it, so the caller's pins outlast the thread's work."""
+    """Call `work` in a thread. Even a cancelled caller waits for it, so the caller's buffers outlast the work."""
     job = Job(partial(work, *arguments))
     try:
         return await job

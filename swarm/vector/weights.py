@@ -1,11 +1,13 @@
 """Computes the integer weight of each peer's update in a round, such that no member's share exceeds the charter's cap.
 
-A peer's *claim* is the number of its tokens, or 1 if the charter weights uniformly. Even then, several peers of one
-member share that member's cap. All arithmetic is exact, so every peer derives the same weights from the same roster.
+A *member* is a person or organisation, which may run several peers. A peer's *claim* is the weight that it would have
+without the cap: the number of its tokens, or 1 if the charter weights uniformly. In both cases, all peers of one member
+count against that member's cap. All arithmetic is exact, so every peer derives the same weights from the same roster.
 
 The cap is applied by water-filling, which finds the *level* L = cap * sum(min(total, L)) over the members' total
 claims. Members above the level are lowered to it, and the others keep their claims. Lowering a heavy member also lowers
-the sum, and with it the cap. The level already allows for that, so nothing is renormalised afterwards.
+the sum, and with it the cap. The level already allows for that, so nothing is renormalised afterwards. For example,
+the totals 10, 2 and 1 with a cap of 1/2 have the level 3, and become 3, 2 and 1.
 
 The weights preserve the order of the members' totals, and the order of the peers within a member. Equal claims of one
 member get equal weights.
@@ -96,7 +98,8 @@ def _find_level(totals: Mapping[str, int], cap: Fraction) -> Fraction:
     uncapped_total = Fraction(sum(totals.values()))
     level = uncapped_total
     for capped_count, total in enumerate(sorted(totals.values(), reverse=True)):
-        # The divisor is never zero: as members * cap >= 1, a member above the level leaves room for one more cap.
+        # With k members at the level, L = cap * (k * L + uncapped_total), which is solved for L here. The divisor is
+        # never zero: as members * cap >= 1, a member above the level leaves room for one more cap.
         level = cap * uncapped_total / (1 - capped_count * cap)
         if total <= level:
             break

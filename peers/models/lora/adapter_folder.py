@@ -1,6 +1,8 @@
 """Converts between an adapter run's base, a model of `transformers`, and a folder that peft loads.
 
-The folder needs no frozen weights, because the adapter's names and shapes follow from the charter.
+An *adapter run* trains only the LoRA matrices, or *factors*, of a frozen model. Its *base* is the flat vector of those
+factors. The folder needs no frozen weights, because the adapter's names and shapes follow from the charter. They are
+found with a *hollow* model, whose own weights take no memory.
 """
 
 import json

@@ -1,5 +1,8 @@
 """Loads the frozen weights of an adapter run, and puts them on a device in 16 bits or NF4.
 
+An *adapter run* trains only LoRA matrices, on top of a model that stays frozen. NF4 is bitsandbytes' 4-bit format. The
+weights are first memory-mapped, so that they are read from their files only as they are used:
+
     model = map_adapted(folder, adapter)    # the weights are still the files' pages
     place(model, "cuda", "nf4")             # piece by piece
 

@@ -1,7 +1,8 @@
 """Layers whose frozen weights are stored in 16 bits or NF4, and that compute in float32 or in autocast's type.
 
-A layer converts its weights for each product, in the forward and again in the backward pass. Autograd keeps only the
-stored weights. Between the layers everything is as in a float32 model.
+NF4 is bitsandbytes' 4-bit format (`nf4.py`). A layer converts its weights for each matrix product, in the forward and
+again in the backward pass. Autograd keeps only the stored weights. Between the layers everything is as in a float32
+model.
 
 Shapes: a matrix has O rows of I weights.
 """

@@ -1,5 +1,9 @@
 """Decides where peers, bootstrap nodes and commands look for the frozen weights, and in which order.
 
+A run that trains a LoRA adapter keeps an open model's weights frozen. The charter names them only by a digest of their
+*list of contents*, which gives each file's name, size and digest. `STATE` is a peer's state folder, and *the hub* is
+Hugging Face. A *fault* is a sentence on why a source did not give a file.
+
     a peer              STATE/frozen, --adopt, the Hugging Face cache; then the hub and (its node) other peers in turn
     a bootstrap node    --adopt, STATE/frozen, the folder that `tapestry found` noted, the Hugging Face cache
     a command           STATE/frozen, the Hugging Face cache, its own cache, this machine's peer, the hub, other peers
@@ -268,7 +272,7 @@ class FrozenSearch:
                 _refuse_adopted(from_folder(self._adopted, self._check_counter(self._adopted), folder), self._model)
             if self._needs_frozen:
                 fill(folder, self._sources(), self._warn)
-                self._from_node(folder)  # on its turn, the node tells the trainer
+                self._from_node(folder)  # the node tells the trainer that the weights are here, but only on its turn
         except _EndedError:
             pass
         except Exception as error:  # noqa: BLE001 - the supervisor raises it, or its node would wait forever
@@ -311,7 +315,10 @@ class FrozenSearch:
         return [f"frozen weights: {fault}: {remedy}" for fault in faults if not fault.endswith(MISSING)]
 
     def _from_node(self, folder: CorpusFolder) -> list[str]:
-        """Leave the folder to the node for one turn. The node reports the faults of peers itself."""
+        """Give the node a turn to fetch the weights from peers, by creating a marker file, and wait until it is over.
+
+        No faults are returned, because the node reports those of peers itself.
+        """
         self._stop_if_ended()
         turn_marker = self._state / frozen.SEARCHED_NAME
         replace_file(turn_marker, [])

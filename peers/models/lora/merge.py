@@ -1,7 +1,8 @@
 """Merges an adapter into its frozen weights, from file to file, so that the model is never in memory as a whole.
 
-Each adapted tensor is summed in float32 and rounded once. All other tensors keep their bits. `transformers` renames,
-splits and fuses tensors between files and modules, so its own rules say which tensors of the files make up a layer.
+`base_N` is the run's flat vector of LoRA matrices, and a *delta* is what they add to one frozen tensor. Each adapted
+tensor is summed in float32 and rounded once. All other tensors keep their bits. `transformers` renames, splits and
+fuses tensors between files and modules, so its own rules say which tensors of the files make up a layer.
 """
 
 import json

@@ -5,8 +5,8 @@
 Squaring puts the codes closer together near zero. A block never crosses a row, so a rare token's moments are never
 scaled by those of a frequent token.
 
-AdamW's moments m and v are stored as `root` = sqrt(v) and `ratio` = m / (root + 1e-8). The ratio is roughly the step in
-learning rates. It has a similar size for all elements, and no rounding of the root can make a step huge.
+AdamW's moments m and v are stored as `root` = sqrt(v) and `ratio` = m / (root + 1e-8). The ratio is roughly the step
+divided by the learning rate. It has a similar size for all elements, and no rounding of the root can make a step huge.
 
 Shapes: B blocks of K values.
 """
@@ -58,9 +58,13 @@ class Moment(NamedTuple):
         return values_BK.mul_(self.scales_B1)
 
     def write(self, values_BK: Tensor, noise_BK: Tensor) -> None:
-        """Round float32 values stochastically into the blocks. If memory runs out, nothing is written."""
+        """Round float32 values stochastically into the blocks. If memory runs out, nothing is written.
+
+        `noise_BK` holds the random integers for the rounding, from `rounding.Noise`.
+        """
         max_code = torch.iinfo(self.codes_BK.dtype).max
         is_signed = self.codes_BK.is_signed()
+        # The scale maps a block's largest magnitude to `max_code`, and then |code| = sqrt(|value| / scale).
         magnitudes_BK = values_BK.abs()
         scales_B1 = magnitudes_BK.amax(1, keepdim=True).div_(max_code**2)
         codes_BK = round_to_integers(magnitudes_BK.div_(scales_B1.clamp(min=_MIN_SCALE)).sqrt_(), noise_BK)
@@ -68,7 +72,8 @@ class Moment(NamedTuple):
         if is_signed:
             codes_BK.clamp_(0, max_code).copysign_(values_BK)
         else:
-            codes_BK.clamp_(1, max_code)  # a root of zero would make the next step as large as a first one
+            # A root that was rounded to zero would erase v's history, and so make the next step too large.
+            codes_BK.clamp_(1, max_code)
         self.codes_BK.copy_(codes_BK)
         self.scales_B1.copy_(scales_B1)
 

@@ -1,7 +1,8 @@
 """Muon for corrected bfloat16 weights, with an 8-bit momentum.
 
-The algorithm is in `peers.training.muon`, and this module supplies the storage. Only the stack that is being
-orthogonalised exists in float32.
+*Corrected* weights are bfloat16 values (`rounded`) with one more byte of precision (`correction`). The algorithm is in
+`peers.training.muon`, and this module supplies the storage. Only the stack of matrices that is being orthogonalised
+exists in float32.
 
 Shapes: S matrices of R rows and C columns, R <= C; B blocks of K values (moments.py).
 """

@@ -1,7 +1,8 @@
 """The inner optimizer of a lean model: the lean AdamW and Muon for matrices, and torch's AdamW for vectors.
 
-The lean AdamW has the arithmetic of `torch.optim.AdamW`, for corrected bfloat16 weights with 8-bit moments. `step_down`
-takes a running trainer's weights and optimizer state to this form, although its device may be full.
+A *lean* model stores its matrices as *corrected* weights, which are bfloat16 values with one more byte of precision in
+a second tensor. The lean AdamW has the arithmetic of `torch.optim.AdamW` for such weights, and keeps its moments in 8
+bits. `step_down` takes a running trainer's weights and optimizer state to this form, although its device may be full.
 
 Shapes: B blocks of K values (moments.py).
 """
@@ -171,7 +172,8 @@ def step_down(
         make_inner: Builds the lean model's optimizer.
 
     Returns:
-        That optimizer. It has the rates of `inner`, and its very `state` and `param_groups`, which others may hold.
+        That optimizer. It has the rates of `inner`, and the same `state` and `param_groups` objects, because other code
+        may hold references to them.
     """
     model.zero_grad(set_to_none=True)
     noise = Noise("cpu")

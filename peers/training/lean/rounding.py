@@ -1,7 +1,7 @@
 """Stochastic rounding, which goes up or down with the chances that make it right on average (arXiv 2502.20566).
 
-Rounding to nearest would drop every change below half a unit, such as weight decay at a low rate, or the slow change of
-a second moment. A value that fits exactly is never changed.
+Rounding to nearest would drop every change below half a unit in the last place, such as weight decay at a low rate, or
+the slow change of a second moment. A value that fits exactly is never changed.
 
 The random numbers are a window of one table, which is quicker than a generator. The window depends only on a seed, so
 all ranks round alike, and torch's own generator is left alone.
@@ -45,7 +45,10 @@ class Noise:
 
 
 def round_to_integers(values: Tensor, noise: Tensor) -> Tensor:
-    """Round float32 values below 256 in place. Below that bound, the sum cannot round the noise up to 1."""
+    """Round float32 values stochastically to integers, in place.
+
+    They must be below 256. For a larger value, float32 could round the added fraction up to a whole 1.
+    """
     return values.add_(noise, alpha=2.0**-16).floor_()
 
 

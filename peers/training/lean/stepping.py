@@ -1,9 +1,11 @@
 """The work on gradients and corrected weights that the lean AdamW and the lean Muon share.
 
-Tensors are cut into pieces of bounded size. Pieces on the compute device are worked on in place. Others are uploaded
-one piece ahead, and downloaded while the next one is computed.
+In the *lean* memory mode, a matrix has bfloat16 gradients and *corrected* weights, which are bfloat16 values with one
+more byte of precision in a second tensor. The arithmetic is done in float32, so tensors are cut into pieces of bounded
+size. Pieces on the compute device are worked on in place. Others are uploaded one piece ahead, and downloaded while the
+next one is computed.
 
-Shapes: B blocks of K values (moments.py).
+Shapes: B blocks of K values. A block's optimizer state shares one quantisation scale (moments.py).
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -26,8 +28,12 @@ MAX_ELEMENTS = 2**23
 SCRATCH_BYTES = 48
 """The memory for each element of a piece: its float32 copies, the noise, and the pieces in transit."""
 _SHARE_OF_MEMORY = 1 / 16
+"""The share of an accelerator's memory that the work on one piece may take."""
 _STAGED_BYTES = 4
-"""The pinned memory requested for each element. It is rounded up to 8 for the largest piece, which needs 7."""
+"""The pinned bytes requested for each element. `DeviceCopier` rounds that up, to 8 for the largest piece.
+
+An element needs 7: two for its gradient, three for its weight, and two for AdamW's moments.
+"""
 PLAIN_TERMS = 64
 """The number of micro-batches whose bfloat16 gradients are summed without stochastic rounding."""
 

@@ -1,4 +1,8 @@
-"""Turns a model's matrices into bfloat16 weights with a correction byte (swarm.vector.corrected)."""
+"""Converts a model to the lean memory mode, and lets it compute in that form.
+
+A lean model's matrices are *corrected*: bfloat16 values with one more byte of precision in a second tensor
+(`swarm.vector.corrected`). Its vectors stay float32. To *widen* a matrix is to make a temporary float32 copy of it.
+"""
 
 from collections.abc import Iterator
 from types import MethodType
@@ -96,8 +100,8 @@ def make_lean(model: nn.Module, device_kind: str) -> None:
     """Convert a model in place, one tensor at a time, and move it. If memory runs out, it may be called again.
 
     Args:
-        model: A float32, lean or `weightless` model. The weights of a weightless one become zeros, in new parameters.
-            All other parameters stay the same objects. Gradients are dropped.
+        model: A float32 or lean model, or one built under `weightless`, whose parameters are on the meta device. Meta
+            parameters are replaced by new ones of zeros, and all others stay the same objects. Gradients are dropped.
     """
     model.zero_grad(set_to_none=True)
     owners: dict[Tensor, list[tuple[nn.Module, str]]] = {}

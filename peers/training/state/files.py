@@ -14,13 +14,13 @@ STATE_FILE = "inner-optimizer.safetensors"
 SHARDS_FOLDER = "inner-optimizer"
 """The folder with the states of ranks that each had a part of the model."""
 LEAN_SUFFIX = "+lean"
-"""The end of a lean state's digest, so that a release without that form starts afresh instead of failing on it."""
+"""Appended to `made_with` for an 8-bit lean state, so that a release without that form starts afresh."""
 _MAX_TIME_SHARE = 0.02
 _RETRY_AFTER_S = 600.0
 _FIRST_PAUSE_SHARE = 0.1
-"""A trainer's first save waits for this share of the pause, since the state of a few steps is not worth its bytes."""
+"""A trainer's first save waits for this share of `pause_s`, since the state of a few steps is not worth its bytes."""
 MIN_FREE = 2.0
-"""The free disk space that a save requires, as a multiple of the state's size, because votes and results come first."""
+"""The free disk space that a save requires, as a multiple of the state's size. The node's own files need the rest."""
 
 
 class StateMetadata(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,7 +5,9 @@
     bitsandbytes    state1, state2; in 8 bits with absmax, qmap
     lean            ratio, root (peers.training.lean.moments)       momentum
 
-Conversions are computed on the CPU, so they take none of a device's memory.
+The table lists the keys of each form's moments. *Lean* is our own 8-bit form, whose moments each have the two keys
+`NAME_codes` and `NAME_scales`. In bitsandbytes' 8-bit form, `qmap1` and `qmap2` are the tables of levels, so the key
+`qmap1` identifies it. Conversions are computed on the CPU, so they take none of a device's memory.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Reads and writes the safetensors file with the inner optimizer's whole state, piece by piece.
 
-This module also defines `StateKeeper`, because both of its kinds, for whole and for sharded models, can resume from
-such a file.
+The state is *whole* if one process has all of it, and *sharded* if FSDP divides it among several processes (ranks).
+This module also defines `StateKeeper`, the base class for both cases, because both can resume from such a file.
 """
 
 import json
@@ -55,7 +55,7 @@ def encode_state(tensors: dict[str, Tensor], metadata: StateMetadata) -> Iterato
 def load_whole(
     path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, digests: Collection[str]
 ) -> int:
-    """Fill an optimizer's allocated states from a file of any mode, and return the last round that it has seen.
+    """Fill an optimizer's allocated states from a file of any memory mode, and return the round that saved it.
 
     Args:
         digests: The values of `setup_digest` whose states may be used.

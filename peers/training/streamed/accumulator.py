@@ -1,8 +1,11 @@
 """Computes the gradient of one batch in streamed mode, in as few passages as fit.
 
-A passage takes several micro-batches through the model together (`passage.py`), and must keep every layer's inputs for
-the backward pass. When memory runs out, the micro-batch is halved first. Then the device's budget for those inputs is
-halved: they go to host memory as far as its budget allows, and beyond that the batch takes more passages.
+In streamed mode, the model stays in host memory, and its *parts* (the embedding, each layer, and the head) visit the
+device in turn. A *passage* takes several micro-batches through all parts together (`passage.py`), and must keep every
+layer's inputs for the backward pass.
+
+When memory runs out, the micro-batch is halved first. Then the device's budget for those inputs is halved. Inputs that
+exceed it go to host memory as far as the host's budget allows, and beyond that the batch takes more passages.
 
 Shapes: B sequences of L tokens each, plus the token to predict.
 """
@@ -43,7 +46,7 @@ class FetchHooks:
         self._is_enabled = True
         self._is_in_call = False
         self._call_stack = ExitStack()
-        """Holds the device copy of `rest` during a call of the model."""
+        """Holds the device copy of `parts.rest`, such as the final norm, during a call of the model."""
         self._part_stack = ExitStack()
         """Holds the device copy of the part that is running."""
         self._prefetched: dict[int, Upload] = {}
@@ -52,7 +55,8 @@ class FetchHooks:
         fetches = {module: partial(self._fetch, index) for index, module in enumerate(modules)}
         pre_hooks = {model: self._begin_call} | fetches
         self._hooks = [module.register_forward_pre_hook(hook, prepend=True) for module, hook in pre_hooks.items()]
-        # The head stays until the end of the call, since a loss in pieces reads it in an earlier hook.
+        # The head stays on the device until the call ends, because a loss that is computed in pieces reads its weights
+        # in an earlier forward hook.
         self._hooks.append(model.register_forward_hook(self._end_call, always_call=True))
 
     @contextmanager
@@ -174,8 +178,8 @@ class StreamedAccumulator(Accumulator):
             raise
         set_compute_device(model, device.kind)
 
-        # A part takes four times its size: weights, a gradient, and that gradient's float32 sum. Beside a layer there
-        # are also the next one and two gradients on their way.
+        # On the device, a part takes four times its bf16 weights: one for those, one for a gradient, and two
+        # for that gradient's float32 sum. A layer takes three more, for the next layer and two gradients in transit.
         part_bytes = max(4 * parts.embedding.size_bytes, 4 * parts.head.size_bytes, 7 * parts.layer_bytes)
         spare_bytes = (device.free_bytes or device.memory_bytes) - part_bytes - 4 * parts.rest.size_bytes
         self._max_budget_bytes = max(0, int(_INPUTS_SHARE * spare_bytes))

@@ -1,9 +1,11 @@
 """Divides a causal LM of `transformers` into parts that visit the device one after the other.
 
-A part's parameters stay in host memory. While it computes, its modules hold copies on the device in their place.
+This serves the streamed memory mode. A part's parameters stay in host memory. While it computes, its modules hold
+copies on the device in their place.
 
-The model's own `forward` runs with stand-ins for its layers, and a layer runs without the model. So masks, positions,
-scales and losses remain the job of `transformers`, and no code here knows an architecture.
+The model's own `forward` runs with *stand-ins*, functions that temporarily replace its layers' `forward`, and a layer
+runs without the model. So masks, positions, scales and losses remain the job of `transformers`, and no code here knows
+an architecture. A *router* is the part of a mixture-of-experts layer that chooses experts. The loss may use its logits.
 
 Shapes: b sequences of L tokens, D hidden values.
 """
@@ -77,7 +79,7 @@ class Parts:
     layers: list[Part]
     head: Part
     rest: Part
-    """Norms and the like, which stay on the device for a whole passage."""
+    """All other parameters, such as the final norm. They stay on the device while the parts above take turns."""
 
     @property
     def layer_bytes(self) -> int:

@@ -1,5 +1,8 @@
 """Takes several micro-batches through a model together, so that each layer visits the device only twice for all.
 
+This is the core of the streamed memory mode, in which the model stays in host memory. One such trip is a *passage*. A
+*stand-in* is a function that temporarily replaces a module's `forward`. A passage has five stages:
+
     1. embedding   the model's `forward` up to its layers, whose stand-ins note their arguments
     2. layers      one after the other, without gradients; each keeps its inputs
     3. head        the model's `forward` again, with the last layer's output put in; the loss and its gradient
@@ -126,6 +129,7 @@ class Passage:
 
     parts: Parts
     chain: Chain
+    """The form of each layer's output, which the stand-ins imitate."""
     copies: DeviceCopier
     gradients: Gradients
     loss_of: Callable[[Tensor], Tensor]

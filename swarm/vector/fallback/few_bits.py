@@ -1,9 +1,10 @@
 """The loops of the codecs `int2` and `int3` in numpy, for machines without a compiler and as a reference in tests.
 
-`swarm/vector/few_bits.py` describes the format. The results must match those of `_few_bits.c` bit for bit, so even the
-order of additions is the same.
+`swarm/vector/few_bits.py` describes the format. A block's largest value, its *top*, is stored separately, and every
+other value becomes a multiple of the block's scale. The results must match those of `_few_bits.c` bit for bit, so even
+the order of additions is the same.
 
-Shapes: N values, K blocks, B elements of a block, Q bytes of a block's codes, L lanes of the compiled loops.
+Shapes: N values, K blocks, B elements of a block, Q bytes of a block's codes, L SIMD lanes of the compiled loops.
 """
 
 from dataclasses import dataclass

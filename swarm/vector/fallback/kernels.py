@@ -4,6 +4,9 @@ The functions have the same names and arguments as those of `_kernels.c`, and wo
 mix both libraries for speed. Torch reduces rows five times as fast as numpy, and broadcasts a scale over a block twice
 as fast. Numpy has cheaper calls, and accepts the read-only bytes that torch refuses.
 
+In the arguments, `block` is the number of elements that share a scale, `bits_K` holds the scales as the bits of
+bfloat16, `limit` is the largest magnitude of a code, and `lost_N` receives the quantisation error.
+
 Shapes: N values, K blocks, B elements of a block, n elements of a tile, R blocks of a tile.
 """
 
@@ -53,7 +56,7 @@ def _find_scales(values_N: Vector, block: int, bits_K: ScaleBits, limit: int) ->
         absmax_K[-1] = float(values[-short_elements:].abs().max())
 
     scales_K = absmax_K / np.float32(limit)
-    rounded_K = ((scales_K.view(np.int32) + 0x8000) >> 16).astype(np.int16)
+    rounded_K = ((scales_K.view(np.int32) + 0x8000) >> 16).astype(np.int16)  # rounds to bfloat16, with ties going up
     # The maximum of two zeros may be a negative zero. As a signed integer, that is below this limit too.
     rounded_K[rounded_K < MIN_SCALE_BITS] = 0
     np.copyto(bits_K, rounded_K.view(np.uint16))
