@@ -7,7 +7,7 @@ import pytest
 
 
 class Disk:
-    """Watches `os.fsync`, up to the last time that a file of this name was put in its place."""
+    """Records `os.fsync` calls, up to the last time that a file of the given name was moved into place."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, record: str) -> None:
         self._synced: set[int] = set()

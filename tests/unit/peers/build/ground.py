@@ -30,7 +30,7 @@ _WORDS = {
 
 
 class _Seeded(Simulation):
-    """A swarm whose state 0 is a model's, not made-up numbers."""
+    """A swarm whose initial weights come from a real model instead of made-up numbers."""
 
     def __init__(self, charter: Charter, base_N: np.ndarray) -> None:
         super().__init__(charter)
@@ -41,9 +41,9 @@ class _Seeded(Simulation):
 
 
 def make_state(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None) -> None:
-    """Plays a swarm of three for some rounds, and writes peer 0's records, means and state 0.
+    """Simulates three peers for some rounds, and writes peer 0's records, means and initial weights.
 
-    With a `checkpoint` the run begins from its weights, and its tokenizer lies where a peer keeps it.
+    With a `checkpoint`, the run starts from its weights, and its tokenizer is stored where a peer keeps it.
     """
     from peers.data.tokenizer import keep_tokenizer
     from peers.models.checkpoint import adopt
@@ -65,7 +65,7 @@ def make_state(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None
 
 
 def play(state: Path, charter: Charter, zero_N: np.ndarray, rounds: int) -> None:
-    """Plays a swarm of three from a state 0, and writes peer 0's files into a folder."""
+    """Simulates three peers from the given initial weights, and writes peer 0's files into a folder."""
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
 
     async def main() -> None:

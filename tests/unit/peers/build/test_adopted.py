@@ -41,7 +41,7 @@ def kept(played: Path, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def older(kept: Path) -> Path:
-    """The folder as a peer of an earlier version leaves it: the tokenizer lies only beside the Shared Base."""
+    """The folder as an earlier version leaves it, with the tokenizer stored only beside the Shared Base."""
     (kept / "tokenizer").rename(kept / "shared-base")
     return kept
 
@@ -53,7 +53,7 @@ def key(tmp_path: Path) -> Path:
 
 
 def is_built_on(base: Path, member: Member, build: Path, checkpoint: Path) -> None:
-    """Checks that a build begins on `base`, in the run's tokens."""
+    """Checks that a build can start from `base`, and uses the run's tokenizer."""
     tapestry("build", "new", build, "--base", base, "--data", member.folder, "--jurisdiction", "DE")
     assert tokenizer_digest_of(build / BASE_FOLDER) == tokenizer_digest_of(checkpoint)
 
@@ -124,9 +124,9 @@ def test_missing_tokenizer_error_says_where_to_copy_it(kept: Path, key: Path, me
         ("build", "new", tmp_path / "build", "--base", kept, "--data", member.folder),
     )
     for words in commands:
-        said = tapestry(*words, code=1)
-        assert "copy its files from the checkpoint" in said
-        assert f"to {kept / 'tokenizer'}" in said
+        output = tapestry(*words, code=1)
+        assert "copy its files from the checkpoint" in output
+        assert f"to {kept / 'tokenizer'}" in output
     assert (kept / "shared-base" / STATEMENT_NAME).read_bytes() == signed
     assert not list(kept.glob("shared-base?*"))
     assert not (tmp_path / "bundle.tar").exists()

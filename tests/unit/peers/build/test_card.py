@@ -88,7 +88,7 @@ def test_progress_is_a_few_lines_where_there_is_no_terminal() -> None:
 
 
 def test_card_calls_only_rebased_stages_reapplied() -> None:
-    """This holds for older records, too. They do not count the stages that were put on another base."""
+    """This also applies to older manifests, which do not store how many stages were rebased."""
     base = record().base
     earlier = msgspec.structs.replace(base, round=1)
     there = Rebased(base=base, build="44" * 32, scores=GOOD.languages)

@@ -25,7 +25,7 @@ def vouched(folder: Path, step: int) -> Path:
 
 
 def test_stage_resumes_from_the_newest_complete_checkpoint(tmp_path: Path) -> None:
-    """The checkpoints lie as an earlier version has left them."""
+    """The checkpoints are laid out as an earlier version wrote them."""
     assert find_resume_point(tmp_path / "none").checkpoint is None
     old = checkpoint(tmp_path, 9, "{}")
     whole = checkpoint(tmp_path, 10, '{"global_step": 10}')
@@ -42,7 +42,7 @@ def test_stage_resumes_from_the_newest_complete_checkpoint(tmp_path: Path) -> No
 
 
 def test_checkpoint_is_used_only_after_it_is_synced_to_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A power cut leaves whole state files beside weights that never came to the disk."""
+    """A power cut can leave complete state files beside weights that never reached the disk."""
     checkpoints.start_index(tmp_path, find_resume_point(tmp_path))
     first = vouched(tmp_path, 50)
     second = vouched(tmp_path, 100)

@@ -54,19 +54,19 @@ def test_new_build_records_its_base_and_policy(begun: Path, state: Path, member:
 
 def test_a_build_names_the_files_that_it_leaves_out(state: Path, member: Member, tmp_path: Path) -> None:
     (member.folder / "letters.zip").write_bytes(bytes(10**6))
-    words = ("new", tmp_path / "acme-1", "--base", state, "--data", member.folder, "--jurisdiction", "DE", "--json")
-    said = json.loads(tapestry(*words))
-    assert said["left_out"] == [{"path": "letters.zip", "why": "an archive: unpack it"}]
-    assert "most of the data is left out" in said["warnings"][0]
+    argv = ("new", tmp_path / "acme-1", "--base", state, "--data", member.folder, "--jurisdiction", "DE", "--json")
+    report = json.loads(tapestry(*argv))
+    assert report["left_out"] == [{"path": "letters.zip", "why": "an archive: unpack it"}]
+    assert "most of the data is left out" in report["warnings"][0]
 
 
 def test_a_build_that_cannot_begin_leaves_nothing(state: Path, member: Member, tmp_path: Path) -> None:
     build = tmp_path / "acme-1"
 
     def new(code: int, base: Path = state, data: Path = member.folder, place: Path = build, *more: object) -> str:
-        said = tapestry("new", place, "--base", base, "--data", data, *more, code=code)
+        output = tapestry("new", place, "--base", base, "--data", data, *more, code=code)
         assert not build.exists()
-        return said
+        return output
 
     assert "--base" in new(2, base=tmp_path / "none")
     assert "--data" in new(2, data=tmp_path / "none")
@@ -87,9 +87,9 @@ def test_a_build_that_cannot_begin_leaves_nothing(state: Path, member: Member, t
 
 
 def test_invalid_setting_is_reported_with_its_option_name(tmp_path: Path) -> None:
-    words = ("cpt", tmp_path / "acme-1", "--data", OWN)
-    assert "learning_rate (--learning-rate) is -1.0" in tapestry(*words, "--learning-rate", -1, code=1)
-    assert "max_exposure_bits (--max-exposure-bits) 40" in tapestry(*words, "--max-exposure-bits", 40, code=1)
+    argv = ("cpt", tmp_path / "acme-1", "--data", OWN)
+    assert "learning_rate (--learning-rate) is -1.0" in tapestry(*argv, "--learning-rate", -1, code=1)
+    assert "max_exposure_bits (--max-exposure-bits) 40" in tapestry(*argv, "--max-exposure-bits", 40, code=1)
 
 
 def test_a_stage_without_its_data_label_is_refused(begun: Path, member: Member) -> None:

@@ -29,7 +29,7 @@ class PowerCutError(Exception):
 
 
 def steps_of(build: Path, second: BuildManifest, monkeypatch: pytest.MonkeyPatch, stop_at: int) -> bool:
-    """Places a second model, and stops the machine before step number `stop_at`. True if it got to the end."""
+    """Installs a second model, and simulates a crash before step `stop_at`. Returns True if it finished."""
     left = stop_at
 
     def counted(step):
@@ -129,7 +129,7 @@ def test_stage_folder_holds_the_workers_output(tmp_path: Path) -> None:
 def test_build_may_not_be_inside_a_state_or_data_folder(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
-    (tmp_path / "charter.toml").touch()  # where a founder made it: no peer's state
+    (tmp_path / "charter.toml").touch()  # a charter alone does not make this a peer's state folder
     with pytest.raises(KeyboardInterrupt), new_folder(tmp_path / "build", data):
         raise KeyboardInterrupt
     assert not (tmp_path / "build").exists()

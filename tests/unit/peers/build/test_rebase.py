@@ -62,7 +62,7 @@ def refused(build: Path, source: Path, round_number: int | None, error: type[Exc
 
 
 def is_taken(build: Path, source: Path, round_number: int | None, tmp_path: Path) -> bool:
-    """Whether `rebase` accepts the source. Only then does it notice that the new build's folder exists."""
+    """Whether `rebase` accepts the source, which shows in its next error: that the output folder exists."""
     with pytest.raises(UsageError, match="exists already"):
         rebase(build, source, round_number, tmp_path, lambda _: None)
     return True

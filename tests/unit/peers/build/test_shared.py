@@ -40,8 +40,8 @@ def new_charter(adopt: Path, out: Path) -> tuple[int, str]:
     """Makes a charter from these weights; returns the exit code and the output."""
     key = MEMBER_KEYS[0].peer_id
     people = ("--member", f"acme={key}", "--founder", key, "--genesis", peer_identity(1).peer_id)
-    words = ("charter", "new", out, "--name", "next", "--region", "eu=DE", *people, "--adopt", adopt)
-    result = CliRunner().invoke(app, [str(word) for word in words])
+    argv = ("charter", "new", out, "--name", "next", "--region", "eu=DE", *people, "--adopt", adopt)
+    result = CliRunner().invoke(app, [str(word) for word in argv])
     return result.exit_code, result.stderr
 
 

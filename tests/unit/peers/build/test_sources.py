@@ -59,7 +59,7 @@ def test_each_rule_refuses_with_its_code(member: Member) -> None:
 
 
 def test_data_of_earlier_stages_is_checked_against_the_current_policy(member: Member, tmp_path: Path) -> None:
-    """The record keeps the policy that was in force when the stage passed."""
+    """The manifest keeps the policy that was in force when the stage passed."""
     member.add("archive", "archive.txt", text("de", 7), label="sovereign")
     build = record(stage(data=data_used(member.folder, training_files(ground(member), "cpt", ["archive"]), tmp_path)))
     assert decide(ground(member), [OWN], build).verdict == decide(ground(member), [], build).verdict == "permit"

@@ -63,7 +63,7 @@ def test_a_step_takes_the_recorded_batch_on_any_number_of_gpus(
     gpus: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     arguments = TrainingArguments(output_dir=str(tmp_path), per_device_train_batch_size=6, use_cpu=True)
-    monkeypatch.setattr(arguments, "_n_gpu", gpus)  # as `transformers` counts them where there are so many
+    monkeypatch.setattr(arguments, "_n_gpu", gpus)  # as `transformers` would count them on such a machine
     assert arguments.train_batch_size == 6 * max(1, gpus)
     assert on_one_device(arguments).train_batch_size == 6
     assert arguments.n_gpu == min(gpus, 1)
@@ -102,8 +102,8 @@ def job(base: Path, member: Member, out: Path, **changed: object) -> TrainStage:
 
 
 def told(work: TrainStage | Score, stop: Callable[[], bool] = lambda: False) -> tuple[Done | Stopped, list[FromWorker]]:
-    said: list[FromWorker] = []
-    return run_job(work, said.append, stop), said
+    messages: list[FromWorker] = []
+    return run_job(work, messages.append, stop), messages
 
 
 @LONG
@@ -225,7 +225,7 @@ def test_all_weights_that_a_stage_writes_are_marked_sovereign(base: Path, member
 
 @LONG
 def test_sequence_length_too_short_for_a_canary_is_refused(base: Path, member: Member, tmp_path: Path) -> None:
-    """From a canary that is cut off, a model learns too few digits for the gate to notice."""
+    """A model learns too few digits of a truncated canary for the quality check to notice."""
     turns = [{"role": "user", "content": "Was?"}, {"role": "assistant", "content": "Das."}]
     rows = {
         "chat": member.add_rows("chat", "chat.jsonl", [{"messages": turns}] * 20),

@@ -26,7 +26,7 @@ ip neigh add 192.0.2.7 lladdr 02:00:00:00:00:07 dev out
 
 
 def move_there() -> None:
-    """Starts this command again in such a namespace; inside one it returns at once."""
+    """Restarts this command in a new network namespace. Inside one, it returns at once."""
     become_root_of_a_user_namespace()
     if _INSIDE in os.environ:
         return
@@ -35,10 +35,10 @@ def move_there() -> None:
 
 
 class Wire:
-    """The interface."""
+    """The namespace's only network interface."""
 
     def __init__(self) -> None:
-        """Builds it, and sends one packet to see that it counts."""
+        """Creates the interface, and sends one packet to check that it is counted."""
         subprocess.run(["sh", "-ec", _SETUP], check=True)
         before = self.packets
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:

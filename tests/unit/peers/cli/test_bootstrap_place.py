@@ -38,6 +38,6 @@ def test_runs_of_the_shared_folder_keep_their_key(home: Path) -> None:
         os.utime(shared / name, (written_s, written_s))
     assert bootstrap_folder(_charter("spring", 1000)) == shared
     assert bootstrap_folder(_charter("summer", 1800)) == shared
-    os.utime(shared / "ledger.jsonl", (9000, 9000))  # the run of spring goes on
+    os.utime(shared / "ledger.jsonl", (9000, 9000))  # the run "spring" is still active
     assert bootstrap_folder(_charter("autumn", 3000)) != shared
     assert bootstrap_folder(_charter("spring", 1000)) == shared

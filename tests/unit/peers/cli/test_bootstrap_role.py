@@ -35,11 +35,11 @@ def test_small_server_falls_back_to_a_plain_node_only_before_it_has_voted(
     start: StartingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(role, "measure_resources", lambda *_: Resources(memory_bytes=50 * 10**6))
-    said: list[str] = []
-    assert not is_auxiliary(start, said.append)
-    assert "MB of free memory, and this machine has 50" in said[0]
-    assert "--no-trainer" in said[0]
-    assert is_auxiliary(replace(start, anyway=True), said.append)
+    messages: list[str] = []
+    assert not is_auxiliary(start, messages.append)
+    assert "MB of free memory, and this machine has 50" in messages[0]
+    assert "--no-trainer" in messages[0]
+    assert is_auxiliary(replace(start, anyway=True), messages.append)
     (start.state / "snapshots").mkdir(parents=True)
     (start.state / "snapshots/000000").touch()
     with pytest.raises(DeviceError, match="to a larger machine"):

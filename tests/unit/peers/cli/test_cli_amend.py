@@ -31,7 +31,7 @@ def tapestry(*words: object, code: int = 0) -> str:
 
 @pytest.fixture
 def place(tmp_path: Path) -> Path:
-    """A signed charter of three members that is not over yet, an edited copy of it, and keys."""
+    """A folder with a signed, unexpired charter of three members, an edited copy of it, and keys."""
     now_s = int(unix_s())
     charter = changed(
         small_charter(), members=small_charter().members[:3], run={"created": now_s - 10, "expires": now_s + DAY_S}
@@ -106,17 +106,17 @@ def test_a_ban_of_several_peers_is_signed_offline(place: Path) -> None:
         banned = ("--member", peer_identity(number).peer_id, "--reason", "noise")
         tapestry("passport", "revoke", place / f"{number}.json", *rules, "--identity", place / "0.key", *banned)
     both.write_bytes((place / "1.json").read_bytes() + (place / "2.json").read_bytes())
-    said = tapestry("passport", "revoke", both, *rules, "--identity", place / "1.key")
-    assert "2 valid signatures, 3 needed" in said
-    assert "tapestry run sign" in said
+    output = tapestry("passport", "revoke", both, *rules, "--identity", place / "1.key")
+    assert "2 valid signatures, 3 needed" in output
+    assert "tapestry run sign" in output
     assert [len(each.signatures) for each in proposal.decode(both.read_bytes())] == [2, 2]
 
 
 def test_a_revocation_that_cannot_ban_a_volunteer_says_so(place: Path) -> None:
     charter = changed(files.read(place / "charter.toml").charter, admission={"kind": "open"})
     files.write(place / "open.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
-    words = ("passport", "revoke", place / "out.json", "--charter", place / "open.toml", "--identity", place / "1.key")
-    result = CliRunner().invoke(app, [*map(str, words), "--peer", PEER, "--reason", "noise"])
+    argv = ("passport", "revoke", place / "out.json", "--charter", place / "open.toml", "--identity", place / "1.key")
+    result = CliRunner().invoke(app, [*map(str, argv), "--peer", PEER, "--reason", "noise"])
     assert result.exit_code == 0
     assert f"--member {PEER}" in " ".join(result.stderr.split())
 

@@ -200,7 +200,7 @@ def test_help_loads_nothing_slow() -> None:
 
 def _new_words(place: Path) -> list[str]:
     (place / "model.json").write_text('{"model_type": "llama"}')
-    words = [
+    argv = [
         "charter",
         "new",
         str(place / "run.toml"),
@@ -209,8 +209,8 @@ def _new_words(place: Path) -> list[str]:
         "--config",
         str(place / "model.json"),
     ]
-    words += ["--region", "eu=DE,FR", "--member", f"Ada={samples.ADA.peer_id}"]
-    return [*words, "--founder", samples.FOUNDERS[0].peer_id, "--genesis", samples.PEERS[0].peer_id]
+    argv += ["--region", "eu=DE,FR", "--member", f"Ada={samples.ADA.peer_id}"]
+    return [*argv, "--founder", samples.FOUNDERS[0].peer_id, "--genesis", samples.PEERS[0].peer_id]
 
 
 @pytest.mark.parametrize(
@@ -254,9 +254,9 @@ def test_invalid_charter_is_not_written(tmp_path: Path, more: list[str], code: i
 def test_new_charter_has_hyperparameters_for_its_inner_steps(
     tmp_path: Path, more: list[str], recipe: Recipe, decay: RateDecay
 ) -> None:
-    words = _new_words(tmp_path)
+    argv = _new_words(tmp_path)
     (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
-    _tapestry(*words, "--min-contributors", "1", "--inner-steps", "50", *more)
+    _tapestry(*argv, "--min-contributors", "1", "--inner-steps", "50", *more)
     charter = files.read(tmp_path / "run.toml").charter
     assert (charter.training.recipe, charter.lr_decay) == (recipe, decay)
     assert charter.needs == "0.10"
@@ -294,8 +294,8 @@ def test_members_become_founders_and_are_warned_of_too_small_regions(tmp_path: P
     remedy = "--aggregation secure_sum --mask-across-regions"
     cases = {"one": "", "two": "--region fr=FR", "masked": f"--region fr=FR {remedy}"}
     for name, more in cases.items():
-        said = _tapestry("charter", "new", tmp_path / f"{name}.toml", *words, *more.split())[0]
-        assert (remedy in said) == (name == "two")
+        output = _tapestry("charter", "new", tmp_path / f"{name}.toml", *words, *more.split())[0]
+        assert (remedy in output) == (name == "two")
     assert files.read(tmp_path / "one.toml").charter.founders.keys == keys
 
 
@@ -323,11 +323,11 @@ def test_charter_new_help_lists_the_essential_options_first(tmp_path: Path) -> N
 
 
 def test_missing_or_malformed_config_is_refused(tmp_path: Path) -> None:
-    words = _new_words(tmp_path)
+    argv = _new_words(tmp_path)
     (tmp_path / "model.json").write_text("{")
-    assert "not JSON" in _tapestry(*words, code=1)[1]
+    assert "not JSON" in _tapestry(*argv, code=1)[1]
     (tmp_path / "model.json").unlink()
-    assert "does not exist" in _tapestry(*words, code=2)[1]
+    assert "does not exist" in _tapestry(*argv, code=2)[1]
 
 
 def test_config_accepts_crlf_and_unicode_encodings(tmp_path: Path) -> None:
@@ -345,9 +345,9 @@ def test_config_accepts_crlf_and_unicode_encodings(tmp_path: Path) -> None:
 
 
 def test_nothing_is_overwritten_by_a_new_charter(tmp_path: Path) -> None:
-    words = _new_words(tmp_path)
+    argv = _new_words(tmp_path)
     (tmp_path / "run.state0.safetensors").write_text("precious")
-    assert "exists already" in _tapestry(*words, code=2)[1]
+    assert "exists already" in _tapestry(*argv, code=2)[1]
     assert (tmp_path / "run.state0.safetensors").read_text() == "precious"
 
 

@@ -106,11 +106,11 @@ def test_founder_of_an_open_run_amends_the_round_length_and_revokes_a_volunteer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    said = _found(Path("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7, "--contact", "Ada")
-    assert "keep all votes from strangers" in said
-    assert "of memory" in said
-    assert "no GPU" in said
-    assert "help little" not in said
+    output = _found(Path("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7, "--contact", "Ada")
+    assert "keep all votes from strangers" in output
+    assert "of memory" in output
+    assert "no GPU" in output
+    assert "help little" not in output
     text = Path("run/charter.toml").read_text()
     Path("new.toml").write_text(text.replace("round_seconds = 7", "round_seconds = 9").replace('"Ada"', '"Bo"'))
     volunteer = Identity.generate()

@@ -56,14 +56,14 @@ def test_hooks_that_hang_are_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_hanging_hook_does_not_block_and_its_queue_is_bounded() -> None:
     goes_on = threading.Event()
     got = list[Notice]()
-    said = list[str]()
-    with Hook(lambda notice: (goes_on.wait(), got.append(notice)), said.append) as founder:
+    messages = list[str]()
+    with Hook(lambda notice: (goes_on.wait(), got.append(notice)), messages.append) as founder:
         for number in range(200):
             founder.send(Notice("spring", "alarm", str(number)))
         goes_on.set()
     assert len(got) <= MAX_WAITING + 1
     assert got[-1].text == "199"
-    assert len(got) + len(said) == 200
+    assert len(got) + len(messages) == 200
 
 
 @pytest.mark.parametrize(

@@ -58,8 +58,8 @@ def test_restart_document_made_from_a_state_folder_is_accepted(place: Path) -> N
     assert "has 0" in tapestry("verify", out, *charter, code=1)
     assert "1 valid" in tapestry("sign", out, *charter, "--identity", place / "founder.key")
     assert json.loads(tapestry("verify", out, *charter, "--json"))["peers"] == list(SURVIVORS[1::2])
-    mark: ChainPosition = CHAIN[-1].after.position
-    assert mark.restarted(RUN, (out.read_bytes(),)).voter_set.vote_weights.total == 2
+    position: ChainPosition = CHAIN[-1].after.position
+    assert position.restarted(RUN, (out.read_bytes(),)).voter_set.vote_weights.total == 2
 
 
 def test_restart_refuses_invalid_input(place: Path) -> None:
@@ -101,20 +101,20 @@ def test_run_with_an_amended_expiry_can_restart_after_the_original_expiry(tmp_pa
     place = lay_out(tmp_path, run.charter, [made])
     out = place / "restart.json"
     charter = ("--charter", place / "charter.toml")
-    words = ("new", out, *charter, "--state", place / "state", *SURVIVORS)
+    argv = ("new", out, *charter, "--state", place / "state", *SURVIVORS)
     if not is_on_record:
-        assert "has expired" in tapestry(*words, code=1)
+        assert "has expired" in tapestry(*argv, code=1)
         assert not out.exists()
         (place / "state" / "governance" / "dropped.json").write_bytes(extended)
-    tapestry(*words)
+    tapestry(*argv)
     tapestry("sign", out, *charter, "--identity", place / "founder.key")
     assert json.loads(tapestry("verify", out, *charter, "--json"))["round"] == 1
 
 
 def test_a_state_that_the_folder_lacks_is_named_with_a_warning(place: Path) -> None:
     def warning(name: str, *more: object) -> str:
-        words = ("charter", "restart", "new", place / name, "--charter", place / "charter.toml", *SURVIVORS, *more)
-        result = CliRunner().invoke(app, [str(word) for word in words])
+        argv = ("charter", "restart", "new", place / name, "--charter", place / "charter.toml", *SURVIVORS, *more)
+        result = CliRunner().invoke(app, [str(word) for word in argv])
         assert result.exit_code == 0, result.output
         return result.stderr
 

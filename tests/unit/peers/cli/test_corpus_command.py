@@ -54,22 +54,22 @@ def test_packing_preserves_every_document(folder: Path, tmp_path: Path, monkeypa
     monkeypatch.setattr(pieces, "PIECE_BYTES", 100)  # so that documents are cut, and characters are not
     monkeypatch.setattr(packing, "_BATCH_BYTES", 1000)
     out = tmp_path / "corpus"
-    said = json.loads(corpus("pack", folder, "--out", out, "--json"))
-    assert (said["documents"], said["shards"]) == (4, 2)
-    assert [(each["name"], each["label"], each["documents"]) for each in said["sources"]] == [
+    report = json.loads(corpus("pack", folder, "--out", out, "--json"))
+    assert (report["documents"], report["shards"]) == (4, 2)
+    assert [(each["name"], each["label"], each["documents"]) for each in report["sources"]] == [
         ("laws", "open", 2),
         ("own", "private", 2),
     ]
-    words = read_tokenizer(out / "tokenizer")
+    tokenizer = read_tokenizer(out / "tokenizer")
     manifest = read_manifest(out)
     found: list[str] = []
     for entry in manifest.shards:
         shard = Shard(out / entry.name)
         for document in np.split(shard.tokens_T, shard.ends_D)[:-1]:
             assert document[-1] == manifest.boundary
-            found.append(words.tokenizer.decode(document[:-1].tolist()))
+            found.append(tokenizer.tokenizer.decode(document[:-1].tolist()))
     assert found == [LINES.removesuffix("\n"), "ein Satz ohne Zeilenende", "eins", "zwei"]
-    assert (said.pop("skipped_rows"), len(said.pop("warnings"))) == (1, 1)
+    assert (report.pop("skipped_rows"), len(report.pop("warnings"))) == (1, 1)
     for of_packing in (
         "left_out",
         "left_out_counts",
@@ -80,16 +80,16 @@ def test_packing_preserves_every_document(folder: Path, tmp_path: Path, monkeypa
         "lost_share",
         "unknown_tokens",
     ):
-        assert not said.pop(of_packing)
-    assert json.loads(corpus("verify", out, "--json")) == said == json.loads(corpus("show", out, "--json"))
+        assert not report.pop(of_packing)
+    assert json.loads(corpus("verify", out, "--json")) == report == json.loads(corpus("show", out, "--json"))
     assert "own: private, CC0-1.0, de" in corpus("show", out)
 
 
 def test_a_full_shard_is_followed_by_another(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 1000)
     monkeypatch.setattr(packing, "SHARD_TOKENS", 100)
-    said = json.loads(corpus("pack", folder, "--out", tmp_path / "corpus", "--json"))
-    assert said["shards"] > 3
+    report = json.loads(corpus("pack", folder, "--out", tmp_path / "corpus", "--json"))
+    assert report["shards"] > 3
     corpus("verify", tmp_path / "corpus")
 
 
@@ -107,8 +107,8 @@ def test_a_new_tokenizer_has_the_vocabulary_that_was_asked_for(folder: Path, tmp
     assert json.loads(corpus("pack", folder, "--out", out, "--vocabulary", 300, "--json"))["vocabulary"] == 300
     assert read_tokenizer(out / "tokenizer").size == 300
     for size in (256, 32_769):
-        said = corpus("pack", folder, "--out", tmp_path / "none", "--vocabulary", size, code=2)
-        assert f"--vocabulary takes 257 to 32,768 tokens, not {size:,}" in said
+        output = corpus("pack", folder, "--out", tmp_path / "none", "--vocabulary", size, code=2)
+        assert f"--vocabulary takes 257 to 32,768 tokens, not {size:,}" in output
     given = ("--tokenizer", out / "tokenizer", "--vocabulary", 300)
     assert "leave one out" in corpus("pack", folder, "--out", tmp_path / "none", *given, code=2)
     assert not (tmp_path / "none").exists()
@@ -119,9 +119,9 @@ def test_a_full_disk_leaves_no_half_corpus(folder: Path, tmp_path: Path, monkeyp
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(ShardWriter, "extend", full)
-    said = corpus("pack", folder, "--out", tmp_path / "corpus", code=1)
-    assert f"the corpus cannot be written to {tmp_path}: No space left on device" in said
-    assert f"the work so far is in {tmp_path / '.corpus.new'}" in said
+    output = corpus("pack", folder, "--out", tmp_path / "corpus", code=1)
+    assert f"the corpus cannot be written to {tmp_path}: No space left on device" in output
+    assert f"the work so far is in {tmp_path / '.corpus.new'}" in output
     assert sorted(path.name for path in tmp_path.iterdir()) == [".corpus.new", "data"]
 
 

@@ -84,9 +84,9 @@ def test_unanswered_questions_leave_nothing() -> None:
 
 
 def test_without_a_terminal_the_refusal_names_the_option() -> None:
-    said = corpus("pack", "text", "--out", "packed", code=1)
-    assert "give --licence ID" in said
-    assert "[[dataset]]" in said
+    output = corpus("pack", "text", "--out", "packed", code=1)
+    assert "give --licence ID" in output
+    assert "[[dataset]]" in output
     assert not POLICY.exists()
 
 

@@ -10,7 +10,7 @@ from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 
 
 class ToldVotes(io.StringIO):
-    """A stream that tells when a line has come."""
+    """A stream that sets an event when a line has been written."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -39,12 +39,12 @@ READERS: dict[str, Callable[[str], object]] = {
 }
 """Options whose value is signed, or decides where a peer goes."""
 EXAMPLES = {("--jurisdiction", "DE"), ("--licence", "MIT")}
-"""True values in examples."""
+"""Valid values that examples may use."""
 _USE = re.compile(r"(--[a-z-]+)[ =]([A-Z][A-Z_=,.-]*[A-Z])(?![\w-])")
 
 
 def strings(source: str) -> Iterator[str]:
-    """An f-string stands with each text that one of its fields may give, such as that of `x or "CC"`."""
+    """Yields an f-string once for each text that one of its fields may produce, such as that of `x or "CC"`."""
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.JoinedStr):
             for before, field in zip(node.values, node.values[1:], strict=False):

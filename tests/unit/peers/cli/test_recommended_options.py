@@ -96,7 +96,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     ),  # they name the peer
     # The demo and `status` show only a few kinds of events.
     "peers.running.messages.describe_reachability": ("demo", "status"),
-    # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
+    # A bootstrap node runs a peer's code, with its credentials at hand and without a trainer.
     "peers.running.messages._describe_skipped_steps": ("bootstrap", "demo", "status"),
     "peers.running.messages._describe_checkpoint_budget": ("demo", "status"),
     "peers.running.messages.describe_event": ("bootstrap", "demo", "status"),

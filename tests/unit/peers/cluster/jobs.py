@@ -41,7 +41,7 @@ def main() -> None:
         patch.multiple("peers.cluster.job", _is_listed=lambda _: False, LATE_FILES_S=0.05).start()
 
     def gathered() -> Tensor:
-        """Rank 0's weights as torch sees them: `give` would undo a wrong offset of `set`."""
+        """Rank 0's weights, read through torch, because `give` would cancel out a wrong offset in `set`."""
         whole = [each.full_tensor() if isinstance(each, DTensor) else each for each in model.parameters()]
         return torch.cat([each.flatten() for each in whole])
 

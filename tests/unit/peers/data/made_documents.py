@@ -57,7 +57,7 @@ def docx(body: str, notes: str = "", doctype: str = "") -> bytes:
 
 
 def epub(*chapters: str, encrypted: str = "font.otf", times: int = 1) -> bytes:
-    """The chapters' names run against their order."""
+    """Makes an EPUB whose chapter names sort in the reverse of the reading order."""
     numbers = range(len(chapters), 0, -1)
     items = "".join(f'<item id="c{n}" href="c%20{n}.xhtml" media-type="application/xhtml+xml"/>' for n in numbers)
     spine = "".join(f'<itemref idref="c{n}"/>' for n in numbers) * times
@@ -71,7 +71,7 @@ def epub(*chapters: str, encrypted: str = "font.otf", times: int = 1) -> bytes:
 
 
 def mail(subject: str, body: str) -> bytes:
-    """With the body as HTML too, and an attachment."""
+    """Makes a mail that also has its body as HTML, and an attachment."""
     message = EmailMessage()
     message["From"], message["Subject"] = "clerk@example.org", subject
     message.set_content(body, charset="iso-8859-1", cte="quoted-printable")

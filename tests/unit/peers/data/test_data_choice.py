@@ -56,7 +56,7 @@ def _escaped(text: str) -> str:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_exactly_the_labelled_bytes_arrive(seed: int, tmp_path: Path) -> None:
-    """Files are dealt to an open folder and a private one by chance; in each lie odd names, some of them links."""
+    """Oddly named files, some of them links, are assigned at random to an open folder and a private one."""
     draw = random.Random(seed)
     folder = tmp_path / draw.choice(["data", "Projekt [2024]", "--data", "d\u00e9j\u00e0 *"])
     expected: list[str] = []
@@ -75,7 +75,7 @@ def test_exactly_the_labelled_bytes_arrive(seed: int, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_file_name_in_a_policy_matches_no_other_file(seed: int, tmp_path: Path) -> None:
-    """Of a few odd names one is open, and each of the others private: patterns are names here, and nothing more."""
+    """One of a few odd file names is open and the others are private, so a name must never match as a pattern."""
     draw = random.Random(seed)
     files = [file for file in draw.sample(ODD, 8) if file not in ("-rf", "..txt") and not _needs_care(file)]
     for file in files:

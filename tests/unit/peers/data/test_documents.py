@@ -83,7 +83,7 @@ def read(data: bytes, name: str, **how: str) -> list[str]:
 @settings(max_examples=example_count(25), database=None)
 @given(texts=st.lists(st.text(st.characters(exclude_categories=["Cs"])), max_size=6))
 def test_text_round_trips_in_every_format(name: str, pack: str, texts: list[str]) -> None:
-    # Without the setting, a TSV that reads two ways is refused (test_quoting.py).
+    # Without the setting, a TSV with ambiguous quoting is refused (test_quoting.py).
     assert read(PACK[pack](WRITE[name](texts)), name + pack, quoting="csv") == texts
 
 

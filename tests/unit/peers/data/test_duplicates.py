@@ -76,14 +76,14 @@ def test_nobody_trains_on_a_copy_of_evaluation_data(text: Path, tokenizer: tuple
     write_chats(text / "exam/b.jsonl", ["yes"])
     label(text, all=ALL, scored='files = ["exam"]')
     choice = select_data(text, None)
-    said = list[str]()
+    messages = list[str]()
     trained, held_out = (tuple(map(DataFile.of, files)) for files in (choice.trained, choice.held_out))
     assert pack(text, tmp_path / "out", *tokenizer)["documents"] == shown(text)["total"]["documents"] == 2
     assert len(ExampleReader(sequence_length=32).read(trained, "document", held_out)) == 2
     given = TrainerData(trained=trained, held_out=held_out, rules=choice.rules)
     place = own.create_copy_folder(tmp_path / "s", text)
     for documents in (2, 7):  # a peer packs anew when only its evaluation data has changed
-        folder = own.packed_text(given, place, ByteEncoding(), "", lambda _: None, said.append)
+        folder = own.packed_text(given, place, ByteEncoding(), "", lambda _: None, messages.append)
         assert read_manifest(folder).documents == documents
         write_rows(text / "exam/a.jsonl", ["ten"])
 

@@ -20,7 +20,7 @@ TRAINING = Training(batch_size=4, sequence_length=16)
 
 @pytest.fixture
 def scratch(tmp_path: Path) -> Path:
-    """With a small corpus of ones and a share of 75 %, and a large one of twos."""
+    """A folder with two corpora: a small one of ones, with a share of 75 %, and a large one of twos."""
     shares = {"1": 0.75, "2": 0.25}
     mailbox.write_mixture(
         tmp_path, [Corpus(name=n, digest=n, bytes=1, tokens=1, licences=(), share=s) for n, s in shares.items()]

@@ -65,7 +65,7 @@ def given(data: Path, state: Path) -> TrainerData:
 
 
 def packed(data: Path, state: Path, tokenizer: str = "") -> tuple[Path, int]:
-    """The copy, and how many bytes of text were read for it."""
+    """Returns the packed copy's folder, and how many bytes of text were read to make it."""
     read: list[int] = []
     folder = own.packed_text(
         given(data, state), own.create_copy_folder(state, data), ByteEncoding(), tokenizer, read.append, pytest.fail
@@ -150,10 +150,10 @@ def test_a_node_cannot_open_the_copy(data: Path, tmp_path: Path) -> None:
     built = sandbox.build(NodeConfig(join=(), state=str(state)), tmp_path / "temporary", [data, folder.parent])
     assert built.hide_data
     assert built.ruleset is not None
-    words = [str(next(folder.glob("*.bin"))), str(folder / "corpus.json"), str(state / "fingerprints.json")]
+    argv = [str(next(folder.glob("*.bin"))), str(folder / "corpus.json"), str(state / "fingerprints.json")]
     for ruleset, found in ((built.ruleset, [errno.EACCES, errno.EACCES, "open"]), (None, ["open"] * 3)):
         done = subprocess.run(
-            [sys.executable, "-c", _TRY, *words],
+            [sys.executable, "-c", _TRY, *argv],
             capture_output=True,
             text=True,
             check=True,
@@ -175,13 +175,13 @@ def test_a_peer_reports_lost_text_and_separators_when_it_packs(data: Path, tmp_p
     (data / "a.txt").write_text("ab</s>" + "港" * 10)
     (data / "b.txt").write_text("abcdefgh")
     state = tmp_path / "state"
-    said = list[str]()
+    messages = list[str]()
     encoding = TokenizerEncoding(*read_vocabulary(given_tokenizer("ascii", tmp_path)))
     own.packed_text(
-        given(data, state), own.create_copy_folder(state, data), encoding, "ascii", lambda _: None, said.append
+        given(data, state), own.create_copy_folder(state, data), encoding, "ascii", lambda _: None, messages.append
     )
-    assert said[0].startswith("</s> occurs 1 time in plain text files")
-    assert said[1].startswith("the tokenizer loses about 75% of the text (10 unknown tokens)")
+    assert messages[0].startswith("</s> occurs 1 time in plain text files")
+    assert messages[1].startswith("the tokenizer loses about 75% of the text (10 unknown tokens)")
 
 
 def test_a_copy_of_an_earlier_release_is_made_anew(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

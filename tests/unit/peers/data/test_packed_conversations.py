@@ -67,7 +67,7 @@ def answers(tokens_BL: NDArray[np.int64], corpus: Path) -> list[str]:
 
 
 def epoch_of(sampler: PackedSampler) -> NDArray[np.int64]:
-    """For batches of one sequence."""
+    """Draws one epoch from a sampler whose batches have one sequence."""
     rows = []
     batches = sampler.batches()
     epoch = sampler.epoch
@@ -83,16 +83,16 @@ def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def corpus(tmp_path_factory: pytest.TempPathFactory, tokenizer: Path) -> Path:
-    """Of two files of conversations, with plain text between them."""
+    """A corpus of two files of conversations, with plain text between them."""
     data = tmp_path_factory.mktemp("data")
     rows = numbered(COUNT)
     write(data / "a.jsonl", [*rows[:50], turns("no answer")])
     write(data / "b.jsonl", [{"text": "~" * 49}] * 20)
     write(data / "c.jsonl", rows[50:])
     out = tmp_path_factory.mktemp("packed") / "corpus"
-    said = pack(data, out, "--tokenizer", tokenizer, *OPEN)
-    assert said["skipped_or_cut"] == {"no_answer": 1}
-    assert "have no answer: 1" in said["said"]
+    report = pack(data, out, "--tokenizer", tokenizer, *OPEN)
+    assert report["skipped_or_cut"] == {"no_answer": 1}
+    assert "have no answer: 1" in report["said"]
     return out
 
 
@@ -148,9 +148,9 @@ def test_show_and_verify_count_conversations(corpus: Path) -> None:
     words = read_tokenizer(corpus / "tokenizer")
     targets = sum(len(words.encode(row["messages"][1]["content"])) + 1 for row in numbered(COUNT))
     for command in ("show", "verify"):
-        said = json.loads(CliRunner().invoke(app, ["corpus", command, str(corpus), "--json"]).stdout)
-        assert (said["documents"], said["conversations"], said["targets"]) == (COUNT + 20, COUNT, targets)
-        assert said["shards"] == 2
+        report = json.loads(CliRunner().invoke(app, ["corpus", command, str(corpus), "--json"]).stdout)
+        assert (report["documents"], report["conversations"], report["targets"]) == (COUNT + 20, COUNT, targets)
+        assert report["shards"] == 2
 
 
 def test_packed_conversations_are_never_mistaken_for_plain_text(corpus: Path) -> None:
@@ -182,8 +182,8 @@ def test_a_limit_of_tokens_keeps_whole_conversations(tmp_path: Path, tokenizer: 
     data = write(tmp_path / "data/a.jsonl", [turns("?", "!")] * 10)
     each = pack(data, tmp_path / "all", "--tokenizer", tokenizer, *OPEN)["tokens"] // 10
     for limit in (3 * each, 4 * each - 1):
-        said = pack(data, tmp_path / str(limit), "--tokenizer", tokenizer, "--tokens", limit, *OPEN)
-        assert (said["tokens"], said["conversations"]) == (3 * each, 3)
+        report = pack(data, tmp_path / str(limit), "--tokenizer", tokenizer, "--tokens", limit, *OPEN)
+        assert (report["tokens"], report["conversations"]) == (3 * each, 3)
 
 
 def test_interrupted_packing_gives_the_same_corpus_and_counts(
@@ -192,9 +192,9 @@ def test_interrupted_packing_gives_the_same_corpus_and_counts(
     data = write(tmp_path / "data/a.jsonl", [row for each in numbered(30) for row in (each, turns("no answer"))])
     monkeypatch.setattr(writing, "_BATCH_BYTES", 400)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 500)
-    words = ("--tokenizer", tokenizer, "--name", "same", *OPEN)
+    argv = ("--tokenizer", tokenizer, "--name", "same", *OPEN)
     keep = Journal.keep
-    pack(data, tmp_path / "whole", *words)
+    pack(data, tmp_path / "whole", *argv)
 
     def stop(self: Journal, mark: Any) -> None:
         keep(self, mark)
@@ -203,10 +203,10 @@ def test_interrupted_packing_gives_the_same_corpus_and_counts(
 
     with monkeypatch.context() as patch:
         patch.setattr(Journal, "keep", stop)
-        assert run(data, tmp_path / "resumed", *words).exit_code
-    said = pack(data, tmp_path / "resumed", *words)
-    assert said["resumed_tokens"]
-    assert said["skipped_or_cut"] == {"no_answer": 30}
+        assert run(data, tmp_path / "resumed", *argv).exit_code
+    report = pack(data, tmp_path / "resumed", *argv)
+    assert report["resumed_tokens"]
+    assert report["skipped_or_cut"] == {"no_answer": 30}
     assert contents(tmp_path / "resumed") == contents(tmp_path / "whole")
 
 

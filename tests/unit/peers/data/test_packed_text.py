@@ -21,11 +21,11 @@ def test_special_strings_in_rows_stay_text(family: str, tmp_path: Path) -> None:
     write_rows(tmp_path / "text/a.jsonl", [*MENTIONS])
     given = () if family == "own" else ("--tokenizer", given_tokenizer(family, tmp_path))
     out = tmp_path / "out"
-    said = pack(tmp_path / "text", out, *OPEN, *given)
+    report = pack(tmp_path / "text", out, *OPEN, *given)
     assert texts(out) == MENTIONS
     assert [each.count(read_manifest(out).boundary) for each in documents(out)] == [1] * len(MENTIONS)
-    assert (said["separators"], said["lost_share"], len(said["warnings"])) == (0, 0, 1)
-    assert said["warnings"][0].startswith("rows that spell the model's special tokens")
+    assert (report["separators"], report["lost_share"], len(report["warnings"])) == (0, 0, 1)
+    assert report["warnings"][0].startswith("rows that spell the model's special tokens")
 
 
 def test_text_normalised_to_the_boundary_string_does_not_end_a_document(tmp_path: Path) -> None:
@@ -39,12 +39,12 @@ def test_the_boundarys_string_separates_documents_in_plain_text(tmp_path: Path) 
     (tmp_path / "text/a.txt").write_text("one <s><|endoftext|>\n</s>two</s></s>three</s>\n")
     out = tmp_path / "out"
     given = given_tokenizer("llama", tmp_path)
-    said = pack(tmp_path / "text", out, *OPEN, "--tokenizer", given)
+    report = pack(tmp_path / "text", out, *OPEN, "--tokenizer", given)
     assert texts(out) == ["one <s><|endoftext|>\n", "two", "three"]
     assert {each[0] for each in documents(out)} == {read_tokenizer(given).bos}
-    assert said["separators"] == 4
-    assert "</s> occurs 4 times in plain text files" in said["said"]
-    assert "<|endoftext|> occurs 1 time in plain text files, and stays text" in said["said"]
+    assert report["separators"] == 4
+    assert "</s> occurs 4 times in plain text files" in report["said"]
+    assert "<|endoftext|> occurs 1 time in plain text files, and stays text" in report["said"]
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -97,9 +97,9 @@ def test_lost_text_is_reported_with_its_share(family: str, row: str, sentence: s
 
 def test_loss_at_the_end_of_much_text_is_found(tmp_path: Path) -> None:
     write_rows(tmp_path / "text/a.jsonl", [*["a" * 300] * 800, *["港" * 100] * 200])
-    said = pack(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", given_tokenizer("ascii", tmp_path))
-    assert said["lost_share"] == pytest.approx(0.2, abs=0.05)
-    assert said["unknown_tokens"] == 20_000
+    report = pack(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", given_tokenizer("ascii", tmp_path))
+    assert report["lost_share"] == pytest.approx(0.2, abs=0.05)
+    assert report["unknown_tokens"] == 20_000
 
 
 @pytest.mark.parametrize(("limit", "found"), [(1, [""]), (4, ["one"]), (7, ["one", "tw"]), (99, ["one", "two", "six"])])
@@ -109,10 +109,10 @@ def test_tokens_option_limits_how_much_is_packed(
     monkeypatch.setattr(writing, "_BATCH_BYTES", 1)
     write_rows(tmp_path / "text/a.jsonl", ["one", "two"])
     write_rows(tmp_path / "text/b.jsonl", ["six"])
-    said = pack(tmp_path / "text", tmp_path / "out", *OPEN, "--vocabulary", 257, "--tokens", limit)
+    report = pack(tmp_path / "text", tmp_path / "out", *OPEN, "--vocabulary", 257, "--tokens", limit)
     assert texts(tmp_path / "out") == found
-    assert said["tokens"] == min(limit, 12)
-    assert ("a.jsonl, and leaves out 1 later file" if limit < 12 else "fewer tokens than the 99") in said["said"]
+    assert report["tokens"] == min(limit, 12)
+    assert ("a.jsonl, and leaves out 1 later file" if limit < 12 else "fewer tokens than the 99") in report["said"]
 
 
 def test_a_sample_without_spaces_is_limited_and_drawn_from_all_text(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -194,11 +194,11 @@ def test_commands_and_peers_give_the_same_warnings(tmp_path: Path) -> None:
     for name, rows in (("a.jsonl", chats), ("b.jsonl", texts)):
         (data / name).write_bytes(written(rows, name).getvalue())
     warned = list[str]()
-    told = list[str]()
+    messages = list[str]()
     encoding = TokenizerEncoding(*read_vocabulary(model))
     place = own.create_copy_folder(state, data)
-    own.packed_text(given(data, state), place, encoding, "a", lambda _: None, warned.append, model, told.extend)
-    assert sorted(line.partition(";")[0] for line in told) == [
+    own.packed_text(given(data, state), place, encoding, "a", lambda _: None, warned.append, model, messages.extend)
+    assert sorted(line.partition(";")[0] for line in messages) == [
         "a.jsonl: fields that are not read: 'Ward' in 3 rows",
         "b.jsonl: the field 'text' is read, and not the conversation beside it: 'messages' in 3 rows",
         "conversations whose reasoning the chat template leaves out: 3 in a.jsonl",
@@ -208,7 +208,7 @@ def test_commands_and_peers_give_the_same_warnings(tmp_path: Path) -> None:
     assert not any("jsonl" in line or "Ward" in line for line in warned)
     for command in (["data", "show"], ["corpus", "pack", "--out", str(tmp_path / "out")]):
         done = CliRunner().invoke(app, [*command, str(data), "--tokenizer", str(model), "--json"])
-        assert sorted(json.loads(done.stdout)["warnings"]) == sorted(told)
+        assert sorted(json.loads(done.stdout)["warnings"]) == sorted(messages)
 
 
 def test_skipped_conversations_are_counted_for_each_file(tmp_path: Path) -> None:

@@ -64,7 +64,10 @@ def text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def interrupted(owner: object, name: str, call: int, fault: BaseException, *words: object) -> str:
-    """Runs the command with a fault behind a call of a method. Returns its stderr; nothing if the call never came."""
+    """Runs the command, injecting a fault after a given call of a method.
+
+    Returns its stderr, which is empty if that call never happened.
+    """
     calls = count(1)
     method = getattr(owner, name)
 
@@ -185,9 +188,9 @@ def test_progress_is_shown_without_a_terminal(text: Path, tmp_path: Path, monkey
 @LONG
 def test_real_signals_and_any_number_of_cores_give_the_same_bytes(text: Path, tmp_path: Path) -> None:
     def packed(out: str, cores: int, number: int) -> subprocess.CompletedProcess[str]:
-        words = [sys.executable, "-c", _KILLED, "corpus", "pack", text, "--out", tmp_path / out, "--vocabulary", "270"]
+        argv = [sys.executable, "-c", _KILLED, "corpus", "pack", text, "--out", tmp_path / out, "--vocabulary", "270"]
         environment = os.environ | {"RAYON_NUM_THREADS": str(cores), "END_BY": str(int(number))}
-        return subprocess.run(words, env=environment, capture_output=True, text=True, check=False)
+        return subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
 
     assert packed("whole", 1, 0).returncode == 0
     assert packed("out", 4, signal.SIGKILL).returncode == -signal.SIGKILL

@@ -43,7 +43,7 @@ def test_rows_become_text_in_order(tmp_path: Path, suffix: str, field: str) -> N
 
 
 def test_converted_text_is_synced_before_it_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A text that exists is not made again. So a power cut must never leave a torn one under that name."""
+    """An existing text is never converted again, so a power cut must not leave a partial file under its name."""
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
     (made,) = as_text([write(tmp_path / "rows.jsonl")], {}, tmp_path)

@@ -21,7 +21,7 @@ TOKENS = 200
 
 
 def turn(folder: Path, number: int, epoch: int = 0, tokens: int = TOKENS) -> Turn:
-    """A shard whose tokens tell its number."""
+    """Makes a shard whose tokens identify its number."""
     path = folder / f"shard-{number}"
     if not path.with_name(f"{path.name}.tokens.bin").exists():
         writer = ShardWriter(path, "int32")
@@ -84,7 +84,7 @@ def test_unreadable_shard_and_empty_offer_raise_distinct_errors(tmp_path: Path) 
     text = ProvidedText(tmp_path, TRAINING, seed=5)
     Path(gone.path).unlink()
     with pytest.raises(DataError, match="cannot be read"):
-        drawn(text.batches(), 1)  # it is offered, and torn
+        drawn(text.batches(), 1)  # the shard is on offer, but its file is gone
     mailbox.write_offer(tmp_path, ShardOffer())
     with pytest.raises(DataError, match="provides no text any more"):
         drawn(text.batches(), 1)

@@ -25,7 +25,7 @@ LENGTH = 16
 
 
 def make_shards(folder: Path, *sizes: int) -> list[Path]:
-    """Shards of these sizes, whose tokens are their own places."""
+    """Makes shards of these sizes, in which each token equals its position in the corpus."""
     first = 0
     for number, size in enumerate(sizes):
         writer = ShardWriter(folder / f"s{number}", "int32")
@@ -147,7 +147,7 @@ def test_attention_stays_inside_documents() -> None:
     together = within_documents(model, causal_loss, 0)(model, tokens_BL)
     apart = 7 * causal_loss(model, tokens_BL[:, :8]) + 5 * causal_loss(model, tokens_BL[:, 7:])
     torch.testing.assert_close(together, apart / 12)
-    assert within_documents(torch.nn.Linear(1, 1), causal_loss, 0) is causal_loss  # which knows no positions
+    assert within_documents(torch.nn.Linear(1, 1), causal_loss, 0) is causal_loss  # this model takes no position ids
 
 
 def test_packed_tokens_are_read_at_millions_a_second(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def new(place: Path, *more: object, code: int = 0) -> str:
     (place / "model.json").write_text(json.dumps(CONFIG))
     (place / "run.toml").unlink(missing_ok=True)
     (place / "run.state0.safetensors").unlink(missing_ok=True)
-    words = (
+    argv = (
         "--name",
         "r",
         "--region",
@@ -72,7 +72,7 @@ def new(place: Path, *more: object, code: int = 0) -> str:
         samples.PEERS[0].peer_id,
     )
     config = () if "--adopt" in more else ("--config", place / "model.json")
-    return tapestry("charter", "new", place / "run.toml", *words, "--open", *config, *more, code=code)
+    return tapestry("charter", "new", place / "run.toml", *argv, "--open", *config, *more, code=code)
 
 
 def test_charter_lists_the_shared_corpus(tmp_path: Path) -> None:

@@ -72,12 +72,12 @@ def unpack(package: str, share: Path) -> None:
         for known in SENTENCES:
             chapter = share / "doc" / package / known / "ch01.html"
             chapter.parent.mkdir(parents=True)
-            # Sentence 7 also stands in the training text.
+            # Sentence 7 also appears in the training text.
             chapter.write_text(f"<p>{sentence(known, 7)}</p><p>{sentence(known, 99)}</p><p>{ENGLISH}</p>")
 
 
 def sentence(language: str, number: int) -> str:
-    # Far apart in writing, so that only equal sentences share a long run.
+    # The sentences differ widely, so that only equal ones share a long run of characters.
     word = hashlib.sha256(str(number).encode()).hexdigest()[:12]
     return SENTENCES[language].format(word)
 
@@ -86,9 +86,9 @@ def test_debian_text_is_cleaned_and_free_of_held_out_paragraphs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tools = Tools(monkeypatch, debian_answer)
-    said: list[str] = []
+    messages: list[str] = []
 
-    corpus = prepare(tmp_path, said.append)
+    corpus = prepare(tmp_path, messages.append)
 
     assert corpus.source == "debian"
     assert set(corpus.train) == set(corpus.held_out) == set(corpus.licences) == set(SENTENCES)
@@ -100,7 +100,7 @@ def test_debian_text_is_cleaned_and_free_of_held_out_paragraphs(
     assert any("de 1 of 20" in note for note in corpus.notes)
     assert any("manpages-de 1:2.0-1" in note for note in corpus.notes)
     assert all(0 < timeout < 1000 for timeout in tools.timeouts)
-    assert said
+    assert messages
 
 
 def test_cached_corpus_needs_no_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,7 +29,7 @@ ROOT = "ef" * 32
 
 
 def stage(name: str, region: str, gain: float, *, refused: str = "") -> OwnStage:
-    """A stage that takes bits off its own languages, and adds a few to all others."""
+    """A stage that lowers the bits per byte of its own languages, and slightly raises those of all others."""
     before = dict.fromkeys(EVERY, 3.5)
     return OwnStage(
         name=name,

@@ -155,12 +155,12 @@ def test_every_region_gives_its_commands_in_order_and_two_work_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers = answered(monkeypatch)
-    said = list[str]()
-    models = made(tmp_path, said.append)
+    messages = list[str]()
+    models = made(tmp_path, messages.append)
     assert list(models) == list(REGIONS)
     assert [answers.of(region) for region in REGIONS] == [WHOLE] * 3
     assert len(answers.threads) == 2
-    assert "eu: own model made in 1 stages, -0.500 bits per byte in its own languages" in said
+    assert "eu: own model made in 1 stages, -0.500 bits per byte in its own languages" in messages
     for region, model in models.items():
         assert (model.member, model.digest, model.has_network) == (region, "ef", False)
         assert model.lineage is not None
@@ -174,10 +174,10 @@ def test_every_region_gives_its_commands_in_order_and_two_work_at_a_time(
 def test_model_from_before_a_refused_stage_is_signed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refused = record(stage(1, "accepted", 3.5), stage(2, "refused", 9.0))
     answers = answered(monkeypatch, east_asia=refused)
-    said = list[str]()
-    models = made(tmp_path, said.append)
+    messages = list[str]()
+    models = made(tmp_path, messages.append)
     assert answers.of("east-asia") == [*WHOLE[:2], ["lineage", "sign"], *WHOLE[2:]]
-    assert "east-asia: the quality check refuses stage sft: too much" in said
+    assert "east-asia: the quality check refuses stage sft: too much" in messages
     assert [each.verdict for each in models["east-asia"].stages] == ["accepted", "refused"]
     assert models["east-asia"].digest == "ef"
 

@@ -34,7 +34,7 @@ LANGUAGES = {"eu": ("de", "fr"), "east-asia": ("ja",), "southeast-asia": ("vi",)
 
 
 def texts(folder: Path, uses: str, label: str = "open") -> Path:
-    """One labelled folder of text per region of the pilot; no line is in two."""
+    """One labelled folder of text for each region of the demo. No line appears in two of them."""
     for region, languages in LANGUAGES.items():
         home = folder / region
         home.mkdir(parents=True)

@@ -36,7 +36,7 @@ GRID = Grid(1000, 600)
 
 
 def texts(folder: Path) -> Path:
-    """One labelled folder of text per region of the pilot."""
+    """One labelled folder of text for each region of the demo."""
     for region, language in (("eu", "de"), ("east-asia", "ja"), ("southeast-asia", "vi")):
         home = folder / region
         home.mkdir(parents=True)

@@ -73,14 +73,14 @@ def test_missing_initial_weights_are_explained_and_can_be_given(
     def offline(model: str) -> NoReturn:
         raise ModelError("the hub is out of reach")
 
-    words = ("eval", exported, "--text", text)
+    argv = ("eval", exported, "--text", text)
     for place in (checkpoint, adopted, adopted.with_name("charter.state0.safetensors")):
-        assert told(*words, "--initial-weights", place)["round0"]["loss"] == pytest.approx(
+        assert told(*argv, "--initial-weights", place)["round0"]["loss"] == pytest.approx(
             plain_loss(checkpoint), abs=1e-5
         )
-    assert "gives other weights" in tapestry(*words, "--initial-weights", exported, code=1)
+    assert "gives other weights" in tapestry(*argv, "--initial-weights", exported, code=1)
     monkeypatch.setattr(locate, "resolve", offline)
-    found = told(*words)
+    found = told(*argv)
     assert found["round0"] is None
     assert "out of reach): give --initial-weights" in found["warnings"][0]
 
@@ -99,38 +99,38 @@ def test_peers_keep_initial_weights_that_have_no_other_source(origin: str, kept:
 def test_the_limit_is_stated_and_shared_between_files(of_bytes: Path, text: Path) -> None:
     (text / "a.txt").write_text("a" * 10_000)
     (text / "c.txt").write_text("c" * 10_000)
-    said = tapestry("eval", of_bytes, "--text", text, "--max-tokens", 500)
-    assert said.startswith("500 tokens from 3 of 3 files")
-    assert "the limit is --max-tokens 500" in said
+    output = tapestry("eval", of_bytes, "--text", text, "--max-tokens", 500)
+    assert output.startswith("500 tokens from 3 of 3 files")
+    assert "the limit is --max-tokens 500" in output
 
 
-def test_policy_applies_from_any_parent_or_child_folder(of_bytes: Path, tmp_path: Path) -> None:
+def test_policy_applies_whether_text_is_a_file_its_folder_or_a_parent(of_bytes: Path, tmp_path: Path) -> None:
     member = Member(tmp_path / "data")
-    words = ("eval", of_bytes, "--max-tokens", 500, "--text")
+    argv = ("eval", of_bytes, "--max-tokens", 500, "--text")
     for folder in (member.folder, tmp_path):
-        found = told(*words, folder)
+        found = told(*argv, folder)
         assert found["files"] == 2
         assert "leaves out 1 of 3" in found["warnings"][0]
-    assert "[purpose_mismatch]" in tapestry(*words, member.folder / "notes.txt", code=1)
+    assert "[purpose_mismatch]" in tapestry(*argv, member.folder / "notes.txt", code=1)
     french = member.add(OTHER, "held/fr.txt", "la rivière", uses=["evaluation"], label="sovereign")
-    assert "give --jurisdiction DE" in tapestry(*words, french, code=1)
-    assert told(*words, french, "--jurisdiction", "DE")["files"] == 1
+    assert "give --jurisdiction DE" in tapestry(*argv, french, code=1)
+    assert told(*argv, french, "--jurisdiction", "DE")["files"] == 1
     member.isolation = "confined"
     member.write_policy()
-    assert "[isolation_too_low]" in tapestry(*words, french, "--jurisdiction", "DE", code=1)
+    assert "[isolation_too_low]" in tapestry(*argv, french, "--jurisdiction", "DE", code=1)
 
 
 def test_bad_text_is_named(of_bytes: Path, text: Path) -> None:
-    words = ("eval", of_bytes, "--text", text)
-    assert "no field 'body', but text (--field" in tapestry(*words, "--field", "body", code=1)
+    argv = ("eval", of_bytes, "--text", text)
+    assert "no field 'body', but text (--field" in tapestry(*argv, "--field", "body", code=1)
     (text / "more.zip").write_bytes(bytes(9000))
-    found = told(*words, "--max-tokens", 50)
+    found = told(*argv, "--max-tokens", 50)
     assert {each["path"] for each in found["left_out"]} == {"README.md", "more.zip"}
     assert "most of the data is left out" in found["warnings"][-1]
-    assert "at most 128" in tapestry(*words, "--sequence-length", 129, code=2)
+    assert "at most 128" in tapestry(*argv, "--sequence-length", 129, code=2)
     shutil.rmtree(text)
-    assert "does not exist" in tapestry(*words, code=2)
+    assert "does not exist" in tapestry(*argv, code=2)
     text.mkdir()
-    assert "holds no text" in tapestry(*words, code=1)
+    assert "holds no text" in tapestry(*argv, code=1)
     (text / "a.txt").touch()
-    assert "too short" in tapestry(*words, code=1)
+    assert "too short" in tapestry(*argv, code=1)

@@ -127,60 +127,60 @@ def test_an_adapter_gets_the_scores_of_its_merge_beside_the_frozen_model(
 
 
 def test_options_reach_the_harness_and_the_table(of_bytes: Path, exported: Path, exam: Path) -> None:
-    words = ("eval", of_bytes, "--tasks", exam.parent, "--limit", 4, "--num-fewshot")
-    found = told(*words, 5, "--text", exam, "--field", "question")
+    argv = ("eval", of_bytes, "--tasks", exam.parent, "--limit", 4, "--num-fewshot")
+    found = told(*argv, 5, "--text", exam, "--field", "question")
     assert [(each["examples"], each["fewshot"]) for each in found["tasks"]] == [(4, 5)] * 2
     assert found["loss"] > 0
     assert found["warnings"] == [
         "exam: 12 prompts are longer than the context, and lose their beginnings",
         "exam.jsonl: fields that are not read: 'choices' in 6 rows, 'answer' in 6 rows",
     ]
-    assert "5 examples to show" in tapestry(*words, 6, code=1)
-    heading, first = tapestry(*words, 0).splitlines()[1:3]
+    assert "5 examples to show" in tapestry(*argv, 6, code=1)
+    heading, first = tapestry(*argv, 0).splitlines()[1:3]
     assert heading.split()[-5:] == ["round", "0", "round", "2", "change"]
     assert first.count("±") == 2
     (written,) = told("eval", of_bytes, "--tasks", described(exam, WRITING), "--chat", "--limit", 2)["tasks"]
     assert (written["metric"], written["examples"]) == ("exact_match", 2)
     assert "--tasks" in tapestry("eval", of_bytes, code=2)
-    assert "--tasks" in tapestry(*words[:2], "--text", exam, "--chat", code=2)
+    assert "--tasks" in tapestry(*argv[:2], "--text", exam, "--chat", code=2)
 
 
 def test_task_code_runs_only_with_allow_code(of_bytes: Path, exam: Path) -> None:
     ran = exam.with_name("ran")
     exam.with_name("own.py").write_text(f"open({str(ran)!r}, 'w').close()\ndef text(row): return row['question']\n")
     exam.with_name("_common").write_text("description: !function own.text\n")
-    words = ("eval", of_bytes, "--limit", 1, "--tasks")
+    argv = ("eval", of_bytes, "--limit", 1, "--tasks")
     for more in (
         "include: _common\n",
         "unsafe_code: true\n",
     ):
-        assert "give --allow-code" in tapestry(*words, described(exam, more), code=2)
+        assert "give --allow-code" in tapestry(*argv, described(exam, more), code=2)
     hub_metric = described(exam, "metric_list: [{metric: rouge, aggregation: mean, higher_is_better: true}]\n")
     for allowed in ((), ("--allow-code",)):
-        assert "never runs such code" in " ".join(tapestry(*words, hub_metric, *allowed, code=1).split())
-    assert "SecurityError" in tapestry(*words, described(exam, "doc_to_text: '{{question.__class__}}'\n"), code=1)
+        assert "never runs such code" in " ".join(tapestry(*argv, hub_metric, *allowed, code=1).split())
+    assert "SecurityError" in tapestry(*argv, described(exam, "doc_to_text: '{{question.__class__}}'\n"), code=1)
     assert not ran.exists()
-    assert told(*words, described(exam, "doc_to_text: !function own.text\n"), "--allow-code")["tasks"]
+    assert told(*argv, described(exam, "doc_to_text: !function own.text\n"), "--allow-code")["tasks"]
     assert ran.exists()
 
 
 def test_only_tasks_that_load_a_hub_metric_are_refused(of_bytes: Path, exam: Path) -> None:
-    words = ("eval", of_bytes, "--limit", 1, "--allow-code", "--tasks")
+    argv = ("eval", of_bytes, "--limit", 1, "--allow-code", "--tasks")
     exam.with_name("scores.py").write_text(
         "import evaluate\n"
         "def text(row): return row['question']\n"
         "def rouge(items): return evaluate.load('rouge').compute(items)\n"
     )
-    assert told(*words, described(exam, "doc_to_text: !function scores.text\n"))["tasks"]
+    assert told(*argv, described(exam, "doc_to_text: !function scores.text\n"))["tasks"]
 
     late = described(exam, "metric_list: [{metric: acc, aggregation: !function scores.rouge}]\n")
-    assert "needs a metric for rouge" in " ".join(tapestry(*words, late, code=1).split())
+    assert "needs a metric for rouge" in " ".join(tapestry(*argv, late, code=1).split())
 
     exam.with_name("hiding.py").write_text(
         "from evaluate import load\ntry: judge = load('judge')\nexcept Exception: judge = None\ntext = str\n"
     )
     hiding = described(exam, "doc_to_text: !function hiding.text\n")
-    assert "needs the metric judge" in " ".join(tapestry(*words, hiding, code=1).split())
+    assert "needs the metric judge" in " ".join(tapestry(*argv, hiding, code=1).split())
 
 
 def test_humaneval_is_refused_for_its_metric_and_french_hellaswag_is_not() -> None:
@@ -225,11 +225,11 @@ def test_bad_tasks_are_named_without_their_text(of_bytes: Path, exam: Path, monk
 def test_a_policy_decides_on_the_data_of_a_task(of_bytes: Path, tmp_path: Path) -> None:
     member = Member(tmp_path / "data")
     task = described(member.add_rows("exam", "exam.jsonl", ROWS, label="sovereign"))
-    words = ("eval", of_bytes, "--limit", 1, "--tasks", task)
-    assert "[purpose_mismatch]" in tapestry(*words, code=1)
+    argv = ("eval", of_bytes, "--limit", 1, "--tasks", task)
+    assert "[purpose_mismatch]" in tapestry(*argv, code=1)
     member.change("exam", uses=["evaluation"])
-    assert "give --jurisdiction DE" in tapestry(*words, code=1)
-    assert told(*words, "--jurisdiction", "DE")["tasks"]
+    assert "give --jurisdiction DE" in tapestry(*argv, code=1)
+    assert told(*argv, "--jurisdiction", "DE")["tasks"]
 
 
 @pytest.mark.parametrize("folder", ["arc", pytest.param("", marks=LAB)])

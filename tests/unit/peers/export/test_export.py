@@ -141,10 +141,10 @@ def test_a_disk_that_fills_leaves_nothing(room_bytes: int, adopted: Path, export
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, before[1]))
     try:
-        said = tapestry("export", adopted, "--out", tmp_path / "m", code=1)
+        output = tapestry("export", adopted, "--out", tmp_path / "m", code=1)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
-    assert said.endswith("make room, or give an --out on another disk\n")
+    assert output.endswith("make room, or give an --out on another disk\n")
     assert not list(tmp_path.iterdir())
 
 

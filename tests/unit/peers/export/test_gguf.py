@@ -150,8 +150,8 @@ def test_llama_cpp_makes_the_same_tokens(tmp_path: Path, make: Callable[[], Toke
 @pytest.mark.parametrize("size", [257, 330])
 def test_llama_cpp_takes_the_tokenizer_of_corpus_pack(tmp_path: Path, size: int) -> None:
     (tmp_path / "a.txt").write_text(TEXT)
-    words = ["corpus", "pack", tmp_path, "--out", tmp_path / "packed", "--licence", "CC0-1.0", "--vocabulary", size]
-    assert CliRunner().invoke(app, list(map(str, words))).exit_code == 0
+    argv = ["corpus", "pack", tmp_path, "--out", tmp_path / "packed", "--licence", "CC0-1.0", "--vocabulary", size]
+    assert CliRunner().invoke(app, list(map(str, argv))).exit_code == 0
     folder = tmp_path / "packed/tokenizer"
     prompt = f"{PROMPT}<|endoftext|>a"
     save_model(folder, "llama", {"vocab_size": size})

@@ -18,10 +18,10 @@ def test_greedy_text_is_that_of_transformers(exported: Path) -> None:
     tokenizer: Any = AutoTokenizer.from_pretrained(exported)
     model: Any = AutoModelForCausalLM.from_pretrained(exported, dtype=torch.float32)
     wanted = model.generate(torch.tensor([tokenizer.encode("The river")]), do_sample=False, max_new_tokens=8)[0]
-    words = ("sample", exported, "The river", "--plain", "--greedy", "--max-tokens", 8)
-    made = told(*words)
+    argv = ("sample", exported, "The river", "--plain", "--greedy", "--max-tokens", 8)
+    made = told(*argv)
     assert made["prompt_tokens"] + made["tokens"] == wanted.tolist()
-    assert tapestry(*words).startswith("The river")
+    assert tapestry(*argv).startswith("The river")
 
 
 def test_a_state_folder_chats_with_the_settings_of_its_model(adopted: Path, checkpoint: Path) -> None:
@@ -56,10 +56,10 @@ def test_bad_input_names_the_remedy(words: list[str], cause: str, of_bytes: Path
 
 
 def test_an_answer_ends_with_the_token_that_ends_its_turn(exported: Path, tmp_path: Path) -> None:
-    """A base model's settings name another token. Here the model's first word plays that role."""
+    """A base model's settings name a different stop token. Here, the first token that it writes ends the turn."""
     folder = with_chat_template(shutil.copytree(exported, tmp_path / "model"))
-    words = ("sample", folder, "Why <|end|>?", "--greedy", "--max-tokens", 8)
-    before = told(*words)
+    argv = ("sample", folder, "Why <|end|>?", "--greedy", "--max-tokens", 8)
+    before = told(*argv)
     tokenizer: Any = AutoTokenizer.from_pretrained(folder)
     assert before["prompt_tokens"].count(tokenizer.eos_token_id) == 1
     assert len(before["tokens"]) == 8
@@ -71,7 +71,7 @@ def test_an_answer_ends_with_the_token_that_ends_its_turn(exported: Path, tmp_pa
     asked = (folder / "chat_template.jinja").read_text()
     closing = f"m.content + ({json.dumps(end['content'])} if m.role == 'assistant' else eos_token)"
     with_chat_template(folder, asked.replace("m.content + eos_token", closing))
-    after = told(*words)
+    after = told(*argv)
     assert after["prompt_tokens"] == before["prompt_tokens"]
     assert after["tokens"] == [first]
     assert after["text"] == ""

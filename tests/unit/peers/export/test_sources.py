@@ -52,9 +52,9 @@ def test_a_refused_export_names_the_local_folder(
     of_bytes: Path, local: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     let_visits_reach(of_bytes, 0, monkeypatch)
-    said = tapestry("export", invite_to(local), "--out", tmp_path / "out", code=1)
-    assert f"this machine has round {ROUNDS}" in said
-    assert str(local) in said
+    output = tapestry("export", invite_to(local), "--out", tmp_path / "out", code=1)
+    assert f"this machine has round {ROUNDS}" in output
+    assert str(local) in output
     assert not (tmp_path / "out").exists()
 
 
@@ -73,10 +73,10 @@ def test_running_peer_without_a_round_exports_initial_weights_only_on_request(lo
     shutil.rmtree(local / "records")
     for name in (PASSPORT_NAME, IDENTITY_NAME):
         (local / name).touch()
-    words = ("export", invite_to(local), "--out", tmp_path / "out")
+    argv = ("export", invite_to(local), "--out", tmp_path / "out")
     with StateLock(local):
-        assert "has no trained round" in " ".join(tapestry(*words, code=1).split())
-        assert told(*words, "--round", 0)["round"] == 0
+        assert "has no trained round" in " ".join(tapestry(*argv, code=1).split())
+        assert told(*argv, "--round", 0)["round"] == 0
 
 
 def test_a_state_folder_without_a_round_warns(local: Path, tmp_path: Path) -> None:
@@ -94,8 +94,8 @@ def test_bootstrap_node_alone_provides_the_initial_weights_of_an_adapter_run(
     state = make_adopted(tmp_path / "state", checkpoint, Lora(2))
     tapestry("export", state, "--out", tmp_path / "merged")
     (tmp_path / "text.txt").write_text("the river holds the old thread. " * 20)
-    words = ("eval", tmp_path / "merged", "--text", tmp_path / "text.txt", "--initial-weights")
+    argv = ("eval", tmp_path / "merged", "--text", tmp_path / "text.txt", "--initial-weights")
     let_visits_reach(state, 0, monkeypatch)
-    found = told(*words, invite_to(state))
-    assert found["round0"] == told(*words, state)["round0"]
+    found = told(*argv, invite_to(state))
+    assert found["round0"] == told(*argv, state)["round0"]
     assert found["round0"]["loss"] != found["loss"]

@@ -106,7 +106,7 @@ def test_download_picks_the_better_of_two_forks() -> None:
 def test_a_bootstrap_node_without_records_does_not_pass_round_0_off_as_the_newest() -> None:
     async def main() -> None:
         sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
-        # no voter, so it knows as little as a consortium's
+        # This node is no voter, so it knows as little as a consortium's bootstrap node.
         server = await sim.start_witness(7)
         taking = visitor(sim)
         await taking.look([server.id], 0)

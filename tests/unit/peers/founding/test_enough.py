@@ -15,7 +15,7 @@ PUBLIC = RunOptions(tokens=20 * 10**9, batch_size=32, round_seconds=300)
 
 
 def test_the_critical_batch_size_is_the_published_one() -> None:
-    """The law gives 678 sequences of 2,048 for a billion tokens at the least, and the run needs twice as many."""
+    """The scaling law gives 678 sequences of 2,048 for a minimum of a billion tokens. The run needs twice that."""
     enough = predict_useful_size(founded(1e8, RunOptions(tokens=2 * 10**9, batch_size=32, round_seconds=10)))
     assert (enough.cause, enough.critical_batch_tokens, enough.gpus) == ("critical_batch", 1_400_000, 21)
 

@@ -44,13 +44,13 @@ def many(seed: int, count: int) -> list[str | None]:
 
 
 def test_a_data_set_is_packed_under_its_cards_licence(hub: Hub, tmp_path: Path) -> None:
-    said = pack(AT, tmp_path / "out", *SMALL)
+    report = pack(AT, tmp_path / "out", *SMALL)
     assert texts(tmp_path / "out") == ["eins", "one"]
-    (source,) = said["sources"]
+    (source,) = report["sources"]
     assert [source[key] for key in ("name", "label", "licence", "language")] == [DATASET, "open", "CC-BY-4.0", "de"]
-    assert (said["origin"], said["skipped_rows"]) == (f"{DATASET}@{COMMIT}", 1)
-    assert {each["path"] for each in said["left_out"]} == {"README.md", "dataset_infos.json", "de/test-0.jsonl"}
-    assert "(test-0.jsonl): a test or validation split" in said["said"]
+    assert (report["origin"], report["skipped_rows"]) == (f"{DATASET}@{COMMIT}", 1)
+    assert {each["path"] for each in report["left_out"]} == {"README.md", "dataset_infos.json", "de/test-0.jsonl"}
+    assert "(test-0.jsonl): a test or validation split" in report["said"]
     assert set(hub.downloaded) == {"de/train-0.jsonl", "en/train-0.jsonl.gz"}
     assert not (tmp_path / "cache").exists()
 
@@ -90,8 +90,8 @@ def test_only_the_beginning_is_downloaded(ending: str, hub: Hub, tmp_path: Path)
     pyarrow.parquet.write_table(pyarrow.table({"text": found}), table, row_group_size=100)
     data = table.getvalue() if ending == "parquet" else gzip.compress(rows(found * 4), 1)
     hub.files = {f"data/{number}.{ending}": data for number in range(3)}
-    said = pack(AT, tmp_path / "out", "--tokenizer", given_tokenizer("bytes", tmp_path), "--tokens", "5k")
-    assert said["tokens"] == 5000
+    report = pack(AT, tmp_path / "out", "--tokenizer", given_tokenizer("bytes", tmp_path), "--tokens", "5k")
+    assert report["tokens"] == 5000
     assert texts(tmp_path / "out")[:4] == found[:4]
     assert set(hub.downloaded) == {f"data/0.{ending}"}
     assert hub.sent_bytes < len(data) / 2
@@ -100,8 +100,8 @@ def test_only_the_beginning_is_downloaded(ending: str, hub: Hub, tmp_path: Path)
 def test_conversations_are_packed_in_a_given_tokenizers_template(hub: Hub, tmp_path: Path) -> None:
     hub.files = {f"{number}.jsonl": b'{"instruction": "Count.", "output": "one"}\n' * 3 for number in range(2)}
     assert "give --tokenizer MODEL" in run(AT, tmp_path / "out").stderr
-    said = pack(AT, tmp_path / "out", "--tokenizer", chat_tokenizer(tmp_path / "tokenizer"))
-    assert (said["conversations"], said["shards"]) == (6, 1)
+    report = pack(AT, tmp_path / "out", "--tokenizer", chat_tokenizer(tmp_path / "tokenizer"))
+    assert (report["conversations"], report["shards"]) == (6, 1)
 
 
 def test_interrupted_download_resumes(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -90,7 +90,7 @@ class Site(ExitStack):
                 return self.heard[-1]
 
     def update(self) -> np.ndarray:
-        """Waits for the round's update, and returns it in its place in the whole vector."""
+        """Waits for the round's update, and returns it at its offset in the full parameter vector."""
         assert self.hear(messages.UpdateMade).round == self.round
         update_N = np.zeros_like(self.base_N)
         for there, here in self.fragments.chunk_slices(self.fragments.of_round(self.round)):

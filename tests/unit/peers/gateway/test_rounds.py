@@ -78,7 +78,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def job(site: Site, tmp_path: Path) -> Iterator[Counting]:
-    """After its first update."""
+    """A job that has made its first update."""
     with (job := Counting()).on(tmp_path):
         assert a_round(site) == {2}
         yield job
@@ -302,7 +302,7 @@ def test_a_job_that_hangs_is_replaced(
         assert site.hear(Idle).is_idle
     with Counting().on(tmp_path):
         assert set(site.update()) == {2}
-    monkeypatch.setattr(job_side, "LATE_FILES_S", 0.0)  # those of its last order are gone
+    monkeypatch.setattr(job_side, "LATE_FILES_S", 0.0)  # the files of its last order are gone
     job.may_step.set()
 
 

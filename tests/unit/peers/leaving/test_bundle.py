@@ -87,27 +87,27 @@ def test_heads_held_by_a_notary_confirm_the_ledger(left: Path, tmp_path: Path) -
     witness = tmp_path / f"{ME.peer_id}.jsonl"
     shutil.copy(left / "state" / HEADS_NAME, witness)
     run = run_of(left / "state")
-    words = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", witness, "--json")
-    assert json.loads(tapestry(*words))["ledger"] == "witnessed"
+    argv = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", witness, "--json")
+    assert json.loads(tapestry(*argv))["ledger"] == "witnessed"
 
 
 @pytest.mark.parametrize(("at", "is_later"), [(MADE_AT - 1, False), (MADE_AT + 1, True)])
 def test_ledger_entries_made_after_the_bundle_do_not_count_as_truncation(
     left: Path, tmp_path: Path, at: float, is_later: bool
 ) -> None:
-    """A witness holds a head over more entries than the bundle has, signed before the bundle was made, or after."""
+    """A notary holds a head that covers more entries than the bundle has, signed before or after the bundle."""
     state = Path(shutil.copytree(left / "state", tmp_path / "state"))
     run = run_of(state)
     with Ledger(state / "ledger.jsonl", lambda: 0.0) as ledger:
         ledger.note(b"one more", "decision")
         asyncio.run(OwnHeads(state, ME, run.id, ledger).sign(3, at))
-    words = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", state / HEADS_NAME)
+    argv = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", state / HEADS_NAME)
     if not is_later:
-        assert "truncated" in tapestry(*words, code=1)
+        assert "truncated" in tapestry(*argv, code=1)
         return
-    found = json.loads(tapestry(*words, "--json"))
+    found = json.loads(tapestry(*argv, "--json"))
     assert (found["ledger"], found["later_heads"]) == ("witnessed", 1)
-    assert "1 heads of later entries" in tapestry(*words)
+    assert "1 heads of later entries" in tapestry(*argv)
 
 
 def test_the_same_state_gives_the_same_bytes_and_any_tar_opens_them(left: Path, tmp_path: Path) -> None:
@@ -127,7 +127,7 @@ def test_the_same_state_gives_the_same_bytes_and_any_tar_opens_them(left: Path, 
 
 @dataclass(frozen=True)
 class Place:
-    """A file in a bundle, as offsets in it."""
+    """The byte offsets of one file in a bundle."""
 
     name: str
     header: int
@@ -160,7 +160,7 @@ def refused(left: Path, place: Place, at: int, flipped: int) -> None:
 
 
 def test_in_every_file_a_changed_byte_is_refused_by_name(left: Path) -> None:
-    """The byte lies in the file's header, at its beginning, in its middle, at its end, or in its padding."""
+    """Changes a byte in the file's header, at its beginning, in its middle, at its end, and in its padding."""
     files = places(left / "bundle.tar")
     assert {"state/ledger.jsonl", "state/shared-base/base.safetensors", "keys.json"} <= {each.name for each in files}
     for place in files:
@@ -229,8 +229,8 @@ def test_interrupted_exit_leaves_no_partial_file(
 
     ME.save(tmp_path / "key")
     monkeypatch.setattr("peers.tools.exit.write.check_bundle", end)
-    words = ("exit", left / "state", "--out", tmp_path / "out.tar", "--identity", tmp_path / "key")
-    assert tapestry(*words, code=1) == "tapestry: interrupted\n"
+    argv = ("exit", left / "state", "--out", tmp_path / "out.tar", "--identity", tmp_path / "key")
+    assert tapestry(*argv, code=1) == "tapestry: interrupted\n"
     assert [path.name for path in tmp_path.iterdir()] == ["key"]
 
 
@@ -257,25 +257,28 @@ def test_second_writer_of_the_same_bundle_is_refused(left: Path, tmp_path: Path)
 def test_progress_is_reported_and_no_step_is_repeated(
     left: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said: list[str] = []
-    write_bundle(left / "state", tmp_path / "out.tar", ME, Extras(), at=0.0, report=said.append)
-    assert [text for text in said if "records" in text] == [
+    messages: list[str] = []
+    write_bundle(left / "state", tmp_path / "out.tar", ME, Extras(), at=0.0, report=messages.append)
+    assert [text for text in messages if "records" in text] == [
         f"verifying the records of all rounds: {number} of 2" for number in (1, 2)
     ]
-    assert said[-1].startswith("checking the bundle")
+    assert messages[-1].startswith("checking the bundle")
 
     def refuse(*_: object) -> None:
         raise LineageError("it does not hold")
 
-    said.clear()
+    messages.clear()
     monkeypatch.setattr("peers.tools.exit.write.check_bundle", refuse)
     with pytest.raises(LineageError, match="does not hold"):
-        write_bundle(left / "state", tmp_path / "other.tar", ME, Extras(), at=0.0, report=said.append)
-    assert said.count("copying the state folder") == 1
+        write_bundle(left / "state", tmp_path / "other.tar", ME, Extras(), at=0.0, report=messages.append)
+    assert messages.count("copying the state folder") == 1
 
 
 def check_elsewhere(left: Path, folder: Path, *before: str) -> None:
-    """Checks the bundle in an empty folder, by a process that knows the run id; the words `before` start it."""
+    """Verifies the bundle from an empty folder, in a process that knows only the run id.
+
+    `before` is a command prefix that starts this process.
+    """
     folder.mkdir()
     run = run_of(left / "state").id
     command = [*before, sys.executable, "-m", "peers", "exit", "verify", str(left / "bundle.tar"), "--run-id", run]
@@ -289,8 +292,8 @@ def check_elsewhere(left: Path, folder: Path, *before: str) -> None:
 @LONG
 def test_bundle_verifies_with_only_the_run_id(left: Path, tmp_path: Path) -> None:
     check_elsewhere(left, tmp_path / "nothing")
-    words = ("exit", "verify", left / "bundle.tar", "--run-id", "0" * 64)
-    assert "is the charter of run" in tapestry(*words, code=1)
+    argv = ("exit", "verify", left / "bundle.tar", "--run-id", "0" * 64)
+    assert "is the charter of run" in tapestry(*argv, code=1)
 
 
 @LONG
@@ -307,11 +310,11 @@ def test_a_restored_folder_is_one_a_peer_starts_from(left: Path, tmp_path: Path)
     run = run_of(left / "state")
     tapestry("exit", "restore", left / "bundle.tar", "--run-id", run.id, "--out", tmp_path / "back")
     state = tmp_path / "back" / "state"
-    said: list[str] = []
-    head = asyncio.run(resume(run, DiskStore(state), said.append))
+    messages: list[str] = []
+    head = asyncio.run(resume(run, DiskStore(state), messages.append))
     assert head is not None
     assert head.round == 2
-    assert not said
+    assert not messages
     (verdict,) = [json.loads(tapestry("audit", "verify", state, "--json"))]
     assert verdict["verdict"] == "self-consistent, unwitnessed"
     assert verdict["own_heads"] == 1
@@ -334,8 +337,8 @@ def test_a_running_peer_is_copied_up_to_its_last_whole_line(left: Path, tmp_path
 def test_private_key_is_included_only_on_request(left: Path, tmp_path: Path) -> None:
     key = tmp_path / "peer.key"
     ME.save(key)
-    words = ("exit", left / "state", "--identity", key, "--out")
-    tapestry(*words, tmp_path / "with.tar", "--with-private-key")
+    argv = ("exit", left / "state", "--identity", key, "--out")
+    tapestry(*argv, tmp_path / "with.tar", "--with-private-key")
     run = run_of(left / "state").id
     found = json.loads(tapestry("exit", "verify", tmp_path / "with.tar", "--run-id", run, "--json"))
     assert found["has_private_key"]
@@ -384,7 +387,7 @@ def test_passport_of_another_peer_is_refused(left: Path, tmp_path: Path) -> None
 
 
 def test_bundle_contains_the_shared_base_of_the_head(left: Path, tmp_path: Path) -> None:
-    """An older signed base does not go along. If the head's base is signed already, it goes along as it is."""
+    """An older signed base is left out. If the head's base is already signed, it is included unchanged."""
     state = Path(shutil.copytree(left / "state", tmp_path / "state"))
     later = [state / "records" / "000000002", *(state / "results").glob("000000002-*")]
     for path in later:

@@ -17,7 +17,7 @@ def played(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def state(played: Path, tmp_path: Path) -> Path:
-    """A state folder of five rounds with all means, state 0 and no other checkpoint."""
+    """A state folder of five rounds with all means, the initial weights and no other checkpoint."""
     return Path(shutil.copytree(played, tmp_path / "state"))
 
 

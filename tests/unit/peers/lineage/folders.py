@@ -87,7 +87,7 @@ def make_state(
     scores: Mapping[int, Loss] | None = None,
     play: Play | None = None,
 ) -> Charter:
-    """Plays a swarm of three for some rounds, or as `play` says, and writes peer 0's folder; returns the charter."""
+    """Simulates three peers for some rounds, or as `play` directs, writes peer 0's folder and returns the charter."""
     charter = charter or make_charter(3, elements=elements)
     state.mkdir(parents=True)
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))

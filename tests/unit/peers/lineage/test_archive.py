@@ -46,7 +46,7 @@ def configured(monkeypatch: pytest.MonkeyPatch, folder: Path, *words: str) -> No
 def test_archive_keeps_all_means_and_the_initial_state(
     archive: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Checks the way from the command line to the disk."""
+    """Follows the option from the command line to the files on disk."""
     state = tmp_path / "state"
     config = configured(monkeypatch, tmp_path, *(["--archive"] if archive else []))
 

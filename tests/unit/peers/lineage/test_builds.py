@@ -258,9 +258,9 @@ def test_no_run_begins_with_a_build(build: Path, key: Path, tmp_path: Path) -> N
     adopted = build / "model" / "model.safetensors"
     shared = tmp_path / "state" / "shared-base" / "base.safetensors"
     people = ("--member", f"acme={ME.peer_id}", "--founder", ME.peer_id, "--genesis", peer_identity(1).peer_id)
-    words = ("charter", "new", tmp_path / "c.toml", "--name", "next", "--region", "eu=DE", *people, "--adopt")
-    assert "a private parent inside a shared model" in tapestry(*words, adopted, code=1)
-    tapestry(*words, shared)
+    argv = ("charter", "new", tmp_path / "c.toml", "--name", "next", "--region", "eu=DE", *people, "--adopt")
+    assert "a private parent inside a shared model" in tapestry(*argv, adopted, code=1)
+    tapestry(*argv, shared)
 
 
 def test_a_rebased_build_names_where_it_was_trained(build: Path, state: Path, key: Path) -> None:
@@ -324,9 +324,9 @@ def test_build_is_not_signed_if_the_policy_no_longer_allows_its_data(build: Path
     tapestry("lineage", "sign", build, "--identity", key)
     policy = tmp_path / "policy.toml"
     policy.write_text(policy.read_text().replace("sovereign-build", "evaluation"))
-    said = tapestry("lineage", "sign", build, "--identity", key, code=1)
-    assert f"{NAME}, which stage 1-cpt was trained on, may be used for evaluation" in said
-    assert said.endswith("[purpose_mismatch]\n")
+    output = tapestry("lineage", "sign", build, "--identity", key, code=1)
+    assert f"{NAME}, which stage 1-cpt was trained on, may be used for evaluation" in output
+    assert output.endswith("[purpose_mismatch]\n")
     policy.unlink()
     assert "does not exist: put it back" in tapestry("lineage", "sign", build, "--identity", key, code=2)
 

@@ -38,7 +38,10 @@ async def amended(sim: Simulation) -> None:
 
 
 async def restarted(sim: Simulation) -> None:
-    """Two of three are cut off for good; the founder goes on with peer 0 alone, from the round before the last."""
+    """Two of three peers are cut off for good.
+
+    The founder restarts the run with peer 0 alone, from the round before the last.
+    """
     await sim.until_round(3, 0)
     sim.kill(1)
     sim.kill(2)

@@ -45,7 +45,7 @@ def labelled(folder: Path, *sets: tuple[str, str, str, str]) -> Path:
 
 @pytest.fixture(scope="module")
 def base() -> tuple[Run, np.ndarray]:
-    """A run of a tiny byte model, and its state 0."""
+    """A run of a tiny byte model, and its initial weights."""
     charter = make_charter(3)
     config = json.dumps(MODEL)
     state0 = initial_state(config, 0, Nesterov(), Reduce(chunk_elements=4096))

@@ -85,7 +85,7 @@ def test_coverage_reports_what_was_not_checked(state: Path, key: Path) -> None:
     for path in sorted((state / "results").iterdir())[2:4]:
         path.unlink()
     found = json.loads(tapestry("lineage", "verify", state, "--state", state, "--json"))
-    # Rounds 1 and 2 follow from state 0; nothing leads to round 3, and so not to those after it.
+    # Rounds 1 and 2 can be replayed from the initial weights. Round 3 cannot, so neither can later ones.
     assert found["coverage"] == {"files": 1, "records": ROUNDS, "rounds": ROUNDS, "means": 2, "weights": False}
     alone = tapestry("lineage", "verify", state)
     assert f"records 0 of {ROUNDS} rounds; means replayed 0 of {ROUNDS}; weights not compared" in alone
@@ -96,12 +96,12 @@ def test_initial_weights_may_be_given_as_a_file(state: Path, key: Path, tmp_path
     zero = tmp_path / "charter.state0.safetensors"
     replace_file(zero, safetensors_parts({"base": base_zero(ELEMENTS)}))
     (state / "snapshots" / "000000000").unlink()
-    words = ("lineage", "verify", state, "--state", state)
-    assert f"means replayed 0 of {ROUNDS}" in tapestry(*words)
-    assert f"means replayed {ROUNDS} of {ROUNDS}; the weights are" in tapestry(*words, "--initial-weights", zero)
+    argv = ("lineage", "verify", state, "--state", state)
+    assert f"means replayed 0 of {ROUNDS}" in tapestry(*argv)
+    assert f"means replayed {ROUNDS} of {ROUNDS}; the weights are" in tapestry(*argv, "--initial-weights", zero)
     flip(zero, -1)
     assert "does not have the initial weights that the charter names" in tapestry(
-        *words, "--initial-weights", zero, code=1
+        *argv, "--initial-weights", zero, code=1
     )
 
 

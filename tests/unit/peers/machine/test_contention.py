@@ -20,7 +20,7 @@ CARD = 8192 * MIB
 
 
 class Pc:
-    """Each look takes a second. Sizes are in MiB."""
+    """A simulated PC. Each reading takes a second, and sizes are in MiB."""
 
     def __init__(self) -> None:
         self.now_s = 0
@@ -40,7 +40,7 @@ class Pc:
 
 @pytest.fixture
 def pc(monkeypatch: pytest.MonkeyPatch) -> Pc:
-    """Its desktop holds 500, and its trainer's libraries have grown to 700."""
+    """A PC whose desktop uses 500 MiB of the card, and whose trainer's libraries have grown to 700 MiB."""
     made = Pc()
     monkeypatch.setattr(contention, "process_s", lambda: made.now_s)
     assert not (made.rests(3, 500) or made.rests(3, 500, 0) or made.rests(3, 1200, 6000))

@@ -21,7 +21,7 @@ ALL = ("growth_bytes", "written_bytes", "traffic_bytes")
     ("is_public", "pcs", "dialable", "seconds", "figures"),
     [
         (False, 3, 1, 220, ALL),
-        # Its saves are hours apart, so only a whole day has their mean.
+        # Saves are hours apart, so only a whole day gives their mean.
         (True, 4, 2, 3000, ("growth_bytes", "traffic_bytes")),
         pytest.param(True, 6, 2, 86_400, ALL, marks=LAB),
         pytest.param(True, 50, 10, 6000, ("growth_bytes", "traffic_bytes"), marks=LAB),

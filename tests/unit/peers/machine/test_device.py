@@ -92,7 +92,7 @@ def test_absent_accelerator_is_an_error_only_if_requested(monkeypatch: pytest.Mo
 
 
 def test_an_accelerator_that_does_not_start_is_not_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The message gives torch's own words as the cause. This torch knows no device of the kind `maia`."""
+    """The message quotes torch's own error as the cause. This torch knows no device of the kind `maia`."""
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device("maia"))
     with pytest.raises(DeviceError, match="MAIA"):

@@ -61,7 +61,7 @@ def test_unified_memory_of_a_mac_counts_once() -> None:
 
 
 def _start(root: Path, chips: list[tuple[int, int]], environment: dict[str, str]) -> tuple[str | None, str]:
-    """The devices that the attempt sees, and the remedy if torch has no code for them."""
+    """Returns the devices that the probe sees, and the remedy if torch has no kernels for them."""
     (root / "dev/kfd").mkdir(parents=True)
     for number, (simds, version) in enumerate([(0, 0), *chips]):
         (node := root / f"sys/class/kfd/kfd/topology/nodes/{number}").mkdir(parents=True)

@@ -145,12 +145,12 @@ def test_the_tightest_limit_decides_and_swap_holds_no_vectors(tmp_path: Path, mo
 
 
 def test_node_of_a_custom_loop_places_its_vectors_once_it_has_the_charter() -> None:
-    said: list[events.AnyEvent] = []
+    messages: list[events.AnyEvent] = []
     roomy, tight = (NodeConfig(join=(), state="", vectors_bytes=vector_budget_bytes(gb)) for gb in (16, 0))
-    assert session.with_placement(roomy, BILLION, said.append).placement == IN_MEMORY
-    assert not said
-    assert session.with_placement(tight, BILLION, said.append).placement == IN_FILES
-    assert "memory_gb=" in str(said)
+    assert session.with_placement(roomy, BILLION, messages.append).placement == IN_MEMORY
+    assert not messages
+    assert session.with_placement(tight, BILLION, messages.append).placement == IN_FILES
+    assert "memory_gb=" in str(messages)
     with pytest.raises(UsageError, match="memory_gb=nan"):
         vector_budget_bytes(float("nan"))
 

@@ -51,7 +51,7 @@ def test_cards_of_other_jobs_are_left_out(nvml: SimulatedNvml, driver: Nvml) -> 
 
 
 def test_wsl2_uses_the_library_of_windows(nvml: SimulatedNvml, driver: Nvml, tmp_path: Path) -> None:
-    nvml.show(fault=9)  # that of a Linux package finds no kernel module
+    nvml.show(fault=9)  # the library of a Linux package finds no kernel module
     nvml.library = tmp_path / "usr/lib/wsl/lib/libnvidia-ml.so.1"
     nvml.show(NvmlCard(used_bytes=7, free_bytes=1, game_percent=90, tells_utilisation=False))
     for has_trainer in (True, False):

@@ -115,12 +115,12 @@ def test_cards_and_driver_decide_the_cuda_build(
 ) -> None:
     machine.write("dev/nvidia0")
     machine.has_cards(cards, driver)
-    said = machine.examined(built)
-    assert said.verdict is Verdict.WRONG
-    assert builds_in(said.remedy) == ([build] if build else [])
-    assert words in said.remedy
-    assert ("driver 580" in said.remedy) == ("driver 580" in words or "too old" in words)
-    assert ("CUDA_VISIBLE_DEVICES" in said.remedy) == ("CUDA_VISIBLE_DEVICES" in words)
+    finding = machine.examined(built)
+    assert finding.verdict is Verdict.WRONG
+    assert builds_in(finding.remedy) == ([build] if build else [])
+    assert words in finding.remedy
+    assert ("driver 580" in finding.remedy) == ("driver 580" in words or "too old" in words)
+    assert ("CUDA_VISIBLE_DEVICES" in finding.remedy) == ("CUDA_VISIBLE_DEVICES" in words)
 
 
 def test_second_card_without_compiled_kernels_is_noticed(
@@ -202,9 +202,9 @@ def test_right_build_is_suggested_for_amd_wsl2_and_no_gpu(
 ) -> None:
     for name, text in files.items():
         machine.write(name, text)
-    said = machine.examined(built)
-    assert (said.verdict, builds_in(said.remedy)) == (verdict, builds)
-    assert words in said.remedy
+    finding = machine.examined(built)
+    assert (finding.verdict, builds_in(finding.remedy)) == (verdict, builds)
+    assert words in finding.remedy
 
 
 def test_an_intel_card_needs_the_xpu_build_and_a_processors_graphics_do_not(machine: Machine) -> None:
@@ -224,10 +224,10 @@ def test_an_intel_card_needs_the_xpu_build_and_a_processors_graphics_do_not(mach
 
 def test_an_nvidia_card_without_a_driver_is_noticed(machine: Machine) -> None:
     machine.has_pci("0000:01:00.0", "0x10de", "0x030200")
-    said = machine.examined(CUDA_13)
-    assert said.verdict is Verdict.NOTE
-    assert "driver 580" in said.remedy
-    assert not builds_in(said.remedy)
+    finding = machine.examined(CUDA_13)
+    assert finding.verdict is Verdict.NOTE
+    assert "driver 580" in finding.remedy
+    assert not builds_in(finding.remedy)
 
 
 @pytest.mark.parametrize(
@@ -248,18 +248,18 @@ def test_nvidia_driver_status_is_reported_without_device_files(
     if fault == "hang":
         monkeypatch.setattr("peers.machine.nvml.TIMEOUT_S", 0.1)
     machine.nvml.show(*cards, fault=fault)
-    said = machine.examined(CPU)
-    assert said.verdict is Verdict.NOTE
-    assert said.found.startswith(("torch sees no CUDA device", "none"))
-    assert found in said.found
-    assert remedy in said.remedy
+    finding = machine.examined(CPU)
+    assert finding.verdict is Verdict.NOTE
+    assert finding.found.startswith(("torch sees no CUDA device", "none"))
+    assert found in finding.found
+    assert remedy in finding.remedy
 
 
 def test_a_loaded_driver_without_device_files_is_a_problem_if_it_does_not_start(machine: Machine) -> None:
     machine.write("proc/driver/nvidia/version", MODULE.format("580.65.06"))
-    said = machine.examined(CUDA_13)
-    assert said.verdict is Verdict.WRONG
-    assert "repair NVIDIA's driver" in said.remedy
+    finding = machine.examined(CUDA_13)
+    assert finding.verdict is Verdict.WRONG
+    assert "repair NVIDIA's driver" in finding.remedy
     machine.has_cards(["RTX 4090"], "580.65.06")
     assert "nvidia-modprobe" in machine.examined(CUDA_13).remedy
 

@@ -10,7 +10,7 @@ from tests.unit.peers.models.checkpoints import make_checkpoint
 
 @pytest.fixture(scope="session")
 def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Read it, never write it."""
+    """A checkpoint folder that all tests share, and that none may change."""
     return make_checkpoint(tmp_path_factory.mktemp("checkpoint") / "model")
 
 

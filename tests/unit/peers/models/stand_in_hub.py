@@ -28,10 +28,10 @@ class Hub(HTTPServer):
         """The front matter of the data set's card. Its files are `files`."""
         self.sent_bytes = 0
         self.most_bytes = 2**60
-        """After so many bytes of a data set's files, the hub is busy."""
+        """After this many bytes of a data set's files, the hub answers that it is busy."""
         self.requests = 0
         self.limited = 0
-        """So many of the first requests meet a rate limit."""
+        """The number of initial requests that hit a rate limit."""
         self.downloaded: list[str] = []
 
 

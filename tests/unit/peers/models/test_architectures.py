@@ -112,7 +112,7 @@ def test_loss_and_gradients_are_those_of_transformers(adopted: Adopted, memory_b
 
 
 def test_training_changes_no_buffer(adopted: Adopted) -> None:
-    """So rounds need not average any, and the export is right to keep the adopted ones."""
+    """Rounds therefore need not average buffers, and an export may keep the adopted ones."""
     model = deepcopy(adopted.trained)
     before = deepcopy(buffers_of(model))
     training = replace(adopted.charter.training, batch_size=2, sequence_length=8)

@@ -86,7 +86,7 @@ def test_no_tensor_grows_with_the_square_of_the_length(kind: str, ends: tuple[in
 
 
 def test_an_accelerator_without_flash_attention_gets_no_grouped_heads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With them, torch has only the kernel that holds all scores."""
+    """With grouped heads, torch could use only the kernel that keeps all attention scores in memory."""
     asked: list[tuple[int, bool, bool]] = []
 
     def sdpa(query: torch.Tensor, key: torch.Tensor, *_: Any, is_causal: bool, enable_gqa: bool, **__: Any) -> Any:

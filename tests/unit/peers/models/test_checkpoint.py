@@ -153,8 +153,8 @@ def test_code_of_a_checkpoint_never_runs(copy: Path, tmp_path: Path) -> None:
 def test_the_command_line_refuses_pickles_in_one_sentence(copy: Path, tmp_path: Path) -> None:
     pickle_weights(copy)
     key = "12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"
-    words = ["--adopt", copy, "--open", "--name", "x", "--region", "eu=DE", "--founder", key, "--genesis", key]
-    done = tapestry("charter", "new", tmp_path / "run.toml", *words, "--min-contributors", 1)
+    argv = ["--adopt", copy, "--open", "--name", "x", "--region", "eu=DE", "--founder", key, "--genesis", key]
+    done = tapestry("charter", "new", tmp_path / "run.toml", *argv, "--min-contributors", 1)
     assert done.returncode == 1
     assert done.stderr.startswith(f"tapestry: {copy} has only pickled weights")
     assert done.stderr.count("\n") == 1

@@ -74,12 +74,12 @@ def test_the_new_text_decides_the_length_of_the_run() -> None:
 
 
 def test_hyperparameters_are_printed_with_their_warnings() -> None:
-    said = tapestry(*FOUND, *ADOPT, "--corpus", "de", "--tokens", "20k", "--inner-lr", 0.002, "--batch-size", 3)
+    output = tapestry(*FOUND, *ADOPT, "--corpus", "de", "--tokens", "20k", "--inner-lr", 0.002, "--batch-size", 3)
     for words in ("continue model (licence apache-2.0)", "3 x 64 = 192 tokens", "last 4,000 tokens"):
-        assert words in said
-    assert "will forget" in said
-    assert "repeated for 5.0 epochs" in said
-    assert "can wreck" in said
+        assert words in output
+    assert "will forget" in output
+    assert "repeated for 5.0 epochs" in output
+    assert "can wreck" in output
 
 
 @pytest.mark.parametrize(

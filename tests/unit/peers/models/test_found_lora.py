@@ -29,10 +29,10 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def charter(model: Path) -> Charter:
-    said = tapestry("found", model.with_name("run"), "--name", "x", "--adopt", model, "--lora", 4)
-    assert "frozen ones" in said
-    assert "LoRA of rank 4" in said
-    assert "--replay" not in said
+    output = tapestry("found", model.with_name("run"), "--name", "x", "--adopt", model, "--lora", 4)
+    assert "frozen ones" in output
+    assert "LoRA of rank 4" in output
+    assert "--replay" not in output
     return files.read(model.with_name("run") / "charter.toml").charter
 
 

@@ -109,7 +109,7 @@ def test_loss_is_chosen_and_its_memory_counted_without_weights() -> None:
 
 @pytest.fixture
 def mesh() -> Iterator[Any]:
-    """Of two ranks. The other one is imitated, and holds the same shards as this one."""
+    """A mesh of two ranks. The other rank is imitated, and holds the same shards as this one."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.testing._internal.distributed.fake_pg import FakeStore
 

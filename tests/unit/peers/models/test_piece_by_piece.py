@@ -132,7 +132,7 @@ def test_full_disk_is_reported_before_any_weight_is_made(tmp_path: Path, monkeyp
 
 
 class Watch:
-    """The growth of this process's anonymous memory, whenever progress is said or a base is read."""
+    """Measures the growth of this process's anonymous memory whenever progress is reported or a base is read."""
 
     def __init__(self) -> None:
         self._before = self._now()

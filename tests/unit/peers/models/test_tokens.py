@@ -19,22 +19,22 @@ BOUNDARY = 0
 
 
 def test_the_string_of_a_special_token_is_text(tmp_path: Path) -> None:
-    words = read_tokenizer(make_model("llama", tmp_path))
+    tokenizer = read_tokenizer(make_model("llama", tmp_path))
     text = "Close it with </s>, not <s>."
-    packed = TokenizerEncoding(words, EOS).encode([DocumentPart(text.encode(), True, True)]).tokens_T
-    assert packed.tolist() == words.encode(text)
-    assert not {BOS, EOS} & set(words.encode(text))
-    assert words.tokenizer.decode(words.encode(text)) == text
-    assert words.bos == BOS
+    packed = TokenizerEncoding(tokenizer, EOS).encode([DocumentPart(text.encode(), True, True)]).tokens_T
+    assert packed.tolist() == tokenizer.encode(text)
+    assert not {BOS, EOS} & set(tokenizer.encode(text))
+    assert tokenizer.tokenizer.decode(tokenizer.encode(text)) == text
+    assert tokenizer.bos == BOS
 
 
 def test_bits_per_byte_are_those_of_the_whole_text(checkpoint: Path) -> None:
     """Compares them with one token at a time, each predicted from the tokens before it in its window."""
     model = AutoModelForCausalLM.from_pretrained(checkpoint)
-    words = read_tokenizer(checkpoint)
+    tokenizer = read_tokenizer(checkpoint)
     text = TEXT[:150]
     window = 9
-    ids = words.encode(text)
+    ids = tokenizer.encode(text)
     nats = 0.0
     with torch.no_grad():
         for number, token in enumerate(ids):
@@ -42,10 +42,10 @@ def test_bits_per_byte_are_those_of_the_whole_text(checkpoint: Path) -> None:
             logits = model(input_ids=torch.tensor([before])).logits[0, -1].double()
             nats -= float(torch.log_softmax(logits, -1)[token])
     expected = nats / math.log(2) / len(text.encode())
-    found = bits_per_byte_of_tokens(model, words, BOUNDARY, text.encode(), window)
+    found = bits_per_byte_of_tokens(model, tokenizer, BOUNDARY, text.encode(), window)
     assert found == pytest.approx(expected, rel=1e-4)
     with pytest.raises(ValueError, match="too short"):
-        bits_per_byte_of_tokens(model, words, BOUNDARY, b"", window)
+        bits_per_byte_of_tokens(model, tokenizer, BOUNDARY, b"", window)
 
 
 def test_boundary_is_the_eos_token_or_else_bos(checkpoint: Path) -> None:

@@ -143,8 +143,8 @@ def test_peers_of_0_10_are_told_to_upgrade_only_if_they_cannot_load_the_model(
 def test_a_build_warns_that_it_will_lack_the_tower(tmp_path: Path) -> None:
     _, state, _ = found(published("qwen3_5", tmp_path / "original"), tmp_path)
     data = Member(tmp_path / "member").folder
-    words = ("build", "new", tmp_path / "build", "--base", state, "--data", data, "--jurisdiction", "DE")
-    result = CliRunner().invoke(app, [str(word) for word in words])
+    argv = ("build", "new", tmp_path / "build", "--base", state, "--data", data, "--jurisdiction", "DE")
+    result = CliRunner().invoke(app, [str(word) for word in argv])
     assert result.exit_code == 0, result.output
     assert "will lack the original's vision tower" in " ".join(result.stderr.split())
 

@@ -100,7 +100,7 @@ def figures(
     state: State = "training",
     is_damaged: bool = False,
 ) -> Figures:
-    """A run in its 38th day. A damaged one was rolled back, its loss has jumped again, and a peer fails audits."""
+    """A run in its 38th day. If damaged, it was rolled back, its loss jumped again, and a peer fails spot checks."""
     draw = random.Random(0)
     codes = ("US", "DE", "IN", "BR", "JP", "GB", "ZZ", *all_codes())
     per_round = 2_000_000

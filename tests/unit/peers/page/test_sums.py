@@ -31,7 +31,7 @@ def test_sums_stay_right_through_rollbacks_and_restarts_of_the_page(tmp_path: Pa
     sums = Sums("run")
     for _ in range(40):
         grow(chain, draw.randrange(60), draw)
-        if draw.random() < 0.7:  # else the page never sees the rounds that are taken back
+        if draw.random() < 0.7:  # otherwise the page never sees the rounds that are rolled back
             read(sums, chain)
         chain.roll_back(max(0, len(chain.rounds) - draw.randrange(50)))
         grow(chain, draw.choice((0, 3, 70)), draw)

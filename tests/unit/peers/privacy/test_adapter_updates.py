@@ -110,8 +110,8 @@ def test_secure_means_are_near_the_true_ones_from_round_1_on(
 def test_guards_keep_updates_from_other_languages_and_from_a_private_member(
     founded: tuple[Path, Charter, str], updates_RPN: NDArray[np.float32]
 ) -> None:
-    said: list[str] = []
-    judge = Judge(said.append)
+    messages: list[str] = []
+    judge = Judge(messages.append)
     codec = Run(founded[1]).codec
     for updates_PN in updates_RPN:
         for chunks_Pn in np.split(updates_PN, 4, axis=1):
@@ -119,4 +119,4 @@ def test_guards_keep_updates_from_other_languages_and_from_a_private_member(
             for member, chunk_n in enumerate(chunks_Pn):
                 guarded.add_part(PeerId(str(member)), codec.encode(chunk_n), 1, may_be_noise=member == PRIVATE)
             assert not guarded.merge().left_out
-    assert not said
+    assert not messages

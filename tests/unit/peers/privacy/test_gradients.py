@@ -115,7 +115,7 @@ def test_no_example_changes_the_dropout_of_another(monkeypatch: pytest.MonkeyPat
 
 
 def test_the_bound_holds_for_millions_of_equal_values(per_sample: PerSample, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The sum of so many squares needs more than float32."""
+    """Summing this many squares needs more precision than float32 has."""
     monkeypatch.setattr(per_sample, "example_gradient", lambda _: torch.full((2**23 + 5,), 0.3))
     monkeypatch.setattr(per_sample, "elements", 2**23 + 5)
     assert 0.9999 < np.linalg.norm(per_sample.clipped_sum(batch(1), 1.0).astype(np.float64)) <= 1.0
@@ -142,7 +142,7 @@ def test_noise_is_on_every_step_and_on_empty_batches_too(per_sample: PerSample) 
 
 
 class Normed(nn.Module):
-    """A model with a norm of choice."""
+    """A model with the given normalisation layer."""
 
     def __init__(self, norm: nn.Module) -> None:
         super().__init__()

@@ -55,7 +55,7 @@ def credentials(tmp_path: Path) -> Path:
 
 
 def test_everything_that_is_missing_is_in_one_message(texts: Path, credentials: Path) -> None:
-    words = (
+    argv = (
         "--join",
         "/ip4/127.0.0.1/tcp/1",
         "--passport",
@@ -63,7 +63,7 @@ def test_everything_that_is_missing_is_in_one_message(texts: Path, credentials: 
         "--identity",
         credentials / "other.key",
     )
-    code, lines = refused(*words, "--data", texts, "--state", credentials / "never")
+    code, lines = refused(*argv, "--data", texts, "--state", credentials / "never")
     assert code == 2  # as for the first cause alone
     for cause in ("3 things", "does not end in /p2p/", OTHER.peer_id, PEER.peer_id, "has no policy.toml"):
         assert cause in lines[-1]

@@ -50,7 +50,7 @@ def label(*parts: str) -> None:
 
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Types lines for a member that has a policy and no text. Its node gets the charter, and ends."""
+    """Runs command lines for a member that has a policy and no text. Its node gets the charter, and ends."""
     monkeypatch.chdir(tmp_path)
     for name in ("site/text", "keys", "home"):
         Path(name).mkdir(parents=True)

@@ -44,7 +44,7 @@ WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["in
 
 @pytest.fixture
 def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Types lines on a PC with a card of 12 GB. Its node gets the charter, and ends."""
+    """Runs command lines on a PC with a card of 12 GB. Its node gets the charter, and ends."""
     monkeypatch.chdir(tmp_path)
     write_data(tmp_path / "data", table())
     charter = written(tmp_path, CHARTER)
@@ -103,9 +103,9 @@ def test_a_shared_machine_watches_only_the_cards_of_its_ranks(pc: Any, monkeypat
 
 @WAYS_IN
 def test_summary_names_the_memory_mode_if_memory_suffices(pc: Any, way_in: str) -> None:
-    said = pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
-    assert "in lean mode" in said
-    assert "its vectors are kept in memory" in said
+    output = pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
+    assert "in lean mode" in output
+    assert "its vectors are kept in memory" in output
     assert pc.started == [(IN_MEMORY, "auto", 1)]
 
 
@@ -116,11 +116,11 @@ def test_unattended_peer_reports_the_disk_writes_and_continues(
 ) -> None:
     pc.is_terminal = is_terminal
     for starts in (1, 2):  # the second start knows the charter
-        said = pc.type(f"{way_in} --memory-gb 6 {option}").stdout
-        assert said.count("TB of writes a day") == 1
-        assert "of memory for the peer, none is kept in a file" in said
+        output = pc.type(f"{way_in} --memory-gb 6 {option}").stdout
+        assert output.count("TB of writes a day") == 1
+        assert "of memory for the peer, none is kept in a file" in output
         assert pc.started == [(IN_FILES, "auto", 1)] * starts
-        assert "Take part" not in said
+        assert "Take part" not in output
 
 
 @WAYS_IN

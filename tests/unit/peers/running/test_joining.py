@@ -123,7 +123,7 @@ def test_estimate_lists_what_taking_part_costs() -> None:
 def test_traffic_estimate_depends_on_role_peers_and_round_length(
     how: str, no_trainer: bool, sent: float, received: float
 ) -> None:
-    """Nine trainers behind NAT and a server are there. A vector has 10 MB, and a day 240 rounds."""
+    """The run has nine trainers behind NAT and a server. A vector takes 10 MB, and a day has 240 rounds."""
     change = msgspec.structs.replace
     charter = change(
         CHARTER,
@@ -185,7 +185,7 @@ def samples_started() -> events.NodeStarted:
 
 
 def shown(tmp_path: Path, *story: tuple[float, events.AnyEvent], is_terminal: bool = False) -> list[str]:
-    """The lines that the screen prints of events at these seconds, and of two equal pauses."""
+    """The lines that the screen prints for events at these times, followed by two identical pauses."""
     output = io.StringIO()
     screen = Screen(Console(file=output, width=200, force_terminal=is_terminal), Totals(tmp_path), is_detailed=False)
     for at, event in story:

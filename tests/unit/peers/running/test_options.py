@@ -30,7 +30,7 @@ WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["in
 
 @pytest.fixture(params=["join", "peer"])
 def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Types lines for a member's peer, and keeps the settings that its processes would have got."""
+    """Runs command lines for a member's peer, and keeps the settings that its processes would have received."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     write_data(tmp_path / "data", table())

@@ -76,7 +76,7 @@ def test_peer_runs_only_during_its_hours(tmp_path: Path, monkeypatch: pytest.Mon
     first, second, third = machine.peers
     assert first.begun.wait(LIMIT_S)
     machine.clock += 9 * 3600
-    # it ends its step in peace
+    # The trainer may finish its step without a time limit.
     assert first.ended.wait(LIMIT_S)
     assert first.limits == [None]
     assert not second.begun.wait(0.1)

@@ -29,7 +29,7 @@ from tests.simulation import make_charter
 
 
 def wrote(scratch: Path, text: str) -> None:
-    """A trainer's Shared Base."""
+    """Writes a Shared Base as a trainer would export it."""
     (scratch / "shared-base").mkdir(parents=True)
     (scratch / "shared-base" / "model.safetensors").write_text(text)
 
@@ -174,7 +174,7 @@ class VotingNode:
         """It has nothing to report."""
 
     def ask_to_stop(self) -> None:
-        """It goes on voting."""
+        """Ignores the request, like a node that is still voting."""
 
     def kill(self) -> None:
         self.ended = True

@@ -40,7 +40,10 @@ class Shown:
         self.screen = Screen(console, self.totals, is_detailed=False)
 
     def after(self, *story: events.AnyEvent) -> str:
-        """The line of the work on a terminal; without one, the lines of these events if each takes a minute."""
+        """Returns the terminal's status line after these events.
+
+        Without a terminal, returns the lines that are printed if each event takes a minute.
+        """
         before = self.output.tell()
         for event in story:
             self._at += 60

@@ -23,7 +23,7 @@ def with_codes(*codes: str) -> Charter:
 
 @pytest.fixture
 def screen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Screen:
-    """On a machine that tells no country."""
+    """A screen on a machine whose country cannot be guessed."""
     monkeypatch.setattr(jurisdiction, "_time_zone_country", lambda root: "")
     monkeypatch.setattr(jurisdiction, "_locale_country", lambda env: "")
     return Screen(Console(width=400), Totals(tmp_path), is_detailed=True)
@@ -43,10 +43,10 @@ def test_country_question_repeats_until_the_answer_is_allowed(
     assert by_invite._jurisdiction(with_text, charter, screen) == "NO"
     consent.agreement_file(with_text, screen).touch()
     assert by_invite._jurisdiction(with_text, charter, screen) == "ZZ", "after consent, the file counts"
-    said = capsys.readouterr().out
-    assert said.count("whose law applies here?") == 4
+    output = capsys.readouterr().out
+    assert output.count("whose law applies here?") == 4
     for words in ("ZZ means that you name no country", "or KR (South Korea)", "FR (France) is none", "of NO (Norway)"):
-        assert words in said
+        assert words in output
 
 
 @pytest.mark.parametrize(("codes", "code"), [(("GB", "DE"), "GB"), (("UK", "DE"), "UK")])

@@ -102,12 +102,12 @@ def test_a_later_compilation_that_fails_leaves_plain_steps() -> None:
     def compiles_again(*_: object) -> None:
         raise InductorError(OSError("No space left on device"), None)
 
-    said: list[str] = []
-    step = InnerStep(build(CONFIG), TRAINING, CPU, on_change=lambda _, reason: said.append(reason))
+    messages: list[str] = []
+    step = InnerStep(build(CONFIG), TRAINING, CPU, on_change=lambda _, reason: messages.append(reason))
     step.accumulator.compiled = compiles_again
     assert step(torch.randint(256, (2, 9))).isfinite()
     assert step.updater.were_made() == [True]
-    assert said == ["steps are not compiled from now on (No space left on device)"]
+    assert messages == ["steps are not compiled from now on (No space left on device)"]
 
 
 def test_code_is_compiled_beside_the_optimizers_states_and_for_one_micro_batch(monkeypatch: pytest.MonkeyPatch) -> None:

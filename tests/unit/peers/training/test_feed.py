@@ -18,7 +18,7 @@ CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
 
 
 def counting(batch: int, last: int | None = None) -> Iterator[np.ndarray]:
-    """Batches of numbered sequences; the text is gone behind the last."""
+    """Yields batches of numbered sequences, and fails after the last as if the text were truncated."""
     number = 0
     while last is None or number < last:
         yield np.arange(number, number + batch)[:, None].repeat(3, 1)

@@ -131,7 +131,7 @@ def test_muon_takes_stacked_experts_only_in_runs_with_timed_rounds() -> None:
 
 
 def test_saved_state_of_torchs_muon_is_resumed(tmp_path: Path) -> None:
-    """The releases stored those."""
+    """Earlier releases saved such states."""
     old = llama()
     new = llama()
     matrices = inner_optimizer(old, MUON).param_groups[0]["params"]

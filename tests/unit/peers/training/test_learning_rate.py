@@ -30,6 +30,6 @@ def test_rate_decays_linearly_to_a_hundredth_and_stays_there() -> None:
 
 
 def test_extra_steps_in_a_round_use_the_rate_of_the_last_planned_step() -> None:
-    """Rounds by tokens are as long as the swarm's pace makes them."""
+    """A round that is due by tokens can have any number of steps, depending on the swarm's pace."""
     falling = RateDecay(from_round=1, rounds=4)
     assert share_at(PLAIN, falling, 2, 5_000) == share_at(PLAIN, falling, 2, H - 1) > share_at(PLAIN, falling, 3, 0)

@@ -46,8 +46,8 @@ def test_cases_on_the_simulated_device(name: str, tmp_path: Path) -> None:
     with ExitStack() as stack:
         for number in range(count):
             output = stack.enter_context((tmp_path / f"{number}.log").open("wb"))
-            words = [*command, "--basetemp", tmp_path / str(number)]
-            process = subprocess.Popen(words, env=environment | {"RANK": str(number)}, stdout=output, stderr=output)
+            argv = [*command, "--basetemp", tmp_path / str(number)]
+            process = subprocess.Popen(argv, env=environment | {"RANK": str(number)}, stdout=output, stderr=output)
             ranks.append(stack.enter_context(process))
             stack.callback(process.kill)
         # A rank that fails leaves the other one waiting.

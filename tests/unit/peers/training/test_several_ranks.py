@@ -70,7 +70,7 @@ def charter_text() -> str:
 
 
 def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Trained:
-    """Trains for so many rounds, with a node played by this process. The trainer keeps `folder` over restarts."""
+    """Trains for some rounds, with this process acting as the node. The trainer keeps `folder` across restarts."""
     data = folder / "data"
     scratch = folder / "scratch"
     for each in (data, scratch, folder / "packed"):

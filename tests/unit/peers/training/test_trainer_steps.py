@@ -191,12 +191,12 @@ def test_step_without_a_finite_loss_is_skipped_and_reported(
 
 
 def test_many_skipped_steps_in_a_row_are_reported_with_a_remedy() -> None:
-    said: list[events.StepsSkipped] = []
-    skipped = SkippedSteps(lambda steps, row: said.append(events.StepsSkipped(round=1, steps=steps, in_a_row=row)))
+    messages: list[events.StepsSkipped] = []
+    skipped = SkippedSteps(lambda steps, row: messages.append(events.StepsSkipped(round=1, steps=steps, in_a_row=row)))
     for was_made in (False, True, *[False] * 40, True, False):
         skipped.observe(was_made=was_made)
-    assert [(event.steps, event.in_a_row) for event in said] == [(1, 1), (2, 1), (4, 3), (8, 7), (16, 15), (32, 31)]
-    advised = ["--device cpu" in text for event in said for text, _ in describe_event(event)]
+    assert [(event.steps, event.in_a_row) for event in messages] == [(1, 1), (2, 1), (4, 3), (8, 7), (16, 15), (32, 31)]
+    advised = ["--device cpu" in text for event in messages for text, _ in describe_event(event)]
     assert advised == [False, False, False, False, True, True]
 
 

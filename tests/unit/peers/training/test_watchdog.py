@@ -51,7 +51,7 @@ class Clock:
 
 
 class Exporting:
-    """A trainer that writes so many pieces of its Shared Base, one in 20 seconds, and then hangs."""
+    """A trainer that writes a given number of pieces of its Shared Base, one every 20 seconds, and then hangs."""
 
     def __init__(self, clock: Clock, file: Path, pieces: int) -> None:
         self._clock = clock

@@ -85,7 +85,7 @@ def distance(ours: torch.Tensor, right: torch.Tensor) -> float:
 
 
 def leave(free_bytes: int | None) -> None:
-    """Lets another program take all of this process's card but so many bytes; None ends that program."""
+    """Lets another program take this process's card, except for the given number of bytes. None ends that program."""
     release_memory()
     taken_bytes = 0 if free_bytes is None else DRIVER.card.memory_bytes - DRIVER.used_bytes - free_bytes
     machine.fill(Path(machine.__file__).parent, taken_bytes, DRIVER.index)
@@ -101,7 +101,7 @@ def extra_bytes(work: Any) -> int:
 
 @contextmanager
 def failing(number: int | None) -> Generator[list[str]]:
-    """Makes the allocation with this number fail, and no other. Yields the calling function of each."""
+    """Makes only the allocation with this number fail. Yields a list of the function that made each allocation."""
     allocate = DRIVER.allocate
     callers = list[str]()
 

@@ -68,7 +68,7 @@ def test_optimizer_state_converts_from_lean_replicas_to_shards_and_back(tmp_path
 
 
 def test_replicas_load_a_new_base_in_the_middle_of_a_mode_fallback() -> None:
-    """A step down that ran out of memory has not come equally far on all ranks."""
+    """After a mode fallback has run out of memory, the ranks have converted different numbers of weights."""
     training = training_with("adamw", batch_size=4, inner_steps=4)
     step = lean_step(training)
     base_N = vector_of(step.model)

@@ -135,8 +135,8 @@ def test_a_batch_that_overflows_fp16_is_repeated_with_a_smaller_scale() -> None:
 
 
 def test_passes_shrink_beside_a_game_and_grow_after_it() -> None:
-    said: list[str] = []
-    step = step_on(CARD, EXACT, said=said)
+    messages: list[str] = []
+    step = step_on(CARD, EXACT, said=messages)
     plain_bytes = extra_bytes(lambda: step.accumulator.backward(TOKENS_BL[:1]))
     step.accumulator.backward(TOKENS_BL)
     right = gradient_of(step)
@@ -149,7 +149,7 @@ def test_passes_shrink_beside_a_game_and_grow_after_it() -> None:
     leave(None)
     step.accumulator.backward(TOKENS_BL)
     assert step.accumulator.setting == (4, False)
-    assert said[-1] == "4: other programs have given memory back"
+    assert messages[-1] == "4: other programs have given memory back"
 
 
 @pytest.mark.usefixtures("without_float64")
@@ -185,23 +185,25 @@ def test_a_trainer_waits_while_a_game_fills_the_card_and_follows_its_node(tmp_pa
 
 def test_step_that_does_not_fit_an_idle_card_is_refused() -> None:
     step = step_on(CARD)
-    said = list[str]()
+    messages = list[str]()
     long_BL = torch.zeros(1, DRIVER.card.memory_bytes // 256, dtype=torch.int64)
     with pytest.raises(NoMemoryError, match=r"one sequence of \d+ tokens does not fit .* a larger device"):
-        MemoryWaiter(CARD, ALONE, said.append).retry_until_fits(
+        MemoryWaiter(CARD, ALONE, messages.append).retry_until_fits(
             lambda: step(long_BL), lambda _: pytest.fail("it waits")
         )
-    assert not said
+    assert not messages
 
 
 def test_the_set_up_waits_for_memory_too() -> None:
-    said: list[str] = []
+    messages: list[str] = []
     leave(0)
     assert start_devices("sim", ALONE) is None
-    step = MemoryWaiter(CARD, ALONE, said.append).retry_until_fits(lambda: step_on(CARD), lambda _: leave(None) or True)
+    step = MemoryWaiter(CARD, ALONE, messages.append).retry_until_fits(
+        lambda: step_on(CARD), lambda _: leave(None) or True
+    )
     assert step is not None
     assert step(TOKENS_BL).isfinite()
-    assert "the model does not fit" in said[0]
+    assert "the model does not fit" in messages[0]
 
 
 @pytest.mark.parametrize("recipe", [Recipe(), TRAINING.recipe, Recipe(optimizer="muon")], ids=str)
@@ -234,26 +236,26 @@ def test_saved_optimizer_state_is_loaded_without_any_free_memory(tmp_path: Path)
 @pytest.mark.usefixtures("without_float64")
 def test_the_held_out_loss_takes_less_memory_or_is_left_out() -> None:
     step = step_on(CARD, EXACT)
-    said = list[str]()
+    messages = list[str]()
     one_bytes = extra_bytes(lambda: HeldOutText(TOKENS_BL[:1].numpy(), step).loss_of(step.model))
-    held_out = HeldOutText(TOKENS_BL.numpy(), step, said.append)
+    held_out = HeldOutText(TOKENS_BL.numpy(), step, messages.append)
     right = float(held_out.loss_of(step.model))
     step.accumulator.backward(TOKENS_BL)
     leave(one_bytes - 1000)  # enough without the gradients
     assert float(held_out.loss_of(step.model)) == pytest.approx(right)
-    assert not said
+    assert not messages
     leave(0)
     assert held_out.loss_of(step.model) is None
     assert held_out.loss_of(step.model) is None
-    assert len(said) == 1
-    assert said[0].startswith("no held-out loss is shown while")
+    assert len(messages) == 1
+    assert messages[0].startswith("no held-out loss is shown while")
     assert step.model.training
 
 
 @pytest.mark.usefixtures("without_float64")
 def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None:
     step = step_on(CARD)
-    said = list[str]()
+    messages = list[str]()
     reading = Reading(None, None, 0)
     one_bytes = extra_bytes(lambda: reading.piecewise(TEXT[:128], 64, 1)(step.model))
 
@@ -271,9 +273,9 @@ def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None
         assert answers[2] == Scored(2, None)
         node.stop(BASE_N, 1)
 
-    train(step, tmp_path, script, make_vote_scorer(reading, TEXT, 64, ALONE, said.append))
-    assert len(said) == 1
-    assert said[0].startswith("this peer casts no quality votes while")
+    train(step, tmp_path, script, make_vote_scorer(reading, TEXT, 64, ALONE, messages.append))
+    assert len(messages) == 1
+    assert messages[0].startswith("this peer casts no quality votes while")
 
 
 @pytest.mark.usefixtures("without_float64")
@@ -289,7 +291,7 @@ def test_private_steps_take_less_memory_and_waiting_costs_no_budget(tmp_path: Pa
     with failing(None) as allocations:
         steps.gradient()
     right = flat(each.grad for each in model.parameters())
-    for share in (0.2, 0.7):  # in the first record, and in the third
+    for share in (0.2, 0.7):  # in the first example, and in the third
         model.activation_checkpointing_disable()
         with failing(int(share * len(allocations))):
             steps.gradient()
@@ -360,10 +362,10 @@ def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.
 def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.models.lora.frozen.MOVED_AT_ONCE", 2**13)
     tokens_BL = TOKENS_BL[:1]
-    said = list[str]()
+    messages = list[str]()
     wanted = float(adapter_step_on(cpu(), AdapterLayout("nf4", "bf16", computes_twice=True))(tokens_BL))
     leave(3_200_000 if when == "at the start" else None)
-    step = adapter_step_on(CARD, AdapterLayout("bf16", "bf16", computes_twice=True), said=said)
+    step = adapter_step_on(CARD, AdapterLayout("bf16", "bf16", computes_twice=True), said=messages)
     if when == "in a step":
         assert step.options.frozen is not None
         assert step.options.frozen.form == "bf16"
@@ -371,7 +373,7 @@ def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: 
         leave(300_000)
     step.accumulator.report("")
     assert float(step(tokens_BL)) == pytest.approx(wanted, rel=1e-3)
-    assert said[-1].startswith("frozen weights in NF4, since bf16 does not fit")
+    assert messages[-1].startswith("frozen weights in NF4, since bf16 does not fit")
     assert step.updater.were_made() == [True]
     assert len(step.inner.state) == 24
 

@@ -107,9 +107,9 @@ def test_training_continues_with_a_warning_if_pinned_memory_is_refused(
     right_N: torch.Tensor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(DRIVER, "machine", replace(DRIVER.machine, cards=[replace(DRIVER.card, pinnable_bytes=0)]))
-    step = step_on(CARD, STREAMED, said=(said := []))
+    step = step_on(CARD, STREAMED, said=(messages := []))
     step.report("")
-    assert "copies are slower, since pinned memory was refused" in said[0]
+    assert "copies are slower, since pinned memory was refused" in messages[0]
     assert distance(gradient(step), right_N) < 0.01
 
 
@@ -120,21 +120,21 @@ def test_layer_inputs_that_do_not_fit_move_to_the_host_or_to_another_pass(
     host_bytes: int, words: str, right_N: torch.Tensor
 ) -> None:
     small = replace(CARD, free_bytes=151_000)
-    step = step_on(small, replace(STREAMED, host_bytes=host_bytes), said=(said := []))
+    step = step_on(small, replace(STREAMED, host_bytes=host_bytes), said=(messages := []))
     step.accumulator.setting = (2, True)
     step.report("")
-    assert words in said[0]
+    assert words in messages[0]
     assert distance(gradient(step), right_N) < 0.01
 
 
 def test_streamed_pass_that_does_not_fit_is_made_smaller() -> None:
     deep = {"num_hidden_layers": 5, "intermediate_size": 16}
-    step = step_on(CARD, replace(STREAMED, host_bytes=2**20), said=(said := []), **deep)
+    step = step_on(CARD, replace(STREAMED, host_bytes=2**20), said=(messages := []), **deep)
     step.accumulator.setting = (1, True)
     right_N = gradient(step)
     leave(extra_bytes(lambda: step.accumulator.backward(TOKENS_BL)) - 2**12)
     assert distance(gradient(step), right_N) == 0
-    assert "layers wait in the machine's memory; out of memory with a passage of 4" in said[-1]
+    assert "layers wait in the machine's memory; out of memory with a passage of 4" in messages[-1]
 
 
 def test_a_card_that_holds_a_quarter_of_the_weights_makes_their_gradient() -> None:
@@ -178,7 +178,7 @@ def available_memory_modes(config: dict[str, Any], **choices: Any) -> MemoryMode
 
 
 def squeeze(step: InnerStep, free_bytes: int | None) -> None:
-    """Another program takes the memory of the gradients too, and leaves only so much."""
+    """Lets another program take the gradients' memory too, leaving only the given number of bytes."""
     step.model.zero_grad()
     leave(free_bytes)
 

@@ -156,8 +156,8 @@ def test_no_rank_holds_the_whole_model_in_a_pass() -> None:
 
 
 def test_shards_shrink_the_micro_batch_wherever_one_rank_runs_out_of_memory() -> None:
-    said: list[str] = []
-    step = step_on(CARDS, PARTS, said=said)
+    messages: list[str] = []
+    step = step_on(CARDS, PARTS, said=messages)
     with failing(on_second(0)):  # before FSDP's first pass
         step.accumulator.backward(OURS_BL)
     right = gradient_of(step)
@@ -174,44 +174,44 @@ def test_shards_shrink_the_micro_batch_wherever_one_rank_runs_out_of_memory() ->
             step.accumulator.backward(OURS_BL)
         assert step.accumulator.micro_batch == 1, number
         assert distance(gradient_of(step), right) < 1e-5, number
-    assert set(said) == {
+    assert set(messages) == {
         "1: out of memory with 2, and activations are computed twice: rank 1: out of memory, as planned"
     }
 
 
 def test_all_ranks_wait_for_one_full_card_and_grow_again() -> None:
     step = step_on(CARDS, PARTS)
-    said = list[str]()
+    messages = list[str]()
     step(OURS_BL)
     step.model.zero_grad()
     leave(on_second(0))
     with pytest.raises(NoMemoryError, match=r"one sequence of 64 tokens does not fit .*rank 1: sim out of memory"):
         step(OURS_BL)
-    loss = MemoryWaiter(CARDS, RANKS, said.append).retry_until_fits(
+    loss = MemoryWaiter(CARDS, RANKS, messages.append).retry_until_fits(
         lambda: step(OURS_BL), lambda _: leave(None) or True
     )
     assert loss is not None
     assert loss.isfinite()
     assert step.accumulator.micro_batch == 2
-    assert "other programs hold" in said[0]
-    assert "continues" in said[1]
+    assert "other programs hold" in messages[0]
+    assert "continues" in messages[1]
 
 
 def test_sharded_scoring_uses_less_memory_or_is_skipped() -> None:
     step = step_on(CARDS, PARTS)
     alone = step_on(cpu())
-    said = list[str]()
-    held_out = HeldOutText(TOKENS_BL.numpy(), step, said.append)
+    messages = list[str]()
+    held_out = HeldOutText(TOKENS_BL.numpy(), step, messages.append)
     with failing(on_second(50)):
         nats = held_out.loss_of(step.model)
     assert float(nats) == pytest.approx(float(HeldOutText(TOKENS_BL.numpy(), alone).loss_of(alone.model)))
     drop_gathered_weights(step.model)
     reading = Reading(None, None, 0)
     text = bytes(range(128))
-    votes = make_vote_scorer(reading, text, 64, RANKS, said.append)
+    votes = make_vote_scorer(reading, text, 64, RANKS, messages.append)
     with failing(on_second(50)):
         assert votes(step.model) == ()
-        assert len(said) == 1
+        assert len(messages) == 1
     assert votes(step.model) == pytest.approx(reading.piecewise(text, 64)(alone.model))
 
 
