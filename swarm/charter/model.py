@@ -1,5 +1,8 @@
 """The charter's `model` table, which identifies the model's shape, initial weights, tokenizer and adapter.
 
+Peers average the model's trainable values as one flat array, called *the vector*. An *adopted* model is a pretrained
+one that the run starts from.
+
 This module also validates that table's adapter, and has helpers for `transformers` configs that work without importing
 that library.
 """
@@ -113,7 +116,7 @@ def context_of(config: Config) -> int | None:
 
 
 def with_tokens(config: Config, tokens: Config) -> Config:
-    """Return a new model's config with another tokenizer's fields, and without a pad token beyond its vocabulary."""
+    """Return a config with a tokenizer's fields (`tokens`), and without a pad token that is beyond its vocabulary."""
     pad_id = text_config(config).get("pad_token_id")
     is_pad_valid = isinstance(pad_id, int) and pad_id < tokens["vocab_size"]
     tokens = tokens | {"pad_token_id": pad_id if is_pad_valid else None}
@@ -148,6 +151,7 @@ def _check_adapter(model: Model) -> None:
 
     check_digest("model.adapter.frozen_digest", adapter.frozen_digest)
     check_number("model.adapter.frozen_parameters", adapter.frozen_parameters, 1, MAX_FROZEN_PARAMETERS)
+    # No data type takes more than 8 bytes per parameter.
     check_number("model.adapter.frozen_bytes", adapter.frozen_bytes, 1, 8 * MAX_FROZEN_PARAMETERS)
     if not (model.config_json and model.checkpoint_digest):
         raise CharterError("model.adapter needs an adopted model: model.config_json and model.checkpoint_digest")

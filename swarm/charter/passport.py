@@ -75,7 +75,7 @@ def issue(
     """Return a passport for one of a member's peers, signed with the member's key. Both times are Unix seconds.
 
     Args:
-        run: The run's id. It is required if `charter` has been amended, because it is then no longer its digest.
+        run: The run's id. It is the digest of the founding charter, so it must be given if `charter` is an amended one.
 
     Raises:
         PassportError: The key is not a member's, or the jurisdiction, the peer id or the expiry is invalid.

@@ -1,4 +1,7 @@
-"""Derives sizes from a charter: its fragments, and the bytes per parameter of its codecs and its outer optimizer."""
+"""Derives sizes from a charter: its fragments, and the bytes per parameter of its codecs and its outer optimizer.
+
+A fragment is the part of the model that one round averages, and a codec is the format in which updates travel.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -31,7 +34,10 @@ def result_bytes(reduce: Reduce) -> float:
 
 
 def _encoded_bytes(codec: Codec, block_elements: int) -> float:
-    """Return the bytes per element, including its share of the scale and other data that each block carries."""
+    """Return the bytes per element, including its share of the scale and other data that each block carries.
+
+    A block carries 2 such bytes in `int8` and `int4`, and 5 in `int3` and `int2`.
+    """
     match codec:
         case "float32":
             return 4.0

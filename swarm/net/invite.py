@@ -10,7 +10,7 @@ It consists of these bytes, in base58 with a checksum:
 An invitation additionally admits one new member, so it is a secret until it has been used. It puts these bytes before
 those of an invite:
 
-    1     128
+    1     the marker 128, which no invite begins with
     16    the secret
     2     the member's country
     2 + n the length of the member's name, and the name in UTF-8
@@ -74,7 +74,7 @@ class Invitation:
     """An invite together with the secret that admits one named member."""
 
     invite: Invite
-    """The way to the run. A draft charter has no run id yet, so another number takes its place."""
+    """The run's id and addresses. A draft charter has no run id yet, so another number takes its place."""
     name: str
     country: str
     secret: bytes = field(repr=False)

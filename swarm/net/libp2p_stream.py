@@ -1,4 +1,7 @@
-"""Sends and receives length-prefixed frames on one libp2p stream, which to this process is a local socket to p2pd."""
+"""Sends and receives length-prefixed messages (frames) on one libp2p stream.
+
+To this process, such a stream is a local socket to p2pd, the libp2p daemon.
+"""
 
 import asyncio
 import struct

@@ -1,4 +1,8 @@
-"""Chooses the addresses that a node gives to others, and parses those that its operator names with `--announce`."""
+"""Chooses the addresses that a node gives to others, and parses those that its operator names with `--announce`.
+
+An address's *scope* says from where it can be reached, from the whole world down to this machine alone. Wider scopes
+compare as smaller. A multiaddr is libp2p's form of an address, such as `/ip4/203.0.113.7/tcp/31337`.
+"""
 
 import ipaddress
 import re
@@ -47,6 +51,7 @@ def offer_addresses(addresses: Iterable[str], bridged: Collection[str] = ()) -> 
     """
     ordered = widest_first(dict.fromkeys(addresses), bridged)
     best_scope = scope_of(Multiaddr(ordered[0]), bridged)
+    # Keep all public and private addresses. Narrower ones are offered only if there is nothing better.
     worst_scope = max(best_scope, AddressScope.NETWORK)
     usable = tuple(text for text in ordered if scope_of(Multiaddr(text), bridged) <= worst_scope)
     return OfferedAddresses(usable, best_scope)

@@ -1,6 +1,6 @@
 """Restricts a process to a list of files and folders with Landlock, the Linux security module for unprivileged use.
 
-Landlock denies every file access that no rule allows. It protects a trainer's host even where namespaces are not
+Landlock denies every file access that no rule allows. It protects the host from a trainer even where namespaces are not
 available, and it keeps a node, which has the network, away from the data.
 
 One process builds a ruleset. A process forked from it can apply the rules just before it executes a program, so that

@@ -45,7 +45,7 @@ REFUSED = (
     "fsconfig",
     "fsmount",
     "fspick",
-    # A file handle opens a file without a path, and so could reach files outside the trainer's view.
+    # A file handle opens a file without a path, and so could reach files outside the trainer's own file system.
     "name_to_handle_at",
     "open_by_handle_at",
     # The kernel's key rings hold the user's secrets, and are shared with processes outside.
@@ -166,6 +166,7 @@ def install(program: bytes) -> None:
     """Apply a filter to this process, which must have only one thread, and to all that it starts. Raises OSError."""
     buffer = ctypes.create_string_buffer(program, len(program))
     instructions = len(program) // _INSTRUCTION_BYTES
+    # The kernel's struct sock_fprog holds the number of instructions, padding, and a pointer to them.
     sock_fprog = ctypes.create_string_buffer(struct.pack("=HxxxxxxQ", instructions, ctypes.addressof(buffer)))
     prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.addressof(sock_fprog))
 

@@ -1,8 +1,11 @@
 """Reads and validates `policy.toml`, which gives each data set in a data folder a label, residency, licence and uses.
 
+The *label* says how far anything derived from the data may travel, and the *residency* is the country whose law applies
+to it.
+
 The reader fails closed: it refuses unknown versions, unknown or missing keys, and invalid values. Label, residency,
 licence, language and uses have no defaults, so the owner has to state them. `privacy` defaults to "licence", which
-means the protections that every peer has anyway.
+demands no protection beyond the checks of licence and uses that every peer makes anyway.
 
 A policy only describes data. `gate.py` decides what may leave, and `files/labelling.py` finds each data set's files.
 """

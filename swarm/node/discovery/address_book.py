@@ -1,8 +1,8 @@
 """Remembers other peers' addresses in `STATE/addresses`, so that a restarted peer needs no bootstrap node.
 
-The file holds up to `MAX_REMEMBERED` signed announcements exactly as they arrived, and this peer's own port, so that
-others find it at the same address again. Outdated announcements do no harm, because they are only used for dialling,
-and whoever answers has to prove its identity.
+Peers publish their addresses in signed DHT entries, called announcements. The file holds up to `MAX_REMEMBERED` of them
+exactly as they arrived, and this peer's own port, so that others find it at the same address again. Outdated
+announcements do no harm, because they are only used for dialling, and whoever answers has to prove its identity.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -14,7 +14,8 @@ from swarm.errors import UsageError
 
 ROOT = Path("/sys/fs/cgroup")
 _VECTORS_SHARE = 0.5
-"""The node's share of the free memory beside a user's own loop, whose needs are unknown and may not show yet."""
+"""The share of the free memory that a node takes for its model-sized vectors, if it runs beside a user's own training
+loop. That loop's needs are unknown, and it may not have allocated its memory yet."""
 
 
 class Memory(NamedTuple):

@@ -1,6 +1,7 @@
 """The parent's handle on the process that inspects a run (`preflight.py`) and later becomes the peer's node.
 
-Using one process for both means that the slow imports happen only once.
+This *preflight* happens before a newcomer joins, so that the user can be told what to expect. Using one process for
+both means that the slow imports happen only once.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Optionally sends a peer's own figures to metrics services outside the run: Weights & Biases and Trackio.
+"""Optionally sends a peer's own metrics (*figures*) to services outside the run: Weights & Biases and Trackio.
 
     services.py            the node's side, which gets permits, computes the figures and writes the ledger entries
     process.py             the metrics process, which has the network, but neither the peer's key nor its state

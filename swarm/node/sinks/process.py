@@ -1,7 +1,8 @@
 """The metrics process, `python -m swarm.node.sinks.process`, which talks to all metrics services of one peer.
 
-The node starts it with a socket to itself as standard input. The process has neither the peer's key nor its state, and
-cannot open them if the kernel has Landlock. Each request waits until the node has recorded it in the ledger.
+The node starts it with a socket to itself as standard input, and sends it each round's metrics (*figures*). The process
+has neither the peer's key nor its state, and cannot open them if the kernel has Landlock, Linux's sandbox for files.
+Each request waits until the node has recorded it in the ledger.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Queues the figures of this peer's rounds for one metrics service, so that the service can never hold up a round.
+"""Queues each round's metrics (*figures*) for one outside service, so that the service can never hold up a round.
 
 While the service does not answer, up to `MAX_WAITING` rounds are queued, the oldest are dropped, and retries back off
 exponentially. A service that refuses the figures is not asked again. Each such change is reported once, as a note. A
@@ -51,7 +51,7 @@ class Client(Protocol):
     """The client for one service's HTTP interface."""
 
     async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
-        """Send the figures of some rounds, in order. After an error, the same ones may be passed again.
+        """Send the figures of some rounds, one item of `lines` each. After an error, the same may be passed again.
 
         Raises:
             WebLostError: The figures may or may not have arrived.

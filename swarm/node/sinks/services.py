@@ -1,4 +1,8 @@
-"""The node's side of metrics services: it starts the metrics process, feeds it figures, and records its requests."""
+"""The node's side of outside metrics services, such as Weights & Biases.
+
+It starts the metrics process (`process.py`), feeds it each round's metrics (*figures*), and records each of its web
+requests in the ledger before that may be sent.
+"""
 
 import asyncio
 import os
@@ -35,8 +39,8 @@ _FROM_SINKS = msgspec.json.Decoder(FromSinks)
 class MetricsProcess:
     """The node's handle on a running metrics process.
 
-    The process may send the node as many bytes as a trainer may. If it sends more, or anything that is not a valid
-    message, it is killed.
+    The process may send the node only a limited number of bytes, as a trainer may (`ControlSocket`), and `tell` renews
+    that allowance. If it sends more, or anything that is not a valid message, it is killed.
     """
 
     def __init__(

@@ -2,6 +2,8 @@
 
 The listing never reaches outside the folder: it refuses links that lead out, and does not enter linked folders. Hidden
 folders are entered only if a policy names one. No data is read.
+
+A *card* is a file that describes a data set, such as a README or a licence. An *ending* is a file name's extension.
 """
 
 import errno

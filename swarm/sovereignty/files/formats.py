@@ -1,4 +1,4 @@
-"""Recognises the format of a data file from its name alone, and lists all known endings.
+"""Recognises the format of a data file from its name alone, and lists all known endings (file name extensions).
 
 The files themselves are read by `peers.data.formats.rows` and `peers.data.documents`.
 """
@@ -64,6 +64,7 @@ _PACKED: dict[str, Packed] = {".gz": "gz", ".zst": "zst", ".zstd": "zst", ".xz":
 DATA_SUFFIXES = tuple(_KINDS)
 """The known endings, for messages. Each may be followed by one of `PACKED_SUFFIXES`."""
 PACKED_SUFFIXES = tuple(_PACKED)
+"""The endings of compressed files."""
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,7 @@
 """Assigns each file in a data folder to one of the policy's data sets, and thereby gives it a label.
 
-No file is trained on without exactly one label. The rules are:
+A label says how far anything derived from the data may travel. No file is trained on without exactly one. An *ending*
+is a file name's extension, and a *card* is a file that describes a data set. The rules are:
 
 1. `formats.py` recognises data files by their names. Hidden files and all other files are never read.
 2. Every data file belongs to exactly one data set, according to the patterns of `patterns.py`. A file that two data
@@ -115,7 +116,12 @@ def _named_endings(policy: Policy) -> set[str]:
 def _skip_unless_named(
     file: DataFile, matching: Collection[Owned], script_sees_folder: bool, script_endings: Collection[str]
 ) -> LeftOut | None:
-    """Leave out a card or a document that no pattern names explicitly (rules 5 and 6), or else return None."""
+    """Leave out a card or a document that no pattern names explicitly (rules 5 and 6), or else return None.
+
+    Args:
+        matching: The patterns that match the file, each with the index of its data set.
+        script_endings: The endings that count as data only because a user's script reads them (rule 7).
+    """
     patterns = [pattern for _, pattern in matching]
     ending = normalise_name(file.path.suffix)
 
@@ -207,9 +213,10 @@ def _require_one_label_each(files: Sequence[DataFile], labelled: Sequence[Labell
 
 
 def is_held_out(dataset: Dataset) -> bool:
-    """Return whether this peer may score candidate bases on a data set, which must be for evaluation and not training.
+    """Return whether this peer may score a round's proposed model on a data set, in order to vote on its quality.
 
-    Data that allows no vote is never read. The gate decides how much a vote may reveal (`Gate.check_verdict`).
+    The data set must be for evaluation and not for training. Data that allows no vote is never read. The data policy's
+    gate decides how much a vote may reveal (`Gate.check_verdict`).
     """
     return _is_for_evaluation_alone(dataset) and restrictions_of(dataset, NONE).votes
 

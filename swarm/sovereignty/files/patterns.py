@@ -6,7 +6,8 @@
 
 Every other character matches only itself, including brackets and braces. Wildcards do not match names that start with
 a dot. The Unicode forms of a name are equivalent (macOS writes "é" as two characters), and so are the letter cases of
-its ending. If two files differ only in these ways, a pattern without wildcards means the one with exactly that name.
+its extension (*ending*). If two files differ only in these ways, a pattern without wildcards means the one with exactly
+that name.
 """
 
 import re
@@ -150,6 +151,7 @@ def _compile(pattern: str) -> re.Pattern[str]:
     """Translate a pattern with wildcards into a regular expression."""
     regex = ""
     for token in re.findall(r"\*\*/|\*\*|\*|\?|[^*?]+", pattern):
+        # A wildcard at the start of a name must not match a dot. The regex ends in "/)*" after a "**/".
         starts_name = not regex or regex.endswith(("/", "/)*"))
         not_hidden = r"(?!\.)" if starts_name else ""
         match token:
