@@ -1,6 +1,7 @@
-"""A peer whose only way out is Debian's squid, to port 443, takes part. `make lab NAME=proxy` has the larger cast.
+"""Tests that a peer can take part if its only way out is a squid proxy that allows just port 443.
 
-Where a system has no network namespaces for this user, the test asserts that the lab says so in one line.
+`make lab NAME=proxy` runs a larger scenario. If this user cannot create network namespaces, the test asserts that
+the lab reports that in one line.
 """
 
 from contextlib import ExitStack

@@ -277,7 +277,7 @@ def check_one_chain(peers: Sequence[Peer]) -> None:
 
 
 def observe(words: Sequence[object], command: Sequence[str], told: str, telling: int) -> None:
-    """Waits until a release's dashboard has a remark with `told`, and the figures of so many peers."""
+    """Wait until a release's dashboard shows a remark that contains `told`, and the figures of `telling` peers."""
     with closing(Dashboard(*words, command=command)) as shown:
 
         def is_shown() -> bool:

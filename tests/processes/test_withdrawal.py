@@ -1,4 +1,4 @@
-"""A data set is withdrawn from a real peer: the report, the founders' restart that it names, the run without it."""
+"""Tests withdrawing a data set from a real peer: the report, the restart that it suggests, and the resumed run."""
 
 import json
 import shlex
@@ -47,7 +47,7 @@ def report(state: Path) -> dict:
     return done("audit", "withdraw", "letters", "--state", state)
 
 
-def test_a_run_goes_on_without_withdrawn_data_from_the_last_clean_base(tmp_path: Path) -> None:
+def test_run_resumes_from_the_last_clean_base_without_the_withdrawn_data(tmp_path: Path) -> None:
     charter = found_run(tmp_path)
     data = write_data(tmp_path / "data", "letters")
     state = tmp_path / "state"

@@ -2,7 +2,7 @@
 
 heads      each live peer holds the state it says it holds, and no two peers hold different states of one round
 records    all records of a round, on all disks, have one digest; each disk's chain verifies from the charter
-replay     state 0 and the results that records name give, outer step by outer step, exactly the states in the records
+replay     applying the recorded results to the initial weights, step by step, gives exactly the states in the records
 promises   no acceptor ever took a promise back, voted below one, or voted for two values in one ballot
 agreement  one value per ballot; once a quorum voted for a value, no higher ballot of that round has another, and every
            record is of such a value

@@ -6,8 +6,8 @@ groups so small that regions form cohorts, links said to be unequal, guards, fra
 Several faults strike at once: deaths at the k-th frame or write of a peer, Ctrl+C at a frame, freezes, partitions, slow
 links, slow trainers, newcomers, and the death of all peers at one instant.
 
-Then the faults stop, and the schedule demands what `checks.py` lists. All live peers must also get three more
-rounds and a seat in one of them, within `RECOVERY_LIMIT_S`.
+Then the faults stop, and the schedule runs the checks in `checks.py`. Within `RECOVERY_LIMIT_S`, all live peers must
+also commit three more rounds, and be in the roster of one of them.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""Models whose rounds take minutes, scaled down: bytes and rates by one factor, so that all times are the real ones.
+"""Simulates models whose rounds take minutes, by scaling bytes and rates down alike so that all times stay real.
 
-Links, disks and processors carry so many bytes a second, and deadlines are those of `charter new`.
+Links, disks and processors have fixed rates in bytes a second, and the deadlines are those of `charter new`.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ WORK_BYTES_PER_S = 500e6
 
 
 class SizedSimulation(Simulation):
-    """Peers with a model of so many parameters, all on links of one rate."""
+    """Simulates peers with a model of the given number of parameters, all on links of one rate."""
 
     def __init__(
         self, parameters: int, *, mbit_s: float, peers: int, deadlines: Deadlines = MEASURED_DEADLINES, seed: int = 1
@@ -53,7 +53,7 @@ class SizedSimulation(Simulation):
             await self.start(number)
 
     async def until_reducing(self, round_number: int, for_s: float) -> None:
-        """Waits until all peers have been at a round's all-reduce for so long."""
+        """Wait until all peers have been in a round's all-reduce for `for_s` seconds."""
         await self.until_round(round_number - 1, within_s=10_000)
         while not all(self._is_reducing(number, round_number) for number in self.peers):  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(1)

@@ -1,9 +1,11 @@
-"""The seven faults of hivemind's own averaging test, and freezes, each striking each role in the middle of a round.
+"""Tests the seven faults of hivemind's averaging test, and freezes, against each role in the middle of a round.
 
-A peer's role is its place in that round's plan: a sender that owns nothing, an owner, the leader, or the heir of an
-owner that has just died. With two levels there are a region's owner (of sums) and the root's owner (of results).
-Survivors must commit the round, bit-identical. With one death that takes at most twice the time of an undisturbed round
-and one reduce deadline more. Slow peers, and dead ones that come back, must be in a roster again a few rounds later.
+A peer's role is its place in that round's plan: a sender that owns nothing, an owner, the leader, or the "heir" that
+takes over from an owner that has just died. With two levels, there are also a region's owner (of sums) and the
+root's owner (of results).
+
+The survivors must commit the same round. With one death, that takes at most twice the time of an undisturbed round
+plus one reduce deadline. Slow peers, and dead ones that come back, must be in a roster again a few rounds later.
 """
 
 import asyncio

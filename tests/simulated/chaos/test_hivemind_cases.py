@@ -1,11 +1,11 @@
-"""Cases that hivemind's own tests of its all-reduce ask for and skip, for our all-reduce; none is skipped here.
+"""Runs the cases of hivemind's all-reduce tests, including those that it skips, against our all-reduce.
 
 Its `test_allreduce_protocol` ("freezes in CI") mixes full peers, clients (which cannot be dialled), auxiliary peers
-(which give nothing), weights, shares of the vector and part sizes down to 19 bytes. Ours mixes peers that can be
-dialled or not and that give or not, tokens as weights, rates from which shares follow, and chunks down to a handful of
-elements.
+(which send no update), weights, shares of the vector and part sizes down to 19 bytes. Ours mixes the same kinds of
+peers, with tokens as weights, rates from which the shares follow, and chunks down to a handful of elements. The
+oracle is a dense mean in float64.
 
-Its `test_overcrowded` (16 peers in small groups) is a swarm of 16 in cohorts. The oracle is a dense mean in float64.
+Its `test_overcrowded` (16 peers in small groups) becomes a swarm of 16 peers in cohorts.
 """
 
 from dataclasses import dataclass

@@ -76,7 +76,7 @@ def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypat
 def test_uncommitted_attempt_is_discarded_when_its_round_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """An attempt may go on elsewhere, as beyond a partition. It would then count this peer's empty parts."""
+    """Otherwise the attempt might continue elsewhere, such as beyond a partition, and count this peer's empty parts."""
 
     async def main() -> None:
         sim = Simulation(make_charter(3), seed=1)

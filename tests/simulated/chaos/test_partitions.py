@@ -1,7 +1,7 @@
-"""Partitions under either quorum kind, in virtual time: the side that goes on, the side that pauses, and the healing.
+"""Tests of network partitions and their healing, under both kinds of quorum.
 
-`majority`   no round number ever has two committed results, whatever the schedule; peers that were cut off come back
-`available`  every side goes on; afterwards the chain with more weight is everybody's, and the loss is reported
+Under `majority`, no round ever has two committed results, and peers that were cut off come back. Under `available`,
+every side continues. Afterwards all peers adopt the chain with more weight, and report what they lost.
 """
 
 import asyncio

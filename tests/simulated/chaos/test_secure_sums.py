@@ -364,7 +364,7 @@ def test_region_with_too_few_members_contributes_nothing_and_the_others_continue
 
 @pytest.mark.parametrize("across", [False, True])
 def test_a_region_in_which_nobody_can_be_dialled_keeps_its_updates(across: bool) -> None:
-    """No peer could sum the region's parts. The others go on."""
+    """No peer could sum the region's parts, so the other region continues without them."""
 
     async def main() -> None:
         sim = Simulation(charter(across), seed=7, rounds=2)

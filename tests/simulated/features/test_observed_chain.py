@@ -127,7 +127,7 @@ def restart(sim: Simulation, round_number: int, number: int, *peers: int) -> byt
 
 
 def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> None:
-    """The founders restart the smaller side of a partition, while the observed larger side goes on."""
+    """The founders restart the smaller side of a partition, while the observed larger side continues."""
 
     async def script(sim: Simulation) -> None:
         sim.network.partition([IDS[0], IDS[1]], [IDS[2], IDS[3], IDS[4]])

@@ -121,7 +121,7 @@ def test_peers_with_rival_amendments_agree_on_one_and_forget_the_others() -> Non
 
 @pytest.mark.parametrize("obeying", [pytest.param(1, marks=LONG), pytest.param(6, marks=LAB)])
 def test_ban_succeeds_even_if_the_banned_peers_hold_a_quorum(obeying: int) -> None:
-    """The others ignore the ban, and go on committing among themselves."""
+    """Only `obeying` of the six banned peers stop. The others ignore the ban and keep committing among themselves."""
 
     async def main() -> None:
         sim = await home_run(6)

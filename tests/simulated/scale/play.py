@@ -1,4 +1,4 @@
-"""One simulated swarm from its first round to its last, and the text that says how it went."""
+"""Runs one large simulated swarm from its first round to its last, and formats a report of the result."""
 
 import asyncio
 import gc

@@ -144,7 +144,7 @@ def announcement(sim: Simulation, author: Identity, passport: bytes, round_numbe
 
 
 async def boasting(sim: Simulation, rounds: int) -> None:
-    """A newcomer with a passport that answers, says for each round that it is ready, and never joins."""
+    """Play an admitted, responsive newcomer that announces for each round that it is ready, but never joins."""
     boaster = PEERS
     peer = await sim.start(boaster, training_s=lambda: 1e6)
     await asyncio.sleep(0)

@@ -55,7 +55,7 @@ async def refuse(stream: AuditedStream, request: wire.Request) -> bool:
 
 
 async def forge_records(stream: AuditedStream, request: wire.Request) -> bool:
-    """A record that the donor alone has voted for."""
+    """Answer a request for records with a truncated record of another chain."""
     if not isinstance(request, wire.GetRecords):
         return False
     await stream.send(wire.RecordIs(OTHER_CHAIN[0].record[:-1]))
@@ -281,7 +281,7 @@ def test_results_from_one_source_are_kept_when_another_takes_over() -> None:
 
 
 def test_trickling_source_causes_only_a_bounded_delay() -> None:
-    """The donor claims to stand furthest, and gives one true record, or one true mean, every nine seconds."""
+    """The source claims to be furthest ahead, and sends one valid record every nine seconds."""
     chain = make_chain(RUN, 20)
 
     async def trickle(stream: AuditedStream, request: wire.Request) -> bool:
@@ -397,7 +397,7 @@ def test_outage_loses_no_downloaded_pieces(cut_s: float) -> None:
     cuts = list[PeerId]()
 
     async def cut_once(stream: AuditedStream, request: wire.Request) -> bool:
-        """All donors are out of reach for a while, once the state has been requested."""
+        """Make all sources unreachable for a while, once the state has been requested."""
         if not isinstance(request, wire.GetState) or cuts:
             return False
         cuts.append(stream.remote)

@@ -314,7 +314,7 @@ def test_state_of_the_new_chain_is_served_after_a_change_of_chains(is_further: b
         booth.head = further.after if is_further else other.after
         assert other.after.state_digest != HEADS[2].state_digest
         assert await leaves_of(await booth.ask(2, 2)) == other.after.state_digest
-        assert await pieces_of(earlier, 1) == [0]  # the earlier download goes on
+        assert await pieces_of(earlier, 1) == [0]  # the earlier download continues
 
     run_virtual(main())
 

@@ -37,12 +37,12 @@ PIECE_BYTES = 4 * CHUNK_ELEMENTS
 LEAVES = state_leaves(RUN.grid, HEAD.base_N, HEAD.outer_VN)
 TARGET = Target(1, HEAD.state_digest)
 FEW = Run(make_charter(3, elements=2 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
-"""A run of few pieces, for donors that take long over each."""
+"""A run with few pieces, for sources that take a long time over each."""
 FEW_CHAIN = make_chain(FEW, 1)
 
 
 class PacedCrowd(Crowd):
-    """Every honest donor gives ten pieces a second, or as many as it is told to."""
+    """Honest sources that serve ten pieces a second, unless a test sets another rate."""
 
     def __init__(self) -> None:
         super().__init__(RUN, CHAIN)
@@ -64,7 +64,7 @@ def piece(index: int) -> bytes:
 
 
 class Asker:
-    """Downloads from donors, and measures the time."""
+    """A client that downloads the state from source peers, and measures the time."""
 
     def __init__(self, crowd: Crowd, partials: DownloadStore | None = None) -> None:
         self.crowd = crowd
@@ -91,7 +91,7 @@ class Asker:
 
 
 class Count:
-    """Counts the whole pieces that each donor sends to the newcomer from now on."""
+    """Counts the whole pieces that each source sends to the newcomer from now on."""
 
     def __init__(self, crowd: Crowd) -> None:
         self.of = Counter[PeerId]()
@@ -382,7 +382,7 @@ def test_download_fails_if_no_source_has_the_state() -> None:
 
 
 def test_rate_limited_source_is_not_mistaken_for_a_stalled_one() -> None:
-    """Every piece waits for 40 s, longer than a donor may be silent, at the only donor there is."""
+    """The only source delays every piece by 40 s, which is longer than a source may stay silent."""
 
     async def main() -> None:
         crowd = Crowd(FEW, FEW_CHAIN)

@@ -48,7 +48,7 @@ def chain() -> list[MadeRound]:
 
 
 async def rolled_back(rounds: int) -> list[MadeRound]:
-    """The chain after a rollback to `BACK_TO`: two peers go on, then a third comes, and then an amendment."""
+    """Build the chain after a rollback to `BACK_TO`: two peers resume, a third joins, and an amendment follows."""
     head = chain()[BACK_TO - 1].after
     fleet = [peer_identity(number) for number in (0, 1, 5)]
     named = restarts.Restart(

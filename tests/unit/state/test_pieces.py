@@ -17,9 +17,9 @@ SILENT = PeerId("silent")
 def fetch(
     pieces: PieceScheduler, piece_s: dict[PeerId, float], *, until_s: float = 10_000.0
 ) -> tuple[float, Counter[PeerId]]:
-    """Simulates donors that give one piece after the other, each in its own time.
+    """Simulate sources that each send one piece after another, taking `piece_s` seconds for each.
 
-    Returns the end time, and the pieces by donor.
+    Returns the end time, and the number of pieces by source.
     """
     now_s = 0.0
     given_by = Counter[PeerId]()
@@ -58,7 +58,7 @@ def test_source_that_falls_silent_after_a_good_start_is_not_waited_for() -> None
     assert pieces.arrived(SILENT, 0, 0.01)
     assert pieces.arrived(SILENT, 1, 0.02)
     assert pieces.ask(SILENT, 0.02) == (2, 3, 4, 5)
-    assert pieces.ask(FAST, 0.02) == ()  # at the rate shown, they are here before another donor could bring them
+    assert pieces.ask(FAST, 0.02) == ()  # at the observed rate, they arrive before another source could send them
     assert pieces.ask(FAST, 9.0) == (5,)
 
 
@@ -78,7 +78,7 @@ def test_pieces_of_a_departed_source_are_reassigned_first() -> None:
     owed = pieces.ask(SLOW, 0.0)
     pieces.leave(SLOW)
     assert pieces.ask(FAST, 0.0) == owed
-    pieces.leave(SILENT)  # a donor that owes nothing
+    pieces.leave(SILENT)  # a source with no pending requests
 
 
 def test_request_window_covers_about_a_second() -> None:

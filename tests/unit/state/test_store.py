@@ -183,7 +183,7 @@ def test_a_damaged_snapshot_is_none_or_vectors_never_an_error(tmp_path: Path, cu
 def test_a_write_that_was_cancelled_does_not_spoil_the_one_after_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The write of a cancelled task goes on in its thread, while the same file is written again."""
+    """A cancelled task's write continues in its thread, while the same file is written again."""
     store = DiskStore(tmp_path)
     first_is_in = threading.Event()
     second_is_in = threading.Event()
@@ -293,7 +293,7 @@ def test_zeros_of_a_snapshot_take_no_disk_space(tmp_path: Path) -> None:
 
 
 def test_opened_snapshot_and_results_stay_readable_after_deletion(tmp_path: Path) -> None:
-    """A donor or a replay may still read when later rounds remove the files."""
+    """A download or a replay may still be reading when later rounds remove the files."""
     store = DiskStore(tmp_path)
     asyncio.run(store.save_snapshot(1, VECTORS))
     asyncio.run(store.save_results(1, bytes(32), [b"ab", b"c"]))

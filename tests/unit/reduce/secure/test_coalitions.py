@@ -1,10 +1,11 @@
-"""A secure sum gives a coalition the sum of the other updates, and nothing more.
+"""Tests that a secure sum reveals to a coalition only the sum of the other updates.
 
-The proof is by exhibition. For every coalition of at most n - 2 members and every way a sum can end, two different sets
-of honest updates with one sum are shown to give the coalition the *identical* view, word for word, under masks that are
-as likely: what it sees cannot tell the two apart. The streams of honest pairs and honest self-masks are the unknowns;
-they are looked up by key, so "other masks" is another table. The counter-examples take one protection away each, and
-compute the victim's update from what the coalition then sees.
+The proof is by construction. For each coalition of at most n - 2 members, the tests build two different sets of
+honest updates with the same sum, and equally likely masks under which the coalition sees identical bytes for both.
+It therefore cannot tell them apart. The masks that it does not know (the honest peers' pairwise masks and
+self-masks) are looked up by key in a `Table`, so choosing other masks means using another table.
+
+The counter-examples each remove one protection, and compute the victim's update from what the coalition then sees.
 """
 
 from collections.abc import Iterable, Sequence
