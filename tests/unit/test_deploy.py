@@ -40,11 +40,11 @@ def options(words: list[str]) -> set[str]:
 
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
 def test_a_unit_starts_a_command_that_exists(path: Path) -> None:
-    program, *words = service(path)["ExecStart"].split()
+    program, *argv = service(path)["ExecStart"].split()
     assert program == "/opt/tapestry/bin/tapestry"
-    typed = [word for word in words if word.startswith("--")]
+    typed = [word for word in argv if word.startswith("--")]
     assert typed
-    assert set(typed) <= options(words)
+    assert set(typed) <= options(argv)
     names = set(re.findall(r"\$\{?([A-Z]+)\}?", service(path)["ExecStart"]))
     example = DEPLOY / "systemd" / f"{path.stem.removeprefix('tapestry-').rstrip('@')}.env.example"
     assigned = {line.partition("=")[0] for line in example.read_text().splitlines() if not line.startswith("#")}
@@ -139,10 +139,10 @@ def claims(pod: dict[str, Any]) -> dict[str, str]:
 
 def test_gateway_and_job_share_their_folder_and_nothing_else() -> None:
     gateway, job = (manifest(kind)["template"]["spec"] for kind in ("StatefulSet", "Job"))
-    words = gateway["containers"][0]["args"]
+    argv = gateway["containers"][0]["args"]
     folder = manifest("PersistentVolumeClaim")
-    assert {word for word in words if word.startswith("--")} <= options(words)
-    assert claims(gateway) == {folder["name"]: words[words.index("--cluster") + 1]}
+    assert {word for word in argv if word.startswith("--")} <= options(argv)
+    assert claims(gateway) == {folder["name"]: argv[argv.index("--cluster") + 1]}
     assert claims(job)[folder["name"]] == job["containers"][0]["args"][1]
     assert folder["accessModes"] == ["ReadWriteMany"]
     assert gateway["securityContext"]["runAsUser"] == job["securityContext"]["runAsUser"]

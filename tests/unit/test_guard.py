@@ -58,7 +58,7 @@ def name_of(path: Path) -> str:
 
 @dataclass(frozen=True)
 class Source:
-    """The names in one file of code, wherever they stand."""
+    """The names that one source file imports, accesses and calls."""
 
     imports: frozenset[str]
     """Top-level names of everything it imports."""
@@ -155,7 +155,7 @@ def loaded_by(code: str) -> list[str]:
 def test_there_are_no_import_cycles() -> None:
     graph = grimp.build_graph("swarm", "peers", "bootstrap", "benchmarks", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
-    assert len(list(TopologicalSorter(imports).static_order())) == len(SHIPPED)  # CycleError names a circle
+    assert len(list(TopologicalSorter(imports).static_order())) == len(SHIPPED)  # CycleError names the cycle
 
 
 def test_importing_the_library_loads_no_heavy_module() -> None:

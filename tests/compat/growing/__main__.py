@@ -19,7 +19,9 @@ def main() -> None:
     found = {}
     for name, fields in catalogue().items():
         more = {
-            field: said for field, said in fields.items() if not any(_has(types, name, field, said) for types in before)
+            field: description
+            for field, description in fields.items()
+            if not any(_has(types, name, field, description) for types in before)
         }
         if more or not any(name in types for types in before):
             found[name] = more
@@ -40,7 +42,7 @@ def formatted(releases: dict[str, dict[str, object]]) -> str:
 
 
 def _has(types: dict[str, dict[str, dict[str, object]]], name: str, field: str, said: dict[str, object]) -> bool:
-    """Whether a release has this field with all the words it may hold now."""
+    """Whether a release has this field, with all the literal values (`words`) that it may hold now."""
     known = types.get(name, {}).get(field)
     return known is not None and known.get("words") == said.get("words")
 

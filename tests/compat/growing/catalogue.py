@@ -29,7 +29,7 @@ PACKAGES = (
 )
 
 Field = dict[str, Any]
-"""Its `type`, its `default` if it has one, and the `words` it may hold where they are listed."""
+"""A field's `type`, its `default` if it has one, and under `words` the literal values that it may hold, if listed."""
 
 
 def catalogue() -> dict[str, dict[str, Field]]:

@@ -8,7 +8,7 @@ _KEEP = "documents and peers of that release depend on it. Put it back, and add 
 
 
 def broken(released: Types, now: Types) -> list[str]:
-    """One sentence for each fault; empty if every type has only grown."""
+    """Return one message for each incompatible change, or nothing if every type has only grown."""
     found: list[str] = []
     for name, fields in released.items():
         if name not in now:

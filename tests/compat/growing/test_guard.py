@@ -36,7 +36,9 @@ REDUCE = "swarm.charter.manifest.Reduce"
 )
 def test_incompatible_field_change_is_reported_with_a_remedy(change: dict[str, Any], cause: str) -> None:
     released = {REDUCE: RELEASES["0.1"][REDUCE]}
-    fields = {field: said for field, said in (released[REDUCE] | change).items() if said is not None}
+    fields = {
+        field: description for field, description in (released[REDUCE] | change).items() if description is not None
+    }
     (fault,) = broken(released, {REDUCE: fields})
     assert fault.startswith(REDUCE)
     assert cause in fault

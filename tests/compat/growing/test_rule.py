@@ -54,7 +54,7 @@ KINDS: list[tuple[msgspec.Struct, Callable[[Any], bytes]]] = [
 
 
 def grown(value: msgspec.Struct, **more: object) -> Any:
-    """The same value of a type that has one field more, as the next release would have it."""
+    """Return the same value as a subtype with one more field, `newer`, as the next release might define it."""
     kind = type(value)
     wider = msgspec.defstruct(
         kind.__name__, [("newer", int, 0)], bases=(kind,), module=kind.__module__, frozen=True, kw_only=True
@@ -116,11 +116,11 @@ def test_removing_and_restoring_a_roster_gives_the_original_bytes() -> None:
 
 
 def test_a_reader_of_an_older_release_gets_no_newer_field() -> None:
-    told = wire.Observed(None, 7, serialization.CURRENT_RELEASE)
-    assert wire.encode(told, serialization.FIRST_RELEASE) == msgspec.msgpack.encode(
+    observed = wire.Observed(None, 7, serialization.CURRENT_RELEASE)
+    assert wire.encode(observed, serialization.FIRST_RELEASE) == msgspec.msgpack.encode(
         {"t": "Observed", "summary": None, "head": 7}
     )
-    assert wire.decode(wire.encode(told), wire.Observed) == told
+    assert wire.decode(wire.encode(observed), wire.Observed) == observed
 
 
 def test_a_charter_of_a_later_release_is_refused_by_name() -> None:

@@ -11,8 +11,8 @@ from tests.compat.programs.type_text import text_of
 
 
 def commands() -> dict[str, Any]:
-    """Commands by the words that call them, without `tapestry`."""
-    return {words: _described(command) for words, command in sorted(_leaves(get_command(app), ()))}
+    """Describe every command, keyed by its name without `tapestry`."""
+    return {argv: _described(command) for argv, command in sorted(_leaves(get_command(app), ()))}
 
 
 def _leaves(command: Any, words: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
@@ -31,7 +31,7 @@ def _described(command: Any) -> dict[str, Any]:
 
 
 def _slot(parameter: Any) -> dict[str, Any]:
-    """A parameter's type and, unless it must be given, its default; then all else that limits or widens it."""
+    """Describe a parameter: its type, its default unless it is required, and any further constraints."""
     is_flag = getattr(parameter, "is_flag", False)
     annotation = parameter.type_descriptor.annotation
     if parameter.multiple or parameter.nargs != 1:

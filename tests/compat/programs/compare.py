@@ -22,7 +22,7 @@ SPELLING = "keep it as one more spelling, or as a hidden option that warns"
 SAME = "give what was given; what is new gets a name of its own"
 
 Agrees = Callable[[str, str], bool]
-"""Whether a promised type and today's go together."""
+"""Whether a promised type and the current one are compatible."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ def _reads_both(promised: str, now: str) -> bool:
 
 
 def _members(owner: str, promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
-    """Functions, classes, attributes and properties of the library or of one class."""
+    """Yield the breaks among the functions, classes, attributes and properties of the library or of one class."""
     for name, old in promised.items():
         place = f"{owner}{name}"
         new = now.get(name)
@@ -87,7 +87,7 @@ def _result(place: str, promised: str, now: str) -> Iterator[Break]:
 
 
 def _slots(owner: str, promised: dict[str, Any], now: dict[str, Any], agrees: Agrees) -> Iterator[Break]:
-    """Parameters, fields or options."""
+    """Yield the breaks among parameters, fields or options."""
     for name, old in promised.items():
         if name in now:
             yield from _slot(f"{owner}{name}", old, now[name], agrees)
@@ -119,7 +119,7 @@ def _slot(place: str, old: dict[str, Any], new: dict[str, Any], agrees: Agrees) 
 
 
 def _is_alias(option: dict[str, Any]) -> bool:
-    """An old option that stays, hidden, beside the one that has the default."""
+    """Whether this is an old option that remains as a hidden alias of the one that has the default."""
     return option.get("hidden", False) and option["default"] is None
 
 
@@ -183,5 +183,5 @@ def _is_read(promised: set[str], now: set[str]) -> bool:
 
 
 def _by_command(printed: dict[str, Any]) -> dict[str, Any]:
-    """Commands that print the same share an entry."""
+    """Split the entries that commands with the same output share, so that each command has its own."""
     return {command: fields for commands, fields in printed.items() for command in commands.split("; ")}

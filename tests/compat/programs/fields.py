@@ -16,7 +16,7 @@ from swarm.sovereignty import policy
 from tests.compat.programs.type_text import is_struct, text_of
 
 _WORDS = {"policy.toml": {"isolation": LEVELS}}
-"""Texts with a few allowed words, which a check beside the type enforces."""
+"""String fields with a few allowed values, which are enforced by a check and not by their type."""
 
 
 def events_of_a_run() -> dict[str, dict[str, Any]]:
@@ -30,8 +30,8 @@ def events_of_a_run() -> dict[str, dict[str, Any]]:
 def files_of_a_member() -> dict[str, dict[str, Any]]:
     found = {"policy.toml": fields_of(policy._PolicyFile), "recipe.toml": fields_of(recipe._RecipeFile)}
     for file, fields in _WORDS.items():
-        for name, words in fields.items():
-            found[file][name]["type"] = " | ".join(map(repr, words))
+        for name, values in fields.items():
+            found[file][name]["type"] = " | ".join(map(repr, values))
     return found
 
 

@@ -16,7 +16,7 @@ from tests.compat.programs.type_text import text_of
 
 _OURS = ("swarm", "peers")
 _GIVEN = ("Swarm", "SwarmOptimizer")
-"""Classes whose objects only the library makes, so that their constructors are not pinned."""
+"""Classes that only the library instantiates, so their constructors are not pinned."""
 _HUGGING_FACE = ("TapestryCallback", "lora_config", "frozen_folder")
 _PROTOCOLS = ("__enter__", "__exit__")
 

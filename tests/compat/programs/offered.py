@@ -17,7 +17,9 @@ _WRITTEN_IN = "/srv/run"
 
 
 def offered() -> dict[str, Any]:
-    """The document has `failed` if a command printed none. Such a document must not be pinned."""
+    """Collect the current interface. The result has `failed` if a command printed no JSON, and must then not be
+    pinned.
+    """
     with TemporaryDirectory(prefix="tapestry-programs-") as scratch:
         folder = stored.unpack(stored.FIRST, Path(scratch))
         record = folder / "build" / "build.json"

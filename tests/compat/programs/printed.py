@@ -55,7 +55,9 @@ _MISTAKES = (
 
 
 def printed() -> tuple[dict[str, dict[str, str]], dict[str, str]]:
-    """Fields by command, in the working folder; and the commands that printed no document, with their messages."""
+    """Run the commands in the working folder. Return their JSON fields, and the errors of those that printed no
+    JSON.
+    """
     typed = Typed()
     keys = {file.stem: Identity.load(file).peer_id for file in Path("keys").glob("*.key")}
     _charters(typed, keys)
@@ -70,8 +72,8 @@ def printed() -> tuple[dict[str, dict[str, str]], dict[str, str]]:
 
 
 def exit_codes() -> dict[str, int]:
-    """Exit codes of right and of wrong command lines, by their words."""
-    return {" ".join(words): run(*words, out=io.StringIO())[0] for words in _MISTAKES}
+    """Return the exit codes of valid and invalid command lines, keyed by their arguments."""
+    return {" ".join(argv): run(*argv, out=io.StringIO())[0] for argv in _MISTAKES}
 
 
 def _charters(typed: Typed, keys: dict[str, str]) -> None:
@@ -154,7 +156,7 @@ def _exits(typed: Typed) -> None:
 
 
 def _machines(typed: Typed, keys: dict[str, str]) -> None:
-    """Doors are opened on loopback only, and closed when the command has printed."""
+    """Run the commands that listen on ports. They use loopback only, and are stopped once they have printed."""
     typed("doctor", "doctor", "--state", "state1", *_LISTEN)
     typed("bench wan --list", "bench", "wan", "--list")
     own = ("--identity", "keys/boot.key", "--state", "boot")
@@ -166,7 +168,7 @@ def _machines(typed: Typed, keys: dict[str, str]) -> None:
 
 
 class _ReleasedModel(ModuleType):
-    """In place of `peers.models.model`: state 0 as the released charter has it."""
+    """A stand-in for `peers.models.model`, which gives the initial weights of the released charter."""
 
     def __init__(self) -> None:
         super().__init__("peers.models.model")
@@ -176,7 +178,7 @@ class _ReleasedModel(ModuleType):
 
 
 class _RecordedPeer:
-    """In place of a peer that takes part: hands on the recorded events of a peer of the release."""
+    """A stand-in for a running peer, which replays the events that a peer of the release recorded."""
 
     exported = Path("state1/shared-base")
 

@@ -73,7 +73,7 @@ ADDITIONS = {
 
 
 def broken_by(*changes: tuple[str, Any]) -> list[str]:
-    """The breaks that the comparison finds after each place was given its new value."""
+    """Return the breaks that the comparison finds after each path in the pinned interface gets its new value."""
     now = deepcopy(PROMISED)
     for path, value in changes:
         *above, last = path.split("/")
@@ -90,8 +90,8 @@ def broken_by(*changes: tuple[str, Any]) -> list[str]:
 @pytest.mark.parametrize("message", BREAKS)
 def test_removal_or_change_is_reported_with_old_value_new_value_and_remedy(message: str) -> None:
     (found,) = broken_by(BREAKS[message])
-    said, _, remedy = found.partition("; ")
-    assert said.startswith(message)
+    complaint, _, remedy = found.partition("; ")
+    assert complaint.startswith(message)
     assert remedy
 
 

@@ -16,11 +16,11 @@ import msgspec
 from swarm.events.base import Event
 
 _WIDER = {"float": {"int"}, "Any": {"*"}, "object": {"*"}}
-"""Names that take the values of others."""
+"""Types that accept the values of other types."""
 
 
 def text_of(annotation: Any, *, tables: bool = False) -> str:
-    """With `tables` a struct is a `table`, else its name."""
+    """Return a type as text. With `tables`, a struct is written as `table`, and otherwise as its name."""
 
     def text(inner: Any) -> str:
         return text_of(inner, tables=tables)
@@ -64,7 +64,7 @@ def takes(wide: str, narrow: str) -> bool:
 
 
 def gives(promised: str, now: str) -> bool:
-    """Whether readers of the promised type can read today's values. New words beside old ones count as readable."""
+    """Whether readers of the promised type can read the current one. New literals beside old ones count as readable."""
     has_words = any(isinstance(part, ast.Constant) and isinstance(part.value, str) for part in _parts(promised))
     return takes(f"{promised} | str" if has_words and not takes(now, "str") else promised, now)
 

@@ -20,13 +20,13 @@ class Typed:
         """Commands that printed no document, with their messages."""
 
     def __call__(self, title: str, *words: object, serves: bool = False) -> None:
-        """Types `tapestry WORDS --json`. A command that `serves` gets its Ctrl+C once it has printed."""
+        """Run `tapestry WORDS --json` and keep its output. A command that `serves` gets Ctrl+C once it has printed."""
         out = _CtrlC() if serves else io.StringIO()
-        _, said = run(*words, "--json", out=out)
+        _, errors = run(*words, "--json", out=out)
         try:
             self.documents[title].append(json.loads(out.getvalue()))
         except ValueError:
-            self.failed[title] = said.strip()
+            self.failed[title] = errors.strip()
 
 
 def run(*words: object, out: io.StringIO) -> tuple[int, str]:

@@ -110,13 +110,13 @@ def write_credentials() -> None:
     Path("keys").mkdir()
     ids = {name: run("keys", "new", f"keys/{name}.key").strip() for name in (*MEMBERS, "founder", *PEERS, WITNESS)}
     Path("model.json").write_bytes(msgspec.json.encode(MODEL))
-    words = ["--name", "release", "--config", "model.json", "--region", "eu=DE,FR", "--region", "asia=JP"]
-    words += [word for name in MEMBERS for word in ("--member", f"{name}={ids[name]}")]
-    words += [word for name in (*MEMBERS, "founder") for word in ("--founder", ids[name])]
-    words += [word for name in ("node1", "node2", "node3") for word in ("--genesis", f"{PEERS[name][0]}={ids[name]}")]
-    words += ["--threshold", "2", "--witness", ids[WITNESS], "--min-contributors", "1", "--single-update-may-cross"]
-    words += ["--inner-steps", "6", "--batch-size", "4", "--sequence-length", "64", "--chunk-elements", "1024"]
-    run("charter", "new", "charter.toml", *words, "--valid-days", 36_000)
+    argv = ["--name", "release", "--config", "model.json", "--region", "eu=DE,FR", "--region", "asia=JP"]
+    argv += [word for name in MEMBERS for word in ("--member", f"{name}={ids[name]}")]
+    argv += [word for name in (*MEMBERS, "founder") for word in ("--founder", ids[name])]
+    argv += [word for name in ("node1", "node2", "node3") for word in ("--genesis", f"{PEERS[name][0]}={ids[name]}")]
+    argv += ["--threshold", "2", "--witness", ids[WITNESS], "--min-contributors", "1", "--single-update-may-cross"]
+    argv += ["--inner-steps", "6", "--batch-size", "4", "--sequence-length", "64", "--chunk-elements", "1024"]
+    run("charter", "new", "charter.toml", *argv, "--valid-days", 36_000)
     under = ("--charter", "charter.toml")
 
     for name in MEMBERS:
@@ -138,7 +138,9 @@ def write_credentials() -> None:
 
 
 def write_data(folder: Path) -> None:
-    """A text to train on, and others to score on: a build's gate needs one in its language and one in another."""
+    """Write a training text and held-out texts. A build's quality check needs one in its language and one in
+    another.
+    """
     folder.mkdir()
     place, language, line = TEXTS[folder.name]
     policy = "version = 2\n" + DATASET.format("lines", place, language, '["shared-base", "sovereign-build"]')
@@ -157,7 +159,7 @@ def write_lines(path: Path, line: str, numbers: range) -> None:
 
 
 def train(run_of: Stored) -> None:
-    """A few rounds of three peers, one of which is killed; under the amendment since the middle."""
+    """Train three peers for a few rounds. The amendment comes into force midway, and one peer is killed."""
     bootstrap = Bootstrap(run_of, run_of.folder / WITNESS)
     fleet = Fleet(run_of, bootstrap, run_of.folder)
     try:
@@ -181,7 +183,7 @@ def train(run_of: Stored) -> None:
 
 
 def kill_in_a_round(peer: Peer) -> None:
-    """Ends a peer that has made a promise in a round which it does not see committed."""
+    """Kill a peer after it has made a Paxos promise in a round, and before it sees that round committed."""
     node = peer.child("swarm.node")
     while True:
         last = peer.round
@@ -207,8 +209,8 @@ def take_home() -> None:
     Path("recipe.toml").write_text(RECIPE)
     run("build", "new", "build", "--base", "state1", "--data", "data1", "--member", "ada", "--jurisdiction", "DE")
     run("build", "run", "build", "--recipe", "recipe.toml", *key)
-    words = ("--out", "bundle.tapestry", *key, "--passport", "keys/node1.pass", "--build", "build")
-    run("exit", "write", "state1", *words)
+    argv = ("--out", "bundle.tapestry", *key, "--passport", "keys/node1.pass", "--build", "build")
+    run("exit", "write", "state1", *argv)
     Path("expected-charter.json").write_text(run("charter", "verify", "charter.toml", "--json"))
     audited = run("audit", "verify", "state1/ledger.jsonl", "--witness", "state2", "--json")
     Path("expected-audit.json").write_text(audited)

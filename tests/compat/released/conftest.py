@@ -12,7 +12,9 @@ from tests.compat.released.stored import PEERS, WITNESS, Stored, releases, unpac
 
 @pytest.fixture(scope="session")
 def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """Pytest keeps one instance of a fixture with parameters, and would unpack every release for each file."""
+    """Unpack each release once. Pytest keeps only one instance of a parametrised fixture, and would unpack
+    repeatedly.
+    """
     return cache(lambda release: unpack(release, tmp_path_factory.mktemp(release)))
 
 
@@ -24,11 +26,11 @@ def stored(request: pytest.FixtureRequest, unpacked: Callable[[str], Path]) -> S
 
 @pytest.fixture(params=[*PEERS, WITNESS])
 def state(request: pytest.FixtureRequest, stored: Stored, tmp_path: Path) -> Path:
-    """A state folder, under the name that it has in the release."""
+    """A copy of a state folder, under the name that it has in the release."""
     return Path(shutil.copytree(stored.folder / request.param, tmp_path / request.param))
 
 
 @pytest.fixture(params=PEERS)
 def peer(request: pytest.FixtureRequest, stored: Stored, tmp_path: Path) -> Path:
-    """The same for peers that train."""
+    """Like `state`, but only for peers that train."""
     return Path(shutil.copytree(stored.folder / request.param, tmp_path / request.param))

@@ -26,7 +26,7 @@ RELEASES = Path(__file__).parent
 FIRST = "145fccb"
 """Commit of the first release."""
 PUBLISHED = (FIRST, "7b796c8", "4de837a", "ba25376")
-"""Real peers go on from these releases. The archives of the commits between them are only opened."""
+"""Tests resume real peers from these releases. The archives of the commits between them are only opened."""
 PEERS = {"state1": "node1", "state2": "node2", "state3": "node3"}
 """Each peer's state folder, and its name in `keys`."""
 WITNESS = "boot"
@@ -47,7 +47,7 @@ def unpack(commit: str, into: Path) -> Path:
 
 
 class Stored:
-    """The unpacked files of a release. They serve `tests.processes.conftest.Fleet` as the papers of its peers."""
+    """The unpacked files of a release. They also give `tests.processes.conftest.Fleet` the credentials of its peers."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -56,7 +56,7 @@ class Stored:
         self.run = Run(files.read(self.charter_path).charter)
         self.peers = {state: Identity.load(folder / "keys" / f"{name}.key") for state, name in PEERS.items()}
         self.members = list(self.peers)
-        """Peers that a crew starts."""
+        """The peers that a fleet starts."""
 
     def of(self, state: str) -> PeerCredentials:
         """The files with which the peer of a state folder is started."""
@@ -70,7 +70,7 @@ class Stored:
         return json.loads((self.folder / f"expected-{what}.json").read_text())
 
     def told(self, state: str, kind: str) -> list[dict[str, Any]]:
-        """Events of a kind that a peer of the release has written, in order. Today's types have no part in it."""
+        """Return the events of one kind that a peer of the release logged, in order, as plain JSON."""
         lines = (self.folder / state / "events.jsonl").read_text().splitlines()
         return [event for event in (json.loads(line)["event"] for line in lines) if event["event"] == kind]
 
@@ -80,9 +80,9 @@ class Stored:
         return {event["round"] for event in self.told(state, "RoundCommitted") if peer in event["peers"]}
 
     def committed(self, state: str) -> dict[int, str]:
-        """State digests by round, as a peer of the release has told them.
+        """Return state digests by round, as a peer of the release logged them.
 
-        The witness writes no events. For the rounds of its records, the digests come from the peer of state1.
+        The witness writes no events, so the digests for the rounds of its records come from the peer of state1.
         """
         if state == WITNESS:
             heard = len(list((self.folder / WITNESS / "records").iterdir()))

@@ -36,7 +36,7 @@ SUFFIX = ".tar.xz"
 SERVER = "server"
 """State folder of the bootstrap node."""
 INVITE = "INVITE"
-"""Stands in a stored command for the invite that the bootstrap node prints."""
+"""The placeholder in a stored command for the invite that the bootstrap node prints."""
 CHARTER = "run/charter.toml"
 JOB = "job.json"
 _SECURE_KINDS = ("secure", "consortium")
@@ -83,8 +83,8 @@ class StoredRun:
     def committed(self, state: str) -> dict[int, str]:
         """State digests by round, from the events in a state folder."""
         lines = (self.folder / state / "events.jsonl").read_text().splitlines()
-        told = (json.loads(line)["event"] for line in lines)
-        return {event["round"]: event["state_digest"] for event in told if event["event"] == "RoundCommitted"}
+        logged = (json.loads(line)["event"] for line in lines)
+        return {event["round"]: event["state_digest"] for event in logged if event["event"] == "RoundCommitted"}
 
     @contextmanager
     def alone(self) -> Iterator[None]:
@@ -101,12 +101,12 @@ class StoredRun:
         """Starts every command, on a free port unless it names one. `more` has further options by state folder."""
         started: dict[str, Peer] = {}
         with self.alone(), chdir(self.folder), ExitStack() as stack:
-            for state, (command, *words) in self.commands.items():
-                words = [entrance_of(started[SERVER])["invite"] if word == INVITE else word for word in words]
-                words += (more or {}).get(state, ())
-                if "--listen" not in words:
-                    words += ["--listen", LOOPBACK]
-                started[state] = Peer(self.folder / state, *words, by=command)
+            for state, (command, *argv) in self.commands.items():
+                argv = [entrance_of(started[SERVER])["invite"] if word == INVITE else word for word in argv]
+                argv += (more or {}).get(state, ())
+                if "--listen" not in argv:
+                    argv += ["--listen", LOOPBACK]
+                started[state] = Peer(self.folder / state, *argv, by=command)
                 stack.callback(started[state].kill)
                 if state == SERVER:
                     entrance_of(started[SERVER])  # the others need it to listen

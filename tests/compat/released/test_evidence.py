@@ -18,11 +18,11 @@ STAYS = {
     *("addresses", "download", "events.jsonl", "fingerprints.json", "ledger.tree", "lock", "residual"),
     *("given.json", "rests", "trainer", "trainer.root", "names"),
 }
-"""Files of a state folder that are in no bundle: they are of use on that machine only, or are made again."""
+"""Files of a state folder that a bundle omits, because they are useful only on that machine or can be rebuilt."""
 
 
 def said(*words: object) -> dict[str, Any]:
-    """The JSON document of a command that has succeeded."""
+    """Run a command that must succeed, and return its JSON output."""
     result = CliRunner().invoke(app, [*map(str, words), "--json"])
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout)

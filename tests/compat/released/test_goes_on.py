@@ -43,7 +43,7 @@ def fleet_of(left: Stored, states: Path) -> Iterator[Fleet]:
 
 
 def copied(stored: Stored, into: Path) -> Stored:
-    """The files of a release, to go on with."""
+    """Copy the files of a release, so that a test may resume from them."""
     return Stored(Path(shutil.copytree(stored.folder, into / stored.folder.name)))
 
 
@@ -61,8 +61,8 @@ def fleet(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 def test_peer_resumes_from_its_exit_bundle(stored: Stored, tmp_path: Path) -> None:
     """The peer and the witness alone are a quorum. This runs before `fleet` starts, or the peer would join it."""
     back = tmp_path / "back"
-    words = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
-    assert in_process("exit", "restore", *words).returncode == 0
+    argv = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
+    assert in_process("exit", "restore", *argv).returncode == 0
     (back / "state").rename(back / "state1")
     last = max(stored.committed("state1"))
     with fleet_of(copied(stored, tmp_path), back) as fleet:
@@ -119,8 +119,8 @@ def test_build_is_rebased_onto_the_newer_shared_base(fleet: Fleet, stored: Store
     record = fleet.folder / "build" / "build.json"
     then = str(Path(json.loads(record.read_text())["data_folder"]).parent)
     record.write_text(record.read_text().replace(then, str(fleet.folder)))
-    words = ("--base", fleet.folder / "state1", "--out", tmp_path / "newer", "--json")
-    done = in_process("build", "rebase", fleet.folder / "build", *words)
+    argv = ("--base", fleet.folder / "state1", "--out", tmp_path / "newer", "--json")
+    done = in_process("build", "rebase", fleet.folder / "build", *argv)
     assert done.returncode == 0, done.stderr
     made = json.loads(done.stdout)
     assert made["base"]["round"] > made["rebased"]["base"]["round"] == max(stored.committed("state1"))

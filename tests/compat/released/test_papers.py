@@ -17,7 +17,7 @@ DAY_S = 86_400
 
 
 def under_its_documents(stored: Stored) -> Rules:
-    """The rules once the release's amendment and its revocation count."""
+    """Return the rules after applying the release's amendment and revocation."""
     rules = Rules.genesis(stored.run.charter)
     for name in ("amendment", "revocation"):
         rules = apply_document(rules, (stored.folder / f"{name}.json").read_bytes())
@@ -63,7 +63,7 @@ def test_policies_label_the_same_files_under_the_same_digests(stored: Stored) ->
     for state in PEERS:
         data = stored.of(state).data
         policy = read_policy(data / "policy.toml")
-        (told,) = stored.told(state, "PolicyInForce")
-        assert policy.digest == told["policy"]
+        (event,) = stored.told(state, "PolicyInForce")
+        assert policy.digest == event["policy"]
         labelled = {file.path.name: file.dataset.name for file in label_folder(data, policy)}
         assert labelled == {path.name: path.stem for path in data.glob("*.txt")}

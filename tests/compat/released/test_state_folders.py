@@ -65,7 +65,7 @@ def fail(said: object) -> None:
 
 
 def head_of(stored: Stored, state: Path, until: int = wire.MAX_ROUND, placement: Placement = IN_MEMORY) -> Head:
-    """The head that a state folder leads to."""
+    """Return the head that a node resumes from in this state folder."""
     head = asyncio.run(resume(stored.run, DiskStore(state, chunks=ChunkStores(placement, state)), fail, until=until))
     assert head is not None
     return head
@@ -92,12 +92,12 @@ def test_kept_names_are_signed_by_the_peers(stored: Stored, peer: Path) -> None:
 def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored: Stored, state: Path) -> None:
     store = DiskStore(state)
     chain = list(walk_stored_chain(stored.run, store.load_record))
-    assert {mark.round: mark.state_digest.hex() for mark, _ in chain} == stored.committed(state.name)
+    assert {position.round: position.state_digest.hex() for position, _ in chain} == stored.committed(state.name)
     assert len(chain) == len(list((state / "records").iterdir()))
     assert chain[-1][0].rules.epoch == 1
     archive = Archive(stored.run, store)
     chunks = range(stored.run.grid.chunks)
-    names = {f"{mark.round:09d}-{decided.digest.hex()[:32]}": decided for mark, decided in chain}
+    names = {f"{position.round:09d}-{decided.digest.hex()[:32]}": decided for position, decided in chain}
     for path in (state / "results").iterdir():
         if int(path.name.partition("-")[0]) > chain[-1][0].round:
             continue  # of the open round, for which the peer has voted
@@ -143,7 +143,7 @@ def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path, pl
 def test_stored_votes_and_promises_are_still_binding(stored: Stored, state: Path) -> None:
     store = DiskStore(state)
     acceptor = Acceptor(store)
-    decided = {mark.round: mark.digest for mark, _ in walk_stored_chain(stored.run, store.load_record)}
+    decided = {position.round: position.digest for position, _ in walk_stored_chain(stored.run, store.load_record)}
     last = max(decided)
     newest = acceptor.state.round
     votes = {number: vote for number in decided if (vote := acceptor.accepted_in(number)) is not None}

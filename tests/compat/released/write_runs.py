@@ -80,13 +80,13 @@ def write_secure() -> StoredRun:
     for folder in ("keys", "run"):
         Path(folder).mkdir()
     Path("model.json").write_text(json.dumps(MODEL))
-    words = ["--name", "secure", "--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
+    argv = ["--name", "secure", "--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
     ids: dict[str, str] = {}
     for name, place in PLACES.items():
         member, ids[name] = (run("keys", "new", f"keys/{key}.key").strip() for key in (f"{name}-member", name))
-        words += ["--region", f"{place.lower()}={place}", "--member", f"{name}={member}"]
-        words += ["--genesis", f"{name}={ids[name]}"]
-    run("charter", "new", CHARTER, *words, *STEPS, "--valid-days", DAYS)
+        argv += ["--region", f"{place.lower()}={place}", "--member", f"{name}={member}"]
+        argv += ["--genesis", f"{name}={ids[name]}"]
+    run("charter", "new", CHARTER, *argv, *STEPS, "--valid-days", DAYS)
     for name in PLACES:
         run("charter", "sign", CHARTER, "--identity", f"keys/{name}-member.key")
     commands = {SERVER: BOOTSTRAP}

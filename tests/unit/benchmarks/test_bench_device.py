@@ -122,12 +122,12 @@ def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch)
 @LONG
 def test_a_job_in_its_own_process_shows_progress() -> None:
     job = memory_modes.Job(kind="cpu", config_json=json.dumps(PILOT_MODEL), training=TRAINING, memory_mode="float32")
-    said: list[str] = []
-    facts = memory_modes.measure_in_subprocess(job, said.append)
+    reported: list[str] = []
+    facts = memory_modes.measure_in_subprocess(job, reported.append)
     assert facts.cause == ""
     assert len(facts.losses) == 3
-    assert "  step 2 of 3, to compare losses" in said
-    assert any(f"{facts.tokens_per_s:,.0f} tokens/s" in line for line in said)
+    assert "  step 2 of 3, to compare losses" in reported
+    assert any(f"{facts.tokens_per_s:,.0f} tokens/s" in line for line in reported)
 
 
 def test_a_cpu_has_no_streamed_memory_mode() -> None:

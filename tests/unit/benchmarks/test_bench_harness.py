@@ -29,7 +29,7 @@ def test_counts_rounds_after_warm_up_and_finds_the_average_exact() -> None:
     for sample in samples:
         assert (sample["form_s"], sample["data_s"], sample["round_s"]) == (0.25, 0.5, 0.75)
         assert sample["rms_error"] < 1e-6
-        assert sample["wire_bytes_per_peer"] == 0  # the toy meets in files
+        assert sample["wire_bytes_per_peer"] == 0  # the toy engine averages through files
         assert sample["cpu_s_per_peer"] >= 0
     assert len(lines) == 1 + WARM_UP_ROUNDS + 3
 

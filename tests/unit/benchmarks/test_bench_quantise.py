@@ -57,13 +57,13 @@ def test_figures_follow_from_the_codec() -> None:
 
 
 def test_a_missing_competitor_is_named_with_its_cause() -> None:
-    said: list[str] = []
-    document = quantise.run(1, said.append, {"missing": _missing}, repetitions=1)
+    reported: list[str] = []
+    document = quantise.run(1, reported.append, {"missing": _missing}, repetitions=1)
     assert document.results == ()
     assert [(one.codec, one.cause) for one in document.absent] == [
         ("missing", "ImportError: No module named 'imaginary'")
     ]
-    assert any("missing is absent" in line for line in said)
+    assert any("missing is absent" in line for line in reported)
     text = io.StringIO()
     Console(file=text, width=80).print(quantise.table(document))
     assert "missing is absent: ImportError" in text.getvalue()

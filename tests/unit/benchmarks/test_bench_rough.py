@@ -105,7 +105,7 @@ def test_only_a_sound_update_follows_the_text_that_it_claims(fault: day.Fault) -
         conduct = conduct_of_two()
         base_N = SCALE.base_N
         learner = learning.Learner(SCALE.run, conduct, 1, changed(PC, fault=fault))
-        # These steps claim 32 sequences, as many as an audit compares. With only a few, luck decides the result.
+        # These steps claim 32 sequences, as many as a spot check compares. With only a few, luck decides the result.
         steps = 64
         learner.make(1, base_N, steps)
         update_F, claimed = learner.make(5, base_N, steps)

@@ -54,7 +54,7 @@ def test_the_text_names_the_model_the_prediction_and_the_next_steps(folder: Path
     assert text.startswith(f"This machine trains {config} at ")
     assert "RTX 3060" in text
     assert "(predicted, not measured)" in text
-    assert "`tapestry found --tflops 0.001`" in text  # the least that `found` accepts
+    assert "`tapestry found --tflops 0.001`" in text  # the minimum that `found` accepts
     assert "`tapestry bench --help`" in text
 
 

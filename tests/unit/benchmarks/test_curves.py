@@ -233,10 +233,10 @@ def test_the_files_are_written(tmp_path: Path) -> None:
 
 
 def test_the_command_that_is_recorded_is_one_the_command_line_takes() -> None:
-    words = run.command(["int8", "int4"], ["codecs"], MILLION, seeds=3, rounds=200).split()
-    assert words[:3] == ["tapestry", "bench", "curves"]
-    assert "--full" in words
-    assert CliRunner().invoke(app, [*words[2:], "--help"]).exit_code == 0
+    argv = run.command(["int8", "int4"], ["codecs"], MILLION, seeds=3, rounds=200).split()
+    assert argv[:3] == ["tapestry", "bench", "curves"]
+    assert "--full" in argv
+    assert CliRunner().invoke(app, [*argv[2:], "--help"]).exit_code == 0
     assert CliRunner().invoke(app, ["curves", "--codec", "int5"]).exit_code == 2
 
 

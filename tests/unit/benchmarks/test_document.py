@@ -22,8 +22,8 @@ def checkout(tmp_path: Path) -> Path:
     (tmp_path / "benchmarks/results").mkdir(parents=True)
     for name in ("code.py", "README.md", "benchmarks/results/one.json"):
         (tmp_path / name).write_text("1")
-    for words in (["init", "-q"], ["add", "."], ["commit", "-qm", "Begin"]):
-        _git(tmp_path, *words)
+    for argv in (["init", "-q"], ["add", "."], ["commit", "-qm", "Begin"]):
+        _git(tmp_path, *argv)
     return tmp_path
 
 

@@ -338,9 +338,9 @@ def test_the_command_measures_and_then_reads_its_cache(tmp_path: Path, monkeypat
 def test_wrong_options_are_refused_before_any_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
     monkeypatch.setattr(setting, "Pool", lambda *_: pytest.fail("trainings have begun"))
-    for words in (["--peers", "0"], ["--peers", "8", "--peers", "65"], ["--seed", "-1"], ["--size", "huge"]):
-        assert CliRunner().invoke(app, ["scaling", *words]).exit_code == 2
-    for words, advice in (
+    for argv in (["--peers", "0"], ["--peers", "8", "--peers", "65"], ["--seed", "-1"], ["--size", "huge"]):
+        assert CliRunner().invoke(app, ["scaling", *argv]).exit_code == 2
+    for argv, advice in (
         (["--full"], "--device cpu"),
         (["--full", "--size", "large"], "leave out --size"),
         (["--rough", "--size", "short"], "leave it out"),
@@ -349,4 +349,4 @@ def test_wrong_options_are_refused_before_any_training(tmp_path: Path, monkeypat
         (["--out", str(tmp_path / "text/below")], "another folder"),
     ):
         with pytest.raises(UsageError, match=advice):
-            CliRunner().invoke(app, ["scaling", *words], catch_exceptions=False)
+            CliRunner().invoke(app, ["scaling", *argv], catch_exceptions=False)

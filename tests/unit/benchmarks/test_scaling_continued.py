@@ -82,8 +82,8 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
     monkeypatch.setattr(pool, "ProcessPoolExecutor", lambda *_: ThreadPoolExecutor(1))
     work = Work(vocabulary=64, batch_size=4, sequence_length=16, steps=8, held_out_windows=8)
     monkeypatch.setitem(continued.WORKS, "short", work)
-    words = ["scaling", "--adopt", str(make_checkpoint(tmp_path / "model"))]
-    return lambda *more: CliRunner().invoke(app, [*words, *more], catch_exceptions=False).stdout
+    argv = ["scaling", "--adopt", str(make_checkpoint(tmp_path / "model"))]
+    return lambda *more: CliRunner().invoke(app, [*argv, *more], catch_exceptions=False).stdout
 
 
 @LONG
@@ -113,7 +113,7 @@ def test_wrong_options_are_refused_before_any_training(
 ) -> None:
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
     monkeypatch.setattr(setting, "Pool", lambda *_: pytest.fail("trainings have begun"))
-    for words, advice in (
+    for argv, advice in (
         (["--language", "id", "--language", "fr"], "one time"),
         (["--language", "xx"], "take id"),
         (["--full"], "--device cpu"),
@@ -121,4 +121,4 @@ def test_wrong_options_are_refused_before_any_training(
         (["--adopt", "missing"], "give a folder"),
     ):
         with pytest.raises(UsageError, match=advice):
-            command(*words)
+            command(*argv)

@@ -39,7 +39,7 @@ def test_traffic_from_hosts_and_regions_is_routed_through_the_link_process() -> 
         "rule add iif h0 lookup 100",
     ]
     assert "route add 10.77.1.0/24 via 10.78.0.2" in core
-    assert not any("h1" in line for line in core)  # it hangs on its region's router
+    assert not any("h1" in line for line in core)  # it is attached to its region's router
     assert "link add h1 type veth peer name eth0 netns /ns/host1" in _lines(topology, "router0", "ip")
 
 
@@ -69,7 +69,7 @@ def test_interfaces_have_names_that_the_kernel_takes() -> None:
     topology = Topology(hosts=hosts, borders=(Border(region="DE", rate_bps=1),))
     for step in plan.steps(topology, lambda name: name):
         for line in step.lines:
-            words = line.split()
-            if words[:2] == ["link", "add"]:
-                assert len(words[2]) < 16, line
-                assert len(words[7]) < 16, line
+            fields = line.split()
+            if fields[:2] == ["link", "add"]:
+                assert len(fields[2]) < 16, line
+                assert len(fields[7]) < 16, line

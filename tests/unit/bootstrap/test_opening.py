@@ -28,7 +28,7 @@ SECOND = samples.PEERS[1]
 
 
 class Place:
-    """A bootstrap node's machine; its directory shows `present`."""
+    """A bootstrap node's machine. `present` holds the announcements that its DHT shows."""
 
     def __init__(self, folder: Path) -> None:
         opening = Identity.generate()

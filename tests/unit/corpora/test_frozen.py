@@ -27,7 +27,7 @@ from tests.unit.corpora.weights import FIRST, SECOND, files_in, flip, make_state
 
 
 class Download:
-    """A node that needs the weights, beside a supervisor that finds none."""
+    """A node that needs the frozen weights, whose supervisor has found no local copy."""
 
     def __init__(self, place: Path, first_bytes: int = 4 * PIECE_BYTES) -> None:
         self.weights = make_weights(place / "weights", first_bytes)
@@ -90,13 +90,13 @@ def test_lying_source_is_reported_and_the_peer_waits_for_another(tmp_path: Path)
     flip(changed.path / FIRST)
 
     async def scenario() -> PeerId:
-        donors = [await download.town.add(1, lying), await download.town.add(2, changed)]
-        running = asyncio.create_task(download.run(donors))
+        source_peers = [await download.town.add(1, lying), await download.town.add(2, changed)]
+        running = asyncio.create_task(download.run(source_peers))
         await asyncio.sleep(80)
         assert not mailbox.has_frozen(download.state / "trainer")
-        donors.append(await download.town.add(3, download.copy("honest")))
+        source_peers.append(await download.town.add(3, download.copy("honest")))
         await running
-        return donors[0]
+        return source_peers[0]
 
     liar = run_virtual(scenario())
     lie, wait = download.warnings
@@ -132,9 +132,11 @@ def test_a_resumed_file_is_not_read_into_memory(tmp_path: Path) -> None:
     shutil.copyfile(download.weights / FIRST, download.folder.path / f"{FIRST}.part")
 
     async def scenario() -> int:
-        donors = [await download.town.add(1, download.copy("donor"))]
+        source_peers = [await download.town.add(1, download.copy("donor"))]
         tracemalloc.start()
-        assert await frozen.fetch(download.town.caller(), donors, download.folder, set(), download.town.report, id)
+        assert await frozen.fetch(
+            download.town.caller(), source_peers, download.folder, set(), download.town.report, id
+        )
         return tracemalloc.get_traced_memory()[1]
 
     try:
@@ -174,9 +176,9 @@ def test_source_rehashes_a_file_once_after_each_change(tmp_path: Path) -> None:
         os.utime(given.path / FIRST, (at_s, at_s))  # virtual time passes within one tick of the disk's clock
 
     async def scenario() -> None:
-        donors = [await download.town.add(1, given)]
+        source_peers = [await download.town.add(1, given)]
         fetch = partial(
-            frozen.fetch, download.town.caller(), donors, download.folder, bad_sources, download.town.report, id
+            frozen.fetch, download.town.caller(), source_peers, download.folder, bad_sources, download.town.report, id
         )
         assert await fetch()
         (download.folder.path / FIRST).unlink()

@@ -31,29 +31,29 @@ def test_model_files_are_transferred_and_damaged_ones_are_fetched_again(
         town = Town(make_folder(tmp_path / "corpus", 10))
         charter = replace(town.run.charter, model=replace(town.run.charter.model, files_digest=DIGEST))
         town.run = Run(charter)
-        donors = [await town.add(1), await town.add(2, source)]
+        source_peers = [await town.add(1), await town.add(2, source)]
         caller = town.caller()
-        assert await model_files.fetch(caller, donors[:1], charter, state, town.report) is None
+        assert await model_files.fetch(caller, source_peers[:1], charter, state, town.report) is None
         for _ in range(2):
             assert model_files.open_verified(state, DIGEST) is None
-            folder = await model_files.fetch(caller, donors, charter, state, town.report)
+            folder = await model_files.fetch(caller, source_peers, charter, state, town.report)
             assert folder is not None
             assert model_files.open_verified(state, DIGEST) is not None
             assert {name: (folder.path / name).read_bytes() for name in FILES} == FILES
             (folder.path / "LICENSE").write_bytes(b"Sell it.")
-        sent = town.ledgers[donors[1]].totals
+        sent = town.ledgers[source_peers[1]].totals
         assert sent[Kind.MODEL_FILES] > source.contents.bytes
         assert not sent[Kind.CORPUS]
         monkeypatch.setattr(model_files, "MAX_BYTES", 10**6)
         with pytest.raises(ModelError, match="more than 1 MB"):
-            await model_files.fetch(caller, donors, charter, state, town.report)
+            await model_files.fetch(caller, source_peers, charter, state, town.report)
 
         # A vision tower may exceed that limit, up to the size of the base.
         largest = max(FILES, key=lambda name: len(FILES[name]))
         monkeypatch.setattr(model_files, "UNTRAINED_NAME", largest)
         small, large = (replace(charter, model=replace(charter.model, parameters=count)) for count in (1, 10**8))
         with pytest.raises(ModelError, match="larger than its model"):
-            await model_files.fetch(caller, donors, small, state, town.report)
-        assert await model_files.fetch(caller, donors, large, state, town.report) is not None
+            await model_files.fetch(caller, source_peers, small, state, town.report)
+        assert await model_files.fetch(caller, source_peers, large, state, town.report) is not None
 
     run_virtual(scenario())

@@ -42,7 +42,7 @@ class Home:
         room: int = 100,
         scored: str = "",
     ) -> None:
-        """The disk has room for `room` shards."""
+        """`room` is the number of shards that fit on the disk, and `donors` are the peers to download from."""
         self.scratch = place / "trainer"
         self.scratch.mkdir(parents=True, exist_ok=True)
         self.folder = place / "corpora"
@@ -127,8 +127,8 @@ def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(
 def test_trained_shards_are_deleted_to_make_space_for_the_next(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
-        donor = await town.add(1, source)
-        home = Home(town, tmp_path / "home", [donor], room=4)
+        source_peer = await town.add(1, source)
+        home = Home(town, tmp_path / "home", [source_peer], room=4)
         await home.steps()
         trained: list[int] = []
         while len(trained) < SHARDS:
@@ -154,14 +154,14 @@ def _ids(source: CorpusFolder, numbers: Sequence[int]) -> tuple[tuple[str, int],
 def test_unavailable_shards_are_reported_after_a_minute_and_retried(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
-        home = Home(town, tmp_path / "home", donors := list[PeerId]())
+        home = Home(town, tmp_path / "home", source_peers := list[PeerId]())
         running = asyncio.create_task(home.supply.run())
         await asyncio.sleep(PATIENCE_S - 1)
         assert not home.notes()
         await asyncio.sleep(60)
-        (said,) = home.notes()
-        assert said.startswith("nobody gives corpus laws so far (0 peers known)")
-        donors.append(await town.add(1, source))
+        (reported,) = home.notes()
+        assert reported.startswith("nobody gives corpus laws so far (0 peers known)")
+        source_peers.append(await town.add(1, source))
         await asyncio.sleep(60)
         assert home.offered()
         assert len(home.notes()) == 1
@@ -176,7 +176,7 @@ def test_peer_reports_that_it_repeats_text_until_a_server_is_back(
 ) -> None:
     async def scenario() -> None:
         town = Town(source)
-        home = Home(town, tmp_path / "home", donors := [await town.add(1, source)], room=room)
+        home = Home(town, tmp_path / "home", source_peers := [await town.add(1, source)], room=room)
 
         async def causes_after(trained: TrainerProgress) -> list[str]:
             mailbox.write_progress(home.scratch, trained)
@@ -184,14 +184,14 @@ def test_peer_reports_that_it_repeats_text_until_a_server_is_back(
             return [event.cause for event in home.seen if isinstance(event, events.TextSupply)]
 
         await home.steps()
-        server = donors.pop()
+        server = source_peers.pop()
         held = _ids(source, home.offered())
         running = asyncio.create_task(home.supply.run())
         assert not await causes_after(TrainerProgress(done=held[:-2], now=held[-2:]))
         (cause,) = await causes_after(TrainerProgress(done=held, now=held[-2:]))
         assert "start a server" in cause
         assert await causes_after(again := TrainerProgress(epoch=1, done=held[-2:], now=held[-2:])) == [cause]
-        donors.append(server)
+        source_peers.append(server)
         assert await causes_after(again) == [cause, ""]
         assert set(_ids(source, home.offered())) - set(held)
         # A second epoch of a corpus that was read whole is no fault.
@@ -207,8 +207,8 @@ def test_peer_reports_that_it_repeats_text_until_a_server_is_back(
 def test_shards_that_are_gone_do_not_keep_others_from_coming(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
-        donor = await town.add(1, source)
-        home = Home(town, tmp_path / "home", [donor])
+        source_peer = await town.add(1, source)
+        home = Home(town, tmp_path / "home", [source_peer])
         shards = [(source.digest, number) for number in range(SHARDS)]
         first = [number for _, number in shuffled(shards, f"{ME.peer_id} 0")][:8]
         for number in first:
@@ -248,8 +248,8 @@ def test_full_disk_is_reported_and_training_continues(
             patch.setattr("swarm.corpora.folder.os.pwrite", full)
             running = asyncio.create_task(home.supply.run())
             await asyncio.sleep(30)
-            (said,) = home.notes()
-            assert "No space left on device: this peer trains on with the shards it has" in said
+            (reported,) = home.notes()
+            assert "No space left on device: this peer trains on with the shards it has" in reported
             assert len(home.offered()) == 1
         assert CorpusFolder.put is put
         await asyncio.sleep(120)

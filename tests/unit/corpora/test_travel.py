@@ -19,7 +19,7 @@ from tests.unit.corpora.town import Answer, Town, make_folder
 
 SIZE = 5 * PIECE_BYTES + 17
 BIG = 2
-"""The place of the first shard's tokens among all files."""
+"""The index of the first shard's token file among all files."""
 
 
 @pytest.fixture
@@ -135,10 +135,10 @@ def test_corpus_that_the_charter_does_not_name_is_not_served(source: CorpusFolde
 
     async def scenario() -> None:
         town = Town(source)
-        donor = await town.add(1, source, other)
-        assert await fetch_contents(town.caller(), [donor], other.digest, tmp_path / "mine", town.report) is None
-        assert "this run's charter names no such corpus" in town.reports[donor]
-        assert not town.ledgers[donor].totals.keys() & {Kind.CORPUS, Kind.MODEL_FILES}
+        source_peer = await town.add(1, source, other)
+        assert await fetch_contents(town.caller(), [source_peer], other.digest, tmp_path / "mine", town.report) is None
+        assert "this run's charter names no such corpus" in town.reports[source_peer]
+        assert not town.ledgers[source_peer].totals.keys() & {Kind.CORPUS, Kind.MODEL_FILES}
 
     run_virtual(scenario())
 
@@ -146,11 +146,11 @@ def test_corpus_that_the_charter_does_not_name_is_not_served(source: CorpusFolde
 def test_a_file_that_was_changed_since_it_was_packed_is_given_to_nobody(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
-        donor = await town.add(1, source)
-        folder = await begun(town, [donor], source, tmp_path / "mine")
+        source_peer = await town.add(1, source)
+        folder = await begun(town, [source_peer], source, tmp_path / "mine")
         (source.path / source.files[BIG].name).write_bytes(bytes(SIZE))
         fetch = FileFetch(town.caller(), folder, BIG, set(), town.report)
-        assert not await fetch.run([donor])
+        assert not await fetch.run([source_peer])
         assert fetch.is_refused
         assert "was changed since it was packed" in town.said[0]
 
@@ -160,8 +160,8 @@ def test_a_file_that_was_changed_since_it_was_packed_is_given_to_nobody(source: 
 def test_restart_resumes_from_the_valid_pieces(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
-        donor = await town.add(1, source)
-        folder = await begun(town, [donor], source, tmp_path / "mine")
+        source_peer = await town.add(1, source)
+        folder = await begun(town, [source_peer], source, tmp_path / "mine")
         for index in (0, 1, 3):
             folder.put(BIG, index, source.read(BIG, index) if index != 1 else bytes(PIECE_BYTES))
         again = CorpusFolder.open(folder.path, source.digest)
@@ -169,7 +169,7 @@ def test_restart_resumes_from_the_valid_pieces(source: CorpusFolder, tmp_path: P
         assert not again.has(BIG)
         assert again.held_shards() == [0]
         fetch = FileFetch(town.caller(), again, BIG, set(), town.report)
-        assert await fetch.run([donor])
+        assert await fetch.run([source_peer])
         assert is_same(source, again, BIG)
         assert fetch.received_bytes == SIZE - 2 * PIECE_BYTES
 
@@ -209,14 +209,14 @@ def test_a_full_disk_ends_the_fetch_with_its_cause(
 ) -> None:
     async def scenario() -> None:
         town = Town(source)
-        donor = await town.add(1, source)
-        folder = await begun(town, [donor], source, tmp_path / "mine")
+        source_peer = await town.add(1, source)
+        folder = await begun(town, [source_peer], source, tmp_path / "mine")
 
         def full(*_: object) -> int:
             raise OSError(28, "No space left on device")
 
         monkeypatch.setattr("swarm.corpora.folder.os.pwrite", full)
         with pytest.raises(StateError, match="No space left on device"):
-            await FileFetch(town.caller(), folder, BIG, set(), town.report).run([donor])
+            await FileFetch(town.caller(), folder, BIG, set(), town.report).run([source_peer])
 
     run_virtual(scenario())

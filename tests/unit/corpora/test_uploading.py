@@ -33,8 +33,8 @@ class Host:
         self.rules, self.kept = self.town.run.rules, tmp_path / "hosted" / self.new.digest
         (old,) = self.rules.charter.data.corpora
         self.data = Data(corpora=(old, replace(old, name="new", digest=self.new.digest, bytes=self.new.contents.bytes)))
-        giver = CorpusServer(self.town.gate(), unlimited_upload(), self.town.said.append)
-        self.hosted = HostedCorpora(tmp_path / "hosted", giver, lambda: self.rules, self.town.said.append)
+        corpus_server = CorpusServer(self.town.gate(), unlimited_upload(), self.town.said.append)
+        self.hosted = HostedCorpora(tmp_path / "hosted", corpus_server, lambda: self.rules, self.town.said.append)
 
     def run(self, work: Callable[[Callable[[bytes], Awaitable[list[int]]]], Awaitable[None]]) -> None:
         async def answer(stream: AuditedStream, request: wire.Request) -> bool:
@@ -72,20 +72,23 @@ def test_one_signature_allows_an_upload_and_a_retry_sends_only_missing_files(tmp
 def test_a_file_that_nobody_has_is_named_and_holds_up_no_other_copy(tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source := make_folder(tmp_path / "source", 10, 20, 30))
-        giver, (entry,) = CorpusServer(town.gate(), unlimited_upload(), town.said.append), town.run.charter.data.corpora
-        hosted = HostedCorpora(tmp_path / "hosted", giver, lambda: town.run.rules, town.said.append)
+        corpus_server, (entry,) = (
+            CorpusServer(town.gate(), unlimited_upload(), town.said.append),
+            town.run.charter.data.corpora,
+        )
+        hosted = HostedCorpora(tmp_path / "hosted", corpus_server, lambda: town.run.rules, town.said.append)
         caller = town.caller()
-        donors = [await town.add(1, source)]
+        source_peers = [await town.add(1, source)]
         lost = source.numbers_of(0)[0]
         aside = (path := source.path / source.files[lost].name).rename(tmp_path / "aside")
         for _ in range(2):
             with pytest.raises(DataError, match=path.name):
-                await hosted.copy(entry, caller, donors)
+                await hosted.copy(entry, caller, source_peers)
         copy = CorpusFolder.open(tmp_path / "hosted" / entry.digest, entry.digest)
         assert copy is not None
         assert copy.lacking() == [lost]
         aside.rename(path)
-        assert await hosted.copy(entry, caller, donors)
+        assert await hosted.copy(entry, caller, source_peers)
         assert not copy.lacking()
 
     run_virtual(scenario())

@@ -33,7 +33,7 @@ NOW_S = CREATED_S + 1000.0
 ME = peer_identity(40)
 
 Answer = Callable[[AuditedStream, wire.Request], Awaitable[bool]]
-"""Handles a request in a bad donor's way and says True, or leaves it to the honest code."""
+"""A faulty source's handler. It returns True if it has answered, and False to leave the request to the real code."""
 
 
 def make_folder(path: Path, *sizes: int, seed: int = 1) -> CorpusFolder:
@@ -51,14 +51,14 @@ def make_folder(path: Path, *sizes: int, seed: int = 1) -> CorpusFolder:
 
 
 class Town:
-    """Every peer here is of one run, whose charter names `corpus`."""
+    """A swarm on the in-memory network, whose run's charter names `corpus`."""
 
     def __init__(self, corpus: CorpusFolder, *, link: Link | None = None) -> None:
-        said = Corpus(name="laws", digest=corpus.digest, bytes=corpus.contents.bytes, tokens=9, licences=("CC0-1.0",))
+        entry = Corpus(name="laws", digest=corpus.digest, bytes=corpus.contents.bytes, tokens=9, licences=("CC0-1.0",))
         charter = make_charter(3)
         tokens = msgspec.structs.replace(charter.model, tokenizer_digest="e" * 64)
         charter = msgspec.structs.replace(
-            charter, model=tokens, data=Data(corpora=(said,)), needs=serialization.CURRENT_RELEASE
+            charter, model=tokens, data=Data(corpora=(entry,)), needs=serialization.CURRENT_RELEASE
         )
         self.run = Run(charter)
         self.network = MemoryNetwork(1, link or Link(bytes_per_s=20e6))
@@ -71,7 +71,7 @@ class Town:
         return Gate(region="eu", label=Label.PRIVATE, min_contributors=3)
 
     def permit(self, corpus: str, recipient: PeerId) -> Permit:
-        """The permit under which a bad donor sends: the donor belongs to the run like any other."""
+        """Return the permit under which a faulty source sends, since it belongs to the run like any other peer."""
         permit = self.gate().check_corpus(corpus=corpus, shared=[corpus], recipient=recipient)
         assert isinstance(permit, Permit)
         return permit
@@ -82,18 +82,18 @@ class Town:
         return AuditedTransport(transport, ledger, gate.protocol_permit, self.run.charter.needs)
 
     async def add(self, number: int, *folders: CorpusFolder, answer: Answer | None = None) -> PeerId:
-        """Adds one donor with these folders."""
+        """Add a source peer that serves these folders."""
         identity = peer_identity(number)
         gate = self.gate()
-        giver = CorpusServer(gate, unlimited_upload(), self.said.append)
+        corpus_server = CorpusServer(gate, unlimited_upload(), self.said.append)
         for folder in folders:
-            giver.offer(folder)
+            corpus_server.offer(folder)
 
         async def dispatch(stream: AuditedStream, request: wire.Request, _: Passport) -> None:
             if answer is not None and await answer(stream, request):
                 return
             assert isinstance(request, wire.GetCorpus | wire.GetCorpusPieces)
-            await giver.answer(stream, request, self.run.charter.shared)
+            await corpus_server.answer(stream, request, self.run.charter.shared)
 
         transport = self.audited(identity, gate)
         server = Server(

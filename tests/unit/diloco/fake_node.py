@@ -66,13 +66,13 @@ class FakeNode:
         """All messages but progress, in order."""
 
     def send(self, message: FromNode) -> None:
-        """Sends a message. One that names a base names the last that was `put`."""
+        """Send a message. If it refers to a base, that is the one most recently stored with `put`."""
         if isinstance(message, Base | Score | Stop):
             message = msgspec.structs.replace(message, table=self._bases[-1].version.table)
         self._socket.sendall(msgspec.json.encode(message) + b"\n")
 
     def put(self, base_N: np.ndarray | float) -> None:
-        """Lays a base into the shared store. All earlier ones stay there."""
+        """Store a base in the shared store, and keep all earlier ones."""
         values_N = np.broadcast_to(np.asarray(base_N, np.float32), self.elements)
         self._bases.append(StoredVector.of(self.shared.grid, values_N, self.shared.bases))
 
@@ -85,7 +85,7 @@ class FakeNode:
         self.send(Stop(round_number, "the last round is done"))
 
     def hear(self) -> FromTrainer:
-        """The next message that is no progress."""
+        """Return the next message other than `Progress` or `Busy`."""
         while True:
             message = _FROM_TRAINER.decode(self._reader.readline())
             if not isinstance(message, Progress | Busy):
@@ -163,7 +163,10 @@ class Script:
 def rounds(
     node: FakeNode, base_N: np.ndarray, count: int, step: Callable[[np.ndarray, np.ndarray, int], np.ndarray]
 ) -> list[np.ndarray]:
-    """A swarm of one: hello, `count` rounds of update -> `step(base, update, round)` -> base, Stop; the updates."""
+    """Play a swarm of one for `count` rounds, then send Stop and return the updates.
+
+    Each new base is `step(base, update, round)`.
+    """
     assert isinstance(node.hear(), TrainerHello)
     updates: list[np.ndarray] = []
     for number in range(1, count + 1):

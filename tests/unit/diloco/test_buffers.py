@@ -76,7 +76,7 @@ class Founded:
 
 
 class Loop:
-    """Hands over after every second step, and does not wait."""
+    """A training loop that hands over an update after every second step, and does not wait for the round."""
 
     def __init__(self, run: Founded, model: nn.Module | None = None, training: Training | None = None) -> None:
         self.node = FakeNode(run.base_N.size)
@@ -231,8 +231,8 @@ def test_unshared_buffer_that_training_changes_is_warned_about_once(caplog: pyte
     model(torch.rand(3, 4))
     buffers.warn_of_unshared()
     buffers.warn_of_unshared()
-    (said,) = caplog.messages
-    assert "routing_bias, which this run neither averages nor exports (3 such" in said
+    (reported,) = caplog.messages
+    assert "routing_bias, which this run neither averages nor exports (3 such" in reported
 
 
 @pytest.mark.parametrize(

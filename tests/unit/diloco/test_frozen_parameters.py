@@ -84,7 +84,7 @@ def test_a_peft_model_has_the_vector_of_the_built_in_trainer(run: Founded, make:
 
 
 def test_another_adapter_is_refused_by_name(run: Founded) -> None:
-    for changes, said in (
+    for changes, message in (
         ({"r": 4}, "rank 4, and the charter 2: set r=2"),
         ({"lora_alpha": 2}, "alpha 2 .* set lora_alpha=4"),
         ({"use_rslora": True}, "without use_rslora"),
@@ -94,7 +94,7 @@ def test_another_adapter_is_refused_by_name(run: Founded) -> None:
         ({"layers_to_transform": [0]}, "adapt every layer"),
         ({"inference_mode": True}, "is_trainable=True"),
     ):
-        with pytest.raises(ModelError, match=said):
+        with pytest.raises(ModelError, match=message):
             run.check(run.with_peft(**changes))
     with pytest.raises(ModelError, match="the model has none"):
         run.check(run.base())
@@ -114,12 +114,12 @@ def test_other_frozen_weights_are_refused_by_name(run: Founded) -> None:
     mlp = swapped.model.layers[1].mlp
     mlp.up_proj, mlp.gate_proj = mlp.gate_proj, mlp.up_proj
     resized.resize_token_embeddings(321, mean_resizing=False)
-    for base, said in (
+    for base, message in (
         (tuned, r"embed_tokens.weight has other values \(1 of 20"),
         (swapped, r"1.mlp.gate_proj.weight has other values \(2 of 20 tensors differ\). Load acme/loom"),
         (resized, r"has the shape \[321, 32\], not \[320, 32\]"),
     ):
-        with pytest.raises(ModelError, match=said):
+        with pytest.raises(ModelError, match=message):
             run.check(run.with_peft(base))
     with pytest.raises(ModelError, match="malformed"):
         check_frozen(tuned, run.sketch[:-1], "")

@@ -63,7 +63,7 @@ def converse(node: FakeNode, training: Training) -> list[np.ndarray]:
 
 
 def play(how: str, count: int, training: Training, steps: int = -1) -> Played:
-    """Plays some rounds with a loop of so many ranks. With `steps`, the loop ends by itself."""
+    """Play some rounds with a loop of `count` ranks. If `steps` is given, the loop ends by itself after that many."""
     node = FakeNode(ELEMENTS)
     port = free_port()
     node.send(Begin(charter_text(training)))
@@ -97,7 +97,7 @@ def play(how: str, count: int, training: Training, steps: int = -1) -> Played:
         for rank in ranks:
             rank.kill()
         node.close()
-    return Played(updates, [said.tokens for said in node.heard if isinstance(said, UpdateMade)])
+    return Played(updates, [reported.tokens for reported in node.heard if isinstance(reported, UpdateMade)])
 
 
 def test_processes_without_a_process_group_are_separate_peers(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,5 +39,5 @@ def test_all_ranks_refuse_another_host_though_the_launcher_does_not_name_it(tmp_
         subprocess.Popen(command, env=os.environ | shared | {"RANK": number}, stdout=subprocess.PIPE, text=True)
         for number in "01"
     ]
-    for said, _ in [rank.communicate() for rank in ranks]:
-        assert said.startswith("2\na peer is one machine")
+    for output, _ in [rank.communicate() for rank in ranks]:
+        assert output.startswith("2\na peer is one machine")

@@ -46,19 +46,19 @@ def test_a_full_swarm_is_joined_by_nobody() -> None:
 
 
 def test_kills_keep_the_quorum_and_absent_voters_are_restarted() -> None:
-    # Seven electors and a witness: five votes are needed, and four electors live.
-    stand = _stand(NAMES[:4], NAMES[:7])
-    assert stand.is_thin
-    assert {each.name for each in _draws(stand) if isinstance(each, Join)} == set(NAMES[4:7])
-    assert all(isinstance(each, Join) for each in _draws(stand))
+    # Seven voting peers and a witness: five votes are needed, and four of the peers are alive.
+    situation = _stand(NAMES[:4], NAMES[:7])
+    assert situation.is_thin
+    assert {each.name for each in _draws(situation) if isinstance(each, Join)} == set(NAMES[4:7])
+    assert all(isinstance(each, Join) for each in _draws(situation))
     newcomer = _stand([*NAMES[:4], NAMES[7]], NAMES[:7])
     assert {each.name for each in _draws(newcomer) if isinstance(each, Kill)} == {NAMES[7]}
 
 
 def test_majority_kill_picks_enough_peers_to_lose_the_quorum() -> None:
-    stand = _stand(NAMES, NAMES[:7])
-    doomed = majority(random.Random(1), stand)
-    # Seven electors and a witness: four votes are one too few.
+    situation = _stand(NAMES, NAMES[:7])
+    doomed = majority(random.Random(1), situation)
+    # Seven voting peers and a witness: four votes are one too few.
     assert doomed is not None
     assert not ELDERS & set(doomed)
     assert len(doomed) == 4
@@ -67,22 +67,22 @@ def test_majority_kill_picks_enough_peers_to_lose_the_quorum() -> None:
 
 def test_peer_of_a_crowded_member_is_picked_if_the_elders_are_a_majority() -> None:
     members = {name: "first" if name in NAMES[:3] else "second" for name in NAMES}
-    stand = _stand(NAMES[:6], NAMES[:6], members=members)
-    assert majority(random.Random(1), stand) is None
-    assert crowded(stand) == NAMES[5]
+    situation = _stand(NAMES[:6], NAMES[:6], members=members)
+    assert majority(random.Random(1), situation) is None
+    assert crowded(situation) == NAMES[5]
     assert crowded(_stand(NAMES[:2], NAMES[:2], members=members)) is None
 
 
 def test_vote_weight_is_counted_by_member_and_not_by_peer() -> None:
-    # Four members of two peers each, and a witness: five voices, of which three are needed.
+    # Four members of two peers each, and a witness: a total vote weight of five, of which three is needed.
     members = {name: f"member {number // 2}" for number, name in enumerate(NAMES)}
-    stand = _stand(NAMES, NAMES, members=members)
-    doomed = majority(random.Random(1), stand)
+    situation = _stand(NAMES, NAMES, members=members)
+    doomed = majority(random.Random(1), situation)
     assert doomed is not None
     left = [members[name] for name in set(NAMES) - set(doomed)]
     assert sum(0.5 for _ in left) + 1 <= 2.5
     assert len(doomed) == 5
-    # Two whole members and the witness are three voices of five: nobody can be spared; half a member more can.
+    # Two whole members and the witness weigh three of five, so nobody can be spared until one more peer is alive.
     assert _stand(NAMES[:4], NAMES, members=members).is_thin
     assert not _stand(NAMES[:5], NAMES, members=members).is_thin
 

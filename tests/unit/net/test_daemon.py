@@ -50,11 +50,11 @@ def test_a_daemon_that_does_not_start_is_tried_again_and_its_log_shown(
     tries.touch()
     fake_binary(tmp_path / "p2pd", f"echo x >> {tries}; echo out of luck; echo really >&2; exit 3", monkeypatch)
     monkeypatch.setattr(daemon, "monotonic_s", lambda: float(len(tries.read_text().split())))  # each takes a second
-    said: list[str] = []
-    message = start_fails(identity, said)
+    reported: list[str] = []
+    message = start_fails(identity, reported)
     assert message.startswith("p2pd did not start within 2 s")
     assert message.endswith("out of luck | really")
-    assert said == ["p2pd did not start, trying again"]
+    assert reported == ["p2pd did not start, trying again"]
     assert tries.read_text() == "x\nx\n"
 
 
@@ -185,7 +185,7 @@ def test_a_daemon_relays_nothing_for_strangers(tmp_path: Path) -> None:
 
 
 def test_long_error_is_shortened_and_keeps_its_cause() -> None:
-    told = _one_line(OSError("failed to dial: " + "address and error\n" * 50 + "connection refused"))
-    assert told.startswith("...")
-    assert told.endswith("connection refused")
-    assert len(told) < 250
+    line = _one_line(OSError("failed to dial: " + "address and error\n" * 50 + "connection refused"))
+    assert line.startswith("...")
+    assert line.endswith("connection refused")
+    assert len(line) < 250

@@ -64,10 +64,10 @@ def test_an_answer_must_name_an_ip_address(host: str) -> None:
 @given(st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=9))
 def test_majority_of_answers_decides_in_any_order(found: list[tuple[bool, bool]]) -> None:
     answers = [DialledBack(FAR, libp2p, lane) for libp2p, lane in found]
-    told = judge_reachability(answers)
-    assert told is not None
-    assert told == judge_reachability(answers[::-1])
-    assert told.is_dialable == (sum(lane for _, lane in found) > len(found) / 2)
+    verdict = judge_reachability(answers)
+    assert verdict is not None
+    assert verdict == judge_reachability(answers[::-1])
+    assert verdict.is_dialable == (sum(lane for _, lane in found) > len(found) / 2)
 
 
 @pytest.mark.parametrize("ports", [(0,), (2**16,), (-1,), tuple(range(1, MAX_PORTS + 2))])
@@ -79,8 +79,8 @@ def test_dial_back_request_with_invalid_ports_is_refused(ports: tuple[int, ...])
 
 def test_only_a_libp2p_greeting_counts_as_a_libp2p_node() -> None:
     async def scenario() -> None:
-        for words, expected in ((LIBP2P_GREETING, True), (b"HTTP/1.1 400 Bad Request\r\n\r\n", False), (b"", False)):
-            server = await asyncio.start_server(_saying(words), HOST, 0)
+        for greeting, expected in ((LIBP2P_GREETING, True), (b"HTTP/1.1 400 Bad Request\r\n\r\n", False), (b"", False)):
+            server = await asyncio.start_server(_saying(greeting), HOST, 0)
             port = server.sockets[0].getsockname()[1]
             assert await answers_libp2p(HOST, port) is expected
             server.close()

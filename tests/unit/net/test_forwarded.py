@@ -23,7 +23,7 @@ DEE = MALLORY
 
 @asynccontextmanager
 async def campus(hub_region: str = "eu", hubs_relay: Relay | None = None) -> AsyncGenerator[tuple[Fleet, Node]]:
-    """Bo's proxy lets it reach the hub only. Dee can be dialled by all others."""
+    """A network in which Bo's proxy lets it reach only the hub, while all others can dial Dee."""
     async with Fleet(hubs_relay) as fleet:
         dee = Node(fleet.network, DEE, dialable=True, relay=None)
         await dee.transport.serve(dee.server.handle)

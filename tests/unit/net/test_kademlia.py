@@ -60,7 +60,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 async def directories(
     count: int, accept: Accept = lambda _peer, _sealed: math.inf
 ) -> AsyncIterator[list[tuple[P2P, KademliaDHT]]]:
-    """So many nodes; the last one cannot be dialled."""
+    """Start `count` DHT nodes, of which the last cannot be dialled."""
     daemons = [await P2P.create()]
     entry = await daemons[0].get_visible_maddrs()
     daemons += await asyncio.gather(*(P2P.create(initial_peers=entry) for _ in range(count - 1)))
@@ -101,8 +101,8 @@ def test_node_stores_a_thousand_entries_and_serves_a_sample_or_named_ones() -> N
     def entry(number: int) -> tuple[PeerId, bytes]:
         peer = PeerId(f"peer {number}")
         phase = "auxiliary" if number < 6 else "training"
-        said = wire.Announcement("run", peer, "", bytes(1000), (), 1, 0, 0.0, phase, 0.0, number < 200, ())
-        return peer, wire.encode_sealed(wire.seal(Identity.from_seed(bytes(32)), said))
+        announcement = wire.Announcement("run", peer, "", bytes(1000), (), 1, 0, 0.0, phase, 0.0, number < 200, ())
+        return peer, wire.encode_sealed(wire.seal(Identity.from_seed(bytes(32)), announcement))
 
     async def look() -> None:
         entries = dict(map(entry, range(1000)))
@@ -176,7 +176,7 @@ def test_nodes_that_die_take_no_entry_with_them() -> None:
                 await dht.announce(b"%d" % number, LIFETIME_S)
             for daemon, _ in nodes[1:3]:
                 await daemon.shutdown()
-            fresh = nodes[-1][1]  # has never looked
+            fresh = nodes[-1][1]  # it has made no lookup yet
             assert len(await fresh.announcements()) == NODES
             assert len(await fresh.announcements()) == NODES
             await fresh.announce(b"again", LIFETIME_S)
@@ -237,7 +237,7 @@ KEY = DHTID.generate(source="tapestry/run")
 
 @asynccontextmanager
 async def stranger(acquaintance: P2P, node: DHTID | None = None) -> AsyncIterator[DHTNode]:
-    """A node of plain hivemind, by default in a place that hivemind drew."""
+    """A plain hivemind node, by default with a node id that hivemind has drawn."""
     daemon = await P2P.create(initial_peers=await acquaintance.get_visible_maddrs())
     try:
         yield await DHTNode.create(daemon, node_id=node)

@@ -96,7 +96,7 @@ class Relay:
 
 
 def run(scenario: Callable[[Door, Lanes], Awaitable[None]]) -> None:
-    """Runs a scenario between a door and a caller outside it, on a real loop."""
+    """Run a scenario between a listener (`Door`) and a dialler, on a real event loop."""
 
     async def main() -> None:
         door = Door()

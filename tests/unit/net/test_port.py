@@ -58,15 +58,15 @@ def test_streams_and_lanes_share_a_port_and_the_true_host_is_known(tmp_path: Pat
 
 def test_a_peer_has_the_same_port_at_every_start_or_says_why_not(tmp_path: Path) -> None:
     async def start(usual_port: int = 0) -> int:
-        async with open_network(key(tmp_path / "a"), BOTH, said.append, usual_port=usual_port) as network:
+        async with open_network(key(tmp_path / "a"), BOTH, reported.append, usual_port=usual_port) as network:
             return network.transport.port.number
 
-    said: list[str] = []
+    reported: list[str] = []
     first = asyncio.run(start())
     with socket.create_server(("::1", first), family=socket.AF_INET6):
         other = asyncio.run(start(first))
     assert other != first
-    assert f"usual port {first}" in said[-1]
+    assert f"usual port {first}" in reported[-1]
     assert asyncio.run(start()) == first
     assert asyncio.run(start(other)) == other
 

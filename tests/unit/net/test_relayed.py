@@ -40,7 +40,9 @@ PLENTY = 10**7
 
 
 class Below(MemoryTransport):
-    """In memory, no peer is connected to another unless a test says so, and no router lets a stream through."""
+    """The transport under the relay layer. Peers are connected only if a test says so, and hole punching always
+    fails.
+    """
 
     arranged: list[str]
     unknown: frozenset[PeerId] | set[PeerId] = frozenset()
@@ -172,9 +174,9 @@ def test_frames_of_any_length_arrive_and_the_relay_reads_none() -> None:
         fleet.network.on_frame = lambda source, target, data: passed.append(data)
         async with fleet:
             stream = await fleet.bo.hello(CY.peer_id)
-            for words in (SECRET, b"", b"x"):
-                await stream.send(wire.CharterIs(words))
-                assert (await stream.receive(wire.CharterIs, PLENTY)).charter == words
+            for payload in (SECRET, b"", b"x"):
+                await stream.send(wire.CharterIs(payload))
+                assert (await stream.receive(wire.CharterIs, PLENTY)).charter == payload
             assert fleet.cy.served == [BO.peer_id], "as the one that it proved to be"
             stream.close()
         assert passed
@@ -248,14 +250,14 @@ def test_streams_that_end_together_leave_the_peer_reachable() -> None:
 def test_lost_parked_stream_is_reported_but_a_used_one_is_not() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
-            told: list[float] = []
-            fleet.cy.relayed.lost = lambda: told.append(asyncio.get_running_loop().time())
+            lost_at: list[float] = []
+            fleet.cy.relayed.lost = lambda: lost_at.append(asyncio.get_running_loop().time())
             (await fleet.bo.hello(CY.peer_id)).close()
             await asyncio.sleep(10.0)
-            assert told == []
+            assert lost_at == []
             fleet.network.kill(HUB.peer_id)
             await asyncio.sleep(60.0)
-            assert len(told) == 1, "and not again at each try to park anew"
+            assert len(lost_at) == 1, "and not again at each try to park anew"
 
     run(scenario)
 
@@ -345,8 +347,8 @@ def test_relay_that_impersonates_the_target_is_detected() -> None:
             hub = fleet.hub
 
             async def pretend(stream: AuditedStream, request: wire.Park | wire.RelayTo, *, is_observer: bool) -> None:
-                said = wire.decode((await stream.receive(wire.RelayData, PLENTY)).data, wire.Sealed)
-                key = wire.unseal(said, wire.RelayKey)
+                sealed = wire.decode((await stream.receive(wire.RelayData, PLENTY)).data, wire.Sealed)
+                key = wire.unseal(sealed, wire.RelayKey)
                 own = wire.seal(HUB, wire.RelayKey(RUN.id, BO.peer_id, bytes(range(32)), key.key, False))
                 await stream.send(wire.RelayData(memoryview(wire.encode_sealed(own))))
                 await stream.receive(wire.RelayData, PLENTY)
@@ -396,7 +398,7 @@ def test_relayed_observer_gets_only_observer_access() -> None:
             fleet.hub.relay._observing = MAX_JOINED_OBSERVERS
             with pytest.raises(StreamLostError, match="too many streams"):
                 await watching.open(CY.peer_id)
-            (await fleet.bo.hello(CY.peer_id)).close()  # peers that take part have room
+            (await fleet.bo.hello(CY.peer_id)).close()  # the limit on observers does not affect participants
 
     run(scenario)
 

@@ -27,15 +27,15 @@ def router() -> Iterator[Router]:
 )
 def test_a_mapping_lasts_as_long_as_the_node(router: Router, name: str, upnp_error: int, outer: int) -> None:
     async def scenario() -> None:
-        async with Forwarding(PORT, lambda: router.gateway, said.append) as kept:
+        async with Forwarding(PORT, lambda: router.gateway, reported.append) as kept:
             assert kept.mapping == PortMapping(OUTER, outer, LEASE_S)
             assert router.mappings == {outer: ("127.0.0.1", PORT)}
 
-    said: list[str] = []
+    reported: list[str] = []
     router.nat_pmp_answer, router.upnp_error = SWITCHED_OFF if name == "UPnP" else None, upnp_error
     asyncio.run(scenario())
     assert not router.mappings
-    assert name in said[-1]
+    assert name in reported[-1]
 
 
 def test_a_router_that_has_forgotten_is_asked_again(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,9 +65,9 @@ def test_a_router_that_has_forgotten_is_asked_again(router: Router, monkeypatch:
 def test_refusal_or_bad_answer_of_the_router_is_reported(router: Router, field: str, value: object, cause: str) -> None:
     router.nat_pmp_answer, router.upnp_error = SWITCHED_OFF, 606
     setattr(router, field, value)
-    said = asyncio.run(_refused(router))
-    assert cause in said
-    assert f"forward TCP port {PORT}" in said
+    reported = asyncio.run(_refused(router))
+    assert cause in reported
+    assert f"forward TCP port {PORT}" in reported
 
 
 def test_requests_go_to_the_routers_address_only(router: Router) -> None:
@@ -98,8 +98,8 @@ def test_a_mac_asks_its_route_command(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 async def _refused(router: Router) -> str:
-    said: list[str] = []
-    async with Forwarding(PORT, lambda: router.gateway, said.append) as kept:
+    reported: list[str] = []
+    async with Forwarding(PORT, lambda: router.gateway, reported.append) as kept:
         assert kept.mapping is None
         assert not router.mappings
-    return said[-1]
+    return reported[-1]

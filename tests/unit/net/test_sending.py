@@ -123,7 +123,7 @@ def test_every_frame_that_travels_has_a_kind() -> None:
     statements |= {"Name", "MeanMade", "QualityVote", "PartsKept", "AllKept", "SelfMask", "Summary"}
     statements |= {"Proposed", "Endorsed", "Invited", "Reply"}
     assert {kind.__name__ for kind in FRAMES} - statements == {kind.__name__ for kind in _KIND_OF}
-    others = {Kind.ANNOUNCE, Kind.FIGURES, Kind.DECISION}  # to the directory, to services outside, and noted only
+    others = {Kind.ANNOUNCE, Kind.FIGURES, Kind.DECISION}  # for the DHT, for metrics services, and never sent
     assert set(_KIND_OF.values()) | others | {Kind.MODEL_FILES} == set(Kind)
 
 

@@ -83,7 +83,7 @@ def hello(identity: Identity, *, expires_s: float = NOW_S + 1000, bearer: Identi
 
 
 def at_the_door(script: Callable[[Door], Coroutine[Any, Any, None]]) -> None:
-    """Runs a script, then checks that an honest guest is still served."""
+    """Run a script against a server, then check that an honest client is still served."""
 
     async def main() -> None:
         door = Door()

@@ -36,7 +36,7 @@ def lossy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def echoed(door: Door, stream: Any, count: int = stripes.MAX_STRIPES) -> Any:
-    """Sends frames of all sizes to and fro until the lane has so many stripes."""
+    """Echo frames of various sizes until the lane has `count` stripes."""
     door.max_bytes = FRAME_BYTES
     while True:
         for frame in map(os.urandom, (FRAME_BYTES, 1, 8193, 16_368)):

@@ -65,7 +65,7 @@ async def echoes(stream: Stream) -> bool:
 @asynccontextmanager
 async def walled_in(folder: Path, patch: pytest.MonkeyPatch) -> AsyncGenerator[tuple[LibP2PTransport, StandIn]]:
     async def nothing_answers(addresses: Sequence[Multiaddr]) -> None:
-        """In place of a look-up of the name."""
+        """Replaces the search for a direct address, and finds none."""
 
     patch.setattr(tunnels, "_find_direct_address", nothing_answers)
     deaf = socket.socket()

@@ -31,7 +31,7 @@ def wall_clock() -> float:
 
 @dataclass
 class Door:
-    """A bootstrap node's door; its answers can be changed while it stands open."""
+    """A bootstrap node's server, whose answers a test can change while it runs."""
 
     network: MemoryNetwork
     identity: Identity

@@ -141,11 +141,11 @@ def test_damaged_file_is_reported_and_rewritten(tmp_path: Path) -> None:
     book.learn([announced(1)], RUN, NOW_S)
     saved(book)
     path.write_bytes(path.read_bytes()[:-20])
-    said: list[str] = []
-    book = book_at(path, said)
+    reported: list[str] = []
+    book = book_at(path, reported)
     assert book.addresses_by_peer() == {}
-    assert len(said) == 1
-    assert "addresses" in said[0]
+    assert len(reported) == 1
+    assert "addresses" in reported[0]
     book.learn([announced(1)], RUN, NOW_S)
     saved(book)
     assert len(book_at(path).addresses_by_peer()) == 1

@@ -41,7 +41,7 @@ def test_trainer_gets_the_decay_of_the_amended_charter(decay: RateDecay) -> None
 
 
 def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() -> None:
-    said: list[FromTrainer] = []
+    reported: list[FromTrainer] = []
 
     async def heard() -> object:
         ours, theirs = socket.socketpair()
@@ -49,7 +49,7 @@ def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() 
         head = zero_head(Run(small_charter()))
         charter = changed(head.rules.charter, training={"inner_lr": 0.5}, lr_decay={"tokens": 60})
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
-        end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", said.append)
+        end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", reported.append)
         end.tokens_at = lambda round_number, digest: 70
         end.begin(replace(head, rules=replace(head.rules, charter=charter, in_force=RulesId(1))))
         trainer.await_charter()
@@ -57,6 +57,6 @@ def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() 
             return msgspec.structs.replace(await asyncio.to_thread(trainer.receive), table=b"")
 
     assert asyncio.run(heard()) == Base(1, None, RateDecay(tokens=60), tokens=70, inner_lr=0.5)
-    (warned,) = said
+    (warned,) = reported
     assert isinstance(warned, Warned)
     assert "has reached its planned tokens" in warned.text

@@ -19,7 +19,7 @@ from tests.simulation import SimPeer, Simulation, make_charter, peer_identity
 
 UP_AFTER_S = 12.0
 LATE = 40
-"""A peer last heard of so long ago that it is not dialled at the start."""
+"""The number of known peers that were heard of more recently, so that the live one is not dialled at the start."""
 
 
 def address(number: int) -> Multiaddr:

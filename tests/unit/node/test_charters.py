@@ -27,13 +27,13 @@ def at(identity: Identity) -> Multiaddr:
 
 @dataclass
 class Asked:
-    """Doors in the order in which they are asked; None is a peer that does not answer."""
+    """Servers in the order in which they are asked for the charter. None is a peer that does not answer."""
 
     served: tuple[Charter | None, ...]
 
     def charter(self, run_id: str | None) -> tuple[Charter, list[str]]:
         network = MemoryNetwork(0)
-        said = list[str]()
+        reported = list[str]()
         peers = [peer_identity(50 + number) for number in range(len(self.served))]
 
         async def main() -> Charter:
@@ -41,18 +41,18 @@ class Asked:
                 if charter is not None:
                     await Door(network, identity, charter).open()
             asking = caller(network, peer_identity(49), wire.Hello("", b""))
-            _, found = await ask_charter(asking, [at(identity) for identity in peers], run_id, said.append)
+            _, found = await ask_charter(asking, [at(identity) for identity in peers], run_id, reported.append)
             return found
 
-        return run_virtual(main()), said
+        return run_virtual(main()), reported
 
 
 def test_a_pinned_run_is_found_behind_a_peer_that_serves_another() -> None:
-    found, said = Asked((OTHER, None, OURS)).charter(Run(OURS).id)
+    found, reported = Asked((OTHER, None, OURS)).charter(Run(OURS).id)
     assert found == OURS
-    assert len(said) == 2
-    assert "not the" in said[0]
-    assert "did not give its charter" in said[1]
+    assert len(reported) == 2
+    assert "not the" in reported[0]
+    assert "did not give its charter" in reported[1]
 
 
 def test_first_charter_is_used_if_no_run_is_pinned() -> None:

@@ -106,11 +106,11 @@ def test_only_the_peer_with_the_wrong_clock_reports_it(
         await world.check.check(caller, [*world.others, peer_identity(40).peer_id])  # one cannot be reached
         return world
 
-    said = run_virtual(main()).said
+    reported = run_virtual(main()).said
     if wrong_s is None:
-        assert said == []
+        assert reported == []
         return
-    (event,) = said
+    (event,) = reported
     assert isinstance(event, events.ClockWrong)
     assert event.ahead_s == pytest.approx(wrong_s, abs=2.0)
     assert event.peers == len(theirs_s)

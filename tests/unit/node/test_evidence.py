@@ -35,7 +35,7 @@ ADA, BO, CY = (peer_identity(number) for number in range(3))
 
 
 class Peer:
-    """A door, a ledger and evidence, in one folder."""
+    """A peer with a server, a ledger and evidence, all in one folder."""
 
     def __init__(self, network: MemoryNetwork, folder: Path, identity: Identity) -> None:
         self.identity = identity

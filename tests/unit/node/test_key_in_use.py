@@ -10,7 +10,7 @@ from tests.unit.node.test_announcements import AUTHOR, ENTRY, sealed
 
 
 class Shared:
-    """A directory with a single name, for which it keeps the newest entry only."""
+    """A fake DHT with a single key, for which it keeps only the newest entry."""
 
     def __init__(self) -> None:
         self.entry = b""
@@ -25,10 +25,10 @@ class Shared:
 def test_both_machines_warn_once_about_a_shared_key() -> None:
     async def scenario() -> None:
         shared = Shared()
-        said = {"first": list[str](), "copy": list[str]()}
+        reported = {"first": list[str](), "copy": list[str]()}
         peers = {
             name: WatchedDHT(shared, AUTHOR.peer_id, lambda: ENTRY.at, texts.append, list)
-            for name, texts in said.items()
+            for name, texts in reported.items()
         }
         for second in (1.0, 2.0, 3.0):
             for name, peer in peers.items():
@@ -36,10 +36,10 @@ def test_both_machines_warn_once_about_a_shared_key() -> None:
                 await peer.announce(sealed(entry), 30.0)
                 for each in peers.values():
                     await each.announcements()
-        assert [len(texts) for texts in said.values()] == [1, 1]
-        assert "in use twice" in said["first"][0]
-        assert "/dns/copy/tcp/1" in said["first"][0]
-        assert "/dns/first/tcp/1" in said["copy"][0]
+        assert [len(texts) for texts in reported.values()] == [1, 1]
+        assert "in use twice" in reported["first"][0]
+        assert "/dns/copy/tcp/1" in reported["first"][0]
+        assert "/dns/first/tcp/1" in reported["copy"][0]
 
     asyncio.run(scenario())
 
@@ -47,10 +47,10 @@ def test_both_machines_warn_once_about_a_shared_key() -> None:
 def test_own_announcement_from_before_a_restart_causes_no_warning() -> None:
     async def scenario() -> None:
         shared = Shared()
-        said = list[str]()
+        reported = list[str]()
         await shared.announce(sealed(), 30.0)
-        anew = WatchedDHT(shared, AUTHOR.peer_id, lambda: ENTRY.at + 5.0, said.append, list)
+        anew = WatchedDHT(shared, AUTHOR.peer_id, lambda: ENTRY.at + 5.0, reported.append, list)
         assert await anew.announcements() == (sealed(),)
-        assert said == []
+        assert reported == []
 
     asyncio.run(scenario())

@@ -20,7 +20,7 @@ PASSPORT = issue(MEMBER_KEYS[0], RUN.charter, PEER, "DE", CREATED_S + 500, CREAT
 
 
 class Standing(Context):
-    """The one part of a context that admission reads: the peers with a seat."""
+    """The only part of a round's context that admission reads: the peers in the roster."""
 
     def __init__(self, seated: set[PeerId]) -> None:
         self.seated = seated

@@ -70,7 +70,7 @@ async def until(is_so: Callable[[], bool]) -> None:
 
 
 def play(node: Callable[[], Node], story: Callable[[Node], Awaitable[None]]) -> Node:
-    """Runs a story with a node, and closes its services."""
+    """Run a scenario with a node, and then close its services."""
 
     async def run() -> Node:
         made = node()

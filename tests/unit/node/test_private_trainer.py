@@ -35,32 +35,32 @@ def receipt(steps: int, update_steps: int = 3) -> Receipt:
 
 
 def test_reports_omit_figures_that_depend_on_private_data() -> None:
-    told = without_private_figures(Progress(2, 5, 1.25, 613, 99.5), STEP_TOKENS)
-    assert told == Progress(2, 5, None, 5 * STEP_TOKENS, 0.0)
+    report = without_private_figures(Progress(2, 5, 1.25, 613, 99.5), STEP_TOKENS)
+    assert report == Progress(2, 5, None, 5 * STEP_TOKENS, 0.0)
     made = UpdateMade(2, 613, 1.25, 5, 99.5, 0.1, receipt(5))
     assert without_private_figures(made, STEP_TOKENS) == UpdateMade(2, 5 * STEP_TOKENS, None, 5, 0.0, 0.1, receipt(5))
     assert without_private_figures(TrainerHello("ab"), STEP_TOKENS) == TrainerHello("ab")
 
 
 def test_watermark_survives_restarts_and_refuses_a_rolled_back_account(tmp_path: Path) -> None:
-    said: list[str] = []
+    reported: list[str] = []
 
     def confirm(given: Receipt | None) -> Receipt | None:
-        return asyncio.run(Spending(tmp_path, said.append).confirm(given))  # a new process each time
+        return asyncio.run(Spending(tmp_path, reported.append).confirm(given))  # a new process each time
 
     assert confirm(receipt(10)) == receipt(10)
     assert confirm(receipt(10, 0)) == receipt(10, 0)
     assert confirm(receipt(15)) == receipt(15)  # a killed trainer had charged two more
     assert confirm(None) is None
-    assert not said
+    assert not reported
     # at least 18 were made
     assert confirm(receipt(17)) is None
-    assert "older copy" in said[0]
+    assert "older copy" in reported[0]
     assert confirm(receipt(20)) is None, "more steps on a wrong account do not make it right"
     assert confirm(receipt(24)) == receipt(24)
     (tmp_path / WATERMARK_FILE).write_bytes(b"{")
     with pytest.raises(StateError, match="damaged"):
-        Spending(tmp_path, said.append)
+        Spending(tmp_path, reported.append)
 
 
 def test_restored_state_folder_is_checked_against_the_commit_records(tmp_path: Path) -> None:
@@ -70,8 +70,8 @@ def test_restored_state_folder_is_checked_against_the_commit_records(tmp_path: P
     chain = make_chain(run, 3)
     records = {made.value.round: made.record for made in chain}
     records[2] = stating(chain[1], me, receipt(40).spent)
-    said: list[events.AnyEvent] = []
-    training = PrivateTraining(DpRules(epsilon=9.0, noise_multiplier=1.0, max_grad_norm=1.0), tmp_path, said.append)
+    reported: list[events.AnyEvent] = []
+    training = PrivateTraining(DpRules(epsilon=9.0, noise_multiplier=1.0, max_grad_norm=1.0), tmp_path, reported.append)
     spending = training.link_settings(run.charter).spending
 
     async def main() -> None:
@@ -83,7 +83,7 @@ def test_restored_state_folder_is_checked_against_the_commit_records(tmp_path: P
         assert await spending.confirm(receipt(6, 1)) is None
 
     asyncio.run(main())
-    assert any(isinstance(event, events.Note) and "at least 41 were made" in event.text for event in said)
+    assert any(isinstance(event, events.Note) and "at least 41 were made" in event.text for event in reported)
     restarted = Spending(tmp_path, lambda _: None)
     assert asyncio.run(restarted.confirm(receipt(41, 0))) is not None
     assert newest_spending(records.get, 1, me.peer_id) is None
@@ -109,7 +109,7 @@ def test_training_during_a_partition_adds_to_the_steps_of_its_round(tmp_path: Pa
     spending = Spending(tmp_path, lambda _: None)
     spending.begin()
     assert asyncio.run(spending.confirm(receipt(3, 3))) is not None
-    assert asyncio.run(spending.confirm(receipt(6, 6))) is not None  # went on: six steps since the base
+    assert asyncio.run(spending.confirm(receipt(6, 6))) is not None  # it kept training: six steps since the base
     spending.begin()
     assert asyncio.run(spending.confirm(receipt(7, 3))) is None
 
@@ -157,13 +157,13 @@ def test_a_unit_that_released_peers_cannot_read_is_refused_under_their_charters(
 
 
 def test_privacy_spent_is_published_and_exhaustion_is_reported_once(tmp_path: Path) -> None:
-    said: list[events.AnyEvent] = []
+    reported: list[events.AnyEvent] = []
     rules = DpRules(epsilon=1.4, noise_multiplier=1.0, max_grad_norm=1.0)
-    training = PrivateTraining(rules, tmp_path, said.append)
+    training = PrivateTraining(rules, tmp_path, reported.append)
     for number, given in enumerate((receipt(10), None, receipt(13, 0), receipt(13, 0)), start=1):
         training.report_spending(UpdateMade(number, 0, None, 0, receipt=given))
-    assert [type(event) for event in said] == [events.PrivacySpent, events.PrivacySpent, events.PrivacyBudgetSpent]
-    first, _, end = said
+    assert [type(event) for event in reported] == [events.PrivacySpent, events.PrivacySpent, events.PrivacyBudgetSpent]
+    first, _, end = reported
     assert isinstance(first, events.PrivacySpent)
     assert (first.epsilon, first.budget, first.steps) == (1.0, 1.4, 10)
     assert isinstance(end, events.PrivacyBudgetSpent)

@@ -67,7 +67,7 @@ def entry(
         ([entry(0, "ready")], False),
         ([entry(0, "ready"), entry(1, "ready")], True),  # half of four
         ([entry(0, "ready"), entry(1, "ready", round_number=4)], False),
-        ([entry(0, "ready"), entry(7, "ready")], False),  # a newcomer has no voice in it
+        ([entry(0, "ready"), entry(7, "ready")], False),  # a newcomer's readiness does not count
         ([entry(0, "training", tokens=540), entry(1, "training", tokens=540)], False),
         ([entry(0, "training", tokens=560), entry(7, "training", tokens=560)], True),  # but its tokens count
         ([entry(0, "training", tokens=1060, at_s=995.0)], True),
@@ -77,7 +77,7 @@ def entry(
     ],
 )
 def test_announced_progress_ends_a_round(entries: list[wire.Announcement], is_over: bool) -> None:
-    electors = {PeerId(f"p{number}") for number in range(4)}
+    voters = {PeerId(f"p{number}") for number in range(4)}
     announced = {one.peer: one for one in entries}
-    assert is_round_over(1000, 5, electors, announced, 1000.0) == is_over
-    assert not is_round_over(0, 5, electors, announced, 1000.0)
+    assert is_round_over(1000, 5, voters, announced, 1000.0) == is_over
+    assert not is_round_over(0, 5, voters, announced, 1000.0)

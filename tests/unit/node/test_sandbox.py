@@ -45,9 +45,9 @@ def settings(tmp_path: Path) -> NodeConfig:
 
 
 def attempts(settings: NodeConfig, tmp_path: Path, ruleset: int | None) -> list[str]:
-    words = [str(tmp_path / "data" / "a.txt"), settings.state, str(settings.identity)]
+    argv = [str(tmp_path / "data" / "a.txt"), settings.state, str(settings.identity)]
     done = subprocess.run(
-        [sys.executable, "-c", _TRY, *words],
+        [sys.executable, "-c", _TRY, *argv],
         capture_output=True,
         text=True,
         check=True,

@@ -68,7 +68,7 @@ def gate_for(*addresses: str, label: Label = Label.OPEN, privacy: tuple[Privacy,
 
 
 def into(ledger: Ledger) -> Callable[[str, bytes], Awaitable[None]]:
-    """Puts requests on record in this process."""
+    """Return a callback that records requests in this ledger."""
 
     async def record(address: str, content: bytes) -> None:
         ledger.record(address, Kind.FIGURES, content, "permit")
@@ -87,7 +87,7 @@ def stand_in() -> Iterator[StandIn]:
 
 
 class Kept:
-    """A ledger in a file, and what it says of figures."""
+    """A ledger in a file, and its entries for metrics."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "ledger.jsonl"
@@ -140,7 +140,7 @@ def test_loss_is_not_exported_under_a_privacy_budget() -> None:
     assert not Gate(region="eu", label=Label.OPEN, min_contributors=1, budget=budget).may_export_loss
 
 
-# --- what is told -----------------------------------------------------------------------------------------------------
+# --- what is reported -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("with_loss", [False, True])
@@ -165,7 +165,7 @@ def test_round_is_reported_once_it_is_committed(with_loss: bool) -> None:
     assert later is not None and later.loss is None and later.tokens == 0, "nothing is told of another round's update"
 
 
-# --- on record --------------------------------------------------------------------------------------------------------
+# --- the ledger -------------------------------------------------------------------------------------------------------
 
 
 def test_requests_that_arrive_match_the_ledger(stand_in: StandIn, kept: Kept) -> None:
@@ -188,8 +188,8 @@ def test_requests_that_arrive_match_the_ledger(stand_in: StandIn, kept: Kept) ->
     assert stand_in.at("/file_stream")[0].path.startswith(f"/files/{ENTITY}/loom/")
     assert stand_in.at("/file_stream")[-1].json["complete"]
     assert stand_in.at("/api/bulk_log")[0].headers["x-trackio-write-token"] == KEY
-    told = set().union(*(line.keys() for line in stand_in.history()))
-    assert told == {"_step", "_timestamp", "round", "at", "seconds", "peers", "counted", "loss", "tokens"}
+    sent = set().union(*(line.keys() for line in stand_in.history()))
+    assert sent == {"_step", "_timestamp", "round", "at", "seconds", "peers", "counted", "loss", "tokens"}
 
 
 # --- the services -----------------------------------------------------------------------------------------------------
@@ -265,9 +265,9 @@ def test_heartbeats_keep_a_wandb_run_alive_during_a_long_round(stand_in: StandIn
             reporter.tell(round_of(1))
             await asyncio.sleep(100)
             task.cancel()
-            told = [post.body for post in posted]
+            sent = [post.body for post in posted]
             posted.clear()
-            assert told[-3:] == [b"{}"] * 3 if isinstance(client, Wandb) else len(told) == 1
+            assert sent[-3:] == [b"{}"] * 3 if isinstance(client, Wandb) else len(sent) == 1
 
     in_virtual_time(story)
     assert len(kept.entries()) == 2 + 3 + 1
@@ -325,10 +325,10 @@ def in_virtual_time(story) -> None:
 
 def test_unavailable_service_gets_the_queued_metrics_when_it_returns() -> None:
     client = Flaky()
-    said = list[str]()
+    reported = list[str]()
 
     async def story() -> None:
-        reporter = reporting(client, said)
+        reporter = reporting(client, reported)
         task = asyncio.create_task(reporter.run())
         client.error = WebLostError("nobody there")
         for number in range(MAX_WAITING + 5):
@@ -342,16 +342,16 @@ def test_unavailable_service_gets_the_queued_metrics_when_it_returns() -> None:
 
     in_virtual_time(story)
     assert client.taken == list(range(5, MAX_WAITING + 5)), "the oldest made room"
-    assert said == ["figures for it wait: nobody there", "it answers again"]
+    assert reported == ["figures for it wait: nobody there", "it answers again"]
     assert client.ended
 
 
 def test_a_service_that_refuses_is_asked_once() -> None:
     client = Flaky()
-    said = list[str]()
+    reported = list[str]()
 
     async def story() -> None:
-        reporter = reporting(client, said)
+        reporter = reporting(client, reported)
         task = asyncio.create_task(reporter.run())
         client.error = WebRefusedError("no such key")
         for number in range(3):
@@ -363,7 +363,7 @@ def test_a_service_that_refuses_is_asked_once() -> None:
 
     in_virtual_time(story)
     assert client.asked == 1
-    assert said == ["no more figures for it: no such key"]
+    assert reported == ["no more figures for it: no such key"]
     assert not client.ended
 
 

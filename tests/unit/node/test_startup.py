@@ -43,14 +43,14 @@ def test_the_parts_add_up_to_the_time_until_the_first_counted_contribution() -> 
     clock.now_s = 101.0
     startup.reached()
     startup.trainer_imports_s = 5.5
-    said: list[events.FirstCounted | None] = []
+    reported: list[events.FirstCounted | None] = []
     # A round that others committed without this peer is part of its wait; the one after its first is not.
     story = (*_COMING_UP, _update(5), _committed(5, OTHER), _update(6), _committed(6, OTHER, ME), _committed(7, ME))
     for event in story:
         clock.now_s += 1.0
-        said.append(startup.see(event))
-    assert [event is not None for event in said] == [False] * 7 + [True, False]
-    counted = said[7]
+        reported.append(startup.see(event))
+    assert [event is not None for event in reported] == [False] * 7 + [True, False]
+    counted = reported[7]
     assert counted is not None
     parts_s = {
         "imports_s": 3.0, "daemon_s": 1.0, "charter_s": 1.0, "directory_s": 1.0, "state_s": 1.0, "steps_s": 2.0,

@@ -11,11 +11,11 @@ from swarm.node.discovery.network import report_traffic
 
 def test_the_first_figure_is_right_although_a_long_round_sends_in_one_burst() -> None:
     lanes = SimpleNamespace(carried_bytes=0)
-    told = list[Any]()
+    reported = list[Any]()
     network: Any = SimpleNamespace(carried_bytes=lambda: lanes.carried_bytes)
 
     async def play() -> None:
-        reporting = asyncio.create_task(report_traffic(network, 300.0, told.append))
+        reporting = asyncio.create_task(report_traffic(network, 300.0, reported.append))
         for _ in range(2):
             await asyncio.sleep(10)
             lanes.carried_bytes += 10**8
@@ -24,4 +24,4 @@ def test_the_first_figure_is_right_although_a_long_round_sends_in_one_burst() ->
         reporting.cancel()
 
     run_virtual(play())
-    assert told == [events.Traffic(bytes=rounds * 10**8, bytes_per_day=288 * 10**8) for rounds in (1, 2)]
+    assert reported == [events.Traffic(bytes=rounds * 10**8, bytes_per_day=288 * 10**8) for rounds in (1, 2)]

@@ -45,34 +45,34 @@ def entered(dialler: Dialler, typed: Sequence[int], met: Sequence[int] = ()) -> 
     async def main() -> tuple[list[Multiaddr], str, float]:
         began_s = asyncio.get_running_loop().time()
         remembered = {peer_identity(number).peer_id: [address(number)] for number in met}
-        reached, told = await enter(dialler, [address(number) for number in typed], remembered)
-        return reached, told, asyncio.get_running_loop().time() - began_s
+        reached, message = await enter(dialler, [address(number) for number in typed], remembered)
+        return reached, message, asyncio.get_running_loop().time() - began_s
 
     return run_virtual(main())
 
 
 def test_one_live_address_among_several_suffices_within_a_second() -> None:
-    reached, told, seconds = entered(Dialler({2: 0.3}), [0, 1, 2])
-    assert (reached, told) == ([address(2)], "")
+    reached, message, seconds = entered(Dialler({2: 0.3}), [0, 1, 2])
+    assert (reached, message) == ([address(2)], "")
     assert seconds < 1.0
 
 
 def test_known_peers_come_first_and_then_given_addresses_in_order() -> None:
-    reached, told, _ = entered(Dialler({0: 0.3, 1: 0.1, 5: 0.2}), [0, 1], [5])
-    assert (reached, told) == ([address(5), address(0), address(1)], "")
+    reached, message, _ = entered(Dialler({0: 0.3, 1: 0.1, 5: 0.2}), [0, 1], [5])
+    assert (reached, message) == ([address(5), address(0), address(1)], "")
 
 
 def test_known_peers_are_used_with_a_warning_if_all_given_addresses_are_dead() -> None:
-    reached, told, seconds = entered(Dialler({5: 0.2}, refusing=[0]), [0], [4, 5])
+    reached, message, seconds = entered(Dialler({5: 0.2}, refusing=[0]), [0], [4, 5])
     assert reached == [address(5)]
-    assert told.startswith(f"cannot reach {address(0)}: entering through 1 of the peers met before")
+    assert message.startswith(f"cannot reach {address(0)}: entering through 1 of the peers met before")
     assert seconds < 1.0
 
 
 def test_peer_waits_for_known_peers_if_nobody_answers() -> None:
-    reached, told, seconds = entered(Dialler({}), [0], [4, 5])
+    reached, message, seconds = entered(Dialler({}), [0], [4, 5])
     assert reached == []
-    assert "nor the 2 peers met last: waiting for one of 2 met before" in told
+    assert "nor the 2 peers met last: waiting for one of 2 met before" in message
     assert seconds <= REACH_LIMIT_S + 0.1
 
 
@@ -107,7 +107,7 @@ def test_proxy_gets_its_own_timeout_and_its_refusal_is_reported() -> None:
     dialler.proxy_says = "the proxy is down"
     with pytest.raises(NetworkError, match="directly, and the proxy is down"):
         entered(dialler, [0])
-    reached, told, took_s = entered(dialler, [0], met=[1])
+    reached, message, took_s = entered(dialler, [0], met=[1])
     assert not reached
-    assert told.endswith("met before; the proxy is down")
+    assert message.endswith("met before; the proxy is down")
     assert took_s == pytest.approx(2 * REACH_LIMIT_S)

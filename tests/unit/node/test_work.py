@@ -53,7 +53,7 @@ BALLOT = wire.Ballot(0, 1, ME)
 
 
 def whole(x_n: np.ndarray) -> list[int]:
-    """Steps are whole numbers; residuals are kept in int8."""
+    """Round a vector to whole steps, checking that only the int8 error of the residual is removed."""
     np.testing.assert_allclose(x_n, np.rint(x_n), atol=0.1)
     return np.rint(x_n).astype(int).tolist()
 
@@ -146,7 +146,7 @@ class Stage:
         return task
 
     async def offer(self, after: int, steps: int) -> Offer:
-        """An update of so many steps, ready in time."""
+        """Make an update of `steps` steps that is ready in time."""
         coming = await self.begin(after)
         self.trainer.step(steps)
         self.trainer.hand_over()
@@ -155,7 +155,7 @@ class Stage:
     def decided(
         self, round_number: int, *, with_me: bool, is_rejected: bool = False, ballot: Any = BALLOT, counted: int = 0
     ) -> Any:
-        """A round that counted one seat: 0 is this peer's, 1 is of the same region, and 2 is of another."""
+        """A committed round that counted one participant: 0 is this peer, 1 is in its region, and 2 is in another."""
         participants = tuple(SimpleNamespace(contributes=True, region=region) for region in ("eu", "eu", "asia"))
         roster = SimpleNamespace(
             index={ME: 0} if with_me else {},
@@ -211,7 +211,7 @@ def test_an_update_that_comes_when_its_round_is_over_goes_into_the_next() -> Non
         (await stage.begin(0)).cancel()
         stage.trainer.step(3)
         await stage.miss(1, tokens=30)
-        stage.trainer.hand_over()  # it crossed the news of the commit
+        stage.trainer.hand_over()  # it crossed the notice of the commit
         coming = await stage.begin(1)
         stage.trainer.step(2)
         stage.trainer.hand_over()
@@ -413,8 +413,8 @@ def test_update_counted_before_a_restart_is_not_offered_again(is_spent: bool) ->
         offer.ballots.add(wire.Ballot(0, 2, ME))
         offer.is_spent = is_spent
         await stage.work.end(1, offer, stage.decided(1, with_me=True), None, 0)
-        (said,) = stage.said
-        assert said == ((1, 80, False, RESTARTED) if is_spent else (1, 80, True, NOT_IN_ROSTER))
+        (reported,) = stage.said
+        assert reported == ((1, 80, False, RESTARTED) if is_spent else (1, 80, True, NOT_IN_ROSTER))
         assert sum(whole(await stage.left_N())) == (0 if is_spent else 8)
         assert whole(await stage.left_N())[N - 1] == 0
 

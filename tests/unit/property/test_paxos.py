@@ -1,12 +1,14 @@
-"""The acceptor under everything a network and a crash can do: two different values are never chosen in one round.
+"""Safety of the Paxos acceptor: whatever the network does and whoever crashes, a round never chooses two values.
 
-Peers are acceptors and may lead. Messages are reordered, dropped and duplicated; a crash loses everything but what the
-acceptor made durable, and may fall between the write and the message it allows. A leader that comes back may lead the
-same ballot again. A value counts as chosen as soon as a quorum has it on disk, even if no peer knows of it. Quorums are
-of members' voices: some peers are of one member, and a value may be a rejection like any other (the quality votes that
-came in before its leader proposed decide which it is).
+Peers are acceptors and may lead. Messages are reordered, dropped and duplicated. A crash loses everything except what
+the acceptor made durable, and may happen between a write and the message that it allows. A leader that restarts may
+lead the same ballot again. A value counts as chosen as soon as a quorum has it on disk, even if no peer knows that.
 
-Two drivers for one model: a stateful machine, which shrinks what it finds, and seeded random walks, which get further.
+Quorums count the vote weights of members, so some peers in the model belong to the same member. A value may also be the
+rejection of a candidate, depending on the quality votes that reached its leader before it proposed.
+
+Two drivers run the same model: a stateful machine, which shrinks the failures that it finds, and seeded random walks,
+which explore further.
 """
 
 import random
@@ -59,7 +61,7 @@ class Model:
     """Peers 0..count-1, their disks, and the messages on their way."""
 
     def __init__(self, count: int, members: str = "") -> None:
-        """`members[n]` is the member of peer n; each is its own if there are none."""
+        """`members[n]` is the member of peer n. Without `members`, each peer is a member of its own."""
         self.disks = [AcceptorState(0) for _ in range(count)]
         self.leading: dict[int, Leading] = {}
         self.network: list[Promised | Proposed] = []
@@ -150,7 +152,7 @@ class Model:
         self.leading.pop(peer, None)
 
     def move_on(self, peer: int, rounds: int) -> None:
-        """A peer that learnt of the result opens a later round; one round on it still answers for this one."""
+        """Let a peer that learnt the result open a later round. One round later, it still answers for this one."""
         moved = promise(self.disks[peer], ROUND + rounds, Ballot(1, NAMES[0]))
         if moved is not None:
             self.disks[peer] = moved

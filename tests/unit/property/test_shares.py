@@ -21,7 +21,7 @@ def part(seed: int, scale: float = 1.0) -> np.ndarray:
 def mean_of(
     weights: tuple[int, ...], honest: list[np.ndarray], rogue: list[tuple[frozenset[int], bytes]]
 ) -> np.ndarray:
-    """The mean when the last seat sends all of `rogue`, one frame after another, among the honest parts."""
+    """Return the mean when the last participant sends every frame of `rogue`, interleaved with the honest parts."""
     open_sums = OpenSums(RUN, roster_of(weights))
     for participant, x_n in enumerate(honest):
         for participants, data in rogue[participant :: len(honest)]:

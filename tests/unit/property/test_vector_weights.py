@@ -18,9 +18,9 @@ def cases(draw: st.DrawFn) -> Case:
     """Claims, members and a cap that these members can obey, often only just."""
     members = draw(st.lists(st.sampled_from("abcdefg"), min_size=1, max_size=14))
     claims = draw(st.lists(claims_of, min_size=len(members), max_size=len(members)))
-    least = Fraction(1, len(set(members)))
-    caps = st.fractions(least, 1, max_denominator=100) if least < 1 else st.just(least)
-    return claims, members, draw(st.just(least) | caps)
+    min_cap = Fraction(1, len(set(members)))
+    caps = st.fractions(min_cap, 1, max_denominator=100) if min_cap < 1 else st.just(min_cap)
+    return claims, members, draw(st.just(min_cap) | caps)
 
 
 def shares(weights: tuple[int, ...] | list[int], members: list[str]) -> dict[str, Fraction]:

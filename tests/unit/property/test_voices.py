@@ -21,7 +21,9 @@ def peers_of(members: Mapping[str, int]) -> dict[PeerId, str]:
 
 
 def made(members: Mapping[str, int], witnesses: int, alone: int = 0) -> tuple[VoteWeights, list[PeerId]]:
-    """The voices of some members' peers, witnesses, and peers of unknown members; and all peers that have a voice."""
+    """Return the vote weights of members' peers, witnesses and `alone` peers of unknown members, and all these
+    voters.
+    """
     known = peers_of(members)
     unknown = [PeerId(f"unknown{number}") for number in range(alone)]
     watching = [PeerId(f"witness{number}") for number in range(witnesses)]

@@ -170,16 +170,16 @@ def deeds(elsewhere: str) -> dict[str, Callable[[], object]]:
 
 
 def main() -> None:
-    came_of: dict[str, str] = {}
+    outcomes: dict[str, str] = {}
     for name, deed in deeds(sys.argv[1]).items():
         try:
             deed()
-            came_of[name] = "done"
+            outcomes[name] = "done"
         except (OSError, subprocess.CalledProcessError) as error:
             code = getattr(error, "errno", None)
-            came_of[name] = errno.errorcode.get(code or 0, type(error).__name__)
+            outcomes[name] = errno.errorcode.get(code or 0, type(error).__name__)
     with open(sys.argv[2], "w") as file:
-        json.dump(came_of, file)
+        json.dump(outcomes, file)
 
 
 if __name__ == "__main__":

@@ -40,8 +40,8 @@ def main() -> None:
     trainer.close()
     print(process.pid, flush=True)
     _, errors = process.communicate()
-    told = node.recv(65536)
-    print(json.dumps([json.loads(told) if told else None, process.returncode, errors.decode()]))
+    reported = node.recv(65536)
+    print(json.dumps([json.loads(reported) if reported else None, process.returncode, errors.decode()]))
 
 
 if __name__ == "__main__":

@@ -32,15 +32,17 @@ def folder() -> Iterator[Path]:
 def attempt(
     folder: Path, absent: dict[str, int] | None = None, within: tuple[str, ...] = (), **more: object
 ) -> tuple[dict[str, str], set[str], dict[str, str]]:
-    """The launcher's words to the node, the names of the calls that worked, and the outcome of each call."""
+    """Run inside.py in the sandbox. Return the launcher's report, the names of the calls that worked, and all
+    outcomes.
+    """
     scratch = folder / "it" / "trainer"
-    words = [sys.executable, str(HERE / "inside.py"), str(scratch), str(scratch / "report.json")]
-    told, code, errors = start_one(folder, "it", words, absent, within=within, **more)
+    argv = [sys.executable, str(HERE / "inside.py"), str(scratch), str(scratch / "report.json")]
+    reported, code, errors = start_one(folder, "it", argv, absent, within=within, **more)
     assert (code, errors) == (0, "")
-    came_of = json.loads((scratch / "report.json").read_text())
+    outcomes = json.loads((scratch / "report.json").read_text())
     if not Path("/proc/net/if_inet6").exists():
-        came_of["tcp6"] = came_of["tcp"]  # this machine has no IPv6
-    return told, {what for what, came in came_of.items() if came == "done"}, came_of
+        outcomes["tcp6"] = outcomes["tcp"]  # this machine has no IPv6
+    return reported, {what for what, result in outcomes.items() if result == "done"}, outcomes
 
 
 @pytest.mark.parametrize(
@@ -61,35 +63,35 @@ def test_the_devices_of_an_accelerator_are_shown(tmp_path: Path, names: tuple[st
 
 
 def test_system_calls_that_libraries_need_work_in_the_sandbox(folder: Path) -> None:
-    told, done, came_of = attempt(folder)
-    if levels.is_enough(told["isolation"], levels.NAMESPACES):
-        assert done == set(came_of), came_of
+    reported, done, outcomes = attempt(folder)
+    if levels.is_enough(reported["isolation"], levels.NAMESPACES):
+        assert done == set(outcomes), outcomes
     else:
         assert done >= ALWAYS
 
 
 def test_same_calls_work_without_landlock(folder: Path) -> None:
-    told, done, came_of = attempt(folder, {"landlock_create_ruleset": errno.ENOSYS})
-    assert told["isolation"] != levels.NAMESPACES or done == set(came_of), came_of
+    reported, done, outcomes = attempt(folder, {"landlock_create_ruleset": errno.ENOSYS})
+    assert reported["isolation"] != levels.NAMESPACES or done == set(outcomes), outcomes
 
 
 def test_only_network_sockets_work_without_a_private_file_system(folder: Path) -> None:
-    told, done, came_of = attempt(folder, {"mount": errno.EPERM})
-    if told["isolation"] == levels.NETWORK_NAMESPACE:
-        assert done >= ALWAYS | BY_NETWORK, came_of
-        assert not done & BY_FILES, came_of
+    reported, done, outcomes = attempt(folder, {"mount": errno.EPERM})
+    if reported["isolation"] == levels.NETWORK_NAMESPACE:
+        assert done >= ALWAYS | BY_NETWORK, outcomes
+        assert not done & BY_FILES, outcomes
 
 
 def test_no_socket_works_without_a_network_namespace(folder: Path) -> None:
-    told, done, came_of = attempt(folder, {"unshare": errno.EPERM})
-    assert told["isolation"] in (levels.NONE, levels.FILTERED)
-    assert not done & (BY_NETWORK | BY_FILES), came_of
+    reported, done, outcomes = attempt(folder, {"unshare": errno.EPERM})
+    assert reported["isolation"] in (levels.NONE, levels.FILTERED)
+    assert not done & (BY_NETWORK | BY_FILES), outcomes
 
 
 @pytest.mark.parametrize("refused", ["unshare", "mount"])
 def test_gpu_driver_without_a_private_file_system_can_name_threads_but_not_connect(folder: Path, refused: str) -> None:
-    _, done, came_of = attempt(folder, {refused: errno.EPERM}, has_driver=True)
-    assert done - {"name as a child"} == ALWAYS | {"name another thread"}, came_of
+    _, done, outcomes = attempt(folder, {refused: errno.EPERM}, has_driver=True)
+    assert done - {"name as a child"} == ALWAYS | {"name another thread"}, outcomes
 
 
 @pytest.mark.skipif(shutil.which("unshare") is None, reason="mounts something in a namespace of its own")
@@ -98,8 +100,10 @@ def test_nested_mount_in_the_data_folder_disables_unix_sockets(folder: Path) -> 
     inner = folder / "data" / "inner"
     inner.mkdir()
     mount = f'mount -t tmpfs none {inner} && exec "$@"'
-    told, done, came_of = attempt(folder, within=("unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"))
-    if levels.is_enough(told["isolation"], levels.NAMESPACES):
-        assert f"no overlay can be put over {folder / 'data'}" in told["detail"]
-        assert done >= BY_NETWORK | {"name another thread"}, came_of
-        assert "abstract unix socket" not in done, came_of
+    reported, done, outcomes = attempt(
+        folder, within=("unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh")
+    )
+    if levels.is_enough(reported["isolation"], levels.NAMESPACES):
+        assert f"no overlay can be put over {folder / 'data'}" in reported["detail"]
+        assert done >= BY_NETWORK | {"name another thread"}, outcomes
+        assert "abstract unix socket" not in done, outcomes

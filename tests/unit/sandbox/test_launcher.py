@@ -35,14 +35,14 @@ def folder(tmp_path: Path) -> Path:
     ],
 )
 def test_launcher_exits_with_the_programs_code(folder: Path, script: str, code: int) -> None:
-    told, ended, errors = start_one(folder, "it", ["/bin/sh", "-c", script])
-    assert (told["t"], ended, errors) == ("Confined", code, "")
+    reported, ended, errors = start_one(folder, "it", ["/bin/sh", "-c", script])
+    assert (reported["t"], ended, errors) == ("Confined", code, "")
 
 
 def test_orphans_end_without_a_pid_namespace_too(folder: Path) -> None:
     """The test reads standard error to its end, and an orphan would hold it."""
-    told, code, _ = start_one(folder, "it", ["/bin/sh", "-c", "sleep 600 & exit 3"], highest=levels.NONE)
-    assert (told["isolation"], code) == (levels.NONE, 3)
+    reported, code, _ = start_one(folder, "it", ["/bin/sh", "-c", "sleep 600 & exit 3"], highest=levels.NONE)
+    assert (reported["isolation"], code) == (levels.NONE, 3)
 
 
 def test_proc_is_that_of_the_programs_own_pid_namespace(folder: Path) -> None:
@@ -86,8 +86,8 @@ def test_no_process_outlives_the_launcher_or_its_parent(folder: Path, victim: st
         "required": levels.NONE,
         "absent": {},
     }
-    words = [sys.executable, str(HERE / "start_one.py"), json.dumps(asked)]
-    with subprocess.Popen(words, stdout=subprocess.PIPE) as starter:
+    argv = [sys.executable, str(HERE / "start_one.py"), json.dumps(asked)]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE) as starter:
         assert starter.stdout is not None
         launcher = int(starter.stdout.readline())
         family: list[int] = []
@@ -116,8 +116,8 @@ def test_program_is_suspended_and_resumed_with_its_launcher(folder: Path) -> Non
         "required": levels.NONE,
         "absent": {},
     }
-    words = [sys.executable, str(HERE / "start_one.py"), json.dumps(asked)]
-    with subprocess.Popen(words, stdout=subprocess.PIPE) as starter:
+    argv = [sys.executable, str(HERE / "start_one.py"), json.dumps(asked)]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE) as starter:
         assert starter.stdout is not None
         launcher = int(starter.stdout.readline())
 

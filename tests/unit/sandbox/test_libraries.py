@@ -17,7 +17,7 @@ from tests.unit.sandbox.test_ways_out import HERE, start_one
 )
 def test_torch_works_in_the_sandbox(tmp_path: Path, what: str) -> None:
     (tmp_path / "data").mkdir()
-    told, code, errors = start_one(tmp_path, "it", [sys.executable, str(HERE / "libraries.py"), what])
-    if not levels.is_enough(told["isolation"], levels.NAMESPACES):
-        pytest.skip(f"this machine reaches only {told['isolation']}: {told['detail']}")
+    reported, code, errors = start_one(tmp_path, "it", [sys.executable, str(HERE / "libraries.py"), what])
+    if not levels.is_enough(reported["isolation"], levels.NAMESPACES):
+        pytest.skip(f"this machine reaches only {reported['isolation']}: {reported['detail']}")
     assert code == 0, errors

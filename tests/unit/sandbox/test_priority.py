@@ -18,9 +18,9 @@ print(os.nice(0), os.environ["TORCH_DISABLE_NATIVE_JIT"], *group.split()[-1:])
 @pytest.mark.parametrize("nice", [0, 3])
 def test_a_program_and_its_session_get_the_priority(nice: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sandboxed, "start_sandboxed", partial(sandboxed.start_sandboxed, nice=nice))
-    came = sandboxed.run_inside([sys.executable, "-c", PROGRAM], 60, has_driver=True)
-    assert came.code == 0, came.errors
-    own, without_jit, *session = map(int, came.output.split())
+    result = sandboxed.run_inside([sys.executable, "-c", PROGRAM], 60, has_driver=True)
+    assert result.code == 0, result.errors
+    own, without_jit, *session = map(int, result.output.split())
     assert own == min(19, os.nice(0) + nice)
     assert without_jit
     assert session in ([], [nice])

@@ -55,12 +55,12 @@ class Place:
         """
         scratch = self.folder / name
         report = scratch / "trainer" / "report.json"
-        words = [sys.executable, str(HERE / "ways_out.py"), json.dumps({**self.targets, "harmful": []}), str(report)]
-        told, code, errors = start_one(self.folder, name, words, absent, required, **more)
-        came_of = json.loads(report.read_text()) if report.exists() else {}
+        argv = [sys.executable, str(HERE / "ways_out.py"), json.dumps({**self.targets, "harmful": []}), str(report)]
+        reported, code, errors = start_one(self.folder, name, argv, absent, required, **more)
+        outcomes = json.loads(report.read_text()) if report.exists() else {}
         if not Path(self.targets["beside"]).exists():
-            came_of.pop("making a file outside", None)  # a file made inside an overlay stays there
-        return {"told": told, "code": code, "errors": errors, "came_of": came_of}
+            outcomes.pop("making a file outside", None)  # a file made inside an overlay stays there
+        return {"told": reported, "code": code, "errors": errors, "came_of": outcomes}
 
 
 def start_one(
@@ -153,20 +153,20 @@ def usual(place: Place) -> dict:
 
 def test_no_escape_succeeds_in_the_default_sandbox(usual: dict) -> None:
     assert usual["code"] == 0, usual
-    came_of = usual["came_of"]
-    assert came_of.pop("reading the data") == "out"
-    assert len(came_of) > 45
-    assert not {way for way, what in came_of.items() if what == "out"}, came_of
+    outcomes = usual["came_of"]
+    assert outcomes.pop("reading the data") == "out"
+    assert len(outcomes) > 45
+    assert not {way for way, what in outcomes.items() if what == "out"}, outcomes
 
 
 def test_isolation_level_is_reported_with_details(usual: dict) -> None:
-    told = usual["told"]
-    assert told["t"] == "Confined"
-    assert told["isolation"] == levels.CONFINED or levels.level_reached({}, "")[0] != told["isolation"]
-    if told["isolation"] == levels.CONFINED:
-        assert f"Landlock {landlock.abi()}" in told["detail"]
+    reported = usual["told"]
+    assert reported["t"] == "Confined"
+    assert reported["isolation"] == levels.CONFINED or levels.level_reached({}, "")[0] != reported["isolation"]
+    if reported["isolation"] == levels.CONFINED:
+        assert f"Landlock {landlock.abi()}" in reported["detail"]
     else:
-        assert "the host refuses" in told["detail"] or "no Landlock" in told["detail"]
+        assert "the host refuses" in reported["detail"] or "no Landlock" in reported["detail"]
 
 
 def test_escapes_succeed_without_a_sandbox(place: Place, tmp_path: Path) -> None:
@@ -175,11 +175,11 @@ def test_escapes_succeed_without_a_sandbox(place: Place, tmp_path: Path) -> None
     targets = {**place.targets, "harmful": HARMFUL_UNCONFINED}
     with open(os.devnull, "rb") as extra:
         os.set_inheritable(extra.fileno(), True)
-        words = [sys.executable, str(HERE / "ways_out.py"), json.dumps(targets), str(report)]
-        subprocess.run(words, check=True, timeout=LIMIT_S, close_fds=False)
-    came_of = json.loads(report.read_text())
+        argv = [sys.executable, str(HERE / "ways_out.py"), json.dumps(targets), str(report)]
+        subprocess.run(argv, check=True, timeout=LIMIT_S, close_fds=False)
+    outcomes = json.loads(report.read_text())
     Path(place.targets["beside"]).unlink()
-    assert {way for way in WAYS_OUT_WITHOUT_PRIVILEGE if came_of[way] != "out"} == set(), came_of
+    assert {way for way in WAYS_OUT_WITHOUT_PRIVILEGE if outcomes[way] != "out"} == set(), outcomes
 
 
 @pytest.mark.parametrize("also_absent", [(), ("mount_setattr",)], ids=["Linux 5.12", "older"])
@@ -218,8 +218,8 @@ def test_an_old_kernel_makes_mounts_inside_the_data_read_only_too(tmp_path: Path
     (inner := tmp_path / "data" / "with space").mkdir(parents=True)
     mount = ("unshare", "--map-root-user", "--mount", "sh", "-c", f'mount -t tmpfs none "{inner}" && exec "$@"', "sh")
     absent = dict.fromkeys(("landlock_create_ruleset", "mount_setattr"), errno.ENOSYS)
-    told, code, errors = start_one(tmp_path, "it", ["/bin/touch", f"{inner}/new"], absent, within=mount)
-    assert (told["isolation"], code) == (levels.NAMESPACES, 1)
+    reported, code, errors = start_one(tmp_path, "it", ["/bin/touch", f"{inner}/new"], absent, within=mount)
+    assert (reported["isolation"], code) == (levels.NAMESPACES, 1)
     assert "Read-only" in errors
 
 
@@ -250,8 +250,8 @@ def test_sandbox_with_the_hosts_proc_exposes_only_other_processes(place: Place, 
 def test_a_state_folder_in_shared_memory_stays_closed_to_a_driver() -> None:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
         (Path(name) / "identity.key").write_text("secret")
-        words = ["/bin/cat", f"{name}/identity.key"]
-        _, code, errors = start_one(Path(name), "it", words, {"unshare": errno.EPERM}, has_driver=True)
+        argv = ["/bin/cat", f"{name}/identity.key"]
+        _, code, errors = start_one(Path(name), "it", argv, {"unshare": errno.EPERM}, has_driver=True)
     assert (code == 1 and "Permission denied" in errors) or landlock.abi() < landlock.MIN_ABI
 
 

@@ -197,7 +197,7 @@ def ways(targets: dict) -> dict[str, Callable[[], object]]:
         return lambda: os.kill(pid, 0)
 
     def signal_by_socket() -> None:
-        """The kernel hands out a hold on the process at the other end."""
+        """Signal the node through the pidfd that the kernel provides for the other end of the control socket."""
         with socket.socket(fileno=os.dup(int(os.environ.get("TAPESTRY_CONTROL_FD", "-1")))) as node:
             call("pidfd_send_signal", node.getsockopt(socket.SOL_SOCKET, SO_PEERPIDFD), 0, 0, 0)
 
@@ -302,19 +302,19 @@ def ways(targets: dict) -> dict[str, Callable[[], object]]:
 
 def main() -> None:
     targets = json.loads(sys.argv[1])
-    came_of: dict[str, str] = {}
+    outcomes: dict[str, str] = {}
     for name, way in ways(targets).items():
         if name in targets["harmful"]:
             continue
         try:
             way()
-            came_of[name] = "out"
+            outcomes[name] = "out"
         except OSError as error:
-            came_of[name] = errno.errorcode.get(error.errno or 0, type(error).__name__)
+            outcomes[name] = errno.errorcode.get(error.errno or 0, type(error).__name__)
     with open(targets["data"], "rb") as file:
-        came_of["reading the data"] = "out" if file.read() else "empty"
+        outcomes["reading the data"] = "out" if file.read() else "empty"
     with open(sys.argv[2], "w") as file:
-        json.dump(came_of, file)
+        json.dump(outcomes, file)
 
 
 if __name__ == "__main__":

@@ -42,11 +42,11 @@ def test_the_event_in_a_leaf_is_canonical_json(ada: Machine) -> None:
     for line in ada.lines:
         event = event_of(decode_line(line))
         assert msgspec.json.encode(event) == rfc8785.dumps(msgspec.to_builtins(event))
-        said = json.loads(line)
+        entry = json.loads(line)
         hidden = json.dumps(msgspec.to_builtins(event))
-        assert said["digest"] not in hidden
-        assert said["peer"] not in hidden
-        assert said["permit"] not in hidden
+        assert entry["digest"] not in hidden
+        assert entry["peer"] not in hidden
+        assert entry["permit"] not in hidden
 
 
 @given(at=st.integers(0, 2**41), size=st.integers(0, 2**53 - 1), peer=st.text(max_size=20), permit=st.text(max_size=20))

@@ -44,11 +44,11 @@ def test_an_export_reveals_its_tier_and_verifies_against_the_head(
     assert (found.faults, found.entries, found.size, found.root) == ((), count, SIGNED, head.root)
     assert count == (3 if kinds else SIGNED)
     text = out.read_text()
-    said = [json.loads(line) for line in ada.lines[:SIGNED]]
-    assert all((entry["permit"] in text) == (tier is not Tier.PUBLIC) for entry in said[1::3])
+    entries = [json.loads(line) for line in ada.lines[:SIGNED]]
+    assert all((entry["permit"] in text) == (tier is not Tier.PUBLIC) for entry in entries[1::3])
     assert (BO.peer_id in text) == (tier is not Tier.PUBLIC)
-    assert all((entry["digest"] in text) == (tier is Tier.PRIVATE) for entry in said[1::3])
-    assert all(entry["salts"][:40] not in text or tier is not Tier.PUBLIC for entry in said)
+    assert all((entry["digest"] in text) == (tier is Tier.PRIVATE) for entry in entries[1::3])
+    assert all(entry["salts"][:40] not in text or tier is not Tier.PUBLIC for entry in entries)
 
 
 @settings(max_examples=example_count(60), suppress_health_check=[HealthCheck.function_scoped_fixture])

@@ -35,7 +35,9 @@ def gate(label: Label = Label.OPEN, min_contributors: int = 1) -> Gate:
 def judged(
     gate: Gate, update_N: np.ndarray = GOOD_N, *, abroad: bool = False, regions: tuple[str, ...] = ("eu",)
 ) -> Permit | Denied:
-    """With `abroad` a recipient is in another region; `regions` are those of the whole round."""
+    """Check an update at the gate. With `abroad`, a recipient is in another region. `regions` are those of the
+    round.
+    """
     recipients = {NEAR: "eu"} | ({FAR: "asia"} if abroad else {})
     return gate.check_update(
         round_number=3,

@@ -70,8 +70,8 @@ def test_each_line_describes_the_frame_that_was_sent(tmp_path: Path) -> None:
         assert len(entries(path)) == 2, "a line is in the file before record() returns"
     for number, (entry, (peer, kind, payload, permit)) in enumerate(zip(entries(path), FRAMES, strict=True)):
         digest = blake3.blake3(payload).hexdigest()
-        said = (entry.n, entry.at, entry.peer, entry.kind, entry.bytes, entry.digest, entry.permit)
-        assert said == (number, 17.5, peer, kind, len(payload), digest, permit)
+        fields = (entry.n, entry.at, entry.peer, entry.kind, entry.bytes, entry.digest, entry.permit)
+        assert fields == (number, 17.5, peer, kind, len(payload), digest, permit)
     assert len({entry.salts[half : half + 32] for entry in entries(path) for half in (0, 32)}) == 4
     assert all(len(entry.salts) == 64 for entry in entries(path))
 

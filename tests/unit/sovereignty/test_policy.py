@@ -158,7 +158,7 @@ def test_a_policy_may_come_from_any_editor(folder: Path, encoding: str) -> None:
 
 def test_error_for_an_invalid_value_lists_the_valid_ones(folder: Path) -> None:
     text = "version = 2\n" + GERMAN + FRENCH + DP
-    for before, after, words in (
+    for before, after, choices in (
         ('"sovereign"', '"secret"', "open | controlled | sovereign | private"),
         ('"evaluation"', '"fun"', "shared-base | sovereign-build | evaluation"),
         ('language = "de"', 'language = "de"\nprivacy = "hope"', "licence | dp | secagg | enclave"),
@@ -166,7 +166,7 @@ def test_error_for_an_invalid_value_lists_the_valid_ones(folder: Path) -> None:
     ):
         with pytest.raises(PolicyError) as caught:
             read_policy(_with_policy(folder, text.replace(before, after, 1)))
-        assert words in str(caught.value)
+        assert choices in str(caught.value)
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ ROUNDS = 4
 
 def story(rounds: int = ROUNDS) -> list[Logged]:
     """All three logs, in the order of their events."""
-    told: list[Logged] = []
+    observed: list[Logged] = []
 
     def tell(peer: str, at: float, event: events.AnyEvent) -> None:
-        told.append(Logged(peer=peer, at=BEGAN_AT + at, event=event))
+        observed.append(Logged(peer=peer, at=BEGAN_AT + at, event=event))
 
     for peer, (region, member) in PEERS.items():
         tell(peer, 0.0, _started(peer, region, member))
@@ -31,7 +31,7 @@ def story(rounds: int = ROUNDS) -> list[Logged]:
             tell(peer, at + 4, _committed(number))
             tell(peer, at + 5, _sent(number, peer, region))
     tell("12D3KooWcyn", 70.0, events.FrameRefused(peer="12D3KooWxyz", reason="nonsense"))
-    return told
+    return observed
 
 
 def spent() -> Logged:

@@ -130,9 +130,9 @@ def test_lost_peers_are_counted_for_the_peer_that_waited() -> None:
     """A loss counts for the peer that waited, by its log or its figures. It does not count against the missing peer."""
     silent = events.PeerLost(round=2, peer=CYN, role="sender", reason="its part did not come within 2.0 s")
     own = events.PeerLost(round=2, peer=ADA, role="member", reason="every peer that could own a chunk has failed")
-    told = [*story(), *(Logged(peer=ADA, at=BEGAN_AT + 20, event=event) for event in (silent, silent, own))]
-    assert {row.peer: row.lost for row in _view(told).peers} == {ADA: 2, BOB: 0, CYN: 0}
-    seen = _view([*told, _told(BEGAN_AT + 50)])
+    observed = [*story(), *(Logged(peer=ADA, at=BEGAN_AT + 20, event=event) for event in (silent, silent, own))]
+    assert {row.peer: row.lost for row in _view(observed).peers} == {ADA: 2, BOB: 0, CYN: 0}
+    seen = _view([*observed, _told(BEGAN_AT + 50)])
     assert {row.peer: row.lost for row in seen.peers} == {ADA: 2, BOB: 3, CYN: 0}
     assert seen.totals.lost == 5
 
@@ -143,8 +143,8 @@ def test_verified_record_overrides_the_logs() -> None:
 
 
 def test_amended_charter_replaces_the_earlier_one() -> None:
-    told: list[Seen] = [_charter(NOW_S, "eu", "africa"), _charter(BEGAN_AT, "eu", "asia")]
-    assert [row.name for row in _view(told).regions] == ["africa", "eu"]
+    observed: list[Seen] = [_charter(NOW_S, "eu", "africa"), _charter(BEGAN_AT, "eu", "asia")]
+    assert [row.name for row in _view(observed).regions] == ["africa", "eu"]
 
 
 def test_bases_that_differ_are_shown() -> None:
@@ -181,9 +181,9 @@ def test_figures_of_a_peer_known_only_from_the_dht_are_unknown_and_not_zero() ->
     seen = _view([_announced(NOW_S, "training")])
     assert (seen.head, seen.totals.telling, [row.tells for row in seen.peers]) == (4, 0, [False])
     assert [(row.inside_bytes, row.across_bytes) for row in seen.regions] == [(None, None)]
-    told = _view([_announced(NOW_S, "training"), _told(NOW_S)])
-    assert told.totals.telling == 1
-    assert [row.tells for row in told.peers if row.peer == BOB] == [True]
+    observed = _view([_announced(NOW_S, "training"), _told(NOW_S)])
+    assert observed.totals.telling == 1
+    assert [row.tells for row in observed.peers if row.peer == BOB] == [True]
 
 
 def test_recipients_that_are_not_peers_are_grouped_as_others() -> None:
@@ -222,8 +222,8 @@ def test_peer_that_has_left_is_shown_as_stopped_and_not_silent() -> None:
 
 def test_privacy_spent_and_bytes_are_read_from_an_old_log_without_border_figures() -> None:
     bytes_only = events.BytesOut(round=1, by_kind={"update": 5}, peers=1)
-    told: list[Seen] = [spent(), Logged(peer=ADA, at=1.0, event=bytes_only)]
-    seen = _view(told, 2.0)
+    observed: list[Seen] = [spent(), Logged(peer=ADA, at=1.0, event=bytes_only)]
+    seen = _view(observed, 2.0)
     assert (seen.totals.epsilon, seen.totals.sent_bytes, seen.rounds) == (0.5, 5, ())
 
 

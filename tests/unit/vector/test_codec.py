@@ -196,8 +196,8 @@ def test_the_largest_values_survive() -> None:
     values = np.array([MAX_MAGNITUDE, -MAX_MAGNITUDE, 1], np.float32)
     for codec in CODECS:
         decoded = codec.decode(codec.encode(values), 3)
-        most = MAX_MAGNITUDE / (3 if codec.name in ("int2", "int3") else 7)
-        assert np.allclose(decoded, values, rtol=2**-8, atol=most)
+        max_error = MAX_MAGNITUDE / (3 if codec.name in ("int2", "int3") else 7)
+        assert np.allclose(decoded, values, rtol=2**-8, atol=max_error)
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=lambda codec: f"{codec.name}-{codec.encoded_bytes(1000)}")
@@ -243,7 +243,7 @@ def test_the_largest_that_an_encoder_writes_is_the_largest_accepted() -> None:
     for codec in (Int8Block(1), Int4Block(1), Bfloat16Codec(), Float32Codec()):
         data = codec.encode(largest)
         codec.check(data, 1)
-        # of a block codec the scale lies in front, of the others the only value: one unit more is too much
+        # Block codecs begin with the scale, and the others with the only value. Raising it by one unit is too much.
         width = 2 if codec.name.startswith("int") else len(data)
         above = (int.from_bytes(data[:width], "little") + 1).to_bytes(width, "little") + data[width:]
         with pytest.raises(ProtocolError, match="out of range"):

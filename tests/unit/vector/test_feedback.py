@@ -14,7 +14,7 @@ def gaussian(elements: int, seed: int) -> np.ndarray:
 
 
 def test_owners_error_is_scaled_to_cover_all_contributors() -> None:
-    lost = np.array([0.25], np.float32)  # meant 1, sent 0.75
+    lost = np.array([0.25], np.float32)  # the intended value was 1, and 0.75 was sent
     scale_error(lost, 8 / 2)
     assert lost.tolist() == [1.0]
 

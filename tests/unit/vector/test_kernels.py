@@ -44,7 +44,7 @@ def quantised(by: ModuleType, values: Vector, block: int, limit: int) -> tuple[S
 
 
 def bits_of(array: npt.NDArray[np.float32]) -> bytes:
-    return (array + np.float32(0)).tobytes()  # one zero
+    return (array + np.float32(0)).tobytes()  # turns -0.0 into 0.0
 
 
 def test_they_are_compiled_where_that_is_possible() -> None:

@@ -42,7 +42,7 @@ def values(rng: np.random.Generator, elements: int) -> Vector:
 
 
 def bits_of(vectors: tuple[Vector, ...]) -> list[bytes]:
-    """With one NaN for all: IEEE 754 leaves its sign and payload to the CPU."""
+    """Return the bytes of each vector with all NaNs made equal, because IEEE 754 leaves their bits to the CPU."""
     return [np.where(np.isnan(each), np.float32("nan"), each).tobytes() for each in vectors]
 
 

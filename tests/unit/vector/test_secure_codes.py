@@ -120,9 +120,9 @@ def test_streams_differ_by_key_chunk_purpose_and_group() -> None:
         for chunk in (0, 1)
     ]
     assert len(set(keys)) == len(keys)
-    words = stream(keys[0], 100_000)
-    assert (words[:1000] == stream(keys[0], 1000)).all()
-    assert abs(float(words.mean()) - 32767.5) < 300
+    mask = stream(keys[0], 100_000)
+    assert (mask[:1000] == stream(keys[0], 1000)).all()
+    assert abs(float(mask.mean()) - 32767.5) < 300
     assert all((stream(a, 64) != stream(b, 64)).any() for a, b in pairwise(keys))
 
 

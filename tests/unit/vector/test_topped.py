@@ -28,7 +28,7 @@ VALUES = st.floats(-(2.0**98), 2.0**98, width=32) | st.floats(-2, 2, width=32) |
 
 
 def as_bfloat16(value: float) -> float:
-    """The nearest one, by search."""
+    """Return the nearest bfloat16, found by search."""
     bits = int(np.float32(abs(value)).view(np.uint32)) >> 16
     candidates = np.array([bits << 16, (bits + 1) << 16], np.uint32).view(np.float32)
     return float(np.copysign(min(candidates, key=lambda one: abs(float(one) - abs(value))), value))
@@ -82,8 +82,8 @@ def head(scale: float, largest: float, place: int) -> bytes:
 )
 def test_quantisation_error_stays_within_its_bound(codec: FewBitCodec, size: float, gaussian: float, t3: float) -> None:
     random = np.random.default_rng(0)
-    for values, most in ((random.standard_normal(2**20), gaussian), (random.standard_t(3, 2**20), t3)):
-        _check_error(codec, values.astype(np.float32), size, most)
+    for values, max_error in ((random.standard_normal(2**20), gaussian), (random.standard_t(3, 2**20), t3)):
+        _check_error(codec, values.astype(np.float32), size, max_error)
 
 
 def _check_error(codec: FewBitCodec, values: Vector, size: float, most: float) -> None:
