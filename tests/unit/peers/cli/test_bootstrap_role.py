@@ -25,7 +25,7 @@ def start(tmp_path: Path) -> StartingNode:
     )
 
 
-def test_only_the_first_voter_of_a_clocked_run_is_a_peer(start: StartingNode) -> None:
+def test_only_the_first_voter_of_a_run_with_timed_rounds_is_a_peer(start: StartingNode) -> None:
     assert is_auxiliary(start, print)
     assert not is_auxiliary(replace(start, charter=make_charter(1)), pytest.fail)
     assert not is_auxiliary(replace(start, me="another"), pytest.fail)

@@ -81,7 +81,9 @@ def test_reconcile_names_the_difference_and_refuses_a_contradiction(pair: tuple[
 
 
 @pytest.mark.parametrize("tier", ["public", "consortium", "private"])
-def test_an_export_verifies_where_nothing_else_lies(pair: tuple[Machine, Machine], tmp_path: Path, tier: str) -> None:
+def test_ledger_export_verifies_without_any_other_file(
+    pair: tuple[Machine, Machine], tmp_path: Path, tier: str
+) -> None:
     ada, _ = pair
     out = tmp_path / "elsewhere" / "export.jsonl"
     out.parent.mkdir()

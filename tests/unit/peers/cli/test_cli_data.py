@@ -52,7 +52,7 @@ def show(*words: object, code: int = 0) -> str:
     return result.stderr if code else result.stdout
 
 
-def test_it_lists_what_is_trained_on_and_what_is_left_out(folder: Path) -> None:
+def test_show_lists_the_files_trained_on_and_those_left_out(folder: Path) -> None:
     text = show(folder)
     assert "  a.txt: debates, open, plain text, 15 bytes, 1 document\n" in text
     assert "  b.jsonl: debates, open, JSON lines, 58 bytes, 2 documents\n" in text

@@ -106,7 +106,7 @@ def test_linked_file_cannot_have_two_labels(tmp_path: Path, link: object) -> Non
         select_data(tmp_path, None)
 
 
-def test_what_is_left_out_is_counted_and_named_with_its_cause(tmp_path: Path) -> None:
+def test_left_out_files_are_counted_and_reported_with_the_cause(tmp_path: Path) -> None:
     for name in ("a.txt", "._a.txt", "b.png", "c.png", "README.md", "index.csv", "own/d.txt"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("text\n")

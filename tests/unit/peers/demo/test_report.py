@@ -142,7 +142,7 @@ def test_the_page_is_whole_and_self_contained(written: Path) -> None:
     assert len(outline.addresses) == 1 + 2 * 4
 
 
-def test_the_page_says_what_happened(written: Path) -> None:
+def test_page_reports_the_results_and_events_of_the_run(written: Path) -> None:
     text = readable(written)
     mean = findings.average_score(made_up())
     assert mean is not None

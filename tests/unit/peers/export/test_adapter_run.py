@@ -194,7 +194,7 @@ def test_lineage_names_the_frozen_model_its_licence_and_the_relation(
     assert f"{relation}; {FROZEN_DIGEST} {digest}" in (tmp_path / "spdx").read_text()
 
 
-def test_a_peer_scores_audits_and_leaves_with_its_adapter(
+def test_adapter_run_supports_scoring_extraction_tests_and_exit(
     state: Path, merged: Path, key: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = shutil.copytree(state, tmp_path / "state")

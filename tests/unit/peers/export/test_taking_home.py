@@ -103,7 +103,7 @@ def test_download_picks_the_better_of_two_forks() -> None:
     run_virtual(main())
 
 
-def test_a_bootstrap_node_without_records_does_not_pass_round_0_off_as_the_newest() -> None:
+def test_bootstrap_node_without_records_does_not_present_round_0_as_the_newest() -> None:
     async def main() -> None:
         sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
         # This node is no voter, so it knows as little as a consortium's bootstrap node.
@@ -119,7 +119,7 @@ def test_a_bootstrap_node_without_records_does_not_pass_round_0_off_as_the_newes
     run_virtual(main())
 
 
-def test_a_peer_that_the_run_began_without_does_not_pass_round_0_off_as_the_newest() -> None:
+def test_peer_that_missed_the_start_does_not_present_round_0_as_the_newest() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(3, regions=REGIONS[:1]))
         late = await sim.start(0)

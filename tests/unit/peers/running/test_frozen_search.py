@@ -252,7 +252,7 @@ def test_model_folder_linked_in_place_of_the_peers_own_is_not_modified(machine: 
     assert files_in(machine.snapshot) == files_in(machine.weights)
 
 
-def test_a_bootstrap_node_takes_the_typed_folder_in_place_of_an_earlier_one(
+def test_bootstrap_node_replaces_an_earlier_folder_with_the_given_one(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start(adopted: Path | None) -> bool:

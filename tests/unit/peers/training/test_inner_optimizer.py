@@ -49,7 +49,7 @@ def step(model: nn.Module, optimizer: torch.optim.Optimizer, number: int) -> Non
     optimizer.step()
 
 
-def test_a_charter_without_a_recipe_has_the_first_releases_optimizer() -> None:
+def test_charter_without_hyperparameters_has_the_first_releases_optimizer() -> None:
     model = llama()
     inner = inner_optimizer(model, PLAIN)
     old = torch.optim.AdamW(model.parameters(), lr=PLAIN.inner_lr, weight_decay=PLAIN.inner_weight_decay)
@@ -244,7 +244,7 @@ def test_mismatched_or_damaged_state_is_dropped_and_reported(tmp_path: Path) -> 
     assert not found()
 
 
-def test_a_state_belongs_to_its_model_recipe_and_data() -> None:
+def test_saved_state_is_tied_to_its_model_hyperparameters_and_data() -> None:
     run = charter()
     known = setup_digest(run, [b"a", b"b"], "full")
     assert known == setup_digest(run, [b"b", b"a"], "full")

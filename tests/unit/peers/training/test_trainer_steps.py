@@ -149,7 +149,7 @@ def test_steps_under_a_first_release_charter_are_unchanged(shard: Path, tmp_path
     assert said == ["as this machine was found"]
 
 
-def test_a_recipe_clips_warms_up_and_decays(shard: Path, tmp_path: Path) -> None:
+def test_hyperparameters_apply_clipping_warm_up_and_decay(shard: Path, tmp_path: Path) -> None:
     """The steps are the same as written out: the rate rises over six steps, and falls in the second round."""
     shares = [1 / 6, 2 / 6, 3 / 6, 4 / 6, 5 / 6, 0.75, 0.5, 0.25]
     optimizers: dict[int, torch.optim.Optimizer] = {}

@@ -137,7 +137,7 @@ def test_streamed_pass_that_does_not_fit_is_made_smaller() -> None:
     assert "layers wait in the machine's memory; out of memory with a passage of 4" in messages[-1]
 
 
-def test_a_card_that_holds_a_quarter_of_the_weights_makes_their_gradient() -> None:
+def test_gradient_is_correct_on_a_card_that_fits_a_quarter_of_the_weights() -> None:
     """`make lab NAME=streamed` trains such a model: the optimizer's many small pieces are too slow here."""
     deep = HEAVY | {"num_hidden_layers": 48}
     tokens_BL = TOKENS_BL[:1, :9]
