@@ -1,9 +1,8 @@
-"""The competitor: hivemind's own `DecentralizedAverager`, with its defaults but for `target_group_size`.
+"""The benchmark worker for our competitor: hivemind's `DecentralizedAverager`, with only `target_group_size` changed.
 
-Compression is `Uniform8BitQuantization` for `int8` and none for `float32`. All peers call `step` at once,
-each with its own DHT process, averager process and libp2p daemon, which is how its users run it. The phases
-are read from `StepControl.stage`: formation lasts from the call until the stage says that the all-reduce
-runs.
+Compression is `Uniform8BitQuantization` for `int8` and none for `float32`. All peers call `step` at once, each with its
+own DHT process, averager process and libp2p daemon, which is how its users run it. The phases are read from
+`StepControl.stage`: forming the group lasts from the call until the stage says that the all-reduce runs.
 """
 
 import asyncio

@@ -1,7 +1,10 @@
 """The process that runs one worker. It carries out the harness's commands and replies to each, until told to close.
 
-It leads its own process group, and kills that whole group when the harness ends. The kernel's parent-death signal would
-not suffice, because engines start daemons that would survive this process.
+A *worker* is one peer of the system under test, and the *harness* is the parent process that measures it (see
+`interface.py`).
+
+The process leads its own process group, and kills that whole group when the harness ends. The kernel's parent-death
+signal would not suffice, because engines start daemons that would survive this process.
 """
 
 import asyncio
@@ -35,7 +38,7 @@ def main(plan: Plan, rank: int, folder: Path, connection: Connection) -> None:
         namespace.enter_path(network_namespace)
     threading.Thread(target=_die_with_parent, name="die-with-parent", daemon=True).start()
     torch.set_num_threads(plan.threads)
-    # Being spawned made "spawn" the default here; engines get the platform's own, as when started by hand.
+    # This process was spawned, which made "spawn" its default too. Engines get "fork", as when started by hand.
     multiprocessing.set_start_method("fork", force=True)
     try:
         uvloop.run(_serve(plan, rank, folder, connection))

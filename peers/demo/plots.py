@@ -1,4 +1,4 @@
-"""Draws the plots of the pilot's report as PNG images, in a light or a dark theme.
+"""Draws the plots of the demo's report as PNG images, in a light or a dark theme.
 
 Every plot is narrow (5 inches) with fonts to match, so that it stays legible on a phone. A region has the same colour
 in every plot, and the Shared Base has the colour of the text. The benchmarks reuse `style` and `as_png`.

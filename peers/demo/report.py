@@ -1,4 +1,4 @@
-"""Writes the pilot's report, `report.html` and its plots, using nothing but the result document.
+"""Writes the demo's report, `report.html` and its plots, using nothing but the result document (`result.py`).
 
 The page is rendered from the Jinja templates in `templates/`, which escape every value. It is a single file that has no
 scripts and fetches nothing, because its plots are embedded.

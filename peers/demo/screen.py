@@ -1,4 +1,4 @@
-"""Shows the pilot in a terminal: a live table of the peers, a line for each notable event, and tables of the result."""
+"""Shows the demo in a terminal: a live table of the peers, a line for each notable event, and tables of the result."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from math import isfinite

@@ -1,4 +1,4 @@
-"""Cleans and filters the paragraphs of the pilot's corpus.
+"""Cleans and filters the paragraphs of the demo's corpus.
 
 These pure functions normalise text, detect untranslated paragraphs, and drop repeats and copies of held-out text. A
 clean paragraph is one line of text in Unicode NFC, without surrounding space.

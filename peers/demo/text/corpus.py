@@ -1,4 +1,4 @@
-"""Gets the text for the pilot and for some benchmarks from the first source that works, and keeps it in a cache.
+"""Gets the text for the demo and for some benchmarks from the first source that works, and keeps it in a cache.
 
 The sources are the modules `debian` and `plone`. Each has a name (`SOURCE`), a `VERSION` and a function `fetch`.
 """

@@ -1,4 +1,4 @@
-"""Gets the pilot's text from Debian documentation packages, using apt-get and dpkg-deb without root.
+"""Gets the demo's text from Debian documentation packages, using apt-get and dpkg-deb without root.
 
 The training text consists of translated manual pages (de, fr, ja) and LibreOffice's help (ko, vi, id). The held-out
 text is the installation guide, which has the same content in all six languages. We read the guide's HTML edition,

@@ -1,6 +1,6 @@
 """Reads a user's own text for `tapestry demo --data DIR`.
 
-DIR has one folder for each of the pilot's three regions, and each must contain text. Names decide the language:
+DIR has one folder for each of the demo's three regions, and each must contain text. Names decide the language:
 
     DIR/eu/de.txt                 a file named after its language, or
     DIR/eu/de/...                 a folder of text files named after their language
@@ -31,7 +31,7 @@ _MIN_CHARS = 20
 
 @dataclass(frozen=True)
 class FolderText:
-    """The corpus made from a user's folder, and the pilot's regions with the languages found in each."""
+    """The corpus made from a user's folder, and the demo's regions with the languages found in each."""
 
     corpus: Corpus
     regions: tuple[PilotRegion, ...]
@@ -64,7 +64,7 @@ def read_folder(folder: Path, cache: Path) -> FolderText:
         if duplicates:
             raise DataError(f"{region_folder}: {duplicates[0]!r} is a language of another region already")
 
-        # A language that the pilot does not know in this region gets the region's first jurisdiction.
+        # A language that the demo does not know in this region gets the region's first jurisdiction.
         fallback = next(iter(region.jurisdictions.values()))
         jurisdictions = {language: region.jurisdictions.get(language, fallback) for language in files_by_language}
         regions.append(PilotRegion(region.name, jurisdictions))

@@ -1,4 +1,4 @@
-"""Gets the pilot's text on machines without apt, from the translations of a web application's user interface.
+"""Gets the demo's text on machines without apt, from the translations of a web application's user interface.
 
 The PyPI package plone.app.locales ships gettext (.po) files for all six languages. One message in ten is held out. The
 hash of a message's ID decides, so the same messages are held out in every language. Korean has few translations (about

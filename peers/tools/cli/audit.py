@@ -1,7 +1,10 @@
 """`tapestry audit`: verifies, compares and exports the ledgers in which peers log everything that they send.
 
-The group also has `withdraw`, which traces a withdrawn data set, and `canaries` and `extraction`, which test a model
-for memorised secrets.
+A ledger's *head* is a signed hash of its entries so far. Other peers keep such heads as its *notaries*, so that a
+rewritten ledger is noticed. A *tier* is the audience of an export, and decides how much of each entry it sees.
+
+The group also has `withdraw`, which traces a withdrawn data set, and `canaries` and `extraction`, which test whether a
+model has memorised random secrets that were planted in its training text.
 """
 
 from pathlib import Path

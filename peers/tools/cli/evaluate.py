@@ -1,4 +1,4 @@
-"""`tapestry eval`: scores a model on held-out text and on tasks, and compares it with its run's round 0."""
+"""`tapestry eval`: scores a model on held-out text and on tasks, beside its run's initial weights (*round 0*)."""
 
 from functools import partial
 from pathlib import Path
@@ -95,6 +95,7 @@ def evaluate(
         window = scoring.choose_window(opened, sequence_length, _DEFAULT_WINDOW)
 
         held_out = None
+        # There is an accounting of the files exactly if `--text` was given.
         if accounting is not None:
             reading = reading_of(opened.tokenizer, opened.model.config)
             held_out = scoring.read_held_out(files, reading, window, max_tokens)

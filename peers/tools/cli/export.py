@@ -39,6 +39,7 @@ _NO_TOWER = (
     "this is only the language model, with other tensor names than the original, because the run has not kept the "
     "vision tower. Load it with AutoModelForCausalLM"
 )
+"""The warning for a model that also read images originally, but whose image encoder is not part of the run."""
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """The characters with which a stranger's model could steer a terminal."""
 _SURROGATES = re.compile("[\ud800-\udfff]")

@@ -72,6 +72,8 @@ def sign(
         if state is not None:
             measure = partial(score_held_out, state=state, files=files, remarks=accounting.remarks)
 
+    # The argument BUILD is either an exported Shared Base or a member's fine-tuned model. Without it, the newest Shared
+    # Base of the state folder is signed.
     if build is not None and export_origin is not None and state is not None:
         signed = sign_export(build, export_origin, state, key, tier=audience, at=unix_s(), measure=measure)
     elif build is not None:

@@ -99,7 +99,7 @@ def write_text(opened: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
 def _should_chat(opened: LoadedModel, wanted: bool | None) -> bool:
     template = read_source(opened.tokenizer).template
     if wanted is None:
-        # The byte tokenizer's template exists for builds, and a Shared Base has never seen it.
+        # The byte tokenizer's template is only for fine-tuning. A Shared Base has never been trained with it.
         return template not in ("", CHAT_TEMPLATE)
     if wanted and not template:
         raise UsageError("the model has no chat template: leave --chat out")

@@ -2,6 +2,9 @@
 
 `tapestry export` does this on request, and a peer does it when its run ends. The folder is built under another name and
 renamed at the end, so it is either complete or absent.
+
+An *adapter run* trains only a LoRA adapter for a frozen model. The format `peft` writes that adapter alone, and the
+other formats merge it into the frozen weights.
 """
 
 import errno

@@ -1,5 +1,7 @@
 """Exports a model's lineage statement as a CycloneDX 1.6 bill of materials for machine learning (ML-BOM).
 
+The statement is a signed account of where the model comes from (`peers.provenance.statement`).
+
 The document has one `machine-learning-model` with its card, and lists the model's parents and training data. It is
 built as plain JSON, since cyclonedx-python-lib has no classes for model cards, and is then validated against that
 library's strict copy of the schema. The serial number derives from the model's digest, so the same statement always

@@ -3,6 +3,9 @@
 The parts and questions follow the Commission's template of July 2025: general information, data sources by category,
 and aspects of data processing. All answers come from the statement. Where it has none, the summary says "not known",
 and the model's provider has to answer. The summary does not judge anybody's obligations.
+
+The statement is a signed account of where the model comes from (`peers.provenance.statement`). Its *tier* is the
+audience that it was written for, and the public tier hides most facts about the data sets.
 """
 
 import json

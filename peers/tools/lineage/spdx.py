@@ -1,8 +1,9 @@
 """Exports a model's lineage statement as an SPDX 3.0.1 document in JSON-LD, using the classes of spdx-python-model.
 
-The model is an `ai_AIPackage` with its files. Each data set is a `dataset_DatasetPackage`, and each parent is a package
-that the model descends from. Those classes carry the specification's SHACL constraints (types, cardinalities and
-patterns), which are checked when the document is written, and again when it is read back for validation.
+The statement is a signed account of where the model comes from (`peers.provenance.statement`). The model becomes an
+`ai_AIPackage` with its files. Each data set is a `dataset_DatasetPackage`, and each *parent*, a model that this one was
+made from, is a package that it descends from. Those classes carry the specification's SHACL constraints (types,
+cardinalities and patterns), which are checked when the document is written, and again when it is read back.
 
 The document claims conformance with the core, software and AI profiles, but not with the Dataset profile. That profile
 also asks when the data was built and released, which a statement does not say. These fields therefore hold the time of

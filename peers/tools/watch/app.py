@@ -1,7 +1,10 @@
 """The terminal interface of `tapestry watch`, a Textual app with a swarm's figures, peers, regions, links and rounds.
 
-It redraws whenever the scene changes. `as_text` renders the same view for logs and pipes, without the links and the
-older rounds.
+It redraws whenever the *scene* changes, which is all that is known about the swarm (`source.py`). `as_text` renders the
+same view for logs and pipes, without the links and the older rounds.
+
+A peer *tells* if it reports its own figures to this observer. Traffic is *inside* if it stays within a region, and
+*across* if it crosses a border.
 """
 
 import asyncio
