@@ -3,6 +3,8 @@
 A signature is written as 128 hexadecimal digits. Charters and restarts accept any letter case and spaces, because
 records and files from the first release may contain them. Passports, amendments and revocations accept only one
 spelling.
+
+A signature also covers a *domain*, a word such as "charter", so that it cannot be reused for another kind of document.
 """
 
 import re

@@ -1,5 +1,5 @@
-"""Data sovereignty: the policy that labels a peer's data, the gate that checks each update, and the ledger of frames.
+"""Data sovereignty: a peer's data policy, the gate that enforces it, and the ledger of all that the peer has sent.
 
-This package sends nothing itself. `swarm.net.audited` checks a permit and writes a ledger entry before it sends each
-frame. Read `gate.py` first, then `permit.py` and `ledger.py`.
+This package sends nothing itself. `swarm.net.audited` checks a permit from the gate and writes a ledger entry before it
+sends each message (frame). Read `gate.py` first, then `permit.py` and `ledger.py`.
 """

@@ -1,6 +1,8 @@
 """Finds this machine's router (its default gateway), and asks it for port mappings by NAT-PMP (RFC 6886).
 
-`upnp.py` implements the other common protocol for this, and shares the datagram exchange defined here.
+A port mapping makes the router forward one of its own ports (the *outer* port) to a port of this machine (the *inner*
+one), for a limited time, the *lease*. `upnp.py` implements the other common protocol for this, and shares the datagram
+exchange defined here.
 """
 
 import asyncio
@@ -59,6 +61,7 @@ def default_router(routes: Path = Path("/proc/net/route")) -> Gateway:
     with suppress(OSError):
         rows = [line.split() for line in routes.read_text().splitlines()[1:]]
 
+    # A default route has the mask 0, and the one with the lowest metric is the best.
     default_routes: list[tuple[int, int]] = []
     for _, _, next_hop_hex, _, _, _, metric, mask_hex, *_ in rows:
         if int(mask_hex, 16) == 0:

@@ -1,4 +1,4 @@
-"""Encodes and decodes frames, and signs and verifies statements."""
+"""Encodes and decodes messages (frames), and signs (*seals*) and verifies statements."""
 
 from types import UnionType
 from typing import Any, TypeVar, overload

@@ -23,7 +23,7 @@ DEFAULT_DISK_GB = 10.0
 BOOTSTRAP_KEY_NAME = "bootstrap.key"
 """The bootstrap node's key."""
 OPENING_KEY_NAME = "opening.key"
-"""The key that begins the run."""
+"""The founder's key with which a bootstrap node appoints the peer that leads round 1 (`bootstrap/opening.py`)."""
 BOOTSTRAP_PASSPORT_NAME = "bootstrap.passport"
 """The passport with which the bootstrap node acts as an auxiliary peer."""
 

@@ -14,7 +14,8 @@ from typing import Any, TextIO, cast
 def stop_on_signals(stop: Callable[[], object]) -> None:
     """Call `stop` on Ctrl+C, SIGTERM and SIGHUP from now on.
 
-    A second call of `stop` cuts the clean stop short, so a closed terminal never causes one.
+    A second call of `stop` cuts the clean stop short. SIGHUP is therefore ignored once a stop has begun, so that
+    closing the terminal does not interrupt it.
     """
     is_stopping = False
 
@@ -44,7 +45,7 @@ def stop_in_loop(stop: Callable[[], object]) -> None:
 
 @contextmanager
 def tolerate_closed_output() -> Generator[None]:
-    """Treat a closed stdout or stderr as a hang-up, because a write error would end the peer without a hand-over."""
+    """Treat a closed stdout or stderr as a hang-up, because a write error would end the peer without a clean stop."""
     stdout = cast(TextIO, _HangUpOnClose(sys.stdout))
     stderr = cast(TextIO, _HangUpOnClose(sys.stderr))
     with redirect_stdout(stdout), redirect_stderr(stderr):
