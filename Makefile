@@ -126,7 +126,7 @@ threads: setup #: 300 schedules in which worker threads are late at random
 upgraded: setup #: 300 schedules that begin from stored states of 0.8 and 0.9
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 30000000 --count 300 --processes $$(nproc)
 
-age: setup #: a newcomer and a restart on 26,000 signed records, with short seats and with signed joins (3 GB of disk)
+age: setup #: a newcomer and a restart on 26,000 signed records, with compact entries and with signed joins (3 GB of disk)
 	$(BIN)/python -m tests.lab.age --out benchmarks/results/home/age.json
 	$(BIN)/python -m tests.lab.age --joins --out benchmarks/results/home/age-joins.json
 
@@ -177,7 +177,7 @@ cluster: setup .cache/titan/.ready #: a consortium of three clusters in network 
 	for part in quality requeue fragments; do $(BIN)/python -m tests.lab.cluster.consortium $$part --out benchmarks/results/cluster/$$part.json || exit; done
 	$(BIN)/python -m tests.lab.cluster.kills --out benchmarks/results/cluster/kills.json
 
-cuda: setup .cache/cuda/.ready #: all rungs and adapters on fake CUDA tensors, their kernels, and predicted speeds (no GPU; 6 GB of disk)
+cuda: setup .cache/cuda/.ready #: all memory modes and adapters on fake CUDA tensors, their kernels, and predicted speeds (no GPU; 6 GB of disk)
 	.cache/cuda/bin/python -m tests.lab.cuda --out benchmarks/results/rungs/cuda.json
 
 nodes: setup #: real nodes with 2 B parameters beside doctor's prediction, and with 56,051 chunks a round (23 GB, 60 GB of disk)
@@ -214,7 +214,7 @@ proxy: setup #: peers whose only way out is squid, to port 443, beside dialable 
 billion: setup #: 1 B parameters are founded, trained in 10 GB beside a server with 2 GB, and exported (40 GB of disk)
 	$(BIN)/python -m tests.lab.billion --out benchmarks/results/rungs/billion.json
 
-rung_sizes: setup #: open models on the lean and streamed rungs by torch's memory tracker (seven minutes)
+rung_sizes: setup #: open models on the lean and streamed modes by torch's memory tracker (seven minutes)
 	$(BIN)/python -m tests.lab.sizes.rungs --out benchmarks/results/rungs/sizes.json
 
 sizes: setup #: predicted GPU memory in float32 beside torch's memory tracker, on fake tensors (a minute)
@@ -264,14 +264,14 @@ founding: setup #: the peak memory of found and export with 1.2 B parameters; 15
 merging: setup #: an adapter's merge: its peak memory at the widths of an 8 B model, and the loss from rounding
 	$(BIN)/python -m tests.lab.merging --out benchmarks/results/adapters/merging.json
 
-rungs: setup #: each rung's fall in held-out loss beside float32's, on small models; twenty CPU minutes
+rungs: setup #: each memory mode's fall in held-out loss beside float32's, on small models; twenty CPU minutes
 	$(BIN)/python -m tests.lab.rungs --out benchmarks/results/rungs/quality.json
 	$(BIN)/python -m tests.lab.rungs --rungs "bf16 residual" --cases open deep deep-open --out benchmarks/results/rungs/residual.json
 
 muon: setup #: guards and limits on real updates of Muon, from scratch and in several languages
 	$(BIN)/python -m tests.lab.languages.muon --out benchmarks/results/faults/guards-muon.json
 
-audits: setup #: four real trainers audit each other: their statistics, and the time and bytes that audits take
+audits: setup #: four real trainers spot-check each other: their statistics, and the time and bytes that the checks take
 	$(BIN)/python -m tests.lab.audits --out benchmarks/results/faults/audits.json
 	$(BIN)/python -m tests.lab.audit_power --out benchmarks/results/faults/audit-power.json
 

@@ -10,7 +10,6 @@ import argparse
 import gc
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import traceback
@@ -27,8 +26,6 @@ from tests.lab.cuda.speeds import choices_of, predicted, settled
 from tests.lab.cuda.steps import Case, count
 
 ROOT = Path(__file__).resolve().parents[3]
-BASELINE = "86007d76"
-"""It compiles the model as one graph, with an unfused loss."""
 OF_PEAK_BARS = {"default": 0.68, "SmolLM2-135M": 0.50}
 SLOWER_BAR = 0.05
 
@@ -74,15 +71,6 @@ def speeds(run: str, card: cards.Card) -> Iterator[dict[str, Any]]:
             yield row
 
 
-def baseline(folder: Path) -> list[dict[str, Any]]:
-    """Runs this lab on the trainer of another commit."""
-    packed = subprocess.check_output(["git", "archive", BASELINE, "peers", "swarm", "bootstrap"], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=packed, cwd=folder, check=True)
-    for name in ("tests", "benchmarks"):
-        (folder / name).symlink_to(ROOT / name)
-    return json.loads(subprocess.check_output([sys.executable, "-m", "tests.lab.cuda", "--quick"], cwd=folder))
-
-
 def measure(folder: Path) -> dict[str, Any]:
     result: dict[str, Any] = {"command": "make lab NAME=cuda", "machine": fingerprint(), "basis": "predicted"}
     result["steps"] = [checked(each) for each in cases()]
@@ -99,7 +87,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, help="a file for the result")
     parser.add_argument("--quick", action="store_true", help="only predicts the float32 mode on an RTX 4090")
-    parser.add_argument("--baseline", action="store_true", help=f"the same with the trainer of {BASELINE}")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         os.environ["TORCHINDUCTOR_CACHE_DIR"] = os.environ["TRITON_CACHE_DIR"] = f"{scratch}/cache"
@@ -108,8 +95,6 @@ def main() -> None:
         gc.set_threshold(100_000)
         if options.quick:
             text = json.dumps([next(speeds(run, cards.RTX_4090)) for run in cards.RUNS], indent=2)
-        elif options.baseline:
-            text = json.dumps({"commit": BASELINE, "speeds": baseline(Path(scratch))}, indent=2)
         else:
             text = to_json(measure(Path(scratch)))
     print(text, flush=True)

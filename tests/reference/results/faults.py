@@ -152,7 +152,7 @@ def agreements() -> Rows:
     yield Source(name)
 
 
-@table("Audits", "Measured")
+@table("Spot checks", "Measured")
 def audit_power() -> Rows:
     """An audit tests whether an update really came from the sequences that its sender claims. The table gives the t
     statistic of one audit of an honest update and of a copied one, each with a standard error of about 1. The statistic

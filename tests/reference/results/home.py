@@ -72,7 +72,7 @@ def rough_home() -> Rows:
     - Updates are real, from a transformer of 131,072 parameters, so the guards' statistics are noisier than at full
       size.
     - Audits test updates of at most 256 short sequences. Real updates have more, so [verdicts may come
-      later](faults.md#audits).
+      later](faults.md#spot-checks).
     - Packet loss limits each connection to CUBIC's rate. TCP slow start and the link test of `join` are left out.
     - Nodes have two cores, each of which processes 55 MB a second.
     - Text downloads use bandwidth. Both servers hold all the text, and arriving PCs know both addresses.

@@ -63,7 +63,7 @@ def servers() -> Rows:
             yield f"{needs.parameters / 1e9:.1f} B", *sizes, f"{written_gb} GB{files}"
 
 
-@table("Memory of the rungs", "Predicted")
+@table("Memory in each mode", "Predicted")
 def tracked_rungs() -> Rows:
     """PyTorch's memory tracker counts the trainer's real step on fake tensors, and the table compares that count with
     the formula that `doctor` uses. The step processes two sequences of 2,048 tokens one at a time with activation

@@ -56,10 +56,11 @@ def cuda_speeds() -> Rows:
     yield f"The default run on that card, by sequences in a micro-batch: {'; '.join(sizes)}."
     link = f"[The baseline]({RESULTS_LINK}/rungs/cuda-baseline.json)"
     yield f"{link} is commit `{baseline['commit']}`, which compiles one graph with an unfused loss."
+    yield "It was predicted with release 0.10's lab (`python -m tests.lab.cuda --baseline`) and an older PyTorch."
     yield Source(name)
 
 
-@table("Speed of the rungs", "Predicted")
+@table("Speed of the memory modes", "Predicted")
 def rung_speeds() -> Rows:
     """This simpler estimate compares the modes on larger models, wherever they fit the card. Activation checkpointing
     and streaming both add a second forward pass. Streaming also copies 8 bytes per parameter in each pass, which
@@ -106,7 +107,7 @@ def _quality(name: str) -> Rows:
     yield Source(name)
 
 
-@table("Quality of the rungs", "Measured")
+@table("Quality of the memory modes", "Measured")
 def rung_quality() -> Rows:
     """The modes that save memory should achieve at least 95 % of float32's fall in held-out loss on the same batches. A
     single trainer on a CPU trains a new Llama of 0.5 million parameters or continues pythia-14m, with one seed and
