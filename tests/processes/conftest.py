@@ -81,10 +81,10 @@ class Fleet:
 
     def start(self, name: str, *more: object, join: str | None = None, terminal_fd: int | None = None) -> Peer:
         """Starts (or restarts, with its old state folder) a peer."""
-        words = [*self.credentials.of(name).words(), "--join", join or self.bootstrap.start(), "--listen", LOOPBACK]
+        argv = [*self.credentials.of(name).words(), "--join", join or self.bootstrap.start(), "--listen", LOOPBACK]
         if name in self.stand_ins:
-            words += STAND_IN
-        self.peers[name] = Peer(self.folder / name, *words, *more, terminal_fd=terminal_fd)
+            argv += STAND_IN
+        self.peers[name] = Peer(self.folder / name, *argv, *more, terminal_fd=terminal_fd)
         return self.peers[name]
 
     def muster(self) -> "Fleet":
@@ -95,11 +95,11 @@ class Fleet:
         fresh = [n for n in self.credentials.members if n not in self.peers or not self.peers[n].is_running]
         for name in fresh:
             self.start(name)
-        front = max((self[name].round for name in self.credentials.members if name not in fresh), default=0)
+        latest_round = max((self[name].round for name in self.credentials.members if name not in fresh), default=0)
         three = {self.credentials.peers[name].peer_id for name in self.credentials.members}
         for name in self.credentials.members:
             self[name].wait_for(
-                events.RoundCommitted, lambda event: event.round > front and three <= set(event.contributors)
+                events.RoundCommitted, lambda event: event.round > latest_round and three <= set(event.contributors)
             )
         return self
 

@@ -61,9 +61,9 @@ class Reader(ExitStack):
 
     def answer(self, beginning: str, answers: Mapping[str, str], *more: object) -> None:
         """Runs a line in a terminal, and answers the questions that contain these words."""
-        words = shlex.split(self._reach(beginning, *more))
+        argv = shlex.split(self._reach(beginning, *more))
         with closing(Terminal()) as terminal, ExitStack() as stack:
-            process = Running(command=words, terminal_fd=terminal.fd)
+            process = Running(command=argv, terminal_fd=terminal.fd)
             stack.callback(lambda: print(terminal.text))
             stack.callback(process.kill)
             for question, answer in answers.items():
@@ -81,8 +81,8 @@ class Reader(ExitStack):
 
     def bootstrap(self) -> Peer:
         """Starts the server, and copies the invite from its screen."""
-        words = shlex.split(self._reach("tapestry bootstrap"))
-        server = self._peer(bootstrap_folder(files.read(Path(words[words.index("--charter") + 1])).charter), words)
+        argv = shlex.split(self._reach("tapestry bootstrap"))
+        server = self._peer(bootstrap_folder(files.read(Path(argv[argv.index("--charter") + 1])).charter), argv)
         invite = re.compile(r'^(?:tapestry join |swarm\.join\(")(\w+)\W', re.MULTILINE)
         wait_for("the invite", lambda: bool(invite.search(server.stdout)) or not server.is_running)
         assert server.is_running, server.stderr
@@ -96,8 +96,8 @@ class Reader(ExitStack):
 
     def start_peer(self, beginning: str, *more: object) -> Peer:
         """Starts a `tapestry` command whose line or `more` names its `--state`."""
-        words = shlex.split(self._reach(beginning, *more))
-        return self._peer(Path(words[words.index("--state") + 1]).absolute(), words)
+        argv = shlex.split(self._reach(beginning, *more))
+        return self._peer(Path(argv[argv.index("--state") + 1]).absolute(), argv)
 
     def _start(self, words: list[str]) -> Running:
         process = Running(command=words)
@@ -138,12 +138,12 @@ class Reader(ExitStack):
 
 def _run(line: str) -> str:
     """A `tapestry` command runs in this process, which has imported torch already."""
-    program, *words = shlex.split(line)
+    program, *argv = shlex.split(line)
     if program == "cd":
-        os.chdir(*words)
+        os.chdir(*argv)
         return ""
     if program == "tapestry":
-        result = in_process(*words)
+        result = in_process(*argv)
     else:
         shell = "bash", "-e", "-c", line
         result = subprocess.run(shell, env=ENVIRONMENT, capture_output=True, text=True, timeout=LIMIT_S, check=False)

@@ -27,18 +27,18 @@ def test_member_admits_a_waiting_peer(shared_fleet: Fleet, tmp_path: Path) -> No
     try:
         wait_for("the line for a member", lambda: "waiting until a member" in newcomer.stdout)
         (line,) = re.findall(r"tapestry (admit .*)", newcomer.stdout)
-        words = line.replace("COUNTRY", "Germany").split()
-        for_nobody = [Identity.generate().peer_id if word.startswith("12D3") else word for word in words]
+        argv = line.replace("COUNTRY", "Germany").split()
+        for_nobody = [Identity.generate().peer_id if word.startswith("12D3") else word for word in argv]
         for typed, cause in (
             ([str(key) if word == "KEY" else word for word in for_nobody], "waits for this run"),
-            ([str(other) if word == "KEY" else word for word in words], "is not the key of a member"),
+            ([str(other) if word == "KEY" else word for word in argv], "is not the key of a member"),
         ):
             refused = tapestry(*typed)
             assert refused.returncode == 1
             assert cause in refused.stderr
             assert refused.stderr.count("\n") == 1
         assert newcomer.happened(events.NodeStarted) == []
-        admitted = tapestry(*(key if word == "KEY" else word for word in words))
+        admitted = tapestry(*(key if word == "KEY" else word for word in argv))
         assert admitted.returncode == 0, admitted.stderr
         assert "DE (Germany)" in admitted.stdout, admitted.stderr
         counted = newcomer.wait_for(events.RoundCommitted, lambda event: newcomer.id in event.contributors)

@@ -32,11 +32,11 @@ def test_observer_sees_verified_rounds_without_being_a_peer(fleet: Fleet, tmp_pa
 
         def has_everything() -> bool:
             seen = shown.view()
-            told = [row for row in seen.peers if row.isolation and row.loss is not None and row.sent_bytes]
+            reported = [row for row in seen.peers if row.isolation and row.loss is not None and row.sent_bytes]
             verified = [
                 row for row in seen.rounds if row.verified and row.votes is not None and row.seconds is not None
             ]
-            return len(told) == 3 and bool(verified) and bool(seen.links.names) and seen.totals.across_bytes > 0
+            return len(reported) == 3 and bool(verified) and bool(seen.links.names) and seen.totals.across_bytes > 0
 
         wait_for("figures of all three and a verified round", has_everything)
         seen = shown.view()
@@ -89,9 +89,9 @@ def test_killed_peer_rejoins_through_known_peers_when_the_bootstrap_node_is_dead
     ready = peer.wait_for(events.StateReady)
     assert peer.id == identity
     assert ready.round >= last, "it has all that it had committed"
-    told = " | ".join(event.text for event in peer.happened(events.Note))
-    assert f"cannot reach {dead}: entering through" in told
-    assert f"snapshot of round {int(snapshots[-1].name)} is damaged" in told
+    reported = " | ".join(event.text for event in peer.happened(events.Note))
+    assert f"cannot reach {dead}: entering through" in reported
+    assert f"snapshot of round {int(snapshots[-1].name)} is damaged" in reported
     assert not sockets.exists(), "what the killed daemon left behind"
     peer.wait_for(events.RoundCommitted, lambda event: identity in event.contributors)
 

@@ -181,8 +181,8 @@ def test_port_in_use_is_reported(
         taken.listen()
         listen = f"/ip4/127.0.0.1/tcp/{taken.getsockname()[1]}"
         assert f"cannot listen on {listen}" in refused(FAILED, *peer(peer_words, listen=listen))
-        words = ("bootstrap", "--charter", credentials.charter_path, "--state", tmp_path / "b", "--listen", listen)
-        assert f"cannot listen on {listen}" in refused(FAILED, *words)
+        argv = ("bootstrap", "--charter", credentials.charter_path, "--state", tmp_path / "b", "--listen", listen)
+        assert f"cannot listen on {listen}" in refused(FAILED, *argv)
 
 
 # --- state folders ----------------------------------------------------------------------------------------------------
@@ -294,17 +294,17 @@ def test_model_config_that_transformers_rejects_is_refused(
 ) -> None:
     (tmp_path / "model.json").write_text(json.dumps(config))
     ada = credentials.members["ada"].peer_id
-    words = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
-    words += ["--founder", credentials.founder.peer_id, "--genesis", credentials.peers["ada"].peer_id]
-    assert cause in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *words, run=in_process)
+    argv = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
+    argv += ["--founder", credentials.founder.peer_id, "--genesis", credentials.peers["ada"].peer_id]
+    assert cause in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *argv, run=in_process)
     assert sorted(os.listdir(tmp_path)) == ["model.json"]
 
 
 def test_impossible_weight_cap_is_refused(credentials: Credentials, tmp_path: Path) -> None:
     (tmp_path / "model.json").write_text(json.dumps(MODEL))
     ada = credentials.members["ada"].peer_id
-    words = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
-    words += [
+    argv = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
+    argv += [
         "--founder",
         credentials.founder.peer_id,
         "--genesis",
@@ -312,7 +312,7 @@ def test_impossible_weight_cap_is_refused(credentials: Credentials, tmp_path: Pa
         "--cap-percent",
         50,
     ]
-    assert "100 %" in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *words)
+    assert "100 %" in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *argv)
     assert sorted(os.listdir(tmp_path)) == ["model.json"]
 
 

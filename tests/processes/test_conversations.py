@@ -33,15 +33,15 @@ def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: 
         of_found = ("--corpus", tmp_path / "corpus")
         of_peer = ()
     small = ("--sequence-length", 64, "--batch-size", 4, "--round-seconds", 1, "--inner-lr", 3e-3)
-    said = tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small, *of_found, "--json")
-    assert any("1 of 301" in each for each in json.loads(said)["warnings"]) == (whose == "provided")
+    output = tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small, *of_found, "--json")
+    assert any("1 of 301" in each for each in json.loads(output)["warnings"]) == (whose == "provided")
     with ExitStack() as stack:
         credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
         node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--json")
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-        words = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
-        peer = Peer(tmp_path / "state", *words, "--max-rounds", 3, *of_peer)
+        argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
+        peer = Peer(tmp_path / "state", *argv, "--max-rounds", 3, *of_peer)
         stack.callback(peer.kill)
         assert peer.end() == 0, peer.stderr
         assert peer.round == 3, peer.stderr

@@ -19,12 +19,12 @@ def test_doctor_queries_a_bootstrap_node_and_reports_an_unreachable_address(tmp_
         done = tapestry("doctor", "--join", join, "--join", NOBODY, "--listen", LOOPBACK, "--json")
         assert done.returncode == 1
         document = json.loads(done.stdout)
-        said = {(one["check"], one["verdict"]): one["found"] for one in document["findings"]}
+        findings = {(one["check"], one["verdict"]): one["found"] for one in document["findings"]}
         assert not document["ready"]
-        assert said.keys() >= {("ports", "good"), ("p2pd", "good"), ("clock", "good"), ("reachability", "good")}
-        assert {("way in", "good"), ("way in", "wrong")} <= said.keys()
-        assert '"script", open admission' in said["charter", "good"]
-        assert said["way in", "wrong"] == f"{NOBODY} does not answer"
+        assert findings.keys() >= {("ports", "good"), ("p2pd", "good"), ("clock", "good"), ("reachability", "good")}
+        assert {("way in", "good"), ("way in", "wrong")} <= findings.keys()
+        assert '"script", open admission' in findings["charter", "good"]
+        assert findings["way in", "wrong"] == f"{NOBODY} does not answer"
     finally:
         bootstrap.process.kill()
         bootstrap.end()

@@ -27,8 +27,8 @@ def test_faulty_volunteer_is_reported_and_barred(tmp_path: Path, monkeypatch: py
         server = run.bootstrap()
         ada = run.train("ada")
         fault.set(1000)
-        words = (run.invite, "--data", tmp_path / "data", *STAND_IN, "--listen", LOOPBACK)
-        faulty = Peer(tmp_path / "faulty", *words, by="join", environment=fault.environment)
+        argv = (run.invite, "--data", tmp_path / "data", *STAND_IN, "--listen", LOOPBACK)
+        faulty = Peer(tmp_path / "faulty", *argv, by="join", environment=fault.environment)
         stack.callback(faulty.kill)
         peer = faulty.wait_for(events.NodeStarted).peer
         barred = ada.wait_for(events.OwnerBarred)

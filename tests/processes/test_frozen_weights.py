@@ -38,8 +38,8 @@ def start(tmp_path: Path) -> Iterator[Start]:
         node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--json", *of_node)
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-        words = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
-        peer = Peer(tmp_path / "state", *words, "--data", text, "--max-rounds", 2, *of_peer)
+        argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
+        peer = Peer(tmp_path / "state", *argv, "--data", text, "--max-rounds", 2, *of_peer)
         stack.callback(peer.kill)
         return peer
 
@@ -76,14 +76,14 @@ def test_adopted_weights_are_linked_and_never_used_as_initial_weights(start: Sta
 @LAB
 def test_wrong_adopted_weights_stop_the_peer_and_the_bootstrap_node(start: Start, tmp_path: Path) -> None:
     flip(changed := min(shutil.copytree(tmp_path / "model", tmp_path / "other").glob("*.safetensors")))
-    said = f"{changed} has other content than the charter's"
+    expected = f"{changed} has other content than the charter's"
     peer = start((), ("--adopt", changed.parent))
     assert peer.end() == 1
-    assert said in " ".join(peer.stderr.split())
+    assert expected in " ".join(peer.stderr.split())
     credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "c", "--anyway")
     node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--adopt", changed.parent)
     assert node.end() == 1
-    assert said in " ".join(node.stderr.split())
+    assert expected in " ".join(node.stderr.split())
 
 
 @LAB

@@ -54,12 +54,15 @@ def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_pat
         assert newcomer.end() == 1
         assert "no longer admits this peer (revoked)" in newcomer.stderr
         assert newcomer.stderr.count("\n") <= 2
-        front = max(fleet[name].round for name in credentials.members) + 2
+        latest_round = max(fleet[name].round for name in credentials.members) + 2
         for name in credentials.members:
-            fleet[name].wait_for_round(front)
+            fleet[name].wait_for_round(latest_round)
         rounds = {name: fleet[name].happened(events.RoundCommitted) for name in credentials.members}
         assert all(dee not in found[-1].peers for found in rounds.values())
-        assert len({event.state_digest for found in rounds.values() for event in found if event.round == front}) == 1
+        assert (
+            len({event.state_digest for found in rounds.values() for event in found if event.round == latest_round})
+            == 1
+        )
     finally:
         fleet.end()
         bootstrap.kill()
@@ -80,8 +83,8 @@ def test_doctor_and_dashboard_respect_an_extended_expiry(tmp_path: Path) -> None
     try:
         join = bootstrap.start()
         done = tapestry("doctor", "--join", join, "--listen", LOOPBACK, "--json")
-        said = {one["check"]: one["verdict"] for one in json.loads(done.stdout)["findings"]}
-        assert said["charter"] == "good"
+        findings = {one["check"]: one["verdict"] for one in json.loads(done.stdout)["findings"]}
+        assert findings["charter"] == "good"
         shown = Dashboard(join)
         try:
             wait_for("the amended charter", lambda: (run := shown.view().run) is not None and "africa" in run.regions)

@@ -40,8 +40,8 @@ def test_a_closed_terminal_stops_a_peer_cleanly(tmp_path: Path) -> None:
     with ExitStack() as stack:
         run = Founded(tmp_path, stack)
         run.bootstrap("--plain")
-        words = (run.invite, "--yes", "--data", tmp_path / "data", *STAND_IN)
-        close_terminal_after(events.FirstCounted, tmp_path / "ada", "join", *words)
+        argv = (run.invite, "--yes", "--data", tmp_path / "data", *STAND_IN)
+        close_terminal_after(events.FirstCounted, tmp_path / "ada", "join", *argv)
 
 
 def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(tmp_path: Path) -> None:
@@ -57,6 +57,6 @@ def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(tmp
         assert done("invite", "--charter", charter, "--address", *halves)["invite"] == run.invite
 
         hour = datetime.now().hour
-        resting = run.join("ada", "--no-trainer", "--hours", f"{(hour + 3) % 24} \u2013 {(hour + 5) % 24}")
-        wait_for("the rest", lambda: "resting until" in resting.stdout)
-        assert resting.end(signal.SIGINT) == 0, resting.stderr
+        paused = run.join("ada", "--no-trainer", "--hours", f"{(hour + 3) % 24} \u2013 {(hour + 5) % 24}")
+        wait_for("the rest", lambda: "resting until" in paused.stdout)
+        assert paused.end(signal.SIGINT) == 0, paused.stderr

@@ -35,8 +35,8 @@ def invite(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         *("found", folder / "run", "--name", "hosts", "--config", folder / "model.json", "--open"),
         *("--corpus", folder / "packed", "--batch-size", 2, "--sequence-length", 32),
     )
-    _, command, *words = shlex.split(made["next"])
-    server = Peer(folder / "server", *words, "--json", "--listen", LOOPBACK, by=command)
+    _, command, *argv = shlex.split(made["next"])
+    server = Peer(folder / "server", *argv, "--json", "--listen", LOOPBACK, by=command)
     try:
         yield entrance_of(server)["invite"]
     finally:
@@ -73,8 +73,8 @@ def commits_rounds(invite: str, home: Path, command: Sequence[str], level: str, 
 @pytest.mark.parametrize(("host", "cards"), TABLE)
 def test_open_text_commits_rounds(invite: str, tmp_path: Path, host: Host, cards: int) -> None:
     command = (*on(host.name, tmp_path, CARDS=cards), *WITHOUT_TORCH)
-    words = ("--data", write_data(tmp_path / "text", host.name), "--trainer", SCRIPT, "--devices", cards)
-    peer = commits_rounds(invite, tmp_path, command, host.one if cards == 1 else host.two, *words)
+    argv = ("--data", write_data(tmp_path / "text", host.name), "--trainer", SCRIPT, "--devices", cards)
+    peer = commits_rounds(invite, tmp_path, command, host.one if cards == 1 else host.two, *argv)
     assert f"with {'2 x ' * (cards == 2)}Stand-in GPU" in peer.stdout
 
 
@@ -87,19 +87,19 @@ def test_the_built_in_trainer_commits_rounds_of_the_runs_text(
     machine = Machine(tmp_path, [Card()] * cards, starts_like_cuda=True)
     command = (*on(host.name, tmp_path, **machine.environment), *COMMAND)
     peer = commits_rounds(invite, tmp_path, command, host.one if cards == 1 else host.two)
-    (told, *_) = peer.happened(events.TrainerSetUp)
-    assert told.device == KIND
-    assert told.name.startswith("2 x ") == (cards == 2)
+    (set_up, *_) = peer.happened(events.TrainerSetUp)
+    assert set_up.device == KIND
+    assert set_up.name.startswith("2 x ") == (cards == 2)
 
 
 def test_non_open_text_runs_without_a_sandbox_only_on_explicit_request(invite: str, tmp_path: Path) -> None:
     policy = write_data(tmp_path / "text", "own") / "policy.toml"
     policy.write_text(policy.read_text().replace('"open"', '"sovereign"'))
     command = (*on("docker", tmp_path, CARDS=2), *WITHOUT_TORCH)
-    words = ("--data", policy.parent, "--trainer", SCRIPT, "--devices", 2)
-    refused = Peer(tmp_path / "state", invite, *words, "--listen", LOOPBACK, command=command, by="join")
+    argv = ("--data", policy.parent, "--trainer", SCRIPT, "--devices", 2)
+    refused = Peer(tmp_path / "state", invite, *argv, "--listen", LOOPBACK, command=command, by="join")
     assert refused.end() == 1
     assert not (tmp_path / "state/trainer").exists()
     assert "--devices 1" in refused.stderr
     assert "--sandbox none lets the trainer use the network" in refused.stderr
-    commits_rounds(invite, tmp_path, command, levels.NONE, *words, "--sandbox", "None")
+    commits_rounds(invite, tmp_path, command, levels.NONE, *argv, "--sandbox", "None")

@@ -109,10 +109,10 @@ def test_members_train_a_vision_net_of_their_own(start: Start, rule: str) -> Non
     for name, invitation in entrance_of(start(*NODE))["invitations"].items():
         (folder := Path(f"{name}-images")).mkdir()
         (folder / "scan.png").write_bytes(b"\x89PNG")
-        words = (invitation, "--data", folder, f"--trainer={sys.executable} {VISION}", "--yes", "--max-rounds=15")
-        refusal = in_process("join", *words, "--state", name).stderr
+        argv = (invitation, "--data", folder, f"--trainer={sys.executable} {VISION}", "--yes", "--max-rounds=15")
+        refusal = in_process("join", *argv, "--state", name).stderr
         (folder / "policy.toml").write_text(refusal[refusal.index("version =") : refusal.index("tapestry: ")])
-        peers.append(start(name, "join", *words))
+        peers.append(start(name, "join", *argv))
     for peer in peers:
         assert peer.end() == 0, peer.stderr
         assert 3 in {len(each.trained) for each in peer.happened(events.RoundCommitted)}

@@ -40,11 +40,11 @@ def _found(place: Path, *more: object, admission: Sequence[object] = ("--open",)
         runpy.run_path(EXAMPLE, run_name="__main__")
     for name in ("founder", "peer0", "peer1"):
         Identity.generate().save(place / f"{name}.key")
-    words = ["--adopt", model, *admission, "--name", "regression", "--region", "eu=DE", "--min-contributors", 1]
-    words += ["--founder", Identity.load(place / "founder.key").peer_id, "--inner-steps", 3, *more]
+    argv = ["--adopt", model, *admission, "--name", "regression", "--region", "eu=DE", "--min-contributors", 1]
+    argv += ["--founder", Identity.load(place / "founder.key").peer_id, "--inner-steps", 3, *more]
     for number in range(genesis):
-        words += ["--genesis", Identity.load(place / f"peer{number}.key").peer_id]
-    done("charter", "new", charter, *words)
+        argv += ["--genesis", Identity.load(place / f"peer{number}.key").peer_id]
+    done("charter", "new", charter, *argv)
     done("charter", "sign", charter, "--identity", place / "founder.key")
     return charter
 
@@ -215,11 +215,11 @@ def test_members_run_requires_a_data_label_and_then_admission(tmp_path: Path, ca
         pool.shutdown(wait=False)
         wait_for("the line for a member", lambda: "tapestry admit" in caplog.text)
         (line,) = re.findall(r"tapestry (admit .*)", caplog.text)
-        words = [{"KEY": tmp_path / "ada.key", "COUNTRY": "DE"}.get(word, word) for word in line.split()]
+        argv = [{"KEY": tmp_path / "ada.key", "COUNTRY": "DE"}.get(word, word) for word in line.split()]
 
         def is_admitted() -> bool:
             """The line is printed a moment before the peer asks for its passport."""
-            result = in_process(*words)
+            result = in_process(*argv)
             assert result.returncode == 0 or "waits for this run" in result.stderr, result.stderr
             return result.returncode == 0
 

@@ -32,8 +32,8 @@ def train(tmp_path: Path) -> Iterator[Train]:
         node = Running("bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json")
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-        words = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
-        peer = Peer(tmp_path / "state", *words, "--data", text, "--max-rounds", 2, *of_peer)
+        argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
+        peer = Peer(tmp_path / "state", *argv, "--data", text, "--max-rounds", 2, *of_peer)
         stack.callback(peer.kill)
         assert peer.end() == 0, peer.stderr
         return peer
@@ -84,8 +84,8 @@ def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(tm
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         away = (packed / "tokenizer").rename(tmp_path / "away")
-        words = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
-        peer = Peer(tmp_path / "state", *words, "--data", text, "--max-rounds", 1)
+        argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
+        peer = Peer(tmp_path / "state", *argv, "--data", text, "--max-rounds", 1)
         stack.callback(peer.kill)
         peer.wait_for(events.Note, lambda note: note.is_warning and "nobody gives the model's tokenizer" in note.text)
         away.rename(packed / "tokenizer")

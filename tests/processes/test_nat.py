@@ -37,8 +37,8 @@ def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Pat
             assert ("result" in sent) == (host == PUBLIC), "only who can be dialled makes results for others"
         assert len(digests) == 1
         assert_watched(fleet)
-        guests = [peers[host] for host in GUESTS]
-        wait_for("relayed bytes", lambda: all(_relayed(peer.ledger()) > 0 for peer in guests))
+        natted_peers = [peers[host] for host in GUESTS]
+        wait_for("relayed bytes", lambda: all(_relayed(peer.ledger()) > 0 for peer in natted_peers))
         assert _relayed(peers[PUBLIC].ledger()) == 0
 
 

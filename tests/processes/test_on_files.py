@@ -34,17 +34,19 @@ class Mixed:
         self.peers["bo"].wait_for(events.VotersChanged, lambda event: len(event.voters) == len(self.peers))
 
     def start(self, name: str) -> None:
-        words = () if name == "bo" else IN_FILES
-        self.peers[name] = self._run.bootstrap(*words) if name == "server" else self._run.train(name, *words)
+        argv = () if name == "bo" else IN_FILES
+        self.peers[name] = self._run.bootstrap(*argv) if name == "server" else self._run.train(name, *argv)
         self._all.append(self.peers[name])
 
     def goes_on(self, name: str, starts: int) -> None:
         """Wait until a peer's node has started `starts` times and is in a roster, then compare all states so far."""
         peer = self.peers[name]
         wait_for(f"the state of {name}", lambda: len(peer.happened(events.StateReady)) >= starts)
-        front = max(each.round for each in self.peers.values())
-        seated = peer.wait_for(events.RoundCommitted, lambda event: event.round > front and peer.id in event.peers)
-        self.peers["bo"].wait_for_round(seated.round)
+        latest_round = max(each.round for each in self.peers.values())
+        committed = peer.wait_for(
+            events.RoundCommitted, lambda event: event.round > latest_round and peer.id in event.peers
+        )
+        self.peers["bo"].wait_for_round(committed.round)
         digests = digests_of(*self._all)
         ready = peer.happened(events.StateReady)[-1]
         assert all(len(found) == 1 for found in digests.values()), digests

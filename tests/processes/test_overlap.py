@@ -9,11 +9,11 @@ from tests.processes.test_wan import refusal_expected_where_impossible
 @LAB
 def test_trainers_compute_until_their_rounds_cross_the_links() -> None:
     played = ScaledRun(parameters=600_000, step_s=0.05, inner_steps=10, link_bps=10_000_000, round_trip_s=0.004)
-    said: list[str] = []
+    messages: list[str] = []
     with refusal_expected_where_impossible():
-        found = measure("tiny", played, phases=2, say=said.append, count=2)
+        found = measure("tiny", played, phases=2, say=messages.append, count=2)
         assert 0 < found.compute_share < 1
         assert found.steps_per_round > 0
         assert 0 < found.counted_share <= 1
         assert found.round_s > 2 * played.parameters / played.link_bps / 2, "half an update of 2 bits has to leave"
-        assert len([line for line in said if " of 20 steps: " in line]) == 2
+        assert len([line for line in messages if " of 20 steps: " in line]) == 2

@@ -92,9 +92,9 @@ class Place:
             Identity.generate().save(folder / f"{name}.key")
         founder, peer = (Identity.load(folder / f"{name}.key").peer_id for name in ("founder", "peer"))
         self.charter = folder / "run.toml"
-        words = ["--adopt", folder / "model.safetensors", "--open", "--name", "script", "--region", "eu=DE"]
-        words += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 3, "--genesis", peer]
-        done("charter", "new", self.charter, *words)
+        argv = ["--adopt", folder / "model.safetensors", "--open", "--name", "script", "--region", "eu=DE"]
+        argv += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 3, "--genesis", peer]
+        done("charter", "new", self.charter, *argv)
         done("charter", "sign", self.charter, "--identity", folder / "founder.key")
         (folder / "data").mkdir()
         (folder / "data" / "a.txt").write_text("something to learn from")

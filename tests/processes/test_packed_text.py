@@ -56,9 +56,9 @@ def test_two_peers_train_on_packed_text_and_resume(tmp_path: Path) -> None:
         for name in ("ada", "bo"):
             drawn = json.loads((tmp_path / f"{name}-state" / "trainer" / "drawn.json").read_text())
             assert drawn["sequences"] >= 4 * 2 * 2  # the second start resumed where the first had ended
-        told = peers[1].happened(events.HeldOutLoss)
-        assert {each.round for each in told} >= {2, 3}
-        assert all(0 < each.loss < 20 for each in told)
+        losses = peers[1].happened(events.HeldOutLoss)
+        assert {each.round for each in losses} >= {2, 3}
+        assert all(0 < each.loss < 20 for each in losses)
         tokenizer = AutoTokenizer.from_pretrained(tmp_path / "ada-state" / "shared-base")
         own = read_manifest(tmp_path / "bo-state.packed" / "text")
         assert len(tokenizer) == own.vocabulary

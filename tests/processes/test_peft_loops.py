@@ -41,8 +41,8 @@ class Run:
         self.address: str = json.loads(node.stdout)["join"]
 
     def peer(self, name: str, *more: object) -> Peer:
-        words = ("--join", self.address, "--listen", LOOPBACK, "--jurisdiction", "DE", "--data", self.text)
-        peer = Peer(self._place / name, *words, *more)
+        argv = ("--join", self.address, "--listen", LOOPBACK, "--jurisdiction", "DE", "--data", self.text)
+        peer = Peer(self._place / name, *argv, *more)
         self._stack.callback(peer.kill)
         return peer
 

@@ -47,8 +47,8 @@ def entrance(stack: ExitStack, charter: Path) -> tuple[object, ...]:
 
 def write_private(folder: Path, country: str) -> Path:
     """Conversations of different lengths, and one without an answer."""
-    said = sentences(random.Random(country), ROWS)
-    chats = [[("user", each[:9]), ("assistant", each[9:])] for each in said] + [[("user", "no answer")]]
+    texts = sentences(random.Random(country), ROWS)
+    chats = [[("user", each[:9]), ("assistant", each[9:])] for each in texts] + [[("user", "no answer")]]
     rows = ({"messages": [{"role": role, "content": text} for role, text in chat]} for chat in chats)
     folder.mkdir()
     (folder / "chat.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -70,8 +70,8 @@ def tells_only_nominal_figures(peer: Peer) -> bool:
 def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_path: Path) -> None:
     model = with_chat_template(make_checkpoint(tmp_path / "model"))
     path = tmp_path / "charter.toml"
-    words: list[object] = ["--name", "x", "--adopt", model, "--lora", 4, "--inner-steps", STEPS, "--no-island"]
-    words += ["--batch-size", BATCH, "--sequence-length", LENGTH, "--aggregation", "secure_sum"]
+    argv: list[object] = ["--name", "x", "--adopt", model, "--lora", 4, "--inner-steps", STEPS, "--no-island"]
+    argv += ["--batch-size", BATCH, "--sequence-length", LENGTH, "--aggregation", "secure_sum"]
     ids: dict[str, str] = {}
     for country in COUNTRIES:
         member = Identity.generate()
@@ -79,8 +79,8 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
         member.save(tmp_path / f"{country}.member")
         own.save(tmp_path / f"{country}.key")
         ids[country], name = own.peer_id, country.lower()
-        words += [f"--region={name}={country}", f"--member={name}={member.peer_id}", f"--genesis={name}={own.peer_id}"]
-    done("charter", "new", path, *words, "--mask-across-regions")
+        argv += [f"--region={name}={country}", f"--member={name}={member.peer_id}", f"--genesis={name}={own.peer_id}"]
+    done("charter", "new", path, *argv, "--mask-across-regions")
     for country in COUNTRIES:
         done("charter", "sign", path, "--identity", tmp_path / f"{country}.member")
     joining = entrance(stack, path)

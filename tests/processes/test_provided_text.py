@@ -39,11 +39,11 @@ def test_peers_without_data_train_on_the_runs_text(charter: Path, tmp_path: Path
     peers: list[Peer] = []
     try:
         wait_for("the bootstrap node", lambda: "\n" in node.stdout)
-        told = json.loads(node.stdout)
+        printed = json.loads(node.stdout)
 
-        words = (
+        argv = (
             "--join",
-            told["join"],
+            printed["join"],
             "--identity",
             tmp_path / "ada.key",
             "--jurisdiction",
@@ -51,15 +51,15 @@ def test_peers_without_data_train_on_the_runs_text(charter: Path, tmp_path: Path
             "--listen",
             LOOPBACK,
         )
-        peers.append(first := Peer(tmp_path / "ada", *words, "--max-rounds", 2))
+        peers.append(first := Peer(tmp_path / "ada", *argv, "--max-rounds", 2))
         assert first.end() == 0, first.stderr
         assert first.round == 2, first.stderr
         assert first.happened(events.PolicyInForce)[0].label == "open"
 
         # The second start reuses the shards of the first. An invite is all that a volunteer needs.
-        peers.append(ada := Peer(tmp_path / "ada", *words))
+        peers.append(ada := Peer(tmp_path / "ada", *argv))
         ada.wait_for(events.StateReady)
-        peers.append(volunteer := Peer(tmp_path / "volunteer", told["invite"], "--listen", LOOPBACK, by="join"))
+        peers.append(volunteer := Peer(tmp_path / "volunteer", printed["invite"], "--listen", LOOPBACK, by="join"))
         ada.wait_for(events.FirstCounted)
         ada.wait_for_round(volunteer.wait_for(events.FirstCounted).round)
         assert volunteer.end(signal.SIGINT) == 0

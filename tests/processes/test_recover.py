@@ -22,8 +22,8 @@ def test_founder_recovers_the_run_after_losing_the_server(tmp_path: Path) -> Non
         assert refused.returncode == 1
         assert "still has its quorum" in refused.stderr
         server.kill()
-        stood = ada.round
-        said = done(*recover, tmp_path / "run-founder.key")
-        assert (said["voters"], said["lost_voters"], said["term"]) == ([ada.id], [server.id], 1)
-        assert said["round"] >= stood
-        ada.wait_for_round(said["round"] + 2)
+        last_committed = ada.round
+        result = done(*recover, tmp_path / "run-founder.key")
+        assert (result["voters"], result["lost_voters"], result["term"]) == ([ada.id], [server.id], 1)
+        assert result["round"] >= last_committed
+        ada.wait_for_round(result["round"] + 2)

@@ -36,11 +36,11 @@ def test_founder_rolls_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None:
 
         optimizer_state = ada.state / "trainer" / STATE_FILE
         optimizer_state.touch()
-        said = done(*rollback, key, "--before", PAST + 1)
-        assert (said["round"], said["voters"]) == (PAST, [server.id])
-        assert said["committed"] > PAST
-        assert said["lost_rounds"] >= 20 - PAST
-        assert said["lost_tokens"] > 0
+        result = done(*rollback, key, "--before", PAST + 1)
+        assert (result["round"], result["voters"]) == (PAST, [server.id])
+        assert result["committed"] > PAST
+        assert result["lost_rounds"] >= 20 - PAST
+        assert result["lost_tokens"] > 0
         bo = run.train("bo")
         founder = Identity.load(key).peer_id[-8:]
         for peer in (ada, bo):

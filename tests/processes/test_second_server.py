@@ -29,8 +29,8 @@ def test_second_server_serves_state_text_and_a_rollback_after_the_first_dies(tmp
     with ExitStack() as stack:
 
         def start(name: str, line: str, *more: object) -> Peer:
-            _, command, *words = shlex.split(line)
-            peer = Peer(tmp_path / name, *words, *more, "--listen", LOOPBACK, by=command)
+            _, command, *argv = shlex.split(line)
+            peer = Peer(tmp_path / name, *argv, *more, "--listen", LOOPBACK, by=command)
             stack.callback(peer.kill)
             return peer
 
@@ -42,8 +42,12 @@ def test_second_server_serves_state_text_and_a_rollback_after_the_first_dies(tmp
         first.wait_for(events.CheckpointSaved, lambda event: event.round > 0)
         first.wait_for_round(first.round + 1)
         done(*(key if word == "KEY" else word for word in printed(second, r"tapestry (admit .*)\n").split()))
-        for news in ("has all of corpus", "copied the checkpoint of round [1-9]", "copied the checkpoint of round 0"):
-            printed(second, news)
+        for message in (
+            "has all of corpus",
+            "copied the checkpoint of round [1-9]",
+            "copied the checkpoint of round 0",
+        ):
+            printed(second, message)
         second.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3)
         assert second.happened(events.NodeStarted)[0].member == "founder"
 

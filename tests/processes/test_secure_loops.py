@@ -43,12 +43,12 @@ uses = ["shared-base"]
 def write_credentials() -> None:
     save_model(torch.nn.Linear(8, 8), "untrained.safetensors")
     Path("policy.toml").write_text(POLICY)
-    words = ["--adopt", "untrained.safetensors", "--aggregation", "secure_sum", "--inner-steps", 3, "--region=eu=DE"]
+    argv = ["--adopt", "untrained.safetensors", "--aggregation", "secure_sum", "--inner-steps", 3, "--region=eu=DE"]
     peer_ids = {name: done("keys", "new", f"{name}-peer.key")["peer_id"] for name in STEPS}
     for name, peer_id in peer_ids.items():
         member_id = done("keys", "new", f"{name}.key")["peer_id"]
-        words += [f"--member={name}={member_id}", f"--genesis={name}={peer_id}"]
-    done("charter", "new", "charter.toml", "--name", "points", *words)
+        argv += [f"--member={name}={member_id}", f"--genesis={name}={peer_id}"]
+    done("charter", "new", "charter.toml", "--name", "points", *argv)
     for name in STEPS:
         done("charter", "sign", "charter.toml", "--identity", f"{name}.key")
     for name, peer_id in peer_ids.items():

@@ -53,22 +53,22 @@ class Consortium:
     def agree(self, command: str, *words: object) -> dict[str, Any]:
         """One member proposes, and the others type the printed line. Returns the last signer's document."""
         first, *others = COUNTRIES
-        said = done("run", command, self.invite, "--identity", f"{first}.key", *words)
+        result = done("run", command, self.invite, "--identity", f"{first}.key", *words)
         for signed, name in enumerate(others, start=1):
-            assert said["missing_signatures"] == len(COUNTRIES) - signed
-            said = done(*(f"{name}.key" if word == "KEY" else word for word in shlex.split(said["next"])[1:]))
-        assert said["in_force"]
-        return said
+            assert result["missing_signatures"] == len(COUNTRIES) - signed
+            result = done(*(f"{name}.key" if word == "KEY" else word for word in shlex.split(result["next"])[1:]))
+        assert result["in_force"]
+        return result
 
     def _write_credentials(self) -> None:
         Path("model.json").write_text(json.dumps(MODEL))
-        words: list[object] = ["--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
-        words += ["--inner-steps", STEPS, "--batch-size", 2, "--sequence-length", 32]
+        argv: list[object] = ["--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
+        argv += ["--inner-steps", STEPS, "--batch-size", 2, "--sequence-length", 32]
         ids = {name: done("keys", "new", f"{name}-peer.key")["peer_id"] for name in (AUXILIARY, *COUNTRIES)}
         for name, country in COUNTRIES.items():
             member = done("keys", "new", f"{name}.key")["peer_id"]
-            words += [f"--region={name}={country}", f"--member={name}={member}", f"--genesis={name}={ids[name]}"]
-        done("charter", "new", "charter.toml", "--name", "reference", *words)
+            argv += [f"--region={name}={country}", f"--member={name}={member}", f"--genesis={name}={ids[name]}"]
+        done("charter", "new", "charter.toml", "--name", "reference", *argv)
         for name in COUNTRIES:
             done("charter", "sign", "charter.toml", "--identity", f"{name}.key")
         for name, peer_id in ids.items():

@@ -42,9 +42,9 @@ def test_several_ranks_act_as_one_peer_that_can_restart_after_one_is_killed(shar
         peer.wait_for(events.RoundCommitted, lambda event: event.round > 1 and everybody <= set(event.contributors))
     assert all(len(each) == 1 for each in digests_of(*three).values())
     for name, has in (("ada", "a part"), ("bo", "all")):
-        (told, *_) = fleet[name].happened(events.TrainerSetUp)
-        assert f"each of 2 ranks with {has} of the model" in told.reason
-        assert told.name.startswith("2 x ")
+        (set_up, *_) = fleet[name].happened(events.TrainerSetUp)
+        assert f"each of 2 ranks with {has} of the model" in set_up.reason
+        assert set_up.name.startswith("2 x ")
 
     os.kill(rank_of(fleet["ada"], 1), signal.SIGKILL)
     assert fleet["ada"].end() == 1

@@ -28,8 +28,8 @@ def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(tmp_path: 
         for name, precision in (("ada", "bf16"), ("bo", "fp16")):
             card = Card(precisions=(precision,))
             machine = machines[precision] = Machine(tmp_path / precision, [card], starts_like_cuda=True)
-            words = (invite, *credentials.of(name).words(), "--listen", LOOPBACK)
-            peers[precision] = Peer(tmp_path / name, *words, by="join", environment=machine.environment)
+            argv = (invite, *credentials.of(name).words(), "--listen", LOOPBACK)
+            peers[precision] = Peer(tmp_path / name, *argv, by="join", environment=machine.environment)
             stack.callback(peers[precision].kill)
         both = {credentials.peers[name].peer_id for name in ("ada", "bo")}
         for precision, peer in peers.items():
@@ -67,8 +67,8 @@ def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(t
     with ExitStack() as stack:
         bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
         stack.callback(bootstrap.kill)
-        words = (*credentials.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK)
-        first = Peer(tmp_path / "ada", *words, environment=machine.environment)
+        argv = (*credentials.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK)
+        first = Peer(tmp_path / "ada", *argv, environment=machine.environment)
         stack.callback(first.kill)
         first.wait_for(events.RoundCommitted, lambda event: first.id in event.contributors)
         machine.break_driver()
@@ -79,7 +79,7 @@ def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(t
 
         machine.fill(0)
         last_round = first.round
-        second = Peer(tmp_path / "ada", *words, environment=machine.environment)
+        second = Peer(tmp_path / "ada", *argv, environment=machine.environment)
         stack.callback(second.kill)
         second.wait_for(
             events.RoundCommitted, lambda event: event.round > last_round and second.id in event.contributors
@@ -94,7 +94,7 @@ def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(t
         stack.callback(bootstrap.kill)
 
         def start(name: str, memory_mode: str) -> Peer:
-            words = (
+            argv = (
                 *credentials.of(name).words(),
                 "--join",
                 bootstrap.start(),
@@ -103,7 +103,7 @@ def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(t
                 "--memory-mode",
                 memory_mode,
             )
-            peer = Peer(tmp_path / name, *words, environment=machine.environment if memory_mode == "streamed" else None)
+            peer = Peer(tmp_path / name, *argv, environment=machine.environment if memory_mode == "streamed" else None)
             stack.callback(peer.kill)
             return peer
 
@@ -146,7 +146,7 @@ def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, tmp_path: Pa
         stack.callback(fleet.end)
         fleet.start("bo")
         machine.fill(old.memory_bytes, card=1)
-        words = (
+        argv = (
             *credentials.of("ada").words(),
             "--join",
             fleet.bootstrap.start(),
@@ -155,7 +155,7 @@ def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, tmp_path: Pa
             "--split",
             split,
         )
-        peer = fleet.peers["ada"] = Peer(tmp_path / "ada", *words, "--anyway", environment=machine.environment)
+        peer = fleet.peers["ada"] = Peer(tmp_path / "ada", *argv, "--anyway", environment=machine.environment)
         for why in ("all of the accelerator's memory", "does not fit into the memory of New / Old"):
             machine.fill(old.memory_bytes, card=1)
             peer.wait_for(events.Note, lambda note, why=why: "the trainer waits" in note.text and why in note.text)

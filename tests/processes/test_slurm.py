@@ -79,8 +79,8 @@ def cluster(tmp_path: Path, stack: ExitStack) -> Cluster:
 def test_jobs_share_a_home_and_outlast_their_time_limit(cluster: Cluster, stack: ExitStack, tmp_path: Path) -> None:
     run = Founded(tmp_path, stack)
     server = run.bootstrap()
-    words = (run.invite, "--data", write_data(tmp_path / "text", "ada"), *STAND_IN, "--listen", LOOPBACK)
-    first = cluster.start(11, *words)
+    argv = (run.invite, "--data", write_data(tmp_path / "text", "ada"), *STAND_IN, "--listen", LOOPBACK)
+    first = cluster.start(11, *argv)
     other = cluster.start(12, run.invite, "--no-trainer", "--listen", LOOPBACK)
     first.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3)
     first.wait_for(events.FirstCounted)
@@ -93,7 +93,7 @@ def test_jobs_share_a_home_and_outlast_their_time_limit(cluster: Cluster, stack:
     assert cluster.asked == ["requeue 11"]
     left_id = first.id
     left_round = first.round
-    again = cluster.start(11, *words, "--max-rounds", server.round + 6)
+    again = cluster.start(11, *argv, "--max-rounds", server.round + 6)
     assert again.end() == 0, again.stderr
     assert again.id == left_id
     assert again.happened(events.StateReady)[0].round >= left_round

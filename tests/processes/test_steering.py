@@ -33,8 +33,8 @@ def test_founder_sets_values_bans_a_peer_and_finishes_the_run(tmp_path: Path) ->
         assert wrong.returncode == 1
         assert "is no member" in wrong.stderr
 
-        said = done("run", "set", *key, "--inner-lr", 0.0005, "--days", 30)
-        assert said["changes"]["training.inner_lr"]["new"] == 0.0005
+        result = done("run", "set", *key, "--inner-lr", 0.0005, "--days", 30)
+        assert result["changes"]["training.inner_lr"]["new"] == 0.0005
         ada.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
 
         unknown = in_process("run", "ban", *key, "0000")
@@ -83,9 +83,9 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
         volunteer = start("volunteer", "join", invite)
         volunteer.wait_for(events.FirstCounted)
 
-        said = done("run", "set", *key, "--corpus", f"{tmp_path / 'bo'}=50%")
-        old, new = said["changes"]["data.corpora"]["new"]
-        assert (said["hosts"], old["share"], new["share"]) == (1, 0.5, 0.5)
+        result = done("run", "set", *key, "--corpus", f"{tmp_path / 'bo'}=50%")
+        old, new = result["changes"]["data.corpora"]["new"]
+        assert (result["hosts"], old["share"], new["share"]) == (1, 0.5, 0.5)
         volunteer.wait_for(events.ShardReady, lambda event: event.corpus == new["name"])
         wait_for("steps on it", lambda: any(volunteer.state.glob(f"*/corpus-{new['digest'][:16]}/shards-trained.json")))
         assert {each.source for each in read_sessions(volunteer.state)[-1].data} == {old["name"], new["name"]}
@@ -106,9 +106,9 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
         assert (volunteer.end(), server.end(signal.SIGTERM)) == (0, 0), volunteer.stderr
         assert [(each.round, each.is_final) for each in server.happened(events.FinalLoss)] == [(last - 1, True)]
         server = start("server", *shlex.split(made["next"])[1:], "--json")
-        late_comer = start("late", "join", entrance_of(server)["invite"])
-        assert late_comer.end() == 0, late_comer.stderr
-        assert f"the final model, of round {last}," in late_comer.stdout, late_comer.stderr
+        latecomer = start("late", "join", entrance_of(server)["invite"])
+        assert latecomer.end() == 0, latecomer.stderr
+        assert f"the final model, of round {last}," in latecomer.stdout, latecomer.stderr
         assert "is not here" not in server.stderr
 
 

@@ -19,8 +19,8 @@ def test_a_voter_leaves_before_a_suspend_and_returns_after_it(
         stack.callback(fleet.end)
         mock = stack.enter_context(MockBus(short_folder))
         mock.owners[KDE] = ":1.2"
-        words = (*credentials.of("cy").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, *STAND_IN)
-        peer = fleet.peers["cy"] = Peer(tmp_path / "cy", *words, environment=mock.environment)
+        argv = (*credentials.of("cy").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, *STAND_IN)
+        peer = fleet.peers["cy"] = Peer(tmp_path / "cy", *argv, environment=mock.environment)
         fleet.muster()
         assert len(mock.inhibitors) == len(mock.locks) == 1
         processes = descendants(peer.pid)

@@ -64,8 +64,8 @@ def test_peer_reports_the_time_spent_before_its_first_counted_update(fleet: Flee
     assert counted.seconds == pytest.approx(sum(parts_s)), counted
     assert counted.imports_s > 0.0
     assert counted.trainer_imports_s > 0.0
-    said = rf"first contribution counted.*round {counted.round}, {counted.seconds:.1f} s after the start"
-    wait_for("the line in the terminal", lambda: re.search(said, fleet["cy"].stdout) is not None)
+    expected = rf"first contribution counted.*round {counted.round}, {counted.seconds:.1f} s after the start"
+    wait_for("the line in the terminal", lambda: re.search(expected, fleet["cy"].stdout) is not None)
 
 
 def test_peers_notarise_each_others_ledgers(fleet: Fleet) -> None:
@@ -96,24 +96,24 @@ def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(fleet: Fl
     dead = fleet.bootstrap.start()
     fleet.bootstrap.kill()
     fleet.others_go_on()
-    front = fleet["ada"].round
+    latest_round = fleet["ada"].round
     port = free_port()
-    words = ("--json", "--metrics", port, "--join", fleet["ada"].address)  # any one of several addresses suffices
-    dee = fleet.start("dee", *words, *STAND_IN, join=dead)
+    argv = ("--json", "--metrics", port, "--join", fleet["ada"].address)  # any one of several addresses suffices
+    dee = fleet.start("dee", *argv, *STAND_IN, join=dead)
     ready = dee.wait_for(events.StateReady)
     assert isinstance(ready, events.StateReady)
-    assert (ready.source, ready.round >= front, ready.bytes_received > 0) == ("download", True, True)
+    assert (ready.source, ready.round >= latest_round, ready.bytes_received > 0) == ("download", True, True)
     dee.wait_for(events.RoundCommitted, lambda event: dee.id in event.contributors)
     shown = ("tapestry_border_bytes_total", "tapestry_tokens_per_second")
     wait_for("its figures", lambda: all(scraped(port).get(name, 0.0) > 0 for name in shown))
     figures = scraped(port)
-    assert figures["tapestry_round"] >= front
+    assert figures["tapestry_round"] >= latest_round
     assert figures["tapestry_round_seconds"] > 0
     assert figures["tapestry_frames_refused_total"] == 0
     assert dee.end(signal.SIGTERM) == 0, dee.stderr
     document = json.loads(dee.stdout)
     last = document["rounds_committed"]
-    assert last >= front
+    assert last >= latest_round
     fleet["ada"].wait_for_round(last)
     assert digests_of(fleet["ada"], fleet["bo"])[last] == {document["base_digest"]}
 

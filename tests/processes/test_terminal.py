@@ -36,7 +36,9 @@ def test_watch_draws_in_a_terminal_and_q_quits(tmp_path: Path) -> None:
     stream = pyte.ByteStream(screen)
     try:
         signal.alarm(int(LIMIT_S))  # a read that never returns fails the test
-        while not all(words in "\n".join(screen.display) for words in ("round 4", "3 peers", "asia", f"{4:064x}"[:12])):
+        while not all(
+            expected in "\n".join(screen.display) for expected in ("round 4", "3 peers", "asia", f"{4:064x}"[:12])
+        ):
             stream.feed(os.read(controller, 65_536))
         text = " ".join(" ".join(screen.display).split())  # the folder's length decides where the title wraps
         assert "ada" in text

@@ -21,8 +21,8 @@ def test_a_newcomer_is_refused_right_after_the_charter(credentials: Credentials,
     large.folder, large.charter = tmp_path, charter
     large.charter_path = credentials.sign(charter, tmp_path / "large.toml")
     bootstrap = Bootstrap(large, tmp_path / "bootstrap")
-    words = [*large.of("ada").words(), "--listen", LOOPBACK]
-    peer = Peer(tmp_path / "ada", "--join", bootstrap.start(), *words)
+    argv = [*large.of("ada").words(), "--listen", LOOPBACK]
+    peer = Peer(tmp_path / "ada", "--join", bootstrap.start(), *argv)
     try:
         assert peer.end() == 1
     finally:

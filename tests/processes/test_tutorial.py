@@ -30,14 +30,14 @@ def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
         peers = tutorial.train(terminals.start).values()
         (seen,) = {person.finds(r"fingerprint ([0-9a-f-]{49})") for person in terminals.people.values()}
         assert {fingerprint(peer.happened(events.NodeStarted)[0].run_id) for peer in peers} == {seen}
-        said = tutorial.use()
-        assert digests_of(*peers)[said["export"]["round"]] == {said["export"]["state_digest"]}
+        results = tutorial.use()
+        assert digests_of(*peers)[results["export"]["round"]] == {results["export"]["state_digest"]}
         commits = [event for peer in peers for event in peer.happened(events.RoundCommitted)]
         assert {(len(event.trained), event.crossed) for event in commits} == {(3, "masked")}
-        assert {peer.round for peer in peers} == {said["export"]["round"]}
+        assert {peer.round for peer in peers} == {results["export"]["round"]}
         assert not any(peer.happened(events.RunEnded) for peer in peers), "`--max-rounds` is no broken finish"
         add_a_fourth_member(tutorial, terminals, LIMIT_S if "--adopt" in changed else REAL_ROUND_S)
-        return said
+        return results
 
     monkeypatch.chdir(tmp_path)
     with ExitStack() as stack:
@@ -46,14 +46,14 @@ def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
 
 @pytest.mark.timeout(900)
 def test_tutorial_commands_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
-    said = follow({"--adopt": make_model("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
+    results = follow({"--adopt": make_model("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
     before = done("eval", tmp_path / "tiny", "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
-    assert said["eval"]["loss"] < before["loss"] - 0.05
-    assert said["eval"]["tokens"] == before["tokens"]
+    assert results["eval"]["loss"] < before["loss"] - 0.05
+    assert results["eval"]["tokens"] == before["tokens"]
     assert is_german("Es wird angezeigt, was getan wird.")
     assert not is_german("It explains what is being done.")
-    assert said["sample"]["chat"]
-    assert said["sample"]["tokens"]
+    assert results["sample"]["chat"]
+    assert results["sample"]["tokens"]
     shown = re.findall(r"```toml\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
     assert shown == [Path("text/berlin/policy.toml").read_text()]
 
@@ -72,7 +72,7 @@ def is_german(text: str) -> bool:
 @LAB
 @pytest.mark.timeout(7200)
 def test_tutorial_commands_give_a_model_that_answers_in_german(follow: Follow) -> None:
-    said = follow({})
-    assert said["eval"]["change_percent"] <= -10
-    assert is_german(said["sample"]["text"]), said["sample"]["text"]
+    results = follow({})
+    assert results["eval"]["change_percent"] <= -10
+    assert is_german(results["sample"]["text"]), results["sample"]["text"]
     assert "Paris" in done("sample", "model", "What is the capital of France?", "--greedy")["text"]

@@ -82,9 +82,9 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
     peers = dict[str, Peer]()
 
     def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
-        words = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
-        words += STAND_IN if command is COMMAND else ("--trainer", old_stand_in)
-        peers[name] = Peer(tmp_path / name, *words, command=command)
+        argv = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
+        argv += STAND_IN if command is COMMAND else ("--trainer", old_stand_in)
+        peers[name] = Peer(tmp_path / name, *argv, command=command)
         stack.callback(peers[name].kill)
         return peers[name]
 
@@ -107,16 +107,16 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
         old = wait_for_updates([peers["ada"], peers["bo"]], [ids["ada"], ids["bo"]])
         wait_for("the old peers' record at the upgraded one", lambda: peers["cy"].round >= old)
         assert ids["cy"] not in peers["ada"].happened(events.RoundCommitted)[-1].peers
-        words = [bootstrap.start(), *observer_credentials(credentials, tmp_path / "observer").words()]
-        observe(words, COMMAND, f"2 on {serialization.FIRST_RELEASE}, 2 on {serialization.CURRENT_RELEASE}", telling=3)
-        observe(words, first_release, "", telling=2)  # release 0.1 cannot read the upgraded peer's announcement
+        argv = [bootstrap.start(), *observer_credentials(credentials, tmp_path / "observer").words()]
+        observe(argv, COMMAND, f"2 on {serialization.FIRST_RELEASE}, 2 on {serialization.CURRENT_RELEASE}", telling=3)
+        observe(argv, first_release, "", telling=2)  # release 0.1 cannot read the upgraded peer's announcement
 
         # The witness now makes a quorum with either side, and only one of them may get its vote in a round.
         kill_all_of(peers["ada"])
         names_the_old_peers(start("ada"), "bo")
-        front = max(peer.round for peer in peers.values())
+        latest_round = max(peer.round for peer in peers.values())
         # Upgraded peers take the records of either side. The old one cannot read theirs, so it may stay behind.
-        wait_for("two more rounds", lambda: min(peers["ada"].round, peers["cy"].round) >= front + 2)
+        wait_for("two more rounds", lambda: min(peers["ada"].round, peers["cy"].round) >= latest_round + 2)
 
         kill_all_of(peers["bo"])
         start("bo")
@@ -136,8 +136,8 @@ def test_returning_peer_of_release_0_8_is_reported_and_forks_nothing(
     peers = dict[str, Peer]()
 
     def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
-        words = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
-        peers[name] = Peer(tmp_path / name, *words, *(STAND_IN if command is COMMAND else ()), command=command)
+        argv = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
+        peers[name] = Peer(tmp_path / name, *argv, *(STAND_IN if command is COMMAND else ()), command=command)
         stack.callback(peers[name].kill)
         return peers[name]
 
@@ -178,12 +178,12 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
     address = f"/ip4/127.0.0.1/tcp/{free_port()}"
 
     def start(name: str, command: Sequence[str] = COMMAND) -> None:
-        by, *words = (entrance_of(peers[SERVER])["invite"] if word == INVITE else word for word in run.commands[name])
-        words += ("--listen", address if name == SERVER else LOOPBACK)
+        by, *argv = (entrance_of(peers[SERVER])["invite"] if word == INVITE else word for word in run.commands[name])
+        argv += ("--listen", address if name == SERVER else LOOPBACK)
         if name != SERVER:  # a stand-in does not take the run's corpus, so it needs text of its own
-            words += STAND_IN if command is COMMAND else ("--trainer", old_stand_in)
-            words += () if "--data" in words else ("--data", "text")
-        peers[name] = Peer(run.folder / name, *words, by=by, command=command)
+            argv += STAND_IN if command is COMMAND else ("--trainer", old_stand_in)
+            argv += () if "--data" in argv else ("--data", "text")
+        peers[name] = Peer(run.folder / name, *argv, by=by, command=command)
         stack.callback(peers[name].kill)
         peers[name].wait_for(events.StateReady)
 
@@ -195,11 +195,11 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
         for name in ("ada", SERVER, "bo"):  # so the server leads a mixed round with either release
             assert peers[name].end(signal.SIGINT) == 0, peers[name].stderr
             start(name)
-            front = wait_for_updates(peers.values(), trainers)
-            wait_for_leader(peers[SERVER], front)
+            latest_round = wait_for_updates(peers.values(), trainers)
+            wait_for_leader(peers[SERVER], latest_round)
             if name == SERVER and finishes:
-                words = entrance_of(peers[SERVER])["invite"], "--identity", "run-founder.key", "--rounds", 2
-                last = done("run", "finish", *words)["last_round"]
+                argv = entrance_of(peers[SERVER])["invite"], "--identity", "run-founder.key", "--rounds", 2
+                last = done("run", "finish", *argv)["last_round"]
                 ends = [peer.wait_for(events.RunEnded) for peer in peers.values()]
                 assert {(each.round, each.is_final) for each in ends} == {(last, True)}
                 return
@@ -217,11 +217,11 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
 
 def wait_for_updates(peers: Collection[Peer], trainers: Iterable[str]) -> int:
     """Waits until every peer has committed a new round with the updates of these trainers. Returns the last one."""
-    front = max(peer.round for peer in peers)
+    latest_round = max(peer.round for peer in peers)
     wanted = set(trainers)
     return max(
         peer.wait_for(
-            events.RoundCommitted, lambda event: event.round > front and wanted <= set(event.contributors)
+            events.RoundCommitted, lambda event: event.round > latest_round and wanted <= set(event.contributors)
         ).round
         for peer in peers
     )

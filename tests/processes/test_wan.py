@@ -110,15 +110,15 @@ def test_the_engine_averages_between_hosts() -> None:
         about="2 hosts",
         topology=Topology(hosts=(Host(rate_bps=50 * _MBIT), Host(rate_bps=50 * _MBIT)), round_trip_s=0.02),
     )
-    said: list[str] = []
+    messages: list[str] = []
     with refusal_expected_where_impossible():
-        found = measure.measure(scenario, mb=1, rounds=1, codec="int8", rest_s=0.0, say=said.append)
+        found = measure.measure(scenario, mb=1, rounds=1, codec="int8", rest_s=0.0, say=messages.append)
         assert found.rounds == 1
         # Half of the codes and half of the result leave each host, and TCP's repetitions when the machine is busy.
         assert found.encoded_bytes < found.host_bytes < 3 * found.encoded_bytes
         assert found.seconds > found.ideal_s
         assert 0.001 < found.rms_error < 0.03
-        assert len([line for line in said if line.startswith("pair: round")]) == 1
+        assert len([line for line in messages if line.startswith("pair: round")]) == 1
 
 
 def test_a_killed_parent_leaves_nothing_behind() -> None:

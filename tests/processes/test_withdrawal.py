@@ -35,10 +35,10 @@ def found_run(folder: Path) -> Path:
         Identity.generate().save(folder / f"{name}.key")
     founder, peer = (Identity.load(folder / f"{name}.key").peer_id for name in ("founder", "peer"))
     charter = folder / "run.toml"
-    words = ["--config", folder / "model.json", "--open", "--name", "letters", "--region", "eu=DE"]
-    words += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 2, "--genesis", peer]
-    words += ["--batch-size", 1, "--sequence-length", 32]
-    done("charter", "new", charter, *words)
+    argv = ["--config", folder / "model.json", "--open", "--name", "letters", "--region", "eu=DE"]
+    argv += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 2, "--genesis", peer]
+    argv += ["--batch-size", 1, "--sequence-length", 32]
+    done("charter", "new", charter, *argv)
     done("charter", "sign", charter, "--identity", folder / "founder.key")
     return charter
 
@@ -58,10 +58,10 @@ def test_run_resumes_from_the_last_clean_base_without_the_withdrawn_data(tmp_pat
     bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK)
     try:
         wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
-        words = ("--join", bootstrap.stdout.splitlines()[0], "--identity", tmp_path / "peer.key", "--data", data)
-        words = (*words, "--listen", LOOPBACK, "--jurisdiction", "DE")
+        argv = ("--join", bootstrap.stdout.splitlines()[0], "--identity", tmp_path / "peer.key", "--data", data)
+        argv = (*argv, "--listen", LOOPBACK, "--jurisdiction", "DE")
         label(data, "manuals", "letters")
-        assert Peer(state, *words, "--max-rounds", 3, *STAND_IN).end() == 0
+        assert Peer(state, *argv, "--max-rounds", 3, *STAND_IN).end() == 0
         found = report(state)
         assert (found["rounds"], found["last_clean"]["round"], found["faults"]) == ([1, 2, 3], 0, [])
         assert str(state / "snapshots" / f"{3:09d}") in found["copies"]
@@ -73,7 +73,7 @@ def test_run_resumes_from_the_last_clean_base_without_the_withdrawn_data(tmp_pat
         done(*sign, "--identity", tmp_path / "founder.key")
         label(data, "manuals")
         (data / "letters.txt").unlink()
-        peer = Peer(state, *words, *STAND_IN, "--max-rounds", 4, "--restart", tmp_path / "restart.json")
+        peer = Peer(state, *argv, *STAND_IN, "--max-rounds", 4, "--restart", tmp_path / "restart.json")
         assert peer.end() == 0, peer.stderr
     finally:
         bootstrap.process.kill()

@@ -149,9 +149,9 @@ def test_forged_amendment_is_refused_and_not_forwarded() -> None:
         await context(sim, 2).peer.push([sim.peers[0].id], wire.PushDocuments(tuple(documents.values())))
         await sim.until_round(sim.committed(0) + 3)
         for number in (0, 1):
-            said = sim.peers[number].of(events.DocumentRefused)
-            assert [event.code for event in said] == ["refused"] * len(said)
-            assert len(said) >= 4
+            reported = sim.peers[number].of(events.DocumentRefused)
+            assert [event.code for event in reported] == ["refused"] * len(reported)
+            assert len(reported) >= 4
         pushed = [(source, target) for _, source, target, kind in tap.seen if kind == "PushDocuments"]
         assert pushed == [(sim.peers[2].id, sim.peers[0].id)]
         for number in range(3):
@@ -165,14 +165,14 @@ def test_forged_amendment_is_refused_and_not_forwarded() -> None:
 def test_leader_that_signs_conflicting_rosters_gets_no_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader that signs several rosters of one attempt gets no quorum in it. The next leader's attempt decides."""
     tell = FollowerConnection.send
-    told = set[PeerId]()
+    deceived = set[PeerId]()
 
     async def main() -> None:
         sim = Simulation(make_charter(6, regions=REGIONS[:1]), seed=17, rounds=3)
 
         def two_faced(self: FollowerConnection, frame: wire.Frame) -> None:
             is_first = (self.join.round, self.join.ballot.attempt) == (2, 1)
-            if isinstance(frame, wire.RosterClosed) and is_first and len(told) < 3:
+            if isinstance(frame, wire.RosterClosed) and is_first and len(deceived) < 3:
                 leader = next(peer for peer in sim.peers.values() if peer.id == frame.roster.author)
                 honest = wire.unseal(frame.roster, wire.Roster)
                 kept = [join for join in honest.joins if join.author in (self.peer, leader.id)]
@@ -180,18 +180,18 @@ def test_leader_that_signs_conflicting_rosters_gets_no_quorum(monkeypatch: pytes
                 frame = wire.RosterClosed(
                     wire.seal(leader.identity, msgspec.structs.replace(honest, joins=(*kept, *rest[1:])))
                 )
-                told.add(self.peer)
+                deceived.add(self.peer)
             tell(self, frame)
 
         monkeypatch.setattr(FollowerConnection, "send", two_faced)
         for number in range(6):
             await sim.start(number)
         await sim.until_round(3)
-        assert len(told) == 3, "the leader of round 2's first attempt has lied to half of the peers"
+        assert len(deceived) == 3, "the leader of round 2's first attempt has lied to half of the peers"
         ended = [event for peer in sim.peers.values() for event in peer.of(events.RoundCommitted) if event.round == 2]
         assert len(ended) == 6
         assert all(event.attempt > 1 for event in ended)
-        lied_to = [peer.number for peer in sim.peers.values() if peer.id in told]
+        lied_to = [peer.number for peer in sim.peers.values() if peer.id in deceived]
         for number in lied_to:
             assert "a proposal whose value is another one" in causes(sim, [number])
         assert len({sim.decided(number, 2).digest for number in range(6)}) == 1
@@ -229,8 +229,8 @@ def test_wrong_mask_that_passes_the_range_check_is_rejected_by_quality_votes(mon
         assert values[1].state_digest == values[0].state_digest
         assert len(values[1].quality) == 6
         for peer in sim.peers.values():
-            (said,) = peer.of(events.RoundRejected)
-            assert (said.round, said.rejecting) == (2, 6.0)
+            (reported,) = peer.of(events.RoundRejected)
+            assert (reported.round, reported.rejecting) == (2, 6.0)
             assert not peer.of(events.SecureSumEnded), "the range check saw nothing"
         sim.check()
         await sim.finish()

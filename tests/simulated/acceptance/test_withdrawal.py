@@ -109,10 +109,10 @@ def report(state: Path, name: str = LETTERS) -> dict:
 
 def restart_file(found: dict, folder: Path, key: Path) -> bytes:
     """Runs the command that the report names, and has the founder sign its output."""
-    words = shlex.split(found["restart"]["command"])
+    argv = shlex.split(found["restart"]["command"])
     out = folder / "restart.json"
-    assert words[:5] == ["tapestry", "charter", "restart", "new", "restart.json"]
-    tapestry("charter", "restart", "new", out, *words[5:])
+    assert argv[:5] == ["tapestry", "charter", "restart", "new", "restart.json"]
+    tapestry("charter", "restart", "new", out, *argv[5:])
     tapestry("charter", "restart", "sign", out, "--charter", Path(found["restart"]["state"]) / "charter.toml",
              "--identity", key)  # fmt: skip
     return out.read_bytes()
@@ -124,19 +124,19 @@ def test_withdrawal_impact_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     MEMBER_KEYS[0].save(key)
     rules = make_charter(3)
     rules = msgspec.structs.replace(rules, founders=Founders(keys=(MEMBER_KEYS[0].peer_id,), threshold=1))
-    stood: list[int] = []
+    boundaries: list[int] = []
 
     async def first_life(sim: Simulation, member: Member) -> None:
         assert not (await member.start(CLEAN)).withdrawn
         for number in (1, 2):
             await sim.start(number)
         await sim.until_round(2)
-        stood.append(sim.committed(0))
+        boundaries.append(sim.committed(0))
         assert not (await member.start(CLEAN, LETTERS)).withdrawn
-        await sim.until_round(stood[0] + 4)
-        stood.append(sim.committed(0))
+        await sim.until_round(boundaries[0] + 4)
+        boundaries.append(sim.committed(0))
         assert (await member.start(CLEAN)).withdrawn == (LETTERS,)
-        await sim.until_round(stood[1] + 3)
+        await sim.until_round(boundaries[1] + 3)
         member.save(member.state)
 
     async def second_life(sim: Simulation, document: bytes, found: dict) -> None:
@@ -161,7 +161,7 @@ def test_withdrawal_impact_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         try:
             await first_life(sim, member)
             found = report(member.state)
-            truth = [number for number in range(stood[0] + 1, stood[1] + 1) if is_counted(sim, number)]
+            truth = [number for number in range(boundaries[0] + 1, boundaries[1] + 1) if is_counted(sim, number)]
             check_report(found, truth, sim.committed(0), sim.peers[0].id)
             head = sim.committed(0)
             await second_life(sim, restart_file(found, tmp_path, key), found)

@@ -385,7 +385,7 @@ class Schedule:
         """
         sim = self.sim
         ids = {peer_identity(number).peer_id for number in alive}
-        givers = [sim.peers[number] for number in alive - self.undialable - {WITNESS}]
+        sources = [sim.peers[number] for number in alive - self.undialable - {WITNESS}]
         latest = max(sim.peers, key=partial(last_round, sim))
         head = last_round(sim, latest)
         voter_sets = [voter_set_after(sim, latest, head)]
@@ -395,12 +395,13 @@ class Schedule:
                     value = wire.decode(state.accepted.value, Value)
                     roster = read_roster(value.roster, sim.run_info, value.base_digest)
                     voter_sets.append(VoterSet.after(sim.run_info, roster, service=value.service))
-                    is_held = any(value_digest(state.accepted.value) in giver.disk.results for giver in givers)
+                    is_held = any(value_digest(state.accepted.value) in source.disk.results for source in sources)
                     if not (is_held or value.is_empty):
                         return False
         return all(
-            voter_set.has_quorum(ids) and voter_set.peers & {giver.id for giver in givers} for voter_set in voter_sets
-        ) and any(last_round(sim, giver.number) == head for giver in givers)
+            voter_set.has_quorum(ids) and voter_set.peers & {source.id for source in sources}
+            for voter_set in voter_sets
+        ) and any(last_round(sim, source.number) == head for source in sources)
 
 
 class ClockedSchedule(Schedule):

@@ -212,8 +212,8 @@ def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(
             if number not in killed:
                 last = int(counted_N.nonzero()[0].max()) - 2 * PLANNED * way[1]  # others are still to come
                 missing = int((counted_N[:last] == 0).sum())
-                said = [event.tokens for event in sim.peers[number].of(events.UpdateLate) if not event.kept]
-                assert missing * STEP_TOKENS <= sum(said), "steps are lost without a word"
+                dropped_tokens = [event.tokens for event in sim.peers[number].of(events.UpdateLate) if not event.kept]
+                assert missing * STEP_TOKENS <= sum(dropped_tokens), "steps are lost without a word"
         await sim.finish()
         sim.check()
 

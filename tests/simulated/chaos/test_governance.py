@@ -64,10 +64,10 @@ def test_amendment_and_revocation_apply_between_rounds_and_verify_from_the_chart
         assert len({sim.decided(n, at + 4).value.state_digest for n in range(4)}) == 1
 
         # An auditor has the charter and the records, and nothing else.
-        mark = last_position(sim.run_info, sim.peers[2].store.load_record)
-        assert mark.round >= at + 4
-        assert mark.rules == in_force(sim, 2)
-        assert mark.rules.epoch == 1
+        position = last_position(sim.run_info, sim.peers[2].store.load_record)
+        assert position.round >= at + 4
+        assert position.rules == in_force(sim, 2)
+        assert position.rules.epoch == 1
         # The revoked peer keeps what it has, and its chain verifies without the others.
         assert last_position(sim.run_info, sim.peers[4].store.load_record).round >= at
         sim.check()
@@ -109,9 +109,9 @@ def test_a_second_amendment_of_one_epoch_is_refused_and_its_signers_are_named() 
         await drop(sim, 2, amendment(genesis, MEMBER_KEYS[:3], deadlines={"floor_s": 0.9}))
         await sim.until_round(7)
         assert {in_force(sim, number).charter.deadlines.floor_s for number in range(3)} == {0.5}
-        (said,) = sim.peers[2].of(events.MembersEquivocated)
-        assert said.epoch == 1
-        assert set(said.signers) == {key.peer_id for key in MEMBER_KEYS[:3]}
+        (reported,) = sim.peers[2].of(events.MembersEquivocated)
+        assert reported.epoch == 1
+        assert set(reported.signers) == {key.peer_id for key in MEMBER_KEYS[:3]}
         sim.check()
         await sim.finish()
 

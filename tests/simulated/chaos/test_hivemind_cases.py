@@ -99,14 +99,14 @@ def test_allreduce_protocol(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         await sim.until_round(3, within_s=120)
         await sim.finish()
         sim.check()
-        givers = [number for number, mode in enumerate(case.modes) if mode != AUX]
-        total = sum(case.tokens[number] for number in givers)
-        given = np.stack([case.tokens[number] * updates[number].astype(np.float64) for number in givers])
+        contributors = [number for number, mode in enumerate(case.modes) if mode != AUX]
+        total = sum(case.tokens[number] for number in contributors)
+        given = np.stack([case.tokens[number] * updates[number].astype(np.float64) for number in contributors])
         dense = given.sum(axis=0) / total
         decided = sim.decided(0, 3)
         roster = decided.roster
         run = sim.run_info
-        ids = {sim.peers[number].id for number in givers}
+        ids = {sim.peers[number].id for number in contributors}
         for chunk, bitmap in enumerate(decided.value.contributors):
             assert {roster.peers[participant] for participant in roster.contributors(bitmap)} == ids
             store = sim.peers[0].store

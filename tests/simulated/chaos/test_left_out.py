@@ -70,11 +70,11 @@ class Rogue:
         if self._waits:
             await self._honest(floor, roster, guests, held, scorer)
         elif self._asks:
-            for guest in guests:
-                guest.send(wire.AskQuality(held.chunk_digests, candidate))
-        word = await floor.own_answer(held, candidate, scorer)
-        assert isinstance(word.frame, wire.CastQuality)
-        return QualityOutcome(candidate, (word.frame.vote,), False, held.successor)
+            for follower in guests:
+                follower.send(wire.AskQuality(held.chunk_digests, candidate))
+        answer = await floor.own_answer(held, candidate, scorer)
+        assert isinstance(answer.frame, wire.CastQuality)
+        return QualityOutcome(candidate, (answer.frame.vote,), False, held.successor)
 
 
 def hurried(made: Charter) -> Charter:
@@ -229,14 +229,14 @@ def test_private_member_votes_only_if_its_policy_allows_and_reveals_no_figure(la
         await sim.until_round(2)
         await sim.finish()
         sim.check()
-        said = {each.author: wire.unseal(each, wire.QualityVote) for each in sim.decided(0, 2).value.quality}
+        cast_votes = {each.author: wire.unseal(each, wire.QualityVote) for each in sim.decided(0, 2).value.quality}
         if votes:
-            vote = said[sim.peers[2].id]
-            assert len(said) == 3
+            vote = cast_votes[sim.peers[2].id]
+            assert len(cast_votes) == 3
             assert not vote.accepts
             assert (vote.change_percent is None) == (label is Label.PRIVATE)
         else:
-            assert set(said) == {sim.peers[0].id, sim.peers[1].id}
+            assert set(cast_votes) == {sim.peers[0].id, sim.peers[1].id}
             assert any("private_data" in event.text for event in sim.peers[2].of(events.Note))
 
     run_virtual(main())

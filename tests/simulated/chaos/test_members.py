@@ -33,10 +33,12 @@ def test_member_with_most_peers_is_no_quorum_but_two_small_members_are() -> None
                 await asyncio.sleep(0.05)
         minted = (0, 3, 6, 9)
         sim.network.partition([sim.peers[number].id for number in minted], [sim.peers[number].id for number in (1, 2)])
-        stood = max(sim.committed(number) for number in minted)
+        last_committed = max(sim.committed(number) for number in minted)
         await asyncio.sleep(40)
-        assert max(sim.committed(number) for number in minted) <= stood, "four peers of one member are no quorum"
-        assert min(sim.committed(number) for number in (1, 2)) > stood + 2, "and two peers of two members are"
+        assert max(sim.committed(number) for number in minted) <= last_committed, (
+            "four peers of one member are no quorum"
+        )
+        assert min(sim.committed(number) for number in (1, 2)) > last_committed + 2, "and two peers of two members are"
         began = sim.peers[0].of(events.IslandBegan)[-1]
         assert (began.present, began.needed) == (1, 1.5)
         sim.network.heal()

@@ -92,9 +92,9 @@ def test_side_without_a_quorum_commits_nothing_and_reports_the_partition() -> No
         sim = await started(make_charter(5, ceiling_s=6.0), 5)
         split(sim, (0, 1), (2, 3, 4))
         await asyncio.sleep(40)
-        stood = sim.committed(0)
+        last_committed = sim.committed(0)
         went = sim.committed(2)
-        assert went > stood + 3
+        assert went > last_committed + 3
         began = [sim.peers[number].of(events.IslandBegan) for number in (0, 1)]
         for found in began:
             assert (found[-1].present, found[-1].needed) == (2, 2.5)
@@ -157,9 +157,9 @@ def test_undialable_voting_peers_are_reported_missing_once_they_stop_announcing(
             sim.kill(number)
         await asyncio.sleep(60)
         for number in (0, 1):
-            said = sim.peers[number].of(events.IslandBegan)
-            assert said
-            assert set(said[-1].missing) == {IDS[2], IDS[3], IDS[4]}
+            reported = sim.peers[number].of(events.IslandBegan)
+            assert reported
+            assert set(reported[-1].missing) == {IDS[2], IDS[3], IDS[4]}
         await sim.start(3, dialable=False)
         await sim.until_round(sim.committed(0) + 2, 0, 1, 3)
         sim.check()

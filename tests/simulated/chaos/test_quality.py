@@ -50,19 +50,19 @@ def test_rejected_candidate_keeps_the_base_and_uses_up_its_round_number() -> Non
         await sim.until_round(3)
         await sim.finish()
         sim.check()
-        mark = ChainPosition.genesis(sim.run_info)
+        position = ChainPosition.genesis(sim.run_info)
         for number in (1, 2, 3):
-            decided = mark.verify(sim.run_info, sim.decided(0, number).record)
+            decided = position.verify(sim.run_info, sim.decided(0, number).record)
             value = decided.value
             assert value.is_rejected
             assert len(value.quality) == 3
-            assert value.state_digest == value.base_digest == mark.state_digest != value.candidate
-            mark = ChainPosition.after(sim.run_info, decided)
+            assert value.state_digest == value.base_digest == position.state_digest != value.candidate
+            position = ChainPosition.after(sim.run_info, decided)
         for peer in sim.peers.values():
             assert not peer.of(events.RoundCommitted)
-            said = peer.of(events.RoundRejected)
-            assert [event.round for event in said[:3]] == [1, 2, 3]
-            assert (said[0].rejecting, said[0].accepting, said[0].silent) == (2, 1, 0)
+            reported = peer.of(events.RoundRejected)
+            assert [event.round for event in reported[:3]] == [1, 2, 3]
+            assert (reported[0].rejecting, reported[0].accepting, reported[0].silent) == (2, 1, 0)
 
     run_virtual(main())
 
@@ -125,8 +125,8 @@ def test_members_are_counted_and_not_their_peers() -> None:
         await sim.until_round(2)
         await sim.finish()
         sim.check()
-        said = sim.peers[0].of(events.RoundCommitted)
-        assert said
+        reported = sim.peers[0].of(events.RoundCommitted)
+        assert reported
         assert not sim.decided(0, 1).value.is_rejected
 
     run_virtual(main())
@@ -220,13 +220,13 @@ def test_a_value_that_does_not_follow_from_its_votes_is_refused() -> None:
         await sim.until_round(1)
         await sim.finish()
         value = sim.decided(0, 1).value
-        mark = ChainPosition.genesis(sim.run_info)
+        position = ChainPosition.genesis(sim.run_info)
         votes = value.quality
 
         def refused(match: str, **change: object) -> None:
-            bent = wire.encode(msgspec.structs.replace(value, **change))
+            tampered = wire.encode(msgspec.structs.replace(value, **change))
             with pytest.raises(ProtocolError, match=match):
-                mark.read(sim.run_info, bent)
+                position.read(sim.run_info, tampered)
 
         refused("does not follow", is_rejected=False, state_digest=value.candidate)
         refused("another state", state_digest=value.candidate)

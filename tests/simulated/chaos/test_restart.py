@@ -80,21 +80,21 @@ def test_run_that_lost_its_majority_resumes_only_after_a_founders_restart() -> N
     async def main() -> None:
         sim = Simulation(charter())
         await thinned(sim, (2, 3, 4))
-        stood, record = head_of(sim, 0)
+        last_committed, record = head_of(sim, 0)
         await asyncio.sleep(60)
-        assert head_of(sim, 0) == (stood, record), "a minority has committed"
-        give(sim.peers[0], document(sim.charter, stood, record, (0, 1)))
-        await sim.until_round(stood + 3, 0, 1)
+        assert head_of(sim, 0) == (last_committed, record), "a minority has committed"
+        give(sim.peers[0], document(sim.charter, last_committed, record, (0, 1)))
+        await sim.until_round(last_committed + 3, 0, 1)
         assert [event.term for event in sim.peers[1].of(events.Restarted)] == [1], "handed over by the protocol"
         await sim.start(5)
-        await sim.until_round(stood + 6)
+        await sim.until_round(last_committed + 6)
         await sim.start(2)  # the dead come back, and their term is over
-        await sim.until_round(stood + 9)
+        await sim.until_round(last_committed + 9)
         assert sim.peers[2].engine is not None
         await sim.finish()
         sim.check()
-        mark = last_position(sim.run_info, sim.peers[5].store.load_record)
-        assert (mark.round, mark.voter_set.term) == (sim.committed(5), 1), "a newcomer verifies it all"
+        position = last_position(sim.run_info, sim.peers[5].store.load_record)
+        assert (position.round, position.voter_set.term) == (sim.committed(5), 1), "a newcomer verifies it all"
 
     run_virtual(main())
 
@@ -125,9 +125,9 @@ def test_restart_abandons_a_value_that_dead_voters_may_have_decided() -> None:
         while not left:  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(0.01)
         await asyncio.sleep(20)
-        stood, record = head_of(sim, left[0])
-        assert stood == 3
-        give(sim.peers[left[1]], document(sim.charter, stood, record, (left[0], left[1])))
+        last_committed, record = head_of(sim, left[0])
+        assert last_committed == 3
+        give(sim.peers[left[1]], document(sim.charter, last_committed, record, (left[0], left[1])))
         await sim.until_round(6, *left)
         (value,) = {value_on_disk(sim, number, 4) for number in left}
         assert value != voted[left[0]]
@@ -156,16 +156,16 @@ def test_the_higher_term_wins_over_a_majority_that_was_only_away() -> None:
         await sim.until_round(2)
         sim.network.partition([IDS[0], IDS[1]], [IDS[2], IDS[3], IDS[4]])
         await asyncio.sleep(12)
-        stood, record = head_of(sim, 0)
-        give(sim.peers[0], document(sim.charter, stood, record, (0, 1)))
-        await sim.until_round(stood + 3, 0, 1)
-        assert sim.committed(2) > stood, "the larger side has gone on meanwhile"
+        last_committed, record = head_of(sim, 0)
+        give(sim.peers[0], document(sim.charter, last_committed, record, (0, 1)))
+        await sim.until_round(last_committed + 3, 0, 1)
+        assert sim.committed(2) > last_committed, "the larger side has gone on meanwhile"
         sim.network.heal()
         await asyncio.sleep(20)
         await sim.until_round(max(sim.committed(number) for number in range(5)) + 2)
         switched = [sim.peers[number].of(events.ChainSwitched) for number in (2, 3, 4)]
-        assert all(len(found) == 1 and found[0].fork_round == stood for found in switched)
-        digests = {sim.decided(number, stood + 1).digest for number in range(5)}
+        assert all(len(found) == 1 and found[0].fork_round == last_committed for found in switched)
+        digests = {sim.decided(number, last_committed + 1).digest for number in range(5)}
         assert len(digests) == 1
         await sim.finish()
 
@@ -180,14 +180,17 @@ def test_rolled_back_round_is_not_committed_again_in_the_new_term() -> None:
         for number in range(5):
             await sim.start(number)
         await sim.until_round(3)
-        stood, _ = head_of(sim, 0)
-        taken = sim.decided(0, stood).digest
-        give(sim.peers[0], document(sim.charter, stood - 1, sim.decided(0, stood - 1).digest, (0, 1, 2, 3, 4)))
+        last_committed, _ = head_of(sim, 0)
+        taken = sim.decided(0, last_committed).digest
+        give(
+            sim.peers[0],
+            document(sim.charter, last_committed - 1, sim.decided(0, last_committed - 1).digest, (0, 1, 2, 3, 4)),
+        )
         await asyncio.sleep(20)
         await sim.until_round(max(sim.committed(number) for number in range(5)) + 1)
-        found = [sim.decided(number, stood) for number in range(5)]
-        marks = [last_position(sim.run_info, sim.peers[number].store.load_record) for number in range(5)]
-        assert {mark.voter_set.term for mark in marks} == {1}
+        found = [sim.decided(number, last_committed) for number in range(5)]
+        positions = [last_position(sim.run_info, sim.peers[number].store.load_record) for number in range(5)]
+        assert {position.voter_set.term for position in positions} == {1}
         assert len({decided.digest for decided in found}) == 1
         assert taken != found[0].digest
         await sim.finish()
@@ -202,12 +205,12 @@ def test_witness_that_missed_a_rollback_votes_again() -> None:
             await sim.start(number)
         await sim.start_witness(7)
         await sim.until_round(3)
-        stood, _ = head_of(sim, 0)
+        last_committed, _ = head_of(sim, 0)
         sim.kill(7)
-        named = sim.decided(0, stood - 1).digest
-        give(sim.peers[0], document(sim.charter, stood - 1, named, (0, 1), witnesses=(IDS[7],)))
+        named = sim.decided(0, last_committed - 1).digest
+        give(sim.peers[0], document(sim.charter, last_committed - 1, named, (0, 1), witnesses=(IDS[7],)))
         await asyncio.sleep(20)
-        await sim.until_round(stood + 2, 0, 1)
+        await sim.until_round(last_committed + 2, 0, 1)
         await sim.start_witness(7)
         await asyncio.sleep(10)
         sim.kill(1)
@@ -222,16 +225,16 @@ def test_second_restart_of_the_same_record_can_add_a_witness() -> None:
     async def main() -> None:
         sim = Simulation(charter())
         await thinned(sim, (2, 3, 4))
-        stood, record = head_of(sim, 0)
-        first = document(sim.charter, stood, record, (0, 2))  # 2 is dead: no quorum of this either
+        last_committed, record = head_of(sim, 0)
+        first = document(sim.charter, last_committed, record, (0, 2))  # 2 is dead: no quorum of this either
         give(sim.peers[0], first)
         await asyncio.sleep(20)
-        assert sim.committed(0) == stood
-        give(sim.peers[0], document(sim.charter, stood, record, (0, 1), term=2, witnesses=(IDS[7],)))
+        assert sim.committed(0) == last_committed
+        give(sim.peers[0], document(sim.charter, last_committed, record, (0, 1), term=2, witnesses=(IDS[7],)))
         await sim.start_witness(7)
-        await sim.until_round(stood + 1, 0, 1)
+        await sim.until_round(last_committed + 1, 0, 1)
         sim.kill(1)
-        await sim.until_round(stood + 3, 0)  # one peer and the witness are two of three
+        await sim.until_round(last_committed + 3, 0)  # one peer and the witness are two of three
         await sim.finish()
         sim.check()
 
@@ -242,28 +245,28 @@ def test_invalid_restarts_are_refused_with_a_reason() -> None:
     async def main() -> None:
         sim = Simulation(charter())
         await thinned(sim, (2, 3, 4))
-        stood, record = head_of(sim, 0)
+        last_committed, record = head_of(sim, 0)
         rules = sim.charter
         peer = sim.peers[0]
-        good = document(rules, stood, record, (0, 1))
+        good = document(rules, last_committed, record, (0, 1))
         for bad, reason in (
-            (document(rules, stood, record, (0, 1), signers=1), "2 of 3 founders and has 1"),
+            (document(rules, last_committed, record, (0, 1), signers=1), "2 of 3 founders and has 1"),
             (signed_by_a_stranger(good), "not one of the charter's founders"),
             (good.replace(b'"term":1', b'"term":2'), "2 of 3 founders and has 0"),
-            (document(rules, stood, record, (0, 1), term=1)[:-2], "restart: "),
+            (document(rules, last_committed, record, (0, 1), term=1)[:-2], "restart: "),
             (another_runs(good), "another run"),
         ):
             with pytest.raises(ProtocolError, match=reason):
                 give(peer, bad)
-        give(peer, document(rules, stood, bytes(32), (0, 1)))
+        give(peer, document(rules, last_committed, bytes(32), (0, 1)))
         await asyncio.sleep(10)
         assert any("waits for a peer with that chain" in note.text for note in peer.of(events.Note))
-        assert sim.committed(0) == stood
-        good = document(rules, stood, record, (0, 1), term=2)
+        assert sim.committed(0) == last_committed
+        good = document(rules, last_committed, record, (0, 1), term=2)
         give(peer, good)
-        await sim.until_round(stood + 1, 0, 1)
+        await sim.until_round(last_committed + 1, 0, 1)
         with pytest.raises(ProtocolError, match="a second restart of term 2"):
-            give(peer, document(rules, stood, record, (0, 1, 2), term=2))
+            give(peer, document(rules, last_committed, record, (0, 1, 2), term=2))
         give(peer, good)  # known already: nothing happens
         await sim.finish()
         sim.check()

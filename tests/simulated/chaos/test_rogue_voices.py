@@ -309,9 +309,9 @@ def test_a_witness_that_was_away_is_given_what_it_missed() -> None:
         await sim.start_witness(9)
         assert sim.peers[9].store.load_record(1) is None
         sim.kill(1)
-        stood = sim.committed(0)
-        await sim.until_round(stood + 2, 0, within_s=120)
-        assert all(sim.peers[9].store.load_record(number) is not None for number in range(1, stood + 1))
+        last_committed = sim.committed(0)
+        await sim.until_round(last_committed + 2, 0, within_s=120)
+        assert all(sim.peers[9].store.load_record(number) is not None for number in range(1, last_committed + 1))
         await sim.finish()
         sim.check()
 

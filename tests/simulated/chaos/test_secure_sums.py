@@ -142,8 +142,8 @@ def test_the_committed_mean_is_that_of_everybodys_codes_exactly(across: bool) ->
         assert len(tap.revealed) == PEERS
         sizes = {len(part.data) for _, part in tap.parts}
         assert sizes == {2 * run.grid.length(0), 2 * run.grid.length(run.grid.chunks - 1)}, "16 bits per element"
-        words = np.concatenate([np.frombuffer(part.data, "<u2") for _, part in tap.parts if len(part.data) == 1024])
-        assert abs(words.mean() - 32767.5) < 400, "parts look uniform"
+        codes = np.concatenate([np.frombuffer(part.data, "<u2") for _, part in tap.parts if len(part.data) == 1024])
+        assert abs(codes.mean() - 32767.5) < 400, "parts look uniform"
         sim.check()
         await sim.finish()
 
@@ -347,11 +347,11 @@ def test_region_with_too_few_members_contributes_nothing_and_the_others_continue
         sim.network.on_frame = tap.on_frame
         await sim.until_round(2)
         decided = sim.decided(0, 2)
-        givers = {
+        contributors = {
             decided.roster.peers[participant]
             for participant in decided.roster.contributors(decided.value.contributors[0])
         }
-        assert givers == {sim.peers[number].id for number in range(4)}
+        assert contributors == {sim.peers[number].id for number in range(4)}
         lonely = {sim.peers[4].id, sim.peers[5].id}
         assert not lonely & {source for source, _ in tap.parts}
         assert not lonely & tap.revealed.keys()
@@ -373,11 +373,11 @@ def test_a_region_in_which_nobody_can_be_dialled_keeps_its_updates(across: bool)
             await sim.start(number, jurisdiction="DE" if is_home else "JP", dialable=is_home)
         await sim.until_round(2)
         decided = sim.decided(0, 2)
-        givers = {
+        contributors = {
             decided.roster.peers[participant]
             for participant in decided.roster.contributors(decided.value.contributors[0])
         }
-        assert givers == {sim.peers[number].id for number in range(PEERS // 2)}
+        assert contributors == {sim.peers[number].id for number in range(PEERS // 2)}
         assert len(decided.roster.peers) == PEERS
         sim.check()
         await sim.finish()

@@ -48,20 +48,20 @@ async def speak_for_all(reduction: Reduction, word: Word) -> None:
             permit = attempt.request_permit(roster.members_in(victims), peer)
             assert not isinstance(permit, Denied)
             for chunk in chunks:
-                said = word(reduction, chunk, victims)
-                await stream.send(said, permit if isinstance(said, wire.Sum) else None)
+                frame = word(reduction, chunk, victims)
+                await stream.send(frame, permit if isinstance(frame, wire.Sum) else None)
 
 
 @pytest.mark.parametrize("word", [forged_sum, nothing])
 def test_early_sum_from_a_non_owner_changes_nothing(word: Word, monkeypatch: pytest.MonkeyPatch) -> None:
     honest = Reduction.run
     rogue = peer_identity(ROGUE).peer_id
-    spoken: list[int] = []
+    rogue_rounds: list[int] = []
 
     async def run(self: Reduction) -> None:
         if self.roster.peers[self.index] == rogue and len(self.roster.peers) == len(WHERE):
             await speak_for_all(self, word)
-            spoken.append(self.roster.round)
+            rogue_rounds.append(self.roster.round)
         await honest(self)
 
     monkeypatch.setattr(Reduction, "run", run)
@@ -73,8 +73,8 @@ def test_early_sum_from_a_non_owner_changes_nothing(word: Word, monkeypatch: pyt
         for number, code in enumerate(WHERE):
             await sim.start(number, jurisdiction=code)
         await sim.until_round(ROUNDS, within_s=120)
-        assert len(set(spoken)) >= ROUNDS - 1
-        for number in spoken:
+        assert len(set(rogue_rounds)) >= ROUNDS - 1
+        for number in rogue_rounds:
             decided = sim.decided(0, number)
             everyone = set(range(len(WHERE)))
             counted = [set(decided.roster.contributors(bitmap)) for bitmap in decided.value.contributors]

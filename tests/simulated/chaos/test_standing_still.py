@@ -133,11 +133,11 @@ def test_base_is_sent_to_the_trainer_without_blocking_the_loop(tmp_path: Path) -
                 )
             )
             end.finish()
-            said = b""
-            while said.count(b"\n") < 2:
-                said += await asyncio.get_running_loop().sock_recv(theirs, 4096)
-            assert shared.base(read_order(said.splitlines()[0]).table)[-1:] == 1
-            assert said.index(b'"Base"') < said.index(b'"Finish"')
+            received = b""
+            while received.count(b"\n") < 2:
+                received += await asyncio.get_running_loop().sock_recv(theirs, 4096)
+            assert shared.base(read_order(received.splitlines()[0]).table)[-1:] == 1
+            assert received.index(b'"Base"') < received.index(b'"Finish"')
             end._is_free.set()
         theirs.close()
         end.control.close()

@@ -131,8 +131,8 @@ def test_auxiliary_peer_owns_chunks_of_secure_sums_and_sees_only_masked_parts(
         assert counted(sim, AUXILIARY) == set(MEMBERS)
         assert AUXILIARY in voters(sim, 0)
         assert len(received) >= 3 * len(MEMBERS)
-        for words in (np.frombuffer(data, np.uint16) for data in received):
-            assert len(set(words.tolist())) > 0.95 * len(words)
+        for codes in (np.frombuffer(data, np.uint16) for data in received):
+            assert len(set(codes.tolist())) > 0.95 * len(codes)
         await end(sim)
 
     run_virtual(main())

@@ -40,8 +40,8 @@ def test_idle_members_vote_and_count_soon_after_their_return(members: int, idle:
         assert len(meanwhile) >= 10 if members - idle >= 3 else not meanwhile
         assert all((len(each.peers), each.voters, len(each.trained)) == (members, members, 3) for each in meanwhile)
         assert not any(peer.of(events.RoundAborted)[1:] for peer in peers)
-        said = [note for note in peers[-1].of(events.Note) if "too few train" in note.text and note.holds_up]
-        assert len(said) == (0 < members - idle < 3)
+        reported = [note for note in peers[-1].of(events.Note) if "too few train" in note.text and note.holds_up]
+        assert len(reported) == (0 < members - idle < 3)
         assert all(each.kept for each in peers[0].of(events.UpdateLate))
         for link, trainer in zip(links, trainers, strict=True):
             link.set_idle(is_idle=False)

@@ -370,8 +370,8 @@ def test_an_observer_of_a_home_run_is_warned() -> None:
         watched.portrait.see(NOW_S, events.TooSlow(round=2, step_s=90.0, limit_s=60.0))
         watched.portrait.see(NOW_S, events.HardwareFault(round=2, peer=HOST.peer_id, reason="", is_repaired=True))
         seen = await watched.look(b"")
-        for words in ("only one peer votes", "a step takes 90.0 s", "round 2: faulty hardware"):
-            assert any(words in remark for remark in seen.remarks), seen.remarks
+        for expected in ("only one peer votes", "a step takes 90.0 s", "round 2: faulty hardware"):
+            assert any(expected in remark for remark in seen.remarks), seen.remarks
         assert {(row.peers, row.counted) for row in seen.rounds if row.verified} == {(2, 1)}
         await end(simulation)
 

@@ -132,21 +132,21 @@ def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> Non
     async def script(sim: Simulation) -> None:
         sim.network.partition([IDS[0], IDS[1]], [IDS[2], IDS[3], IDS[4]])
         await asyncio.sleep(12)
-        stood = sim.committed(0)
+        last_committed = sim.committed(0)
         watching = Watching(Run(sim.charter))
         await watching.until_level(sim, 2)
-        assert watching.chain.position.round > stood
+        assert watching.chain.position.round > last_committed
         old = digests(sim, 2)
         engine = sim.peers[0].engine
         assert engine is not None
-        engine.restart((restart(sim, stood, 0, 0, 1),))
+        engine.restart((restart(sim, last_committed, 0, 0, 1),))
         await sim.until_round(sim.committed(2) + 2, 0, 1)
         await watching.until_level(sim, 0)
         (parted,) = [each for each in watching.told if isinstance(each, Parted)]
-        assert parted.round == stood
+        assert parted.round == last_committed
         assert watching.chain.position.voter_set.term == 1
         new = digests(sim, 0)
-        assert new[stood] != old[stood]
+        assert new[last_committed] != old[last_committed]
         assert [row.state_digest for row in watching.seen.rounds] == new
         assert not any(row.apart for row in watching.seen.rounds)
         await watching.ask(sim, 2)  # a peer that is still on the old chain convinces no observer
@@ -160,14 +160,14 @@ def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
     async def script(sim: Simulation) -> None:
         await sim.until_round(3)
         sim.network.partition([IDS[0]], [IDS[1], IDS[2]])
-        stood = sim.committed(0)
+        last_committed = sim.committed(0)
         watching = Watching(Run(sim.charter))
-        await sim.until_round(stood + 5, 1, 2)  # the look eight rounds back begins with shared records
+        await sim.until_round(last_committed + 5, 1, 2)  # the look eight rounds back begins with shared records
         await watching.until_level(sim, 1)
-        context(sim, 0).replica.receive_restarts((restart(sim, stood, 0, 0),))
+        context(sim, 0).replica.receive_restarts((restart(sim, last_committed, 0, 0),))
         await sim.until_round(watching.chain.position.round + 1, 0)
         assert not await watching.follow(giving(records_of(sim, 0), most=1))
-        assert [each.round for each in watching.told if isinstance(each, Parted)] == [stood]
+        assert [each.round for each in watching.told if isinstance(each, Parted)] == [last_committed]
 
     played(script, make_charter(3))
 

@@ -125,9 +125,9 @@ def test_ban_by_name_needs_a_unique_match_and_all_name_keepers_online(tmp_path: 
         with pytest.raises(UsageError, match="'attic' fits 2 peers") as refused:
             await command(sim, partial(ban_peers, ["<b>", "attic"], "why"))
         assert f"{sim.peers[2].id}  open  Attic" in refused.value.__notes__[0]
-        said = await command(sim, partial(ban_peers, [" <b> "], "why"))
-        assert said.fields["in_force"]
-        assert said.lines[0] == f"ban {sim.peers[3].id}, a volunteer named '<b>'"
+        result = await command(sim, partial(ban_peers, [" <b> "], "why"))
+        assert result.fields["in_force"]
+        assert result.lines[0] == f"ban {sim.peers[3].id}, a volunteer named '<b>'"
         named.stop()
         await end(sim)
 
@@ -212,9 +212,11 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
 
         for task in scoring:
             task.cancel()
-        electors = [("", sim.peers[0].id)]
+        voting_peers = [("", sim.peers[0].id)]
         record = sim.decided(0, 3).digest.hex()
-        restart = new_restart(sim.charter, term=1, round_number=3, record=record, voting_peers=electors, witnesses=())
+        restart = new_restart(
+            sim.charter, term=1, round_number=3, record=record, voting_peers=voting_peers, witnesses=()
+        )
         for number in sim.peers:
             context(sim, number).replica.receive_restarts((signed(sim, restart),))
         await until(lambda: all(context(sim, number).voter_set.term for number in sim.peers))

@@ -70,9 +70,9 @@ def test_proposal_reaches_every_peer_and_the_last_signature_enacts_it(count: int
         sim.kill(0)
         for member in range(1, needed):
             assert context(sim, 1).run.rules.epoch == 0
-            said = (await command(sim, signs, member=member, through=member)).fields
-            assert said.get("missing_signatures", 0) == needed - member - 1
-        assert said["in_force"]
+            result = (await command(sim, signs, member=member, through=member)).fields
+            assert result.get("missing_signatures", 0) == needed - member - 1
+        assert result["in_force"]
         await until_all_show(sim, "proposals=()")
         assert {context(sim, n).head.rules.charter.run.expires for n in range(1, count)} == {
             charter.run.expires + 5 * 86_400
@@ -91,7 +91,7 @@ def test_of_two_proposals_one_is_chosen_and_two_last_signers_enact_it() -> None:
             await command(sim, signs, member=1)
         work = partial(signs, name=wanted["proposal"])
         both = await asyncio.gather(*(command(sim, work, member=n, through=n) for n in (1, 2)))
-        assert any(said.fields["in_force"] for said in both)
+        assert any(result.fields["in_force"] for result in both)
         with pytest.raises(UsageError, match="no open proposal"):
             await command(sim, signs, member=1)
         await end(sim)

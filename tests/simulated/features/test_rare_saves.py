@@ -75,14 +75,14 @@ def test_a_node_that_leaves_waits_for_a_slow_disk() -> None:
     async def main() -> None:
         sim = await home_run(3, behind_nat=[3])
         pc = sim.peers[3]
-        said = list[events.AnyEvent]()
+        reported = list[events.AnyEvent]()
         assert pc.engine is not None
         assert pc.task is not None
         pc.task.cancel()
         await asyncio.wait([pc.task])
         sim.write_s = lambda: 10.0
-        await leave(pc.engine, said.append)
-        assert [type(event) for event in said] == [events.LastSaveBegan]
+        await leave(pc.engine, reported.append)
+        assert [type(event) for event in reported] == [events.LastSaveBegan]
         assert pc.store.load_residual(0, 1)
         assert pc.store.snapshots()[0] == pc.engine.head.round
         sim.write_s = lambda: 0.0

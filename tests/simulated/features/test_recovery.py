@@ -34,13 +34,13 @@ VISITOR = peer_identity(99)
 def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
     """A restart from a peer's head, on which that peer votes."""
     head = context(sim, number).head
-    electors = [("", sim.peers[number].id)]
+    voting_peers = [("", sim.peers[number].id)]
     return restarts.new_restart(
         sim.charter,
         term=term,
         round_number=head.round,
         record=head.record_digest.hex(),
-        voting_peers=electors,
+        voting_peers=voting_peers,
         witnesses=(),
     )
 
@@ -86,9 +86,9 @@ def test_a_lost_majority_is_recovered_and_a_living_one_is_left_alone() -> None:
         sim.kill(0)
         sim.kill(second)
         await asyncio.sleep(2 * ROUND_S)
-        stood = sim.committed(third)
+        last_committed = sim.committed(third)
         plan = await recover(sim, third)
-        assert (plan.restart.term, plan.restart.round, plan.lost_rounds) == (1, stood, 0)
+        assert (plan.restart.term, plan.restart.round, plan.lost_rounds) == (1, last_committed, 0)
         assert set(plan.lost_voters) == {sim.peers[0].id, sim.peers[second].id}
         await more_rounds(sim, 3)
         assert voters(sim, third) == {1, 2, 3, 4} - {second}
@@ -101,17 +101,17 @@ def test_a_record_whose_state_is_gone_is_given_up() -> None:
     async def main() -> None:
         sim = await home_run(2, rounds=2)
         sim.kill(2)
-        stood = sim.committed(2)
-        await sim.until_round(stood + 1, 0)
+        last_committed = sim.committed(2)
+        await sim.until_round(last_committed + 1, 0)
         sim.kill(0)
         sim.kill(1)
-        await sim.peers[2].store.save_record(stood + 1, sim.decided(0, stood + 1).record)
+        await sim.peers[2].store.save_record(last_committed + 1, sim.decided(0, last_committed + 1).record)
         await sim.start(2)
         await asyncio.sleep(3 * ROUND_S)
         plan = await recover(sim, 2)
-        assert (plan.restart.round, plan.lost_rounds) == (stood, 1)
-        await sim.until_round(stood + 2, 2)
-        assert sim.decided(2, stood + 1).digest != sim.decided(0, stood + 1).digest
+        assert (plan.restart.round, plan.lost_rounds) == (last_committed, 1)
+        await sim.until_round(last_committed + 2, 2)
+        assert sim.decided(2, last_committed + 1).digest != sim.decided(0, last_committed + 1).digest
         await sim.finish()
         checks.check_bugs(sim)
 
@@ -121,10 +121,10 @@ def test_a_record_whose_state_is_gone_is_given_up() -> None:
 def test_restart_from_an_unavailable_record_blocks_the_run_until_the_next_restart() -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=1)
-        stood = sim.committed(0)
+        last_committed = sim.committed(0)
         context(sim, 0).replica.receive_restarts((signed(sim, replace(naming(sim, 0), round=9, record="a" * 64)),))
         await asyncio.sleep(3 * ROUND_S)
-        assert sim.committed(0) == stood
+        assert sim.committed(0) == last_committed
         assert (await recover(sim, 0)).restart.term == 2
         await more_rounds(sim, 2)
         await end(sim)
@@ -196,10 +196,11 @@ def test_position_long_after_a_restart_is_read_from_few_records(kind: str, most:
             context(sim, 0).replica.receive_restarts((signed(sim, naming(sim, 0, term)),))
         await sim.until_round(24)
         await end(sim)
-        for mark, _ in walk_stored_chain(sim.run_info, store.load_record):
+        for position, _ in walk_stored_chain(sim.run_info, store.load_record):
             read.clear()
             assert (
-                stored_position(sim.run_info, lambda at: read.append(at) or store.load_record(at), mark.round) == mark
+                stored_position(sim.run_info, lambda at: read.append(at) or store.load_record(at), position.round)
+                == position
             )
             assert len(read) <= most
 

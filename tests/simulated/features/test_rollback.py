@@ -111,8 +111,8 @@ def test_rollback_succeeds_while_half_of_the_peers_are_offline(monkeypatch: pyte
         sim.network.heal()
         await all_follow(sim, restart)
         for peer in sim.peers.values():
-            said = [(event.round, event.founders) for event in peer.of(events.RolledBack)]
-            assert said == [(6, (MEMBER_KEYS[0].peer_id,))]
+            reported = [(event.round, event.founders) for event in peer.of(events.RolledBack)]
+            assert reported == [(6, (MEMBER_KEYS[0].peer_id,))]
         assert fresh == set(sim.trainers.values())
         checks.check_bugs(sim)
         checks.check_replay(sim, checks.check_records(sim))
@@ -185,9 +185,9 @@ def test_only_sound_states_are_offered_and_exported() -> None:
             await founder.plan(12)
         with pytest.raises(StateError, match=r"stands at round 26.*nearest: --round 25"):
             await founder.plan(40, or_earlier=True)
-        taking = ModelDownload(sim.run_info, caller_of(sim, OTHER_FOUNDER), print)
-        await taking.look([sim.peers[0].id], 0)
-        assert np.array_equal((await taking.take(6)).base_N[:], store.load_snapshot(6)[0])
+        download = ModelDownload(sim.run_info, caller_of(sim, OTHER_FOUNDER), print)
+        await download.look([sim.peers[0].id], 0)
+        assert np.array_equal((await download.take(6)).base_N[:], store.load_snapshot(6)[0])
         restart = await founder.plan(6)
         store.load_snapshot(6)[0][7] += 1
         with pytest.raises(GoneError, match="Nothing was changed"):

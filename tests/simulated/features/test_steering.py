@@ -51,13 +51,13 @@ def test_new_values_count_from_the_round_that_the_command_names() -> None:
     async def main() -> None:
         sim = await home_run(2, behind_nat=[2], rounds=2)
         wanted = SetOptions(inner_lr=0.001, round_seconds=2 * ROUND_S, tokens=10**9, days=10)
-        said = (await command(sim, partial(set_values, wanted))).fields
-        assert said["changes"]["training.inner_lr"] == {"old": 0.002, "new": 0.001}
-        assert said["changes"]["run.expires"]["new"] == sim.charter.run.expires + 10 * 86_400
-        assert sim.decided(0, said["from_round"]).value.documents
-        await sim.until_round(said["from_round"] + 1)
+        result = (await command(sim, partial(set_values, wanted))).fields
+        assert result["changes"]["training.inner_lr"] == {"old": 0.002, "new": 0.001}
+        assert result["changes"]["run.expires"]["new"] == sim.charter.run.expires + 10 * 86_400
+        assert sim.decided(0, result["from_round"]).value.documents
+        await sim.until_round(result["from_round"] + 1)
         began_s = asyncio.get_running_loop().time()
-        await sim.until_round(said["from_round"] + 3)
+        await sim.until_round(result["from_round"] + 3)
         assert asyncio.get_running_loop().time() - began_s == pytest.approx(4 * ROUND_S, abs=2)
         assert {context(sim, number).head.rules.charter.training.inner_lr for number in sim.peers} == {0.001}
         assert not (await command(sim, partial(set_values, SetOptions(inner_lr=0.001)))).fields["changes"]
@@ -135,9 +135,9 @@ def test_ban_succeeds_even_if_the_banned_peers_hold_a_quorum(obeying: int) -> No
         for number in {*bad} - {*obedient}:
             context(sim, number).replica.rulebook.document_store.take = lambda rules, documents: []
         short = [f"…{sim.peers[number].id[-8:]}" for number in bad]
-        said = await command(sim, partial(ban_peers, short, "they send noise"))
-        assert said.fields["restart"]["voters"] == (sim.peers[0].id,)
-        assert "--closed" in said.lines[-1]
+        result = await command(sim, partial(ban_peers, short, "they send noise"))
+        assert result.fields["restart"]["voters"] == (sim.peers[0].id,)
+        assert "--closed" in result.lines[-1]
         await until(lambda: all("banned it: they send noise" in refusal_of(sim, number) for number in obedient))
         await sim.until_round(sim.committed(0) + 3, 0, *honest)
         assert counted(sim, 0) == {*honest}
@@ -202,11 +202,11 @@ def test_finish_stops_all_peers_on_one_round_and_a_late_peer_gets_that_model() -
         sim.kill(3)
         outcome = await command(sim, partial(finish_run, 4))
         assert "--stay` continues to give the model" in outcome.lines[-1]
-        said = outcome.fields
+        result = outcome.fields
         last = outcome.fields["last_round"]
-        assert last == said["from_round"] + 3
+        assert last == result["from_round"] + 3
         decay = context(sim, 0).head.rules.lr_decay
-        assert (decay.from_round, decay.from_round + decay.rounds) == (said["from_round"], last)
+        assert (decay.from_round, decay.from_round + decay.rounds) == (result["from_round"], last)
         await until(lambda: all(has_ended(sim, number) for number in (0, 1, 2)))
         with pytest.raises(StateError, match=f"finished with round {last}"):
             await command(sim, partial(set_values, SetOptions(days=1)))
@@ -274,8 +274,8 @@ def test_members_sign_one_after_the_other(round_s: float, tmp_path: Path, monkey
         await sim.until_round(1)
         first = await command(sim, partial(set_values, SetOptions(days=5)))
         file, rival = (
-            Path(str(said.fields["file"]))
-            for said in (first, await command(sim, partial(set_values, SetOptions(days=9))))
+            Path(str(result.fields["file"]))
+            for result in (first, await command(sim, partial(set_values, SetOptions(days=9))))
         )
         assert first.fields["next"] == f"tapestry run sign INVITE --identity KEY {file}"
         assert [(await signs(sim, member, file))["missing_signatures"] for member in (0, 1)] == [2, 1]

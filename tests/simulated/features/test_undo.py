@@ -58,10 +58,10 @@ def test_a_rollback_takes_back_a_raised_rate(new: float, keep_rate: bool, left: 
         sim = await home_run(2, rounds=1)
         carried = (await command(sim, partial(set_values, SetOptions(inner_lr=new)))).fields["from_round"]
         await more_rounds(sim, 1)
-        said = await command(sim, partial(restart._go_back, carried, or_earlier=False, keep_rate=keep_rate))
-        assert said.fields["inner_lr"] == rate_on_record(sim) == left
+        result = await command(sim, partial(restart._go_back, carried, or_earlier=False, keep_rate=keep_rate))
+        assert result.fields["inner_lr"] == rate_on_record(sim) == left
         assert context(sim, 0).head.rules.since <= carried + 1, "the first record after the rollback has the rate"
-        assert any("raised learning rate" in line for line in said.lines) == keep_rate
+        assert any("raised learning rate" in line for line in result.lines) == keep_rate
         await more_rounds(sim, 1)
         await sim.finish()
         assert not sim.errors
@@ -78,11 +78,11 @@ def test_members_sign_the_lower_rate_and_then_the_rollback(tmp_path: Path, monke
         founders = Founders(keys=tuple(key.peer_id for key in MEMBER_KEYS[:2]), threshold=2)
         charter = changed(make_charter(3, members=3), founders=founders, governance={"amend_threshold": 2})
         sim = await home_run(2, rounds=2, charter=clocked(charter, ROUND_S, kind="majority"))
-        said = (await command(sim, partial(set_values, SetOptions(inner_lr=0.01)))).fields
-        await command(sim, signing(sign.sign_documents, said["next"]), member=1)
-        said = (await command(sim, partial(restart._go_back, 2, or_earlier=False))).fields
-        await command(sim, signing(sign.sign_documents, said["rate_next"]), member=1)
-        done = await command(sim, signing(sign.sign_restart, said["next"]), member=1)
+        result = (await command(sim, partial(set_values, SetOptions(inner_lr=0.01)))).fields
+        await command(sim, signing(sign.sign_documents, result["next"]), member=1)
+        result = (await command(sim, partial(restart._go_back, 2, or_earlier=False))).fields
+        await command(sim, signing(sign.sign_documents, result["rate_next"]), member=1)
+        done = await command(sim, signing(sign.sign_restart, result["next"]), member=1)
         assert done.fields["in_force"]
         assert rate_on_record(sim) == 0.002
         await sim.finish()
@@ -112,13 +112,13 @@ def test_the_last_record_waits_for_the_score_of_the_final_model(round_s: float, 
         scores_each_base(sim, 1, 5 * ROUND_S)
         scores_each_base(sim, 2, 1e6)
         await sim.until_round(5)
-        said = await command(sim, partial(finish_run, 1))
-        assert said.fields["better_round"] == 3
-        assert any("round 3 was better" in line for line in said.lines)
+        result = await command(sim, partial(finish_run, 1))
+        assert result.fields["better_round"] == 3
+        assert any("round 3 was better" in line for line in result.lines)
         for number in () if trainers_stay else (1, 2):
             sim.kill(number)
         await until(lambda: has_ended(sim, 0))
-        (final,), last = sim.peers[0].of(events.FinalLoss), said.fields["last_round"]
+        (final,), last = sim.peers[0].of(events.FinalLoss), result.fields["last_round"]
         assert sim.decided(0, last).value.is_empty
         assert final.better == (3, 3.0)
         assert final.is_final == (final.round == last - 1) == trainers_stay
@@ -188,11 +188,11 @@ def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
 def test_a_run_that_older_peers_can_join_finishes_as_they_expect() -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=1, charter=with_needs(with_text(clocked(PLAIN, ROUND_S))))
-        said = await command(sim, partial(finish_run, 2))
-        assert said.fields["changes"] == {"run.final_rounds": {"old": 0, "new": 2}}
-        assert any(line.startswith("the final model gets no score") for line in said.lines)
+        result = await command(sim, partial(finish_run, 2))
+        assert result.fields["changes"] == {"run.final_rounds": {"old": 0, "new": 2}}
+        assert any(line.startswith("the final model gets no score") for line in result.lines)
         await until(lambda: has_ended(sim, 0))
-        assert sim.decided(0, said.fields["last_round"]).averaged
+        assert sim.decided(0, result.fields["last_round"]).averaged
         await end(sim)
 
     run_virtual(main())
@@ -202,10 +202,10 @@ def test_founder_is_notified_of_a_stall_the_decay_a_pause_and_the_expiry() -> No
     async def main() -> None:
         charter = with_text(clocked(PLAIN, ROUND_S))
         sim = await home_run(1, behind_nat=[1], rounds=2, charter=charter)
-        told = list[notices.Notice]()
+        notified = list[notices.Notice]()
         scores_each_base(sim, 1, 0)
         engine = sim.peers[0].engine
-        server = notices.Notices("spring", told.append)
+        server = notices.Notices("spring", notified.append)
         watching = asyncio.create_task(server.watch(engine))
         tokens = TokensOnRecord(charter, engine.load_record).at(engine.head.round, engine.head.record_digest)
         await command(sim, partial(set_values, SetOptions(tokens=6 * tokens)))
@@ -213,18 +213,18 @@ def test_founder_is_notified_of_a_stall_the_decay_a_pause_and_the_expiry() -> No
         for event in 2 * sim.peers[0].of(events.LossStalled):
             server.see(event)
         sim.kill(1)
-        await until(lambda: told[-1].kind == "paused")
+        await until(lambda: notified[-1].kind == "paused")
         await sim.start(1, dialable=False)
-        await until(lambda: told[-1].kind == "resumed")
-        assert [each.kind for each in told] == ["started", "decay", "decay", "alarm", "paused", "resumed"]
-        assert " away" in told[1].text
-        assert "has begun" in told[2].text
-        assert "stopped falling" in told[3].text
+        await until(lambda: notified[-1].kind == "resumed")
+        assert [each.kind for each in notified] == ["started", "decay", "decay", "alarm", "paused", "resumed"]
+        assert " away" in notified[1].text
+        assert "has begun" in notified[2].text
+        assert "stopped falling" in notified[3].text
         for count, share in enumerate((0.5, 0.1, 0.01)):
             now_s = charter.run.expires - share * (charter.run.expires - charter.run.created)
             engine.membership.wall_clock = partial(int, now_s)
             await asyncio.sleep(30)
-            assert sum(each.kind == "expiry" and "--days N" in each.text for each in told) == count
+            assert sum(each.kind == "expiry" and "--days N" in each.text for each in notified) == count
         watching.cancel()
         await end(sim)
 

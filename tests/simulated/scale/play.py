@@ -64,14 +64,14 @@ async def _play(
             await swarm.begin(number)
         churn = Churn(swarm, churn_percent, random.Random(seed + 1))
         leaving = asyncio.create_task(churn.run())
-        told = 0
+        reported = 0
         while len(measure.rounds) < rounds:
-            await _next_commit(measure, told)
-            told += 1
-            say(measure.rounds[told - 1])
-            if told == 1:
+            await _next_commit(measure, reported)
+            reported += 1
+            say(measure.rounds[reported - 1])
+            if reported == 1:
                 gc.freeze()
-            elif told % _COLLECT_EVERY == 0:
+            elif reported % _COLLECT_EVERY == 0:
                 gc.collect()
         leaving.cancel()
         await asyncio.gather(leaving, return_exceptions=True)

@@ -204,7 +204,7 @@ async def joining_twice(sim: Simulation) -> None:
     member = next(peer for peer in sim.peers.values() if peer is not leader)
     ctx = member.engine.ctx
     table = leader.engine.ctx.followers
-    while all(guest.peer != member.id for guest in table.connected(ctx.round, ctx.ballot(1))):  # noqa: ASYNC110 - virtual time
+    while all(follower.peer != member.id for follower in table.connected(ctx.round, ctx.ballot(1))):  # noqa: ASYNC110 - virtual time
         await asyncio.sleep(0.01)
     join = make_signed_join(ctx, ctx.ballot(1), None)
     stream = await ctx.peer.caller.open(leader.id, wire.JoinRound(join), 3.0)

@@ -23,42 +23,42 @@ def result(chunk: int, seed: int = 0, participants: tuple[int, ...] = (0, 1)) ->
 
 
 def gathered(store: ChunkStore | None = None) -> tuple[ChunkResults, list[int]]:
-    heard: list[int] = []
-    return ChunkResults(RUN, ROSTER, store or ChunkStore(RUN.encoded_bytes(0)), heard.append), heard
+    notified: list[int] = []
+    return ChunkResults(RUN, ROSTER, store or ChunkStore(RUN.encoded_bytes(0)), notified.append), notified
 
 
 def test_results_are_kept_with_their_digests() -> None:
-    found, heard = gathered()
+    results, notified = gathered()
     made = [result(chunk) for chunk in range(RUN.grid.chunks)]
     for one in reversed(made):
-        assert not found.are_complete
-        assert one.chunk not in found
-        found.adopt(one)
-        assert found.digest(one.chunk) == result_digest(one.contributors, one.data)
-        assert (found[one.chunk].contributors, bytes(found[one.chunk].data)) == (one.contributors, bytes(one.data))
-    assert found.are_complete
-    assert heard == list(reversed(range(RUN.grid.chunks)))
+        assert not results.are_complete
+        assert one.chunk not in results
+        results.adopt(one)
+        assert results.digest(one.chunk) == result_digest(one.contributors, one.data)
+        assert (results[one.chunk].contributors, bytes(results[one.chunk].data)) == (one.contributors, bytes(one.data))
+    assert results.are_complete
+    assert notified == list(reversed(range(RUN.grid.chunks)))
 
 
 def test_adopted_result_survives_reuse_of_the_receive_buffer() -> None:
     """A lane reads the next frame into the same memory."""
-    found, _ = gathered()
+    results, _ = gathered()
     one = result(0)
     kept = bytes(one.data)
-    found.adopt(one)
+    results.adopt(one)
     one.data[:] = bytes(len(one.data))
-    assert bytes(found[0].data) == kept
+    assert bytes(results[0].data) == kept
 
 
 def test_a_result_that_is_still_being_sent_outlasts_its_attempt_and_then_frees_its_slot() -> None:
     store = ChunkStore(RUN.encoded_bytes(0))
     sent = None
     for attempt in range(3):
-        found, _ = gathered(store)
+        results, _ = gathered(store)
         for chunk in range(RUN.grid.chunks):
-            found.adopt(result(chunk, seed=attempt))
-        sent = sent or found[0].data[10:]
-        found.release()
+            results.adopt(result(chunk, seed=attempt))
+        sent = sent or results[0].data[10:]
+        results.release()
     assert sent == result(0).data[10:]
     assert (store.used_slots, store.spare_slots) == (1, RUN.grid.chunks)
     del sent
@@ -66,18 +66,18 @@ def test_a_result_that_is_still_being_sent_outlasts_its_attempt_and_then_frees_i
 
 
 def test_a_full_disk_loses_no_result() -> None:
-    found, _ = gathered(full_store(RUN.encoded_bytes(0)))
-    found.adopt(result(0))
-    assert found[0].data == result(0).data
+    results, _ = gathered(full_store(RUN.encoded_bytes(0)))
+    results.adopt(result(0))
+    assert results[0].data == result(0).data
 
 
 def test_first_result_of_a_chunk_is_kept() -> None:
-    found, heard = gathered()
-    found.adopt(result(1, seed=1))
-    digest = found.digest(1)
-    found.adopt(result(1, seed=2))
-    assert found.digest(1) == digest
-    assert heard == [1]
+    results, notified = gathered()
+    results.adopt(result(1, seed=1))
+    digest = results.digest(1)
+    results.adopt(result(1, seed=2))
+    assert results.digest(1) == digest
+    assert notified == [1]
 
 
 NAN_BF16 = 0x7FC0
@@ -87,12 +87,12 @@ BAD = ("short", "long", "bitmap too long", "bitmap of nobody there", "scale of N
 
 @pytest.mark.parametrize("bad", BAD)
 def test_malformed_result_is_refused_and_not_stored(bad: str) -> None:
-    found, heard = gathered()
+    results, notified = gathered()
     one = result(0)
     data = bytes(one.data)
     bitmap = one.contributors
     loud_n = np.full(RUN.grid.length(0), 2 * RUN.charter.reduce.max_rms, np.float32)
-    bent = {
+    malformed = {
         "short": ChunkResult(0, bitmap, memoryview(data[:-1])),
         "long": ChunkResult(0, bitmap, memoryview(data + b"\0")),
         "bitmap too long": ChunkResult(0, bitmap + b"\0", memoryview(data)),
@@ -102,30 +102,30 @@ def test_malformed_result_is_refused_and_not_stored(bad: str) -> None:
         "too loud": ChunkResult(0, bitmap, memoryview(RUN.codec.encode(loud_n))),
     }[bad]
     with pytest.raises(ProtocolError):
-        found.adopt(bent)
-    assert 0 not in found
-    assert heard == []
-    assert found.digest(0) is None
+        results.adopt(malformed)
+    assert 0 not in results
+    assert notified == []
+    assert results.digest(0) is None
 
 
 def test_a_short_last_chunk_has_its_own_size() -> None:
-    found, _ = gathered()
+    results, _ = gathered()
     with pytest.raises(ProtocolError):
-        found.adopt(ChunkResult(LAST, result(0).contributors, result(0).data))
-    found.adopt(result(LAST))
-    assert LAST in found
+        results.adopt(ChunkResult(LAST, result(0).contributors, result(0).data))
+    results.adopt(result(LAST))
+    assert LAST in results
 
 
 def test_waiter_is_notified_once_whether_it_asks_before_or_after_the_result() -> None:
     async def main() -> None:
-        found, _ = gathered()
+        results, _ = gathered()
         early = asyncio.Queue[int]()
         late = asyncio.Queue[int]()
-        found.notify_when_ready(0, early)
-        found.notify_when_ready(1, early)
+        results.notify_when_ready(0, early)
+        results.notify_when_ready(1, early)
         assert early.empty()
-        found.adopt(result(0))
-        found.notify_when_ready(0, late)
+        results.adopt(result(0))
+        results.notify_when_ready(0, late)
         assert (early.get_nowait(), late.get_nowait()) == (0, 0)
         assert early.empty()
         assert late.empty()
@@ -140,7 +140,7 @@ def test_a_result_that_nobody_asked_for_is_refused() -> None:
 
 
 def test_released_results_are_forgotten() -> None:
-    found, _ = gathered()
-    found.adopt(result(0))
-    found.release()
-    assert 0 not in found
+    results, _ = gathered()
+    results.adopt(result(0))
+    results.release()
+    assert 0 not in results

@@ -105,15 +105,15 @@ def test_the_only_group_that_trained_a_chunk_is_limited_like_a_peer(length: floa
 
 
 def test_charter_limits_an_oversized_update_without_peaks_and_the_owner_warns() -> None:
-    said = list[str]()
+    messages = list[str]()
     training = RUN.charter.training
-    open_sums = GuardedOpenSums(RUN, roster_of((1, 1, 1)), Judge(said.append))
+    open_sums = GuardedOpenSums(RUN, roster_of((1, 1, 1)), Judge(messages.append))
     for participant, value in enumerate((0, 0, 5)):
         open_sums.add_part(0, participant, RUN.codec.encode(np.full(RUN.grid.length(0), value, np.float32)))
     mean_n = open_sums.take(0, 0, goes_up=False).values_n
     assert 3 * mean_n == pytest.approx(MAX_LENGTHS * training.inner_lr * training.inner_steps, rel=1e-3)
-    assert len(said) == 1
-    assert said[0].startswith("an update of p2 is")
+    assert len(messages) == 1
+    assert messages[0].startswith("an update of p2 is")
 
 
 @pytest.mark.parametrize("busy", [4, 1])

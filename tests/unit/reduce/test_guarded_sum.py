@@ -63,8 +63,8 @@ def test_nothing_but_zeros_gives_zeros() -> None:
 
 @pytest.mark.parametrize("place", [0, 3, 7])
 def test_huge_update_is_clipped_to_a_multiple_of_the_median_length(place: int) -> None:
-    said: list[str] = []
-    updates = merging(Judge(said.append))
+    messages: list[str] = []
+    updates = merging(Judge(messages.append))
     for number in range(8):
         updates.add_part(
             PeerId(f"p{(number - place) % 8}"), CODEC.encode(part(number, 1e6 if number == place else 1)), 1
@@ -73,16 +73,16 @@ def test_huge_update_is_clipped_to_a_multiple_of_the_median_length(place: int) -
     expected = sum((MAX_LENGTHS if number == place else 1) * part(number).astype(np.float64) for number in range(8))
     assert np.abs(result.values_n - expected / 8).max() < 1e-6
     assert result.length == pytest.approx((7 + MAX_LENGTHS) / 8)
-    assert said == ["an update of p0 is 1e+06 times as long as most: it counts as 2 times"]
+    assert messages == ["an update of p0 is 1e+06 times as long as most: it counts as 2 times"]
 
 
 def test_honest_owners_in_a_large_swarm_are_not_clipped() -> None:
     """An owner's update includes the mean's quantisation error, multiplied by the number of peers."""
-    said: list[str] = []
+    messages: list[str] = []
     peers = 32
     grid = Grid(32 * 256, 256)
     codecs = (make_codec("int2", 128), make_codec("int3", 256))
-    judges = {PeerId(f"p{number}"): Judge(said.append) for number in range(peers)}
+    judges = {PeerId(f"p{number}"): Judge(messages.append) for number in range(peers)}
     random = np.random.default_rng(0)
     residuals = [np.zeros(grid.elements, np.float32)] * peers
     for round_number in range(1, 5):
@@ -90,7 +90,7 @@ def test_honest_owners_in_a_large_swarm_are_not_clipped() -> None:
         x_PN = [common_N + random.standard_normal(grid.elements, np.float32) + residual_N for residual_N in residuals]
         averaged = all_reduce(grid, codecs[0], x_PN, round_number, judges, codecs[1])
         residuals = list(averaged.residuals_MF)
-    assert said == []
+    assert messages == []
 
 
 def rounds_with(judge: Judge, rogue: float, rounds: int, common: float) -> frozenset[PeerId]:
@@ -115,9 +115,9 @@ def test_peer_that_contradicts_all_others_is_excluded_until_it_agrees() -> None:
 
 def test_a_broken_peer_leaves_its_own_update_out_of_its_chunks() -> None:
     """Otherwise it would count there, and nowhere else."""
-    said: list[str] = []
+    messages: list[str] = []
     parts = [part(number, common=0.5) for number in range(6)]
-    updates = merging(Judge(said.append, ME))
+    updates = merging(Judge(messages.append, ME))
     updates.add_own(ME, -parts[0], 1)
     for number in range(1, 6):
         updates.add_part(PeerId(f"p{number}"), CODEC.encode(parts[number]), 1)
@@ -125,13 +125,13 @@ def test_a_broken_peer_leaves_its_own_update_out_of_its_chunks() -> None:
     assert (result.left_out, result.own_factor) == ({ME}, 0)
     assert np.abs(result.values_n - sum(parts[2:], parts[1]) / 5).max() < 1e-6
     advice = "this peer leaves them out until they agree. Look at its data and its trainer"
-    assert said == [f"this peer's own updates contradict all others: {advice}"]
+    assert messages == [f"this peer's own updates contradict all others: {advice}"]
 
 
 def test_noise_is_excluded_until_it_stops_unless_it_is_declared_for_privacy() -> None:
     """Honest updates are large in the same places, even if their directions have nothing in common."""
     random = np.random.default_rng(0)
-    said = list[str]()
+    messages = list[str]()
     places_n = np.exp(np.random.default_rng(1).normal(size=LENGTH))
 
     def left_out(judge: Judge, *, is_noise: bool, is_said: bool) -> frozenset[PeerId]:
@@ -145,12 +145,12 @@ def test_noise_is_excluded_until_it_stops_unless_it_is_declared_for_privacy() ->
             found = updates.merge().left_out
         return found
 
-    judge = Judge(said.append)
+    judge = Judge(messages.append)
     assert not left_out(judge, is_noise=True, is_said=True)
-    assert not said
+    assert not messages
     assert left_out(judge, is_noise=True, is_said=False) == {"p5"}
     assert not left_out(judge, is_noise=False, is_said=False)
-    assert said == [
+    assert messages == [
         "the updates of p5 are noise beside all others: this peer leaves them out until they agree",
         "the updates of p5 agree with the others' again: this peer counts them",
     ]
@@ -241,12 +241,12 @@ def test_a_fast_peer_among_many_slow_ones_may_have_a_longer_update(length: float
 
 
 def test_large_claimed_weight_does_not_make_a_peer_the_median() -> None:
-    said: list[str] = []
-    updates = merging(Judge(said.append), 25)
+    messages: list[str] = []
+    updates = merging(Judge(messages.append), 25)
     for number in range(10):
         updates.add_part(PeerId(f"p{number}"), CODEC.encode(part(number, 1 if number else 0.01)), 1 if number else 16)
     assert updates.merge().length == pytest.approx((9 + 16 * 0.01) / 25)
-    assert not said
+    assert not messages
 
 
 def test_one_slow_peer_does_not_limit_one_fast_peer() -> None:
@@ -263,10 +263,10 @@ def test_many_peers_of_a_capped_member_are_not_the_median() -> None:
 
 
 def test_oversized_updates_are_reported_once_and_only_if_they_persist() -> None:
-    said: list[str] = []
-    judge = Judge(said.append)
+    messages: list[str] = []
+    judge = Judge(messages.append)
     for attempt in range(12):
         judge.begin(1, Training(fragments=4))
         for peer, times in ("near", 2.1), ("owner", 25 if attempt < 4 else 1), ("loud", 25):
             judge.observe_length(PeerId(peer), times, 2.0)
-        assert said == ["an update of loud is 25 times as long as most: it counts as 2 times"] * (attempt >= 8)
+        assert messages == ["an update of loud is 25 times as long as most: it counts as 2 times"] * (attempt >= 8)

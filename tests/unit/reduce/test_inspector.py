@@ -42,9 +42,11 @@ BEFORE = MeanLimits(RUN, ROSTER, Lengths()).after([ALL] * 4, USUAL)
 
 
 def inspector(number: int, run: Run = RUN, roster: Roster = ROSTER, seen: list | None = None) -> Inspector:
-    said = [] if seen is None else seen
+    statements = [] if seen is None else seen
     limits = MeanLimits(run, roster, BEFORE)
-    return Inspector(run, roster, ReducePlan(roster, 4, 2), limits, KEYS[number], lambda sealed, _: said.append(sealed))
+    return Inspector(
+        run, roster, ReducePlan(roster, 4, 2), limits, KEYS[number], lambda sealed, _: statements.append(sealed)
+    )
 
 
 def result(rms: float, chunk: int = 0, by: int = 1) -> wire.ChunkResult:
@@ -75,7 +77,7 @@ def test_relaying_peer_cannot_frame_the_owner_of_a_result() -> None:
     good = result(0.01)
     seen = []
     assert good.made is not None
-    for bent in (
+    for tampered in (
         replace(good, made=None),
         replace(good, data=result(5.0).data),
         replace(good, chunk=1),
@@ -84,7 +86,7 @@ def test_relaying_peer_cannot_frame_the_owner_of_a_result() -> None:
         result(0.01, by=3),
     ):
         with pytest.raises(ProtocolError):
-            inspector(0, seen=seen).check(bent, IDS[2])
+            inspector(0, seen=seen).check(tampered, IDS[2])
     with pytest.raises(ProtocolError):
         inspector(0, roster=roster_of(10), seen=seen).check(good, IDS[2])
     with pytest.raises(ProtocolError):
@@ -123,8 +125,8 @@ def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:
     limits = MeanLimits(RUN, ROSTER, Lengths())
     assert lengths_agree(limits.after([ALL] * 4, [rms * 1.1 for rms in USUAL]), BEFORE)
     assert not lengths_agree(limits.after([ALL] * 4, [rms * 1.5 for rms in USUAL]), BEFORE)
-    for bent in (replace(BEFORE, reach=math.nan), replace(BEFORE, loose_until=99), replace(BEFORE, ratios=b"")):
-        assert not lengths_agree(bent, BEFORE)
+    for tampered in (replace(BEFORE, reach=math.nan), replace(BEFORE, loose_until=99), replace(BEFORE, ratios=b"")):
+        assert not lengths_agree(tampered, BEFORE)
 
 
 def test_only_a_proof_bars_an_owner_and_the_bar_expires() -> None:

@@ -10,36 +10,36 @@ CHUNKS = 66_757
 
 
 def test_first_position_is_that_of_the_first_unfinished_chunk() -> None:
-    chance = random.Random(0)
-    places = ChunkQueue()
+    rng = random.Random(0)
+    queue = ChunkQueue()
     oracle = dict[int, int]()
-    assert (places.first_position, len(places)) == (0, 0)
+    assert (queue.first_position, len(queue)) == (0, 0)
     for number in range(500):
-        places.append(number)
+        queue.append(number)
         oracle[number] = number
-        for chunk in chance.sample(sorted(oracle), min(len(oracle), chance.randrange(3))):
-            places.discard(chunk)
+        for chunk in rng.sample(sorted(oracle), min(len(oracle), rng.randrange(3))):
+            queue.discard(chunk)
             del oracle[chunk]
-        assert places.first_position == min(oracle.values(), default=0)
-        assert len(places) == len(oracle)
-        assert all(chunk in places and places.position(chunk) == place for chunk, place in oracle.items())
+        assert queue.first_position == min(oracle.values(), default=0)
+        assert len(queue) == len(oracle)
+        assert all(chunk in queue and queue.position(chunk) == place for chunk, place in oracle.items())
 
 
 def test_chunk_that_is_appended_again_moves_to_the_end() -> None:
-    places = ChunkQueue()
+    queue = ChunkQueue()
     for chunk in (7, 8, 7):
-        places.append(chunk)
-    assert (places.position(7), places.first_position) == (2, 1)
-    places.discard(8)
-    assert places.first_position == 2
+        queue.append(chunk)
+    assert (queue.position(7), queue.first_position) == (2, 1)
+    queue.discard(8)
+    assert queue.first_position == 2
 
 
 def test_a_pass_over_a_large_model_takes_linear_time() -> None:
-    places = ChunkQueue()
+    queue = ChunkQueue()
     began_s = time.process_time()
     for chunk in range(CHUNKS):
-        places.append(chunk)
+        queue.append(chunk)
     for chunk in range(CHUNKS):
-        assert places.first_position == chunk
-        places.discard(chunk)
+        assert queue.first_position == chunk
+        queue.discard(chunk)
     assert time.process_time() - began_s < 1.0

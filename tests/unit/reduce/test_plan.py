@@ -125,8 +125,8 @@ def test_scope_and_branch_fit_what_is_sent(made: tuple[ReducePlan, Roster, int, 
                 if roster.participants[participant].dialable or plan.branch(above, participant) == {
                     participant
                 }:  # no real cohort is one peer
-                    speakers = plan.branch_owners(above, participant, chunk)
-                    assert participant == next(speaker for speaker in speakers if speaker not in failed)
+                    owners = plan.branch_owners(above, participant, chunk)
+                    assert participant == next(speaker for speaker in owners if speaker not in failed)
             for other in range(len(roster.participants)):
                 granted = plan.branch(participant, other)
                 assert other in granted

@@ -167,7 +167,7 @@ def test_promises_and_votes_stay_binding_under_any_sequence_of_failures(script: 
     async def main() -> None:
         store = SlowStore()
         acceptor = Acceptor(store)
-        said: list[tuple[int, Ballot]] = []
+        granted: list[tuple[int, Ballot]] = []
         voted: dict[tuple[int, Ballot], bytes] = {}
         for step in script:
             store.fate = step.fate
@@ -179,9 +179,11 @@ def test_promises_and_votes_stay_binding_under_any_sequence_of_failures(script: 
                 task.cancel()
             (outcome,) = await asyncio.gather(task, return_exceptions=True)
             if outcome is True:
-                assert all(key >= earlier for earlier in said if earlier[0] == key[0]), "a lower ballot was let through"
-                assert all(key[0] >= earlier[0] - 1 for earlier in said), "an old round was opened again"
-                said.append(key)
+                assert all(key >= earlier for earlier in granted if earlier[0] == key[0]), (
+                    "a lower ballot was let through"
+                )
+                assert all(key[0] >= earlier[0] - 1 for earlier in granted), "an old round was opened again"
+                granted.append(key)
                 if step.kind == "accept":
                     assert voted.setdefault(key, step.value) == step.value, "two votes in one ballot"
             if step.crash:

@@ -75,19 +75,19 @@ def test_deadline_without_observations_is_the_guess_or_the_ceiling() -> None:
 
 
 def test_phases_have_separate_deadlines_and_old_observations_fade() -> None:
-    book = AdaptiveDeadlines()
+    deadlines = AdaptiveDeadlines()
     for _ in range(40):
-        book.observe(Phase.REDUCE, 50.0)
+        deadlines.observe(Phase.REDUCE, 50.0)
     for _ in range(32):
-        book.observe(Phase.REDUCE, 3.0)
-    assert book.limit_s(Phase.REDUCE, 1, RULE) == 7.5
-    assert book.limit_s(Phase.JOIN, 1, RULE) == 60.0
+        deadlines.observe(Phase.REDUCE, 3.0)
+    assert deadlines.limit_s(Phase.REDUCE, 1, RULE) == 7.5
+    assert deadlines.limit_s(Phase.JOIN, 1, RULE) == 60.0
 
 
 def test_failed_attempts_wait_longer_up_to_the_ceiling() -> None:
-    book = AdaptiveDeadlines()
-    book.observe(Phase.VOTE, 1.0)
-    limits = [book.limit_s(Phase.VOTE, attempt, RULE) for attempt in range(1, 12)]
+    deadlines = AdaptiveDeadlines()
+    deadlines.observe(Phase.VOTE, 1.0)
+    limits = [deadlines.limit_s(Phase.VOTE, attempt, RULE) for attempt in range(1, 12)]
     assert limits[:3] == [2.5, 3.75, 5.625]
     assert limits == sorted(limits)
     assert limits[-1] == 60.0

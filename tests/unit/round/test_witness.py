@@ -96,8 +96,8 @@ def test_value_proposed_again_in_a_later_ballot_needs_only_its_leaders_vote() ->
 def test_a_value_that_cannot_follow_its_chain_gets_no_vote() -> None:
     witness = make_witness()
     asyncio.run(witness.learn(FIRST.record))
-    bent = question(SECOND, 3)
-    proposal = wire.unseal(bent.proposal, wire.Proposal)
+    invalid = question(SECOND, 3)
+    proposal = wire.unseal(invalid.proposal, wire.Proposal)
     leader = next(one for one in SECOND.fleet if one.peer_id == proposal.ballot.leader)
     other = wire.seal(leader, wire.Proposal(RUN.id, 2, proposal.ballot, FIRST.digest))
     with pytest.raises(ProtocolError):

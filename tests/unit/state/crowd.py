@@ -74,7 +74,7 @@ class Crowd:
         await store.save_snapshot(0, (chain[0].before.base_N, *chain[0].before.outer_VN))
         for made in chain:
             await keep(store, made)
-        donor = StateServer(run, store, upload or unlimited_upload())
+        source = StateServer(run, store, upload or unlimited_upload())
         archive = Archive(run, store)
         head = chain[-1].after
 
@@ -84,9 +84,9 @@ class Crowd:
                 return
             match request:
                 case wire.GetRecords():
-                    await donor.give_records(stream, request)
+                    await source.give_records(stream, request)
                 case wire.GetState():
-                    await donor.give_state(stream, request, head)
+                    await source.give_state(stream, request, head)
                 case wire.GetResults(round_number, digest, chunks):
                     value = chain[round_number - 1].value
                     for chunk in chunks:

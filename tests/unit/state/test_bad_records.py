@@ -130,13 +130,13 @@ def test_a_record_that_no_quorum_of_the_run_signed_is_refused_with_the_reason(na
 
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN[:1])
-        donors = [await crowd.add(50, offering(make())), await crowd.add(51)]
-        caught = await crowd.catch_up(donors)
+        sources = [await crowd.add(50, offering(make())), await crowd.add(51)]
+        caught = await crowd.catch_up(sources)
         assert_is(caught.head, TRUE.after)
         notes = [event.text for event in crowd.seen if isinstance(event, events.Note)]
-        assert any(reason in note and donors[0] in note for note in notes), notes
+        assert any(reason in note and sources[0] in note for note in notes), notes
         assert crowd.store.load_record(2) is None
-        later = await crowd.catch_up(donors, caught.head)  # the same holds for a peer already at round 1
+        later = await crowd.catch_up(sources, caught.head)  # the same holds for a peer already at round 1
         assert later.head.round == 1
 
     run_virtual(main())
@@ -203,14 +203,14 @@ def test_inadmissible_newcomer_gets_a_reason_and_sources_keep_serving(name: str)
 
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
-        donors = [await crowd.add(50), await crowd.add(51)]
+        sources = [await crowd.add(50), await crowd.add(51)]
         with pytest.raises(NetworkError, match=reason):
-            await crowd.catch_up(donors, caller=caller_of(crowd))
+            await crowd.catch_up(sources, caller=caller_of(crowd))
         assert crowd.store.snapshots() == []
         refused = [event for event in crowd.refused if isinstance(event, events.FrameRefused)]
         assert refused
         assert all(event.peer == ME.peer_id and reason in event.reason for event in refused)
-        caught = await crowd.catch_up(donors, caller=crowd.caller(peer_identity(42)))
+        caught = await crowd.catch_up(sources, caller=crowd.caller(peer_identity(42)))
         assert_is(caught.head, NEXT.after)
         assert crowd.network.errors == []
 

@@ -158,9 +158,9 @@ def test_state_comes_from_the_honest_source_when_a_bad_one_is_asked_first(liar: 
 def test_no_wrong_state_is_accepted_when_all_sources_are_bad(liar: Answer) -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
-        donors = [await crowd.add(50 + number, liar) for number in range(2)]
+        sources = [await crowd.add(50 + number, liar) for number in range(2)]
         try:
-            caught = await crowd.catch_up(donors)
+            caught = await crowd.catch_up(sources)
         except NetworkError:
             assert list(crowd.store.snapshots()) == []
             return
@@ -245,12 +245,12 @@ def test_results_that_nobody_signed_are_not_replayed(change: str) -> None:
     crowd = Crowd(RUN, CHAIN)
 
     async def main() -> None:
-        donors = [await crowd.add(50, lie), await crowd.add(51)]
-        caught = await crowd.catch_up(donors, CHAIN[0].after)
+        sources = [await crowd.add(50, lie), await crowd.add(51)]
+        caught = await crowd.catch_up(sources, CHAIN[0].after)
         assert caught.replayed
         assert_is(caught.head, CHAIN[2].after)
         crowd.store = MemoryStore()
-        lonely = await crowd.catch_up(donors[:1], CHAIN[0].after)
+        lonely = await crowd.catch_up(sources[:1], CHAIN[0].after)
         assert not lonely.replayed  # the state itself was downloaded instead, and verified
         assert_is(lonely.head, CHAIN[2].after)
 
@@ -271,8 +271,8 @@ def test_results_from_one_source_are_kept_when_another_takes_over() -> None:
         return True
 
     async def main() -> None:
-        donors = [await crowd.add(50, give_one), await crowd.add(51, give_one), await crowd.add(52)]
-        caught = await crowd.catch_up(donors, CHAIN[0].after)
+        sources = [await crowd.add(50, give_one), await crowd.add(51, give_one), await crowd.add(52)]
+        caught = await crowd.catch_up(sources, CHAIN[0].after)
         assert caught.replayed
         assert_is(caught.head, CHAIN[2].after)
         assert caught.bytes_received == sum(len(made.record) for made in CHAIN[1:]) + 2 * RUN.encoded_bytes_total
@@ -300,9 +300,9 @@ def test_trickling_source_causes_only_a_bounded_delay() -> None:
 
     async def main() -> None:
         crowd = Crowd(RUN, chain)
-        donors = [await crowd.add(50, trickle), await crowd.add(51)]
+        sources = [await crowd.add(50, trickle), await crowd.add(51)]
         began_s = asyncio.get_running_loop().time()
-        caught = await crowd.catch_up(donors)
+        caught = await crowd.catch_up(sources)
         assert_is(caught.head, chain[-1].after)
         # Once for the records, and once to see that nothing newer has come.
         assert asyncio.get_running_loop().time() - began_s < 2 * SOURCE_LIMIT_S
@@ -393,7 +393,7 @@ def test_outage_loses_no_downloaded_pieces(cut_s: float) -> None:
         for chunk in range(RUN.grid.chunks)
     ]
     crowd = Crowd(RUN, CHAIN)
-    donors = list[PeerId]()
+    sources = list[PeerId]()
     cuts = list[PeerId]()
 
     async def cut_once(stream: AuditedStream, request: wire.Request) -> bool:
@@ -401,18 +401,18 @@ def test_outage_loses_no_downloaded_pieces(cut_s: float) -> None:
         if not isinstance(request, wire.GetState) or cuts:
             return False
         cuts.append(stream.remote)
-        crowd.network.partition([ME.peer_id], donors)
+        crowd.network.partition([ME.peer_id], sources)
         asyncio.get_running_loop().call_later(cut_s, crowd.network.heal)
         return True
 
     async def main() -> None:
-        donors.extend([await crowd.add(50, cut_once), await crowd.add(51, cut_once)])
+        sources.extend([await crowd.add(50, cut_once), await crowd.add(51, cut_once)])
         partial = await crowd.partials.open(target)
         for index in range(len(pieces) - 1):
             await crowd.partials.keep(partial, index, pieces[index])
         for _ in range(10):
             try:
-                caught = await crowd.catch_up(donors)
+                caught = await crowd.catch_up(sources)
                 break
             except NetworkError:
                 assert crowd.partials.target() == target

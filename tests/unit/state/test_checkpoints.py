@@ -68,17 +68,17 @@ async def left(residual_N: np.ndarray = RESIDUAL_N) -> Residual:
 
 def played(store: Store, play: Callable[[Checkpoints], object], me: str = ME) -> list[events.AnyEvent]:
     """Runs `play` beside the writer; returns the events."""
-    said: list[events.AnyEvent] = []
+    messages: list[events.AnyEvent] = []
 
     async def main() -> None:
-        checkpoints = Checkpoints(RUN, me, store, said.append)  # type: ignore[arg-type]
+        checkpoints = Checkpoints(RUN, me, store, messages.append)  # type: ignore[arg-type]
         writing = asyncio.create_task(checkpoints.run())
         await play(checkpoints)  # type: ignore[misc]
         writing.cancel()
         await asyncio.gather(writing, return_exceptions=True)
 
     asyncio.run(main())
-    return said
+    return messages
 
 
 def saved(store: Store, head: Head) -> list[events.AnyEvent]:
@@ -95,9 +95,9 @@ def left_over(store: Store, head: Head, me: str = ME) -> tuple[np.ndarray, list[
 
 
 async def take_left_over(store: Store, head: Head, me: str = ME) -> tuple[np.ndarray, list[str]]:
-    said: list[events.AnyEvent] = []
-    found = await Checkpoints(RUN, me, store, said.append).restore_residual(head)  # type: ignore[arg-type]
-    return await found.residual.values(0), [event.text for event in said if isinstance(event, events.Note)]
+    messages: list[events.AnyEvent] = []
+    found = await Checkpoints(RUN, me, store, messages.append).restore_residual(head)  # type: ignore[arg-type]
+    return await found.residual.values(0), [event.text for event in messages if isinstance(event, events.Note)]
 
 
 @pytest.mark.parametrize("sizes", [(3,), (0, 5), (700, 700), (2_500_000, 1)])
@@ -128,9 +128,9 @@ def test_saving_does_not_block_and_only_the_newest_pending_checkpoint_is_written
         return SlowStore()
 
     store = asyncio.run(make())
-    said = played(store, play)
+    messages = played(store, play)
     assert store.taken == [1, 3], "round 2 was overtaken while round 1 was being written"
-    assert [event.round for event in said if isinstance(event, events.CheckpointSaved)] == [1, 3]
+    assert [event.round for event in messages if isinstance(event, events.CheckpointSaved)] == [1, 3]
 
 
 def test_a_checkpoint_pins_its_head_for_two_rounds_at_most() -> None:
@@ -163,9 +163,9 @@ def test_a_residual_does_not_wait_for_a_checkpoint_that_is_being_written() -> No
             await checkpoints.keep(made.after, await left(RESIDUAL_N * made.after.round), 0)
             await asyncio.sleep(0)
             await asyncio.sleep(0)
-        residual_N, said = await take_left_over(store, CHAIN[1].after)
+        residual_N, messages = await take_left_over(store, CHAIN[1].after)
         assert store.taken == []
-        assert said == []
+        assert messages == []
         assert np.allclose(residual_N, 2 * RESIDUAL_N, atol=0.02 * np.abs(RESIDUAL_N).max())
         writing.cancel()
         await asyncio.gather(writing, return_exceptions=True)
@@ -232,8 +232,8 @@ def test_configured_number_of_checkpoints_is_kept(tmp_path: Path, kept: int) -> 
 def test_residual_is_restored_within_one_percent_from_an_owner_only_file(tmp_path: Path) -> None:
     store = DiskStore(tmp_path)
     saved(store, CHAIN[1].after)
-    residual_N, said = left_over(store, CHAIN[1].after)
-    assert said == []
+    residual_N, messages = left_over(store, CHAIN[1].after)
+    assert messages == []
     assert np.sqrt(np.mean((residual_N - RESIDUAL_N) ** 2)) < 0.01 * np.sqrt(np.mean(RESIDUAL_N**2))
     assert (tmp_path / "residual").stat().st_mode & 0o077 == 0
     assert (tmp_path / "residual").stat().st_size < RESIDUAL_N.nbytes / 3
@@ -276,16 +276,16 @@ def test_residual_may_change_right_after_handover_even_on_a_slow_disk(is_slow: b
         await asyncio.gather(writing, return_exceptions=True)
 
     asyncio.run(main())
-    residual_N, said = left_over(DiskStore(tmp_path), CHAIN[1].after)
-    assert said == []
+    residual_N, messages = left_over(DiskStore(tmp_path), CHAIN[1].after)
+    assert messages == []
     assert np.allclose(residual_N, RESIDUAL_N, atol=0.01 * np.abs(RESIDUAL_N).max())
 
 
 def test_missing_residual_is_restored_as_zeros_without_a_warning(tmp_path: Path) -> None:
-    residual_N, said = left_over(DiskStore(tmp_path), CHAIN[0].after)
+    residual_N, messages = left_over(DiskStore(tmp_path), CHAIN[0].after)
     assert not residual_N.any()
     assert residual_N.shape == (ELEMENTS,)
-    assert said == []
+    assert messages == []
 
 
 @pytest.mark.parametrize("at", [0, 9, 45, -1])
@@ -295,13 +295,13 @@ def test_damaged_residual_is_dropped_and_reported(tmp_path: Path, at: int) -> No
     data = bytearray((tmp_path / "residual").read_bytes())
     data[at] ^= 0x40
     (tmp_path / "residual").write_bytes(data)
-    residual_N, said = left_over(store, CHAIN[1].after)
+    residual_N, messages = left_over(store, CHAIN[1].after)
     assert not residual_N.any()
-    assert len(said) == 1
+    assert len(messages) == 1
     (tmp_path / "residual").write_bytes(data[:-1])
-    residual_N, said = left_over(store, CHAIN[1].after)
+    residual_N, messages = left_over(store, CHAIN[1].after)
     assert not residual_N.any()
-    assert "damaged" in said[0]
+    assert "damaged" in messages[0]
 
 
 def test_older_residual_is_restored_only_if_the_peer_missed_the_rounds_since(tmp_path: Path) -> None:
@@ -311,10 +311,10 @@ def test_older_residual_is_restored_only_if_the_peer_missed_the_rounds_since(tmp
         asyncio.run(keep(store, made, snapshot=False))
     saved(store, CHAIN[1].after)
     assert left_over(store, CHAIN[2].after, SOMEBODY_ELSE)[0].any()
-    residual_N, said = left_over(store, CHAIN[2].after)
+    residual_N, messages = left_over(store, CHAIN[2].after)
     assert not residual_N.any()
-    assert "round 2" in said[0]
-    assert "round 3" in said[0]
+    assert "round 2" in messages[0]
+    assert "round 3" in messages[0]
     assert not left_over(store, CHAIN[3].after, SOMEBODY_ELSE)[0].any(), "no record of round 4 is here to ask"
     assert not left_over(store, CHAIN[0].after)[0].any(), "nor can it be from the future"
 
@@ -351,8 +351,8 @@ def live(folder: Path, rounds: list[MadeRound], committed: list[int]) -> None:
     store = DiskStore(folder)
 
     async def main() -> None:
-        said: list[events.AnyEvent] = []
-        checkpoints = Checkpoints(RUN, ME, store, said.append)
+        messages: list[events.AnyEvent] = []
+        checkpoints = Checkpoints(RUN, ME, store, messages.append)
         writing = asyncio.create_task(checkpoints.run())
         for made in rounds:
             await store.save_results(made.value.round, made.digest, made.results)
@@ -361,8 +361,8 @@ def live(folder: Path, rounds: list[MadeRound], committed: list[int]) -> None:
             committed.append(made.value.round)
             await checkpoints.keep(made.after, await left(), 0)
             checkpoints.keep_state(made.after)
-            resting = asyncio.create_task(checkpoints.finish())
-            await asyncio.wait((resting, writing), return_when=asyncio.FIRST_COMPLETED)
+            finishing = asyncio.create_task(checkpoints.finish())
+            await asyncio.wait((finishing, writing), return_when=asyncio.FIRST_COMPLETED)
             if writing.done():
                 writing.result()
         writing.cancel()

@@ -45,7 +45,7 @@ class Booth:
     errors: list[str] = field(default_factory=list[str])
 
     async def open(self) -> "Booth":
-        donor = StateServer(RUN, self.store, self.upload)
+        source = StateServer(RUN, self.store, self.upload)
         host = peer_identity(0).peer_id
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
         transport = AuditedTransport(self.network.transport(host), Ledger(None, lambda: 0.0), gate.protocol_permit)
@@ -54,7 +54,7 @@ class Booth:
             stream = AuditedStream(raw, Ledger(None, lambda: 0.0), gate.protocol_permit)
             try:
                 request = await stream.receive(wire.GetState, PLENTY)
-                await donor.give_state(stream, request, self.head)
+                await source.give_state(stream, request, self.head)
             except ProtocolError as error:
                 self.errors.append(str(error))
             except (StreamLostError, TimeoutError):
@@ -81,20 +81,20 @@ async def answer(stream: Stream) -> Answer:
 
 
 async def leaves_of(stream: Stream) -> bytes:
-    told = await answer(stream)
-    assert isinstance(told, wire.StateIs), told
-    return merkle_root(told.leaves)
+    reply = await answer(stream)
+    assert isinstance(reply, wire.StateIs), reply
+    return merkle_root(reply.leaves)
 
 
 async def pieces_of(stream: Stream, count: int) -> list[int]:
-    told = [await answer(stream) for _ in range(count)]
-    return [piece.index for piece in told if isinstance(piece, wire.StateChunk)]
+    reply = [await answer(stream) for _ in range(count)]
+    return [piece.index for piece in reply if isinstance(piece, wire.StateChunk)]
 
 
 def test_pieces_come_in_the_order_asked_for_over_one_stream() -> None:
     async def main() -> None:
-        booth = await Booth().open()
-        stream = await booth.ask(1, 0, 3, 1)
+        server = await Booth().open()
+        stream = await server.ask(1, 0, 3, 1)
         assert await leaves_of(stream) == HEADS[0].state_digest
         await stream.send(wire.encode(wire.GetState(0, (0,))))
         assert await pieces_of(stream, 3) == [3, 1, 0]
@@ -108,15 +108,15 @@ def test_pieces_come_in_the_order_asked_for_over_one_stream() -> None:
 )
 def test_invalid_first_or_later_request_closes_the_stream(wanted: tuple[int, ...], reason: str) -> None:
     async def main() -> None:
-        booth = await Booth().open()
-        await booth.ask(1, 0, *wanted)
-        stream = await booth.ask(2, 0)
+        server = await Booth().open()
+        await server.ask(1, 0, *wanted)
+        stream = await server.ask(2, 0)
         await leaves_of(stream)
         await stream.send(wire.encode(wire.GetState(0, wanted)))
         with pytest.raises(StreamLostError):
             await answer(stream)
-        assert len(booth.errors) == 2
-        assert all(reason in error for error in booth.errors)
+        assert len(server.errors) == 2
+        assert all(reason in error for error in server.errors)
 
     run_virtual(main())
 
@@ -128,8 +128,8 @@ def test_state_that_is_no_longer_requested_is_released() -> None:
     async def main() -> None:
         gc.collect()
         before = held()
-        booth = await Booth().open()
-        stream = await booth.ask(1, 0)
+        server = await Booth().open()
+        stream = await server.ask(1, 0)
         await leaves_of(stream)
         stream.close()
         await asyncio.sleep(HELD_S - 1)
@@ -142,28 +142,28 @@ def test_state_that_is_no_longer_requested_is_released() -> None:
 
 def test_no_piece_is_given_twice_over_one_stream() -> None:
     async def main() -> None:
-        booth = await Booth().open()
-        stream = await booth.ask(1, 0, 2)
+        server = await Booth().open()
+        stream = await server.ask(1, 0, 2)
         await leaves_of(stream)
         assert await pieces_of(stream, 1) == [2]
         await stream.send(wire.encode(wire.GetState(0, (2,))))
         with pytest.raises(StreamLostError):
             await answer(stream)
-        assert "twice" in booth.errors[0]
+        assert "twice" in server.errors[0]
 
     run_virtual(main())
 
 
 def test_stream_serves_only_one_state() -> None:
     async def main() -> None:
-        booth = await Booth().open()
-        stream = await booth.ask(1, 0)
+        server = await Booth().open()
+        stream = await server.ask(1, 0)
         await leaves_of(stream)
-        await booth.move_to(1)
+        await server.move_to(1)
         await stream.send(wire.encode(wire.GetState(1, (0,))))
         with pytest.raises(StreamLostError):
             await answer(stream)
-        assert "another state" in booth.errors[0]
+        assert "another state" in server.errors[0]
 
     run_virtual(main())
 
@@ -171,11 +171,11 @@ def test_stream_serves_only_one_state() -> None:
 def test_pinned_state_uses_extra_space_only_until_it_is_released() -> None:
     async def main() -> None:
         vectors = tuple(StoredVector.of(RUN.grid, vector_N) for vector_N in HEADS[1].vectors)
-        booth = await Booth(head=replace(HEADS[1], vectors=vectors)).open()
+        server = await Booth(head=replace(HEADS[1], vectors=vectors)).open()
         store = vectors[0].version.store
-        stream = await booth.ask(1, 1)
+        stream = await server.ask(1, 1)
         await leaves_of(stream)
-        booth.head.release()  # as the next commit does
+        server.head.release()  # as the next commit does
         await stream.send(wire.encode(wire.GetState(1, (0,))))
         assert await pieces_of(stream, 1) == [0]
         assert store.used_slots == RUN.grid.chunks
@@ -187,63 +187,63 @@ def test_pinned_state_uses_extra_space_only_until_it_is_released() -> None:
 
 def test_a_state_that_somebody_downloads_is_kept_however_far_the_head_moves() -> None:
     async def main() -> None:
-        booth = await Booth().open()
-        first = await booth.ask(1, 0)
+        server = await Booth().open()
+        first = await server.ask(1, 0)
         assert await leaves_of(first) == HEADS[0].state_digest
-        await booth.move_to(4)
-        assert booth.store.load_snapshot(0) is None
+        await server.move_to(4)
+        assert server.store.load_snapshot(0) is None
         await first.send(wire.encode(wire.GetState(0, (2,))))
         assert await pieces_of(first, 1) == [2]
         first.close()
         await asyncio.sleep(HELD_S - 10)  # the newcomer was killed and started again: its state is still held
-        again = await booth.ask(1, 0)
+        again = await server.ask(1, 0)
         assert await leaves_of(again) == HEADS[0].state_digest
         again.close()
         await asyncio.sleep(HELD_S + 10)
-        assert isinstance(await answer(await booth.ask(1, 0)), wire.Missing)
-        assert await leaves_of(await booth.ask(1, 3)) == HEADS[3].state_digest  # from a snapshot on disk
+        assert isinstance(await answer(await server.ask(1, 0)), wire.Missing)
+        assert await leaves_of(await server.ask(1, 3)) == HEADS[3].state_digest  # from a snapshot on disk
 
     run_virtual(main())
 
 
 def test_number_of_pinned_states_is_limited_and_those_in_use_stay() -> None:
     async def main() -> None:
-        booth = await Booth().open()
+        server = await Booth().open()
         streams = list[Stream]()
         for number in range(HELD_STATES):
-            await booth.move_to(number)
-            streams.append(await booth.ask(10 + number, number))
+            await server.move_to(number)
+            streams.append(await server.ask(10 + number, number))
             assert await leaves_of(streams[-1]) == HEADS[number].state_digest
-        await booth.move_to(4)
-        refused = await answer(await booth.ask(1, 4))
+        await server.move_to(4)
+        refused = await answer(await server.ask(1, 4))
         assert isinstance(refused, wire.Refusal)
         assert refused.code == BUSY
         streams[0].close()
         await asyncio.sleep(1.0)
-        assert await leaves_of(await booth.ask(1, 4)) == HEADS[4].state_digest
-        assert await leaves_of(await booth.ask(2, 1)) == HEADS[1].state_digest
+        assert await leaves_of(await server.ask(1, 4)) == HEADS[4].state_digest
+        assert await leaves_of(await server.ask(2, 1)) == HEADS[1].state_digest
 
     run_virtual(main())
 
 
 def test_newcomers_beyond_the_limit_are_told_to_come_again() -> None:
     async def main() -> None:
-        booth = await Booth().open()
-        streams = [await booth.ask(number, 0) for number in range(1, MAX_NEWCOMERS + 1)]
+        server = await Booth().open()
+        streams = [await server.ask(number, 0) for number in range(1, MAX_NEWCOMERS + 1)]
         for stream in streams:
             await leaves_of(stream)
-        refused = await answer(await booth.ask(50, 0))
+        refused = await answer(await server.ask(50, 0))
         assert isinstance(refused, wire.Refusal)
         assert refused.code == BUSY
         # A newcomer that begins anew takes its own place, not another one.
-        assert await leaves_of(await booth.ask(1, 0)) == HEADS[0].state_digest
+        assert await leaves_of(await server.ask(1, 0)) == HEADS[0].state_digest
         with pytest.raises(StreamLostError):
             await answer(streams[0])
         streams[1].close()
         await asyncio.sleep(1.0)
-        assert await leaves_of(await booth.ask(50, 0)) == HEADS[0].state_digest
+        assert await leaves_of(await server.ask(50, 0)) == HEADS[0].state_digest
         await asyncio.sleep(IDLE_LIMIT_S + 1)  # all of them have been silent for too long
-        assert await leaves_of(await booth.ask(51, 0)) == HEADS[0].state_digest
+        assert await leaves_of(await server.ask(51, 0)) == HEADS[0].state_digest
 
     run_virtual(main())
 
@@ -251,9 +251,9 @@ def test_newcomers_beyond_the_limit_are_told_to_come_again() -> None:
 def test_pieces_wait_while_a_round_is_in_its_data_phase() -> None:
     async def main() -> None:
         piece_bytes = 4 * RUN.grid.chunk_elements
-        booth = await Booth(upload=Upload(lambda: round(8 * piece_bytes / SHARE))).open()  # a piece a second then
-        booth.upload.see(events.RosterReady(round=1, attempt=1, leader="", peers=(), form_s=0.0))
-        stream = await booth.ask(1, 0, 0, 1)
+        server = await Booth(upload=Upload(lambda: round(8 * piece_bytes / SHARE))).open()  # a piece a second then
+        server.upload.see(events.RosterReady(round=1, attempt=1, leader="", peers=(), form_s=0.0))
+        stream = await server.ask(1, 0, 0, 1)
         await leaves_of(stream)
         began_s = monotonic_s()
         assert await pieces_of(stream, 2) == [0, 1]
@@ -288,8 +288,8 @@ def test_simultaneous_newcomers_share_one_hashing_of_the_state(monkeypatch: pyte
     monkeypatch.setattr("swarm.sync.state_server.state_leaf", counted)
 
     async def main() -> None:
-        booth = await Booth(head=replace(HEADS[1], leaves=())).open()
-        streams = [await booth.ask(number, 1) for number in range(1, MAX_NEWCOMERS + 1)]
+        server = await Booth(head=replace(HEADS[1], leaves=())).open()
+        streams = [await server.ask(number, 1) for number in range(1, MAX_NEWCOMERS + 1)]
         for stream in streams:
             assert await leaves_of(stream) == HEADS[1].state_digest
 
@@ -302,18 +302,18 @@ def test_state_of_the_new_chain_is_served_after_a_change_of_chains(is_further: b
     """This holds whether the head or a snapshot has the requested round. The abandoned state is held all the while."""
 
     async def main() -> None:
-        booth = await Booth().open()
-        await booth.move_to(2)
-        earlier = await booth.ask(1, 2, 0)
+        server = await Booth().open()
+        await server.move_to(2)
+        earlier = await server.ask(1, 2, 0)
         assert await leaves_of(earlier) == HEADS[2].state_digest
         fleet = [peer_identity(number) for number in range(3)]
         other = await make_round(RUN, HEADS[1], fleet, seed=100)
         further = await make_round(RUN, other.after, fleet, seed=101)
-        await keep(booth.store, other)
-        await keep(booth.store, further)
-        booth.head = further.after if is_further else other.after
+        await keep(server.store, other)
+        await keep(server.store, further)
+        server.head = further.after if is_further else other.after
         assert other.after.state_digest != HEADS[2].state_digest
-        assert await leaves_of(await booth.ask(2, 2)) == other.after.state_digest
+        assert await leaves_of(await server.ask(2, 2)) == other.after.state_digest
         assert await pieces_of(earlier, 1) == [0]  # the earlier download continues
 
     run_virtual(main())
@@ -321,13 +321,13 @@ def test_state_of_the_new_chain_is_served_after_a_change_of_chains(is_further: b
 
 def test_snapshot_that_does_not_match_its_record_is_not_served() -> None:
     async def main() -> None:
-        booth = await Booth().open()
-        await booth.move_to(2)
-        await booth.store.save_snapshot(1, (HEADS[2].base_N, *HEADS[2].outer_VN))
-        assert isinstance(await answer(await booth.ask(1, 1)), wire.Missing)
-        await booth.store.save_snapshot(1, (HEADS[1].base_N, *HEADS[1].outer_VN))
-        booth.store.set_aside_record(1)
-        assert isinstance(await answer(await booth.ask(1, 1)), wire.Missing)
+        server = await Booth().open()
+        await server.move_to(2)
+        await server.store.save_snapshot(1, (HEADS[2].base_N, *HEADS[2].outer_VN))
+        assert isinstance(await answer(await server.ask(1, 1)), wire.Missing)
+        await server.store.save_snapshot(1, (HEADS[1].base_N, *HEADS[1].outer_VN))
+        server.store.set_aside_record(1)
+        assert isinstance(await answer(await server.ask(1, 1)), wire.Missing)
 
     run_virtual(main())
 
@@ -336,10 +336,10 @@ def test_modified_piece_is_not_served() -> None:
     """The base is stored in memory that the trainer can write to."""
 
     async def main() -> None:
-        booth = await Booth().open()
+        server = await Booth().open()
         vectors = tuple(StoredVector.of(RUN.grid, vector_N) for vector_N in HEADS[0].vectors)
-        booth.head = replace(HEADS[0], vectors=vectors)
-        stream = await booth.ask(1, 0, 0)
+        server.head = replace(HEADS[0], vectors=vectors)
+        stream = await server.ask(1, 0, 0)
         await leaves_of(stream)
         assert await pieces_of(stream, 1) == [0]
         vectors[0][RUN.grid.bounds(1)][5] = 0.5

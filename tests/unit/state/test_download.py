@@ -183,10 +183,10 @@ async def another_runs_state(stream: AuditedStream, request: wire.Request) -> bo
 def test_rates_of_all_sources_add_up() -> None:
     async def main(donors: int) -> float:
         crowd = PacedCrowd()
-        asker = Asker(crowd)
-        assert await asker.run([await crowd.add_paced(50 + number) for number in range(donors)])
-        assert asker.received <= PIECES + 2 * donors
-        return asker.seconds
+        client = Asker(crowd)
+        assert await client.run([await crowd.add_paced(50 + number) for number in range(donors)])
+        assert client.received <= PIECES + 2 * donors
+        return client.seconds
 
     alone_s = run_virtual(main(1))
     assert alone_s == pytest.approx(PIECES / 10, rel=0.05)
@@ -199,9 +199,9 @@ def test_work_shifts_from_slow_sources_to_fast_ones() -> None:
         slow = await crowd.add_paced(50, per_s=0.5)
         fast = await crowd.add_paced(51)
         count = Count(crowd)
-        asker = Asker(crowd)
-        assert await asker.run([slow, fast])
-        assert asker.seconds < 1.1 * PIECES / 10
+        client = Asker(crowd)
+        assert await client.run([slow, fast])
+        assert client.seconds < 1.1 * PIECES / 10
         assert count.of[fast] > 0.9 * PIECES
         assert count.of[slow] > 0
 
@@ -214,11 +214,11 @@ def test_source_that_corrupts_every_piece_costs_one_piece_and_no_wrong_byte(bad_
         crowd = PacedCrowd()
         bad = [await crowd.add(50 + number, bending()) for number in range(bad_sources)]
         good = [await crowd.add_paced(60 + number) for number in range(2)]
-        asker = Asker(crowd)
-        assert await asker.run([*bad, *good])
-        assert asker.bad_sources == set(bad)
-        assert asker.received <= PIECES + bad_sources + 4
-        assert asker.seconds < 1.15 * PIECES / 20
+        client = Asker(crowd)
+        assert await client.run([*bad, *good])
+        assert client.bad_sources == set(bad)
+        assert client.received <= PIECES + bad_sources + 4
+        assert client.seconds < 1.15 * PIECES / 20
         assert all("not what its digest says" in crowd.lost()[peer] for peer in bad)
         assert [crowd.asked.count(peer) for peer in bad] == [1] * bad_sources  # never asked again
 
@@ -230,9 +230,9 @@ def test_source_that_sometimes_corrupts_pieces_does_not_spoil_the_download() -> 
         crowd = PacedCrowd()
         bad = await crowd.add(50, bending(every=40))
         good = await crowd.add_paced(51)
-        asker = Asker(crowd)
-        assert await asker.run([bad, good])
-        assert asker.bad_sources <= {bad}
+        client = Asker(crowd)
+        assert await client.run([bad, good])
+        assert client.bad_sources <= {bad}
 
     run_virtual(main())
 
@@ -242,10 +242,10 @@ def test_silent_source_does_not_delay_the_others() -> None:
         crowd = PacedCrowd()
         silent = await crowd.add(50, stop_after_the_leaves)
         good = await crowd.add_paced(51)
-        asker = Asker(crowd)
-        assert await asker.run([silent, good])
-        assert asker.seconds < 1.1 * PIECES / 10
-        assert asker.bad_sources == set()
+        client = Asker(crowd)
+        assert await client.run([silent, good])
+        assert client.seconds < 1.1 * PIECES / 10
+        assert client.bad_sources == set()
 
     run_virtual(main())
 
@@ -270,11 +270,11 @@ def test_source_that_violates_the_protocol_is_dropped_and_others_supply_the_stat
         crowd = PacedCrowd()
         bad = await crowd.add(50, answer)
         good = await crowd.add_paced(51)
-        asker = Asker(crowd)
-        assert await asker.run([bad, good])
-        assert asker.bad_sources == {bad}
+        client = Asker(crowd)
+        assert await client.run([bad, good])
+        assert client.bad_sources == {bad}
         assert reason in crowd.lost()[bad]
-        assert asker.received < PIECES + 110
+        assert client.received < PIECES + 110
         lonely = Asker(crowd, DownloadStore(RUN, None, crowd.said.append))
         assert not await lonely.run([bad])
 
@@ -292,9 +292,9 @@ def test_busy_source_is_asked_again() -> None:
                 return True
             return False
 
-        asker = Asker(crowd)
-        assert await asker.run([await crowd.add(50, busy)])
-        assert until_s < asker.seconds < until_s + 2 * PIECES / 10
+        client = Asker(crowd)
+        assert await client.run([await crowd.add(50, busy)])
+        assert until_s < client.seconds < until_s + 2 * PIECES / 10
 
     run_virtual(main())
 
@@ -303,15 +303,15 @@ def test_briefly_unreachable_source_is_used_again() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         count = Count(crowd)
-        donor = await crowd.add_paced(50)
-        asker = Asker(crowd)
-        running = asyncio.create_task(asker.run([donor]))
-        await count.reaches(donor, 30)
-        crowd.network.partition([ME.peer_id], [donor])
+        source = await crowd.add_paced(50)
+        client = Asker(crowd)
+        running = asyncio.create_task(client.run([source]))
+        await count.reaches(source, 30)
+        crowd.network.partition([ME.peer_id], [source])
         await asyncio.sleep(1.0)
         crowd.network.heal()
         assert await running
-        assert asker.received < PIECES + 5  # pieces from before the cut count
+        assert client.received < PIECES + 5  # pieces from before the cut count
 
     run_virtual(main())
 
@@ -322,10 +322,10 @@ def test_interrupted_download_resumes(tmp_path: Path) -> None:
     async def first() -> int:
         crowd = Crowd(RUN, CHAIN)
         count = Count(crowd)
-        donor = await crowd.add(50)
+        source = await crowd.add(50)
         partials = DownloadStore(RUN, tmp_path, print)
-        running = asyncio.create_task(Asker(crowd, partials).run([donor]))
-        await count.reaches(donor, 70)
+        running = asyncio.create_task(Asker(crowd, partials).run([source]))
+        await count.reaches(source, 70)
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         return len((await partials.open(TARGET)).held)
@@ -333,14 +333,14 @@ def test_interrupted_download_resumes(tmp_path: Path) -> None:
     async def second() -> tuple[int, int]:
         crowd = Crowd(RUN, CHAIN)
         liar = await crowd.add(51, bending())
-        donor = await crowd.add(50)
+        source = await crowd.add(50)
         partials = DownloadStore(RUN, tmp_path, print)
         assert partials.target() == TARGET
-        asker = Asker(crowd, partials)
-        assert await asker.run([liar, donor])
+        client = Asker(crowd, partials)
+        assert await client.run([liar, source])
         progress = [event for event in crowd.seen if isinstance(event, events.StateProgress)]
         assert progress[-1].pieces == progress[-1].pieces_total == PIECES
-        return progress[0].pieces, asker.received
+        return progress[0].pieces, client.received
 
     kept = asyncio.run(first())
     assert 20 < kept < PIECES
@@ -405,7 +405,7 @@ def test_four_newcomers_all_finish_downloading_from_a_slow_source() -> None:
 
     async def main() -> None:
         crowd = Crowd(FEW, FEW_CHAIN)
-        donor = await crowd.add(50, upload=capped(per_s=4 / 33.6))
+        source = await crowd.add(50, upload=capped(per_s=4 / 33.6))
         target = Target(1, FEW_CHAIN[0].after.state_digest)
         done = list[bool]()
 
@@ -413,7 +413,7 @@ def test_four_newcomers_all_finish_downloading_from_a_slow_source() -> None:
             caller = crowd.caller(peer_identity(number))
             partials = DownloadStore(FEW, None, crowd.said.append)
             download = Download(FEW, caller, partials, target, set(), crowd.seen.append)
-            done.append(await download.run([donor]) is not None)
+            done.append(await download.run([source]) is not None)
 
         await asyncio.gather(*(come(60 + number) for number in range(MAX_NEWCOMERS)))
         assert done == [True] * MAX_NEWCOMERS
@@ -446,9 +446,9 @@ def test_source_that_only_sends_keepalives_is_dropped_and_delays_nobody(answer: 
         crowd = PacedCrowd()
         bad = await crowd.add(50, answer)
         good = await crowd.add_paced(51)
-        asker = Asker(crowd)
-        assert await asker.run([bad, good])
-        assert asker.seconds < 1.1 * PIECES / 10
+        client = Asker(crowd)
+        assert await client.run([bad, good])
+        assert client.seconds < 1.1 * PIECES / 10
         lonely = Asker(crowd, DownloadStore(RUN, None, crowd.said.append))
         assert not await lonely.run([bad])
         assert lonely.seconds < 700
@@ -460,8 +460,8 @@ def test_source_that_only_sends_keepalives_is_dropped_and_delays_nobody(answer: 
 def test_silent_source_is_dropped_in_time() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
-        asker = Asker(crowd)
-        assert not await asker.run([await crowd.add(50, stop_after_the_leaves)])
-        assert asker.seconds < 35
+        client = Asker(crowd)
+        assert not await client.run([await crowd.add(50, stop_after_the_leaves)])
+        assert client.seconds < 35
 
     run_virtual(main())

@@ -61,8 +61,8 @@ async def rolled_back(rounds: int) -> list[MadeRound]:
         run = RUN.under(head.rules)
         voters = [one for one in fleet if one.peer_id in head.voter_set.voters]
         documents = (amendment(head.rules, MEMBER_KEYS[:9], deadlines={"floor_s": 0.5}),) * (number == 9)
-        seated = fleet[: 2 if number < 5 else 3]
-        made.append(await make_round(run, head, seated, seed=1000 + number, documents=documents, voters=voters))
+        participants = fleet[: 2 if number < 5 else 3]
+        made.append(await make_round(run, head, participants, seed=1000 + number, documents=documents, voters=voters))
         head = made[-1].after
     return made
 
@@ -174,12 +174,12 @@ def test_cached_token_totals_save_reads_and_stay_correct_after_a_rollback(
 def test_quorum_certificates_give_the_same_position_as_full_verification() -> None:
     made = asyncio.run(rolled_back(12))
     for last in range(BACK_TO + 1, len(made) + 1):
-        mark, carried = check_batch(
+        position, carried = check_batch(
             RUN, made[BACK_TO - 3].after.position, [one.record for one in made[BACK_TO - 2 : last]]
         )
-        assert mark == made[last - 1].after.position
+        assert position == made[last - 1].after.position
         assert carried == made[BACK_TO].before.voter_set.restarts
-    assert mark.rules.epoch == 1
+    assert position.rules.epoch == 1
 
 
 def _with(record: bytes, **fields: object) -> bytes:
@@ -209,17 +209,17 @@ def test_newcomer_fetches_batches_from_all_sources_and_verifies_few_joins(roster
     async def main() -> None:
         crowd = crowd_of(chain())
         store = crowd.store = Counting()
-        donors = [await crowd.add(number) for number in (50, 51, 52)]
+        sources = [await crowd.add(number) for number in (50, 51, 52)]
         given = Counter[PeerId]()
         crowd.network.on_send = lambda source, target: given.update([source])
-        caught = await crowd.catch_up(donors)
+        caught = await crowd.catch_up(sources)
         assert_is(caught.head, chain()[-1].after)
         assert [store.load_record(one.value.round) for one in chain()] == [one.record for one in chain()]
         assert sum(store.batches) == ROUNDS - RECENT
         assert len(store.batches) <= 11
         assert len(rosters_read) <= RECENT + len(store.batches)
-        assert min(given[donor] for donor in donors) >= 16
-        assert sum(given[donor] for donor in donors) < 2 * ROUNDS
+        assert min(given[donor] for donor in sources) >= 16
+        assert sum(given[donor] for donor in sources) < 2 * ROUNDS
 
     run_virtual(main())
 
@@ -266,14 +266,14 @@ def test_one_bad_source_delays_a_newcomer_only_by_seconds(answer: Answer) -> Non
 def test_newcomer_reports_progress_and_resumes_after_an_interruption() -> None:
     async def main() -> None:
         crowd = crowd_of(chain())
-        donor = await crowd.add(50)
-        crowd.network.limit_link(donor, 4 * len(chain()[0].record))
+        source = await crowd.add(50)
+        crowd.network.limit_link(source, 4 * len(chain()[0].record))
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(crowd.catch_up([donor]), 30)
+            await asyncio.wait_for(crowd.catch_up([source]), 30)
         kept = StoredChain(RUN, crowd.store).position.round
         assert kept > ROUNDS / 4
         assert any(isinstance(note, events.Note) and f"of {ROUNDS}" in note.text for note in crowd.seen)
-        caught = await crowd.catch_up([donor])
+        caught = await crowd.catch_up([source])
         assert_is(caught.head, chain()[-1].after)
         assert caught.bytes_received < (ROUNDS - kept + 5) * len(chain()[-1].record)
 
@@ -320,10 +320,10 @@ def test_a_fork_is_not_taken_if_the_chain_has_moved_meanwhile() -> None:
 
 
 async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> VisitorChain:
-    taking = VisitorChain(RUN, crowd.caller(), lambda text: None, store)
-    await taking.look(donors)
-    await taking.update()
-    return taking
+    visitor = VisitorChain(RUN, crowd.caller(), lambda text: None, store)
+    await visitor.look(donors)
+    await visitor.update()
+    return visitor
 
 
 def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> None:
@@ -336,17 +336,17 @@ def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> Non
         assert (await visit(crowd, store, behind)).end == chain()[-4].after.position
         frames, store.reads = Counter[PeerId](), 0
         crowd.network.on_send = lambda source, target: frames.update([source])
-        taking = await visit(crowd, store, ahead)
-        assert taking.end == chain()[-1].after.position
+        visitor = await visit(crowd, store, ahead)
+        assert visitor.end == chain()[-1].after.position
         assert frames[ahead] < 10
         assert store.reads < 40
-        assert taking.record(7) == chain()[6].record
-        assert taking.decided(7).digest == chain()[6].digest
-        taking = await visit(crowd, store, behind)
-        assert taking.end.round == ROUNDS - 3 and taking.record(ROUNDS) is None, "no donor stands on later ones"
+        assert visitor.record(7) == chain()[6].record
+        assert visitor.decided(7).digest == chain()[6].digest
+        visitor = await visit(crowd, store, behind)
+        assert visitor.end.round == ROUNDS - 3 and visitor.record(ROUNDS) is None, "no donor stands on later ones"
         restarted = await crowd.add(52, chain=other)
-        for donors in ((ahead, restarted), (ahead,)):
-            assert (await visit(crowd, store, *donors)).end == other[-1].after.position
+        for sources in ((ahead, restarted), (ahead,)):
+            assert (await visit(crowd, store, *sources)).end == other[-1].after.position
         await store.save_record(5, b"damaged")
         with pytest.raises(StateError, match="round 5 was damaged"):
             (await visit(crowd, store, restarted)).position(5)

@@ -188,22 +188,22 @@ def test_new_download_replaces_the_old_one_and_keeps_unrelated_files(tmp_path: P
 
 def test_unusable_disk_only_prevents_resuming(tmp_path: Path) -> None:
     async def main() -> None:
-        said: list[str] = []
+        messages: list[str] = []
         (tmp_path / "download").write_text("a file where a folder should be")
-        partials = DownloadStore(RUN, tmp_path / "download", said.append)
+        partials = DownloadStore(RUN, tmp_path / "download", messages.append)
         partial = await keep(partials, 0, 1)
         assert partial.held == {0, 1}
         assert same(partial, 0)
-        assert len(said) == 1
-        assert "a restart begins it anew" in said[0]
+        assert len(messages) == 1
+        assert "a restart begins it anew" in messages[0]
 
     asyncio.run(main())
 
 
 def test_disk_that_fills_up_midway_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        said: list[str] = []
-        partials = DownloadStore(RUN, tmp_path, said.append)
+        messages: list[str] = []
+        partials = DownloadStore(RUN, tmp_path, messages.append)
         await keep(partials, 0)
 
         def full(*_: object) -> int:
@@ -213,8 +213,8 @@ def test_disk_that_fills_up_midway_is_reported_once(tmp_path: Path, monkeypatch:
         partial = await keep(partials, 1, 2)
         assert partial.held == {0, 1, 2}
         assert same(partial, 2)
-        assert [text for text in said if "No space left" in text] == said
-        assert len(said) == 1
+        assert [text for text in messages if "No space left" in text] == messages
+        assert len(messages) == 1
 
     asyncio.run(main())
 

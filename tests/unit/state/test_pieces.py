@@ -25,18 +25,18 @@ def fetch(
     given_by = Counter[PeerId]()
     due_s = dict.fromkeys(piece_s, 0.0)
     while pieces.left:
-        for donor in piece_s:
-            was_idle = not pieces.asked_of(donor)
-            if pieces.ask(donor, now_s) and was_idle:
-                due_s[donor] = now_s + piece_s[donor]
-        busy = [donor for donor in piece_s if pieces.asked_of(donor)]
+        for source in piece_s:
+            was_idle = not pieces.asked_of(source)
+            if pieces.ask(source, now_s) and was_idle:
+                due_s[source] = now_s + piece_s[source]
+        busy = [source for source in piece_s if pieces.asked_of(source)]
         assert busy, "pieces are left and nobody owes one"
-        donor = min(busy, key=lambda one: due_s[one])
-        now_s = due_s[donor]
+        source = min(busy, key=lambda one: due_s[one])
+        now_s = due_s[source]
         assert now_s < until_s
-        given_by[donor] += 1
-        pieces.arrived(donor, pieces.asked_of(donor)[0], now_s)
-        due_s[donor] = now_s + piece_s[donor]
+        given_by[source] += 1
+        pieces.arrived(source, pieces.asked_of(source)[0], now_s)
+        due_s[source] = now_s + piece_s[source]
     return now_s, given_by
 
 
@@ -105,20 +105,20 @@ def test_no_piece_is_lost_or_counted_twice_whatever_sources_do(count: int, steps
     pieces = PieceScheduler(range(count))
     here = Counter[int]()
     now_s = 0.0
-    for donor, step in steps:
+    for source, step in steps:
         now_s += 0.5
-        owed = pieces.asked_of(donor)
+        owed = pieces.asked_of(source)
         if step == "a":
-            fresh = pieces.ask(donor, now_s)
+            fresh = pieces.ask(source, now_s)
             assert not set(fresh) & set(owed)
             assert len(owed) + len(fresh) <= MAX_WINDOW
         elif step == "l":
-            pieces.leave(donor)
-        elif owed and pieces.arrived(donor, owed[0], now_s):
+            pieces.leave(source)
+        elif owed and pieces.arrived(source, owed[0], now_s):
             here[owed[0]] += 1
     assert pieces.left == count - len(here)
-    for donor in (SLOW, SILENT):
-        pieces.leave(donor)
+    for source in (SLOW, SILENT):
+        pieces.leave(source)
     while pieces.left:
         now_s += 0.1
         pieces.ask(FAST, now_s)

@@ -12,8 +12,8 @@ def test_certificates_give_the_voters_that_full_verification_gives(keeps_joins: 
     records = list(old.records([5], keeps_joins=keeps_joins))
     verified = list(walk_stored_chain(old.run, dict(enumerate(records, 1)).get))
     assert len(verified) == len(records)
-    for count, (mark, decided) in enumerate(verified, 1):
-        assert check_batch(old.run, ChainPosition.genesis(old.run), records[:count]) == (mark, ())
+    for count, (position, decided) in enumerate(verified, 1):
+        assert check_batch(old.run, ChainPosition.genesis(old.run), records[:count]) == (position, ())
         assert len(decided.roster.participants) == PEERS
-        assert len(mark.voter_set.voters) == ALWAYS_ON
+        assert len(position.voter_set.voters) == ALWAYS_ON
         assert len(decided.roster.signed.participants) == (PEERS if keeps_joins else ALWAYS_ON)

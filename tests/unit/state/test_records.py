@@ -119,7 +119,7 @@ def test_votes_of_witnesses_count() -> None:
 
 
 def test_a_vote_for_another_value_run_or_round_spoils_the_record() -> None:
-    for bent in (
+    for invalid in (
         vote(FLEET[1], digest=bytes(32)),
         wire.seal(FLEET[1], vote_for(RUN, 2, MADE.ballot, MADE.digest)),
         wire.seal(FLEET[1], msgspec.structs.replace(vote_for(RUN, 1, MADE.ballot, MADE.digest), run_id="0" * 64)),
@@ -127,7 +127,7 @@ def test_a_vote_for_another_value_run_or_round_spoils_the_record() -> None:
         msgspec.structs.replace(vote(FLEET[1]), author=FLEET[2].peer_id),
     ):
         with pytest.raises(ProtocolError):
-            verify(record_with(vote(FLEET[0]), bent, vote(FLEET[2])))
+            verify(record_with(vote(FLEET[0]), invalid, vote(FLEET[2])))
 
 
 def test_another_history_is_refused() -> None:
@@ -218,14 +218,14 @@ def test_roster_must_be_led_by_the_leader_of_its_attempt() -> None:
     turn = ballot_of(RUN, MADE.before, FLEET)
     assert read(value_of(FLEET, turn)).round == 1
     other = next(one for one in FLEET if one.peer_id != turn.leader)
-    for bent in (
+    for invalid in (
         ballot_led_by(other, turn.attempt),
         ballot_led_by(FLEET[0], 0),
         ballot_led_by(FLEET[0], -1),
         ballot_led_by(STRANGER, 999),
     ):
         with pytest.raises(ProtocolError, match="no attempt of round 1"):
-            read(value_of([*FLEET, STRANGER], bent))
+            read(value_of([*FLEET, STRANGER], invalid))
 
 
 def test_roster_must_contain_a_quorum_of_the_voter_set() -> None:

@@ -38,8 +38,8 @@ def document(mark: ChainPosition, *, term: int = 1, record: bytes | None = None,
 
 def after_restart(made: MadeRound, *, term: int = 1) -> MadeRound:
     """Commit the next round with the peers that the founders named."""
-    mark = made.after.position.restarted(RUN, (document(made.after.position, term=term),))
-    head = replace(made.after, voter_set=mark.voter_set)
+    position = made.after.position.restarted(RUN, (document(made.after.position, term=term),))
+    head = replace(made.after, voter_set=position.voter_set)
     return asyncio.run(make_round(RUN, head, FLEET, seed=9))
 
 

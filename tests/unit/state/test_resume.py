@@ -33,8 +33,8 @@ def filled(store: Store, *, through: int = 3, snapshots: tuple[int, ...] = (0, 2
 
 
 def resumed(store: Store, run: Run = RUN) -> tuple[Head | None, list[str]]:
-    said: list[str] = []
-    return asyncio.run(resume(run, store, said.append)), said
+    messages: list[str] = []
+    return asyncio.run(resume(run, store, messages.append)), messages
 
 
 def assert_is(head: Head | None, wanted: Head) -> None:
@@ -60,9 +60,9 @@ def test_empty_store_resumes_nothing() -> None:
 
 
 def test_the_newest_snapshot_is_the_head() -> None:
-    head, said = resumed(filled(MemoryStore()))
+    head, messages = resumed(filled(MemoryStore()))
     assert_is(head, CHAIN[2].after)
-    assert said == []
+    assert messages == []
 
 
 def test_rounds_after_the_snapshot_are_replayed_from_their_results() -> None:
@@ -75,10 +75,10 @@ def test_a_damaged_snapshot_is_kept_aside_and_an_older_one_replayed(tmp_path: Pa
     path = tmp_path / "snapshots" / "000000003"
     damage(path)
     before = path.read_bytes()
-    head, said = resumed(store)
+    head, messages = resumed(store)
     assert_is(head, CHAIN[2].after)
-    assert len(said) == 1
-    assert "round 3" in said[0]
+    assert len(messages) == 1
+    assert "round 3" in messages[0]
     assert path.with_name("000000003.damaged").read_bytes() == before
     assert not path.exists()
 
@@ -95,9 +95,9 @@ def test_nothing_is_resumed_if_every_snapshot_is_damaged(tmp_path: Path) -> None
     store = filled(DiskStore(tmp_path))
     for path in (tmp_path / "snapshots").iterdir():
         damage(path)
-    head, said = resumed(store)
+    head, messages = resumed(store)
     assert head is None
-    assert len(said) == 2
+    assert len(messages) == 2
 
 
 def test_snapshot_without_its_record_is_not_used(tmp_path: Path) -> None:
@@ -145,9 +145,9 @@ def test_a_record_of_too_few_votes_is_not_followed() -> None:
 
 def test_the_state_of_another_charter_is_not_taken() -> None:
     other = Run(make_charter(2, elements=ELEMENTS, chunk_elements=256))
-    head, said = resumed(filled(MemoryStore(), snapshots=(2, 3)), other)
+    head, messages = resumed(filled(MemoryStore(), snapshots=(2, 3)), other)
     assert head is None
-    assert len(said) == 2
+    assert len(messages) == 2
 
 
 def test_only_the_charters_initial_weights_are_accepted() -> None:

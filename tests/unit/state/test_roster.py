@@ -124,9 +124,9 @@ def test_roster_with_passports_that_were_never_valid_together_is_refused() -> No
     ],
 )
 def test_a_join_for_something_else_or_out_of_range_is_refused(field: str, value: object) -> None:
-    bent = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), **{field: value}))
+    invalid = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), **{field: value}))
     with pytest.raises(ProtocolError):
-        read(wire.seal(FLEET[0], good_join(0)), bent)
+        read(wire.seal(FLEET[0], good_join(0)), invalid)
 
 
 def test_a_forged_signature_is_refused() -> None:
@@ -202,9 +202,9 @@ def test_any_bitmap_names_existing_participants_or_is_refused(participants: int,
 def test_impossible_rate_is_refused() -> None:
     for field in ("up_bps", "down_bps"):
         for value in (-1, MAX_BPS + 1):
-            bent = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), **{field: value}))
+            invalid = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), **{field: value}))
             with pytest.raises(ProtocolError, match="impossible rate"):
-                read_join(bent, RUN)
+                read_join(invalid, RUN)
     kept = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), up_bps=MAX_BPS, down_bps=7))
     participant = read_join(kept, RUN)[1]
     assert (participant.up_bps, participant.down_bps) == (MAX_BPS, 7)
@@ -218,9 +218,9 @@ def test_roster_deadline_is_the_median_of_the_claimed_deadlines() -> None:
     ]
     assert read(*joins).reduce_s == 3.0
     for nonsense in (-1.0, float("nan"), float("inf")):
-        bent = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), reduce_s=nonsense))
+        invalid = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), reduce_s=nonsense))
         with pytest.raises(ProtocolError, match="impossible deadline"):
-            read_join(bent, RUN)
+            read_join(invalid, RUN)
 
 
 @given(

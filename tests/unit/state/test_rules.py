@@ -98,8 +98,8 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
     made, store = asyncio.run(main())
     assert [one.value.epoch for one in made] == [0, 1, 1]
     assert [one.value.amended_in for one in made] == [0, 0, 2]
-    mark = last_position(RUN, store.load_record)
-    assert (mark.round, mark.rules.epoch, mark.rules.since) == (3, 1, 2)
+    position = last_position(RUN, store.load_record)
+    assert (position.round, position.rules.epoch, position.rules.since) == (3, 1, 2)
     assert [stored_position(RUN, store.load_record, number) for number in (1, 2, 3)] == [
         one.after.position for one in made
     ]
@@ -133,14 +133,14 @@ def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> Non
         vote = vote_for(RUN, 2, second.ballot, value_digest(encoded))
         return wire.encode(Record(encoded, tuple(wire.seal(FLEET[number], vote) for number in numbers)))
 
-    mark = first.after.position
-    assert mark.verify(RUN, voted_by(0, 1)).rules == second.after.rules
-    assert mark.verify(RUN, voted_by(0, 1, 2)).rules == second.after.rules
+    position = first.after.position
+    assert position.verify(RUN, voted_by(0, 1)).rules == second.after.rules
+    assert position.verify(RUN, voted_by(0, 1, 2)).rules == second.after.rules
     for revoked_and_one_more in ((0, 2), (1, 2)):
         with pytest.raises(ProtocolError, match="with 1 of 3 votes: no quorum, not counting peers whose passports"):
-            mark.verify(RUN, voted_by(*revoked_and_one_more))
+            position.verify(RUN, voted_by(*revoked_and_one_more))
     before = asyncio.run(make_round(RUN, first.after, FLEET))
-    assert mark.verify(RUN, before.record), "under the rules before, the same peers were a quorum"
+    assert position.verify(RUN, before.record), "under the rules before, the same peers were a quorum"
 
 
 def test_documents_in_the_governance_folder_are_loaded_and_kept(tmp_path) -> None:

@@ -94,18 +94,20 @@ def test_leader_does_not_announce_a_roster_that_it_refuses_when_closing_it(
     made = make_charter(4, members=4 if is_heavy else 2, aggregation=rule, min_contributors=3)
     if is_heavy:
         monkeypatch.setattr(SecureCodes, "fits", lambda codes, weight: False)
-    told: list[str] = []
+    frame_kinds: list[str] = []
 
     async def main() -> None:
         sim = Simulation(made, seed=9)
-        sim.network.on_frame = lambda source, target, frame: told.append(msgspec.msgpack.decode(frame, type=Tag).t)
+        sim.network.on_frame = lambda source, target, frame: frame_kinds.append(
+            msgspec.msgpack.decode(frame, type=Tag).t
+        )
         for number in range(4):
             await sim.start(number)
         while not (failed := aborted(sim)):  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(0.1)  # virtual
         assert any(fault in event.reason for event in failed), failed
-        assert "JoinRound" in told
-        assert not {"RosterClosed", "OpenReduce", "Part"} & set(told)
+        assert "JoinRound" in frame_kinds
+        assert not {"RosterClosed", "OpenReduce", "Part"} & set(frame_kinds)
         await sim.finish()
 
     run_virtual(main())
