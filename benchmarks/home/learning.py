@@ -192,7 +192,7 @@ class Learner:
     def _measure_cosines(self, spot_check: SpotCheck) -> list[tuple[float, ...]]:
         """Return for each sequence the cosines between its gradient and the updates under check."""
         directions_Pn = np.stack([_normalise_blocks(update_n) for update_n in spot_check.updates(self._run)])
-        places = spot_check.chunk_slices(self._run)
+        places = spot_check.places(self._run)
         all_tokens_BL = torch.tensor([list(data[: _LENGTH + 1]) for data in spot_check.sequences])
         rows: list[tuple[float, ...]] = []
         for tokens_BL in all_tokens_BL.split(2 * _BATCH):
