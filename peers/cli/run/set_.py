@@ -132,13 +132,14 @@ async def upload_corpus(
     from swarm.corpora.uploading import upload
     from swarm.net.transport import StreamLostError
 
-    entry = text.entry
-    size = format_size(entry.bytes)
     document = b"" if amendment is None else proposal.encode(proposal.add_signature(amendment, rules, visit.key))
     hosts = visit.servers
     if not hosts and rules.charter.training.due != "seconds":  # scripts of such runs copy the text themselves
         outcome.add("this run has no auxiliary peers: copy the text to its server, and give it to `bootstrap` there")
         return
+
+    entry = text.entry
+    size = format_size(entry.bytes)
 
     def report_progress(host: str, sent_bytes: int) -> None:
         visit.report(f"sending {entry.name} to …{host[-8:]}: {sent_bytes / entry.bytes:.0%} of {size}")

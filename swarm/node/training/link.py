@@ -245,7 +245,7 @@ class NodeEnd:
         """Send the trainer the base of `head` in the background, and return the future update."""
         self._round = head.round + 1
         self._update = asyncio.get_running_loop().create_future()
-        training = head.rules.charter.training
+        charter = head.rules.charter
         is_amended = bool(head.rules.epoch)
         order = messages.Base(
             round=self._round,
@@ -253,8 +253,8 @@ class NodeEnd:
             lr_decay=head.rules.lr_decay,
             keeps=keeps,
             is_fresh=is_fresh,
-            since_s=None if seconds is None or training.waits else process_s(),
-            inner_lr=training.inner_lr if is_amended else None,
+            since_s=None if seconds is None or charter.training.waits else process_s(),
+            inner_lr=charter.training.inner_lr if is_amended else None,
             outer_step=head.step,
         )
         if self._round == head.rules.scoring_round:

@@ -172,7 +172,11 @@ class Scenario:
                 task.result()
             else:
                 task.cancel()
-        check_bugs(self.sim)
+        try:
+            check_bugs(self.sim)
+        except AssertionError as error:
+            # A crash must not pass for the expected failure of an unsolved case.
+            raise RuntimeError("a peer has crashed") from error
 
         means = self._committed_means()
         honest_length = float(DIRECTION_N @ DIRECTION_N) * UPDATE_RMS * math.sqrt(UPDATE_COSINE)

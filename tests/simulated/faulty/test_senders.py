@@ -42,7 +42,7 @@ def test_a_wrong_mask_costs_at_most_its_share(offset: int, play: Play) -> None:
         shift_Cn = shift_N.reshape(CHUNKS, CHUNK_ELEMENTS)
 
         def is_faulty(parts: MaskedParts, _chunk: int) -> bool:
-            return parts.driver.roster.peers[parts.driver.participant] == scenario.ctx.me
+            return parts.driver.roster.peers[parts.driver.index] == scenario.ctx.me
 
         def mask_wrongly(honest: Any, parts: MaskedParts, chunk: int) -> Any:
             return honest(parts, chunk) + shift_Cn[chunk]
@@ -60,7 +60,7 @@ def test_a_member_that_drops_out_of_every_attempt_does_not_stop_the_run(kind: st
 
     async def story(scenario: Scenario) -> None:
         def is_faulty(attempt: Any, *_: Any) -> bool:
-            return attempt.roster.peers[attempt.participant] == scenario.ctx.me
+            return attempt.roster.peers[attempt.index] == scenario.ctx.me
 
         async def send_nothing(*_: Any) -> None:
             return None
