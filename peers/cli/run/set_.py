@@ -139,9 +139,9 @@ async def upload_corpus(
         return
 
     entry = text.entry
-    size = format_size(entry.bytes)
 
     def report_progress(host: str, sent_bytes: int) -> None:
+        size = format_size(entry.bytes)
         visit.report(f"sending {entry.name} to …{host[-8:]}: {sent_bytes / entry.bytes:.0%} of {size}")
 
     await visit.entrance.dial(hosts)
@@ -156,6 +156,7 @@ async def upload_corpus(
     if not successes:
         cause = failures[0] if failures else "no auxiliary peer of a member is online to take the text"
         raise NetworkError(f"{cause}. The run is unchanged; the same command resumes with the files that are missing")
+    size = format_size(entry.bytes)
     outcome.add(*failures, f"{entry.name}, {size}, is on {format_count(successes, 'auxiliary peer')}", hosts=successes)
 
 

@@ -28,7 +28,8 @@ from swarm.errors import TapestryError
 
 def outcome(ranks=1, kind="auto", needs_all=False, shown=(), doctor=False, **allowed):
     if doctor:
-        return [f"{each.verdict}: {each.found}: {each.remedy}" for each in (sandbox.trainer(), *sandbox.lowered(kind))]
+        findings = (sandbox.check_trainer(), *sandbox.check_accelerator_isolation(kind))
+        return [f"{finding.verdict}: {finding.found}: {finding.remedy}" for finding in findings]
     shown = [Path(path) for path in shown]
     try:
         chosen = choose_level(discovery.find(kind, shown), ranks, AllowedLevels(**allowed), shown, needs_all=needs_all)
