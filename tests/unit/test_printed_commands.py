@@ -52,7 +52,7 @@ PLAIN = {
     ),
     *("_INDEX", "'--dataFOLDER'*(notfigures.has_text)", "output.py:command", "pausing.py:name"),
     *("app.py:name", "app.py:purpose", "max_tflops"),
-    *("run.py:part", "run.py:named", "setting.py:*words"),
+    *("run.py:part", "run.py:options", "setting.py:*arguments"),
 }
 """Expressions that are numbers, ids, invites or our own words. A vague one is listed with its file."""
 ODD = [
