@@ -93,7 +93,7 @@ class Conduct:
 
     def add_record(self, decided: Decided) -> None:
         """Add the credit that the run's public page gives for a new record."""
-        summary = self._page._round(decided, wire.decode(decided.record, Record))  # pyright: ignore[reportPrivateUsage]
+        summary = self._page.summarise(decided, wire.decode(decided.record, Record))  # pyright: ignore[reportPrivateUsage]
         self.tokens += summary.tokens
         for share in summary.shares:
             self.credit += share.tokens

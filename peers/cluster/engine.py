@@ -21,7 +21,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-Rows = dict[str, list[int]]
+RowRanges = dict[str, list[int]]
 """The start and the stop along the first dimension, by the tensor's name."""
 _FLOATS = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 _INTEGERS = {"I64": torch.int64, "I32": torch.int32, "I16": torch.int16, "I8": torch.int8, "U8": torch.uint8}
@@ -150,10 +150,10 @@ class Engine:
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def _shards(self) -> list[Tensor]:
-        return [local(tensor) for tensor in (*self.parts.parameters(), *self.parts.buffers())]
+        return [local_shard(tensor) for tensor in (*self.parts.parameters(), *self.parts.buffers())]
 
 
-def local(tensor: Tensor) -> Tensor:
+def local_shard(tensor: Tensor) -> Tensor:
     """Return a view of this rank's shard of a tensor."""
     return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
 
@@ -166,12 +166,12 @@ def box_of(tensor: Tensor) -> ChunkStorageMetadata:
     return ChunkStorageMetadata(torch.Size([0] * max(1, tensor.ndim)), torch.Size(tensor.shape or [1]))
 
 
-def boxes_in(tensors: dict[str, Tensor], rows: Rows) -> Iterator[tuple[str, Tensor, Sequence[int]]]:
+def boxes_in(tensors: dict[str, Tensor], rows: RowRanges) -> Iterator[tuple[str, Tensor, Sequence[int]]]:
     """Yield this rank's parts of some rows, each as the name, a view of the shard, and its offsets within the rows."""
     for name, tensor in tensors.items():
         if name not in rows:
             continue
-        shard = torch.atleast_1d(local(tensor))
+        shard = torch.atleast_1d(local_shard(tensor))
         if not shard.numel():
             continue
 
@@ -181,15 +181,15 @@ def boxes_in(tensors: dict[str, Tensor], rows: Rows) -> Iterator[tuple[str, Tens
         chunk = ChunkStorageMetadata(torch.Size([start] + [0] * len(row_shape)), torch.Size([stop - start, *row_shape]))
         stored = TensorStorageMetadata(TensorProperties(), torch.Size(tensor.shape or [1]), [chunk])
         for item in create_read_items_for_chunk_list(name, stored, [box_of(tensor)]):
-            yield name, shard[slices(item.dest_offsets, item.lengths)], item.storage_offsets
+            yield name, shard[box_slices(item.dest_offsets, item.lengths)], item.storage_offsets
 
 
-def slices(offsets: Sequence[int], lengths: Sequence[int]) -> tuple[slice, ...]:
+def box_slices(offsets: Sequence[int], lengths: Sequence[int]) -> tuple[slice, ...]:
     """Return the index that selects a box with these offsets and lengths."""
     return tuple(slice(start, start + length) for start, length in zip(offsets, lengths, strict=True))
 
 
-def save(boxes: Sequence[tuple[str, Tensor, Sequence[int]]]) -> bytearray:
+def encode_boxes(boxes: Sequence[tuple[str, Tensor, Sequence[int]]]) -> bytearray:
     """Encode the result of `boxes_in` as a file, as the Hugging Face writer of `torch.distributed.checkpoint` would."""
     sharding = json.dumps({name: {"saved_offsets": offsets} for name, _, offsets in boxes})
     fields: dict[str, Any] = {"__metadata__": {"format": "pt", "DCP_SHARDING_INFO": sharding}}
@@ -212,7 +212,7 @@ def save(boxes: Sequence[tuple[str, Tensor, Sequence[int]]]) -> bytearray:
     return content
 
 
-def load(path: Path) -> dict[str, Tensor]:
+def map_safetensors(path: Path) -> dict[str, Tensor]:
     """Map a safetensors file, so that a rank reads only the pages of its boxes. Raises OSError or ValueError."""
     with path.open("rb") as file:
         try:

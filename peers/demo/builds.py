@@ -76,7 +76,9 @@ def collect_own_scores(models: Mapping[str, Model], untrained: Mapping[str, floa
     # Every build starts from the Shared Base, so any build's score before its first stage is that of the Shared Base.
     any_model = next(iter(models.values()))
     shared_scores = any_model.stages[0].before
-    final_scores = {region: model.accepted[-1].after for region, model in models.items() if model.accepted}
+    final_scores = {
+        region: model.accepted_stages[-1].after for region, model in models.items() if model.accepted_stages
+    }
 
     scores: dict[str, OwnScore] = {}
     for language, untrained_score in untrained.items():
@@ -148,7 +150,7 @@ def _build_model(
     lineage = None
     if manifest.result is not None:
         digest = manifest.result.digest
-        if manifest.stages != manifest.accepted:
+        if manifest.stages != manifest.accepted_stages:
             # A refused stage ends `build run` before it signs the model.
             commands.run("lineage", "sign", build_folder, *format_options(sign_options))
         verify_options = {"--state": peer.state, "--initial-weights": initial_weights, "--run-id": manifest.base.run_id}

@@ -54,7 +54,7 @@ import msgspec
 import numpy as np
 import torch
 
-from peers.gateway.tensors import Rows
+from peers.gateway.tensors import TensorRows
 from peers.models.mapped import header_of
 from swarm.vector.grid import Vector, is_encodable
 
@@ -157,7 +157,10 @@ def write_json(path: Path, fields: Mapping[str, object]) -> None:
 
 
 def write_rows(
-    folder: Path, rows: Sequence[Rows], values: Callable[[Rows], torch.Tensor], dtypes: Mapping[str, torch.dtype]
+    folder: Path,
+    rows: Sequence[TensorRows],
+    values: Callable[[TensorRows], torch.Tensor],
+    dtypes: Mapping[str, torch.dtype],
 ) -> dict[str, int]:
     """Write an order's tensors one at a time, and return the order's `files`. Raises OSError.
 
@@ -175,7 +178,7 @@ def write_rows(
         return {TENSORS_NAME: file.tell()}
 
 
-def read_rows(paths: Iterable[Path], rows: Sequence[Rows]) -> Iterator[tuple[Rows, Vector]]:
+def read_rows(paths: Iterable[Path], rows: Sequence[TensorRows]) -> Iterator[tuple[TensorRows, Vector]]:
     """Yield the ordered rows with their flat values, assembled from the ranks' boxes one tensor at a time.
 
     Raises:
@@ -194,7 +197,7 @@ def read_rows(paths: Iterable[Path], rows: Sequence[Rows]) -> Iterator[tuple[Row
         yield part, _assemble(part, boxes[part.name])
 
 
-def _assemble(rows: Rows, boxes: Sequence[_Box]) -> Vector:
+def _assemble(rows: TensorRows, boxes: Sequence[_Box]) -> Vector:
     """Return the flat values of some rows, after checking that the boxes cover each element exactly once."""
     values = np.empty(rows.shape, np.float32)
     is_covered = np.zeros(rows.shape, np.bool_)

@@ -70,12 +70,12 @@ class Job:
     """What the gateway knows about one start of a job."""
 
     path: Path
-    beat_s: float
+    last_beat_s: float
     """The time at which its heartbeat last changed, by this process's clock."""
     status: Status = Status(version=VERSION, beat=-1)  # noqa: RUF009 - it is frozen
-    beats: int = 0
+    recent_beats: int = 0
     """The number of its heartbeats since the chosen job's last one."""
-    rival_beats: int = 0
+    beats_beside_chosen: int = 0
     """The number of times that both it and the chosen job were seen alive."""
     silent_s: float = 0.0
     """Its time without a heartbeat, as of the last poll."""
@@ -86,7 +86,7 @@ class Job:
     is_refused: bool = False
     is_stuck: bool = False
     """Whether an answer or a step is overdue. The heartbeat continues while a collective hangs."""
-    active_s: float = field(default_factory=process_s)
+    last_active_s: float = field(default_factory=process_s)
     """The time of its last order, answer or step."""
 
     @property
@@ -95,11 +95,11 @@ class Job:
         return max(SILENT_AFTER_S, _SILENT_AFTER_PAUSES * median(self.pauses_s))
 
     @property
-    def next_tensors(self) -> Path:
+    def next_tensors_folder(self) -> Path:
         """The folder for the tensors of the next order."""
         return self.path / str(self.number + 1)
 
-    def resume(self) -> None:
+    def resume_numbering(self) -> None:
         """Continue the numbering after the orders of an earlier gateway. Raises OSError."""
         stems = (path.stem for path in self.path.glob("*.json"))
         self.number = max((int(stem) for stem in stems if stem.isdecimal()), default=-1)
@@ -108,9 +108,9 @@ class Job:
         """Write the next order, without waiting for its answer. Raises OSError."""
         write_json(self.path / f"{self.number + 1}.json", {"verb": verb, **fields})
         self.number += 1
-        self.active_s = process_s()
+        self.last_active_s = process_s()
 
-    def tidy(self, before: int) -> None:
+    def remove_old_orders(self, before: int) -> None:
         """Remove the files of all orders with a number below `before`."""
         with suppress(OSError):
             for path in list(self.path.iterdir()):
@@ -171,7 +171,7 @@ class SharedFolder:
             raise RefusedError(f"{self._position_path} cannot be read: remove it only if the job has new text")
         return position
 
-    def keep_position(self, position: Position) -> None:
+    def save_position(self, position: Position) -> None:
         """Save a position durably, because no later job may repeat the batches of an update. Raises HandOverError."""
         try:
             replace_file(self._position_path, [msgspec.json.encode(position)])
@@ -191,28 +191,28 @@ class SharedFolder:
             with suppress(OSError):  # no reason to give the chosen job's weights up
                 self._scan_other_jobs()
 
-        rivals = [job for job in self._jobs.values() if job is not self.job and job.beats and not job.is_refused]
+        rivals = [job for job in self._jobs.values() if job is not self.job and job.recent_beats and not job.is_refused]
         if self.job is not None:
             self._check_chosen_job(self.job, rivals)
         elif rivals:
-            newest = max(rivals, key=lambda job: job.beat_s)
-            newest.resume()
+            newest = max(rivals, key=lambda job: job.last_beat_s)
+            newest.resume_numbering()
             self.job = newest
 
     def _check_chosen_job(self, job: Job, rivals: list[Job]) -> None:
         if _read_heartbeat(job, self._run_id) and not job.is_stuck:
             for rival in rivals:
-                rival.beats = 0
-                rival.rival_beats += 1
-                if rival.rival_beats >= RIVAL_BEATS:
+                rival.recent_beats = 0
+                rival.beats_beside_chosen += 1
+                if rival.beats_beside_chosen >= RIVAL_BEATS:
                     self.refuse(rival, f"job {job.path.name} uses this folder: end it, or give each job a gateway")
-        if job.is_stuck and any(rival.beats >= RIVAL_BEATS for rival in rivals):
+        if job.is_stuck and any(rival.recent_beats >= RIVAL_BEATS for rival in rivals):
             raise RefusedError("it does not answer, and a newer job has come")
 
         is_replaced = bool(rivals) and job.silent_s > 2 * job.patience_s
         if job.status.ended or is_replaced or job.silent_s > DEAD_AFTER_S:
             self.job = None
-            job.beats = 0
+            job.recent_beats = 0
             for tensors_folder in job.path.glob("*/"):
                 shutil.rmtree(tensors_folder, ignore_errors=True)
             state = "ended" if job.status.ended else "no heartbeat"
@@ -230,11 +230,11 @@ class SharedFolder:
                 continue
             try:
                 if _read_heartbeat(job, self._run_id):
-                    job.beats += 1
+                    job.recent_beats += 1
             except RefusedError as error:
                 self.refuse(job, str(error))
-            if job.status.ended or process_s() - job.beat_s > _REMOVED_AFTER_S:
-                job.beats = 0
+            if job.status.ended or process_s() - job.last_beat_s > _REMOVED_AFTER_S:
+                job.recent_beats = 0
                 shutil.rmtree(job.path, ignore_errors=True)
 
     def refuse(self, job: Job, cause: str) -> None:
@@ -245,7 +245,7 @@ class SharedFolder:
             job.is_refused = True
             self._warn(f"job {job.path.name} is refused: {cause}")
             with suppress(OSError):
-                job.resume()
+                job.resume_numbering()
                 job.order("stop", error=cause)
 
     def ask(self, job: Job, verb: str, **fields: object) -> Answer:
@@ -264,14 +264,14 @@ class SharedFolder:
             answer = self._wait_for(read_answer, SLOW_AFTER_S)
 
         job.is_stuck = False
-        job.active_s = process_s()
-        job.tidy(job.number)  # the last order stays, for `resume`
+        job.last_active_s = process_s()
+        job.remove_old_orders(job.number)  # the last order stays, for `resume`
         return answer
 
     def expect_steps(self, job: Job) -> None:
         """Mark a job as stuck if it should be training and its next step is overdue."""
         was_stuck = job.is_stuck
-        job.is_stuck = process_s() - job.active_s > LONGEST_STEP_S
+        job.is_stuck = process_s() - job.last_active_s > LONGEST_STEP_S
         if job.is_stuck and not was_stuck:
             self._warn(f"job {job.path.name} is alive, but its next step is overdue. If it hangs, restart it")
 
@@ -316,7 +316,7 @@ def _read_heartbeat(job: Job, run_id: str) -> bool:
     """Read a job's status into `job`, and return whether it shows a new heartbeat. Raises RefusedError."""
     status = read_json(job.path / "status.json", Status)
     if status is None or status.beat <= job.status.beat:
-        job.silent_s = process_s() - job.beat_s
+        job.silent_s = process_s() - job.last_beat_s
         return False
     if status.version != VERSION:
         raise RefusedError(f"it follows version {status.version} of the folder's contract, and the gateway {VERSION}")
@@ -327,8 +327,8 @@ def _read_heartbeat(job: Job, run_id: str) -> bool:
     is_first_status = job.status.beat < 0
     job.pauses_s.append(job.silent_s)
     if status.steps != job.status.steps:
-        job.active_s = process_s()
+        job.last_active_s = process_s()
     job.status = status
-    job.beat_s = process_s()
+    job.last_beat_s = process_s()
     job.silent_s = 0.0
     return not is_first_status

@@ -20,7 +20,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
 from peers.gateway.contract import RefusedError
-from peers.gateway.tensors import Rows
+from peers.gateway.tensors import TensorRows
 from peers.models.weights import without_memory
 from swarm.vector.flatten import named_parameters, tensor_spans
 from swarm.vector.grid import Readable, Vector
@@ -86,13 +86,13 @@ class SharpenedBase:
     Only the last layer is changed, so that no later one amplifies rounding.
     """
 
-    def __init__(self, base_N: Readable, tensors: Sequence[Rows]) -> None:
+    def __init__(self, base_N: Readable, tensors: Sequence[TensorRows]) -> None:
         self._base_N = base_N
         self.size = base_N.size
 
         matches = [_ATTENTION.match(rows.name) for rows in tensors]
         layers = [(int(match[2]), match[1]) for match in matches if match]
-        self.changed: list[Rows] = []
+        self.changed: list[TensorRows] = []
         """The tensors that differ from the base."""
         if not layers:
             return

@@ -24,7 +24,7 @@ from swarm.vector.grid import Fragments
 
 
 @dataclass(frozen=True)
-class Rows:
+class TensorRows:
     """A range of rows of one tensor. A scalar has one row."""
 
     name: str
@@ -67,7 +67,7 @@ class Piece(NamedTuple):
 class CheckpointTensors:
     """All tensors that a job must hold, under their names in the checkpoint."""
 
-    shared: list[Rows]
+    shared: list[TensorRows]
     """The tensors of the run's vector, in its order."""
     fixed: Mapping[str, Tensor]
     """The buffers outside the vector, with the run's values."""
@@ -86,7 +86,7 @@ class CheckpointTensors:
         with _WithoutCopies():
             converted: dict[str, Tensor] = revert_weight_conversion(model, views)
 
-        shared: list[Rows] = []
+        shared: list[TensorRows] = []
         fixed: dict[str, Tensor] = {}
         for name, tensor in converted.items():
             if not tensor.numel():
@@ -100,29 +100,29 @@ class CheckpointTensors:
                     f"a gateway cannot serve this architecture, because transformers reorders {name} when it saves: "
                     "join without --cluster"
                 )
-            shared.append(Rows.all_of(name, tensor.shape, int(tensor.storage_offset())))
+            shared.append(TensorRows.all_of(name, tensor.shape, int(tensor.storage_offset())))
         return cls(sorted(shared, key=lambda rows: rows.offset), fixed)
 
     @classmethod
     def of_layout(cls, layout: Layout) -> Self:
         """Return the tensors of a custom model, of which the run knows only the names and shapes."""
-        shared: list[Rows] = []
+        shared: list[TensorRows] = []
         offset = 0
         for name in sorted(layout.shared, key=schema_key):
             shape = layout.shared[name].shape
             if math.prod(shape):
-                shared.append(Rows.all_of(name, shape, offset))
+                shared.append(TensorRows.all_of(name, shape, offset))
                 offset = shared[-1].in_vector.stop
         return cls(shared, layout.constants)
 
     @property
-    def fixed_rows(self) -> list[Rows]:
+    def fixed_rows(self) -> list[TensorRows]:
         """All rows of the fixed tensors."""
-        return [Rows.all_of(name, tensor.shape) for name, tensor in self.fixed.items()]
+        return [TensorRows.all_of(name, tensor.shape) for name, tensor in self.fixed.items()]
 
-    def in_batches(self, max_elements: int) -> Iterator[list[Rows]]:
+    def in_batches(self, max_elements: int) -> Iterator[list[TensorRows]]:
         """Yield the whole vector in batches of at most `max_elements`, or of one row if that is larger."""
-        batch: list[Rows] = []
+        batch: list[TensorRows] = []
         batch_elements = 0
         for tensor in self.shared:
             rows_at_once = max(1, max_elements // tensor.width)
@@ -137,9 +137,9 @@ class CheckpointTensors:
                 batch_elements += elements
         yield batch
 
-    def of_fragment(self, fragments: Fragments, fragment: int) -> dict[Rows, list[Piece]]:
+    def of_fragment(self, fragments: Fragments, fragment: int) -> dict[TensorRows, list[Piece]]:
         """Return the smallest range of rows of each tensor that holds its part of a fragment, with that part."""
-        pieces: dict[Rows, list[Piece]] = {}
+        pieces: dict[TensorRows, list[Piece]] = {}
         for tensor, parts in self._split_by_tensor(fragments, fragment).items():
             first_element = parts[0][0].start - tensor.offset
             last_element = parts[-1][0].stop - 1 - tensor.offset
@@ -150,9 +150,9 @@ class CheckpointTensors:
             ]
         return pieces
 
-    def _split_by_tensor(self, fragments: Fragments, fragment: int) -> dict[Rows, list[tuple[slice, slice]]]:
+    def _split_by_tensor(self, fragments: Fragments, fragment: int) -> dict[TensorRows, list[tuple[slice, slice]]]:
         """Cut a fragment at the tensors' borders. Each part is given as slices of the vector and of the fragment."""
-        parts: dict[Rows, list[tuple[slice, slice]]] = {}
+        parts: dict[TensorRows, list[tuple[slice, slice]]] = {}
         for in_vector, in_fragment in fragments.chunk_slices(fragment):
             start = in_vector.start
             while start < in_vector.stop:

@@ -35,7 +35,7 @@ from torch import Tensor
 
 from peers.gateway.contract import Answer, Counts, HandOverError, RefusedError, read_rows, write_rows
 from peers.gateway.folder import Job, SharedFolder
-from peers.gateway.tensors import CheckpointTensors, Piece, Rows
+from peers.gateway.tensors import CheckpointTensors, Piece, TensorRows
 from swarm.diloco.layout import from_vector_form, is_statistic, to_vector_form
 from swarm.net.wire import MAX_ROUND
 from swarm.vector.chunk_store import write_all
@@ -133,7 +133,7 @@ class JobWeights:
             self._on_load(batch[-1].in_vector.stop / base_N.size)
         self._set_fixed()
 
-    def set_rows(self, base_N: Readable, batch: Sequence[Rows]) -> None:
+    def set_rows(self, base_N: Readable, batch: Sequence[TensorRows]) -> None:
         """Overwrite some of the job's rows with their values in a base."""
         self._send("set", batch, lambda rows: from_vector_form(rows.name, torch.tensor(base_N[rows.in_vector])))
 
@@ -155,7 +155,7 @@ class JobWeights:
         if answer.steps < self._counts_at_update.steps or answer.tokens < self._counts_at_update.tokens:
             raise RefusedError("its count of steps or tokens has fallen: each start needs a folder of its own in jobs/")
         if answer.position:
-            self._folder.keep_position(answer.position)
+            self._folder.save_position(answer.position)
 
         work = self._work_since_update(answer)
         self._counts_at_update = answer
@@ -176,7 +176,7 @@ class JobWeights:
         pieces = self._tensors.of_fragment(self._fragments, fragment)
         y_F = self._y.pop(fragment, None)
 
-        def base_minus_y(rows: Rows) -> Tensor:
+        def base_minus_y(rows: TensorRows) -> Tensor:
             change_n = np.zeros(math.prod(rows.shape), np.float32)
             for piece in pieces[rows]:
                 np.subtract(base_N[piece.in_vector], _read_y(piece, y_F, before_N), out=change_n[piece.in_rows])
@@ -206,7 +206,7 @@ class JobWeights:
     def _set_fixed(self) -> None:
         self._send("set", self._tensors.fixed_rows, lambda rows: self._tensors.fixed[rows.name])
 
-    def _send(self, verb: str, rows: Sequence[Rows], values: Callable[[Rows], Tensor]) -> None:
+    def _send(self, verb: str, rows: Sequence[TensorRows], values: Callable[[TensorRows], Tensor]) -> None:
         """Write the values of some rows, order the job to `set` or `add` them, and wait for its answer."""
         if not rows:
             return
@@ -217,7 +217,7 @@ class JobWeights:
     @contextmanager
     def _tensors_folder(self) -> Generator[Path]:
         """Create the folder for the next order's tensors, and remove it once that order is done or has failed."""
-        path = self.job.next_tensors
+        path = self.job.next_tensors_folder
         path.mkdir(exist_ok=True)
         # After the node's end the files stay, since the job would wait for them, and then for the next gateway.
         try:
@@ -254,5 +254,5 @@ def _read_y(piece: Piece, y_F: _FileVector | None, base_N: Readable) -> Vector:
     return base_N[piece.in_vector] if y_F is None else y_F[piece.in_fragment]
 
 
-def _row_ranges(batch: Sequence[Rows]) -> dict[str, tuple[int, int]]:
+def _row_ranges(batch: Sequence[TensorRows]) -> dict[str, tuple[int, int]]:
     return {rows.name: (rows.start, rows.stop) for rows in batch}

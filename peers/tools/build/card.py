@@ -25,7 +25,7 @@ _INTENDED_USE = (
 
 def model_card(manifest: BuildManifest, name: str) -> str:
     """Return the card as Markdown, with the front matter that model libraries read."""
-    stages = manifest.accepted
+    stages = manifest.accepted_stages
     evaluation = stages[-1].evaluation
     languages = sorted({score.language for score in evaluation.languages if score.is_own})
     owner = f" of {manifest.member}" if manifest.member else ""
@@ -65,8 +65,8 @@ def _origin_section(manifest: BuildManifest) -> list[str]:
         lines.append(origin_line(base.origin, base.licence, base.frozen))
     if base.frozen:
         lines.append("- The run's adapter was merged into the frozen weights.")
-    lines += [_stage_line(stage) for stage in manifest.accepted]
-    for rebased, stages in manifest.moves:
+    lines += [_stage_line(stage) for stage in manifest.accepted_stages]
+    for rebased, stages in manifest.earlier_bases:
         subject = format_trained(stages).capitalize()
         lines.append(f"- {subject} on the base of round {rebased.base.round} and re-applied to this one.")
     return [*lines, f"- Made by tapestry-swarm {manifest.code}.", ""]

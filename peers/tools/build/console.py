@@ -25,7 +25,7 @@ from peers.machine.sandbox_level import AllowedLevels, SandboxChoice, choose_lev
 from peers.running.options import parse_sandbox_level
 from peers.terminal.wrapping import print_line
 from peers.tools.build.folder import BuildError
-from peers.tools.build.jobs import Answered, Confined, Doing, FromWorker, Step
+from peers.tools.build.jobs import Confined, FromWorker, PhaseStarted, Step, TaskProgress
 from peers.tools.build.manifest import (
     BuildManifest,
     Evaluation,
@@ -128,7 +128,7 @@ def manifest_lines(manifest: BuildManifest) -> list[str]:
     """Describe a build's base, stages and result, as `tapestry build show` prints them."""
     base = manifest.base
     lines = [f"Shared Base of round {base.round}, state {base.state}, run {base.run_id}"]
-    for rebased, stages in manifest.moves:
+    for rebased, stages in manifest.earlier_bases:
         lines.append(f"rebased: {format_trained(stages)} on round {rebased.base.round}")
     for stage in manifest.stages:
         lines.append(stage_line(stage))
@@ -153,16 +153,16 @@ class Progress:
         match message:
             case Confined():
                 self._print(f"isolation: {message.isolation} ({message.detail})")
-            case Doing():
+            case PhaseStarted():
                 self._show_phase(message)
-            case Answered():
+            case TaskProgress():
                 self._print(message.text)
             case Step():
                 self._show_step(message)
             case _:
                 pass
 
-    def _show_phase(self, message: Doing) -> None:
+    def _show_phase(self, message: PhaseStarted) -> None:
         self._print(message.what)
         if message.is_damaged:
             self._print("what an earlier try has left is damaged (a power cut?): that part is trained again")

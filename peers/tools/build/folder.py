@@ -114,7 +114,7 @@ def place_model(build: Path, weights: Path, manifest: BuildManifest) -> BuildMan
 
     remove_folder(new_model)
     _link_tree(weights, new_model)
-    result = Result(folder=MODEL_FOLDER, digest=weights_digest(new_model), stage=manifest.accepted[-1].n)
+    result = Result(folder=MODEL_FOLDER, digest=weights_digest(new_model), stage=manifest.accepted_stages[-1].n)
     manifest = msgspec.structs.replace(manifest, result=result)
     replace_file(new_model / CARD, [model_card(manifest, build.resolve().name).encode()])
 
@@ -153,7 +153,7 @@ def recover_manifest(build: Path) -> BuildManifest:
 
 def with_stage(manifest: BuildManifest, stage: Stage) -> BuildManifest:
     """Return the manifest with `stage` appended, in place of a refused last stage if there is one."""
-    return msgspec.structs.replace(manifest, stages=(*manifest.accepted, stage))
+    return msgspec.structs.replace(manifest, stages=(*manifest.accepted_stages, stage))
 
 
 def _link_tree(source: Path, target: Path) -> None:

@@ -38,7 +38,7 @@ class CheckTask(msgspec.Struct, frozen=True, kw_only=True):
 
     limits: TaskLimits
     name: str
-    described_in: tuple[str, ...]
+    yaml_files: tuple[str, ...]
     splits: dict[str, tuple[str, ...]]
     encoding: str
     quoting: Quoting = "auto"
@@ -128,7 +128,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
     loss: float | None = None
 
 
-class Doing(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
+class PhaseStarted(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
     """Reports that the worker enters a new phase."""
 
     what: Literal["loading", "training", "scoring"]
@@ -142,7 +142,7 @@ class Doing(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
     """The readers' remarks on the data, such as the number of rows without text."""
 
 
-class Answered(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
+class TaskProgress(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
     """Reports the progress of an evaluation task, or a remark on its examples."""
 
     text: str
@@ -161,4 +161,4 @@ class Done(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
     final_loss: float | None = None
 
 
-FromWorker = Confined | Step | Doing | Answered | Stopped | Done
+FromWorker = Confined | Step | PhaseStarted | TaskProgress | Stopped | Done

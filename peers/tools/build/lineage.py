@@ -64,12 +64,12 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
         state = _find_state_folder(build, manifest)
     run = read_run(state, manifest.base.run_id)
     # Before a rebase, stages may have been trained on a round above the base, which has been rolled back since.
-    highest_round = max((rebased.base.round for rebased, _ in manifest.moves), default=0)
-    all_steps = verify_folder(run, state, max(manifest.base.round, min(highest_round, last_record(state))))
-    steps_to_base = all_steps[: manifest.base.round]
+    highest_round = max((rebased.base.round for rebased, _ in manifest.earlier_bases), default=0)
+    all_rounds = verify_folder(run, state, max(manifest.base.round, min(highest_round, last_record(state))))
+    rounds_to_base = all_rounds[: manifest.base.round]
 
-    base = base_at(run, end_of(run, steps_to_base))
-    base_N = replay(run, state, steps_to_base).base_N
+    base = base_at(run, end_of(run, rounds_to_base))
+    base_N = replay(run, state, rounds_to_base).base_N
     has_other_weights = base_N is not None and not holds_base(build / BASE_FOLDER, run, base_N, state)
     if has_other_weights or (base.state, base.record) != (manifest.base.state, manifest.base.record):
         raise LineageError(f"the base of {build} is not the state of round {base.round} in the chain of {state}")
@@ -79,17 +79,17 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
         kind="build",
         made_at=at,
         tier=tier,
-        parents=tuple(_list_parents(build, manifest, run, all_steps)),
+        parents=tuple(_list_parents(build, manifest, run, all_rounds)),
         base=base,
         frozen_relation=frozen_relation(build / BASE_FOLDER, run),
-        rounds=spans_of(run, steps_to_base),
+        rounds=spans_of(run, rounds_to_base),
         data=tuple(statement.source_of(artefact, tier) for _, artefact in sorted(artefacts.items())),
-        evaluation=_stage_measures(manifest.accepted[-1]),
-        stages=tuple(_describe_stage(stage, artefacts) for stage in manifest.accepted),
+        evaluation=_stage_measures(manifest.accepted_stages[-1]),
+        stages=tuple(_describe_stage(stage, artefacts) for stage in manifest.accepted_stages),
         code=statement.code(),
     )
     statement.check_rules(lineage)
-    check_parents(run, steps_to_base, lineage.parents)
+    check_parents(run, rounds_to_base, lineage.parents)
     return write_statement(build / MODEL_FOLDER, lineage, identity)
 
 
@@ -104,12 +104,12 @@ def _find_state_folder(build: Path, manifest: BuildManifest) -> Path:
 
 def _check_files(build: Path, manifest: BuildManifest) -> None:
     """Check that the base, the model and every stage have the digests in the manifest. Raises LineageError."""
-    if manifest.result is None or not manifest.accepted:
+    if manifest.result is None or not manifest.accepted_stages:
         raise LineageError(f"{build} has no result yet: no stage has become {MODEL_FOLDER}/")
     try:
         require_digest(build / BASE_FOLDER, manifest.base.weights)
         require_digest(build / MODEL_FOLDER, manifest.result.digest)
-        for stage in manifest.accepted:
+        for stage in manifest.accepted_stages:
             require_digest(build / stage.folder, stage.result)
     except ModelError as error:
         raise LineageError(str(error)) from None
@@ -131,9 +131,9 @@ def _list_parents(
     build: Path, manifest: BuildManifest, run: Run, steps: Sequence[VerifiedRound]
 ) -> list[statement.Parent]:
     """List the Shared Base, and then each base and build from which stages were rebased."""
-    is_adapter = all(stage.method == "lora" for stage in manifest.accepted)
+    is_adapter = all(stage.method == "lora" for stage in manifest.accepted_stages)
     parents = [_shared_parent("adapter" if is_adapter else "fine-tune", manifest.base)]
-    for rebased, stages in manifest.moves:
+    for rebased, stages in manifest.earlier_bases:
         relation = _relation_to_chain(build, manifest, run, steps, rebased.base)
         remark = f", on which {format_trained(stages)}"
         if relation == "withdrawn":
@@ -221,7 +221,7 @@ def _update_artefacts(build: Path, manifest: BuildManifest) -> dict[str, Artefac
     path = build / ARTEFACTS_NAME
     by_version = {(artefact.source, artefact.version): artefact for artefact in _read_artefacts(path)}
     by_id: dict[str, Artefact] = {}
-    for stage in manifest.accepted:
+    for stage in manifest.accepted_stages:
         for dataset in stage.data:
             earlier = by_version.get((dataset.name, dataset.digest))
             salt = os.urandom(SALT_BYTES) if earlier is None else earlier.salt

@@ -253,17 +253,17 @@ class BuildManifest(_Part, frozen=True, kw_only=True):
     rebased: Rebased | None = None
 
     @property
-    def accepted(self) -> tuple[Stage, ...]:
+    def accepted_stages(self) -> tuple[Stage, ...]:
         """The stages that passed the quality check."""
         return tuple(stage for stage in self.stages if stage.verdict == "accepted")
 
     @property
-    def tip(self) -> str:
+    def latest_digest(self) -> str:
         """The digest of the model that the next stage starts from."""
-        return self.accepted[-1].result if self.accepted else self.base.weights
+        return self.accepted_stages[-1].result if self.accepted_stages else self.base.weights
 
     @property
-    def moves(self) -> tuple[tuple[Rebased, tuple[Stage, ...]], ...]:
+    def earlier_bases(self) -> tuple[tuple[Rebased, tuple[Stage, ...]], ...]:
         """The earlier bases from which stages were rebased, oldest first, each with the stages trained on it."""
         newest_first: list[Rebased] = []
         rebased = self.rebased

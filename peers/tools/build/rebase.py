@@ -76,7 +76,7 @@ def evaluate_build(
     with lock_build(build):
         manifest, _ = _read_finished(build)
         data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy))
-        scoring = plan_scoring(build, manifest, data, manifest.accepted[-1].limits.tasks)
+        scoring = plan_scoring(build, manifest, data, manifest.accepted_stages[-1].limits.tasks)
 
         base = build / BASE_FOLDER
         model = build / MODEL_FOLDER
@@ -120,7 +120,7 @@ def rebase(
         _require_adapters(build, manifest)
         data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy))
         require_allowed(build, data, (), manifest, "rebase")
-        scoring = plan_scoring(build, manifest, data, manifest.accepted[-1].limits.tasks)
+        scoring = plan_scoring(build, manifest, data, manifest.accepted_stages[-1].limits.tasks)
         verified = verify_base(source, round_number)
         _require_newer(build, manifest, source, verified)
 
@@ -128,7 +128,7 @@ def rebase(
             new_base = write_build_base(verified, out)
             _copy_stages(build, manifest, out)
 
-            adapters = [out / stage.folder for stage in manifest.accepted]
+            adapters = [out / stage.folder for stage in manifest.accepted_stages]
             work = out / WORK_FOLDER / "rebase"
             job = Rebase(
                 base=str((out / BASE_FOLDER).absolute()),
@@ -152,7 +152,7 @@ def rebase(
 
 def _require_adapters(build: Path, manifest: BuildManifest) -> None:
     """Check that every stage is an intact adapter. Raises BuildError or ModelError."""
-    for stage in manifest.accepted:
+    for stage in manifest.accepted_stages:
         if stage.method == "full":
             raise BuildError(
                 f"stage {stage.n}-{stage.name} of {build} changed all weights: only adapters carry over to another "
@@ -163,7 +163,7 @@ def _require_adapters(build: Path, manifest: BuildManifest) -> None:
 
 def _copy_stages(build: Path, manifest: BuildManifest, out: Path) -> None:
     """Copy the accepted stages to a new build, with the decisions and policies that allowed them."""
-    for stage in manifest.accepted:
+    for stage in manifest.accepted_stages:
         shutil.copytree(build / stage.folder, out / stage.folder)
     replace_file(out / DECISIONS_NAME, [read_file(build / DECISIONS_NAME) or b""], mode=_OWNER_ONLY)
     if (build / POLICIES_NAME).is_dir():  # builds from earlier versions have no policies
@@ -184,7 +184,7 @@ def _run_and_check(
     inputs = [*models, *scoring_files(scoring)]
     outcome = run_sandboxed(job, work, read=inputs, required=data.policy.isolation, show=show, sandbox=sandbox)
     evaluation = outcome.done.evaluation
-    reasons = refusal_reasons(evaluation, scoring.held_out, len(scoring.canaries), manifest.accepted[-1].limits)
+    reasons = refusal_reasons(evaluation, scoring.held_out, len(scoring.canaries), manifest.accepted_stages[-1].limits)
     return CheckResult(manifest, evaluation, reasons, outcome.isolation)
 
 
@@ -218,7 +218,7 @@ def _require_newer(build: Path, manifest: BuildManifest, source: Path, verified:
     if verified.position.state_digest.hex() == base.state:
         raise BuildError(f"{build} stands on that Shared Base already (round {base.round})")
 
-    old_bases = [base, *(rebased.base for rebased, _ in manifest.moves)]
+    old_bases = [base, *(rebased.base for rebased, _ in manifest.earlier_bases)]
     last_round = min(last_record(verified.state), max(old_base.round for old_base in old_bases))
     steps = verify_folder(run, verified.state, last_round)
     for old_base in old_bases:
@@ -240,7 +240,7 @@ def _rebased_manifest(check: CheckResult, old_result: Result, new_base: Base) ->
 
     Its first stage starts from the new base, and its last stage has the new scores and verdict.
     """
-    stages = list(check.manifest.accepted)
+    stages = list(check.manifest.accepted_stages)
     verdict = "refused" if check.reasons else "accepted"
     stages[0] = msgspec.structs.replace(stages[0], parent=new_base.weights)
     stages[-1] = msgspec.structs.replace(
@@ -262,8 +262,8 @@ def _rebase_history(manifest: BuildManifest, old_result: Result, scores: tuple[L
 
     A stage is listed only under the base that it was trained on, however often its build is rebased afterwards.
     """
-    stage_count = len(manifest.accepted)
-    moved_count = sum(len(stages) for _, stages in manifest.moves)
+    stage_count = len(manifest.accepted_stages)
+    moved_count = sum(len(stages) for _, stages in manifest.earlier_bases)
     earlier = None
     if moved_count and manifest.rebased is not None:
         if moved_count == stage_count:

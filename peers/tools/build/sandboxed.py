@@ -17,7 +17,7 @@ import msgspec
 
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.tools.build.folder import BuildError
-from peers.tools.build.jobs import STOP, Confined, Doing, Done, FromWorker, Job, Stopped
+from peers.tools.build.jobs import STOP, Confined, Done, FromWorker, Job, PhaseStarted, Stopped
 from peers.training.launcher import Launch
 from swarm.clock import process_s
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause
@@ -143,7 +143,7 @@ def relay_messages(control: socket.socket, show: Callable[[FromWorker], None]) -
                 message: FromWorker = decoder.decode(line)
                 if isinstance(message, Confined | Done | Stopped):
                     outcomes.append(message)
-                elif isinstance(message, Doing):
+                elif isinstance(message, PhaseStarted):
                     is_training = message.what == "training"
                 show(message)
 

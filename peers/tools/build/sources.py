@@ -188,7 +188,7 @@ def require_allowed(
 def _earlier_datasets(manifest: BuildManifest) -> dict[str, Stage]:
     """Map the name of each data set that the build has trained on to the first stage that used it, sorted by name."""
     first_stages: dict[str, Stage] = {}
-    for stage in manifest.accepted:
+    for stage in manifest.accepted_stages:
         for dataset in stage.data:
             first_stages.setdefault(dataset.name, stage)
     return dict(sorted(first_stages.items()))
@@ -271,7 +271,7 @@ def _scoring_violation(
 def own_languages(data: LabelledFolder, names: Sequence[str], manifest: BuildManifest) -> frozenset[str]:
     """Return the languages that some stage trains on, including those of the data sets in `names`."""
     languages = {file.dataset.language for file in data.labelled if file.dataset.name in names}
-    for stage in manifest.accepted:
+    for stage in manifest.accepted_stages:
         languages.update(score.language for score in stage.evaluation.languages if score.is_own)
     return frozenset(languages)
 
@@ -287,7 +287,7 @@ def plan_scoring(
         PolicyError: the policy does not allow a task's data.
         UsageError, DataError: a task cannot run in the quality check.
     """
-    stages = manifest.accepted
+    stages = manifest.accepted_stages
     check_tasks = tuple(_approve_task(task, manifest, data, names) for task in tasks)
     task_paths = {path for task in check_tasks for path in _task_data(task)}
     held_out = held_out_files(data, names, manifest, task_paths)
@@ -312,7 +312,7 @@ def scoring_files(scoring: Scoring) -> list[Path]:
     """Return the files that a worker must be able to read for scoring."""
     paths = [Path(file.name) for file in scoring.files]
     for task in scoring.tasks:
-        paths += map(Path, task.described_in)
+        paths += map(Path, task.yaml_files)
         paths += _task_data(task)
     return paths
 
@@ -344,7 +344,7 @@ def _approve_task(limits: TaskLimits, manifest: BuildManifest, data: LabelledFol
     return CheckTask(
         limits=limits,
         name=task.name,
-        described_in=tuple(map(str, task.described_in)),
+        yaml_files=tuple(map(str, task.yaml_files)),
         splits={split: tuple(map(str, paths)) for split, paths in task.splits.items()},
         encoding=first_dataset.encoding,
         quoting=first_dataset.quoting,

@@ -155,10 +155,10 @@ def run_stage(
         parent = _verify_parent(build, manifest)
         scoring = sources.plan_scoring(build, manifest, data, request.limits.tasks, request.data)
 
-        number = len(manifest.accepted) + 1
+        number = len(manifest.accepted_stages) + 1
         folder = f"{number}-{request.name}"
         work = build / WORK_FOLDER / folder
-        plan = begin_or_resume(work, plan_of(request, datasets, manifest.tip))
+        plan = begin_or_resume(work, plan_of(request, datasets, manifest.latest_digest))
         scoring = msgspec.structs.replace(
             scoring, canaries=(*scoring.canaries, *plan.planted), alternatives=request.canaries.alternatives
         )
@@ -213,7 +213,7 @@ def _find_finished(
     build: Path, manifest: BuildManifest, request: StageRequest, datasets: Sequence[DataUsed], position: int | None
 ) -> Stage | None:
     """Return the accepted stage that the request repeats, if any. Raises BuildError if `position` has another one."""
-    accepted = manifest.accepted
+    accepted = manifest.accepted_stages
     if position is None:
         if accepted and _is_same_stage(accepted[-1], request, datasets):
             return accepted[-1]

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from peers.models.pretrained import load_tokenizer
-from peers.tools.build.jobs import Answered, CheckTask, FromWorker
+from peers.tools.build.jobs import CheckTask, FromWorker, TaskProgress
 from peers.tools.build.manifest import TaskScore
 from peers.tools.eval_tasks.confined import CodeError
 from peers.tools.eval_tasks.loading import LoadedTasks, load_own
@@ -50,7 +50,7 @@ class TaskScorer:
         for task, loaded, settings in self._tasks:
             results, remarks = score_tasks(model, self._tokenizer, [loaded], settings, self._report_progress)
             for remark in sorted(set(remarks) - self._sent_remarks):
-                self._send(Answered(text=remark))
+                self._send(TaskProgress(text=remark))
             self._sent_remarks.update(remarks)
             self._results_by_folder[folder].append(_select_metric(results, task.limits.metric))
 
@@ -81,7 +81,7 @@ class TaskScorer:
     def _report_progress(self, text: str) -> None:
         if process_s() - self._last_progress_s >= _PROGRESS_INTERVAL_S:
             self._last_progress_s = process_s()
-            self._send(Answered(text=text))
+            self._send(TaskProgress(text=text))
 
 
 def _select_metric(results: Sequence[TaskResult], metric: str) -> TaskResult | None:
@@ -102,7 +102,7 @@ def _load_task(task: CheckTask, out: Path) -> LoadedTasks:
         path=Path(task.limits.task),
         name=task.name,
         splits={split: tuple(map(Path, paths)) for split, paths in task.splits.items()},
-        described_in=tuple(map(Path, task.described_in)),
+        yaml_files=tuple(map(Path, task.yaml_files)),
         encoding=task.encoding,
         quoting=task.quoting,
     )

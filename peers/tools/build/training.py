@@ -36,7 +36,7 @@ from peers.models.reading import Encode, Reading, encoder
 from peers.privacy.extraction import Canary
 from peers.tools.build import checkpoints
 from peers.tools.build.examples import ExampleRequest, make_dpo_examples, make_sft_examples
-from peers.tools.build.jobs import CHECKPOINTS_FOLDER, KNOWN_TO_TRAINER, Doing, FromWorker, Step, TrainStage
+from peers.tools.build.jobs import CHECKPOINTS_FOLDER, KNOWN_TO_TRAINER, FromWorker, PhaseStarted, Step, TrainStage
 from peers.tools.build.manifest import Settings
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DataError
@@ -178,7 +178,9 @@ def train(
 
     lines = (*remarks.lines, *tally.lines, *_stop_token_warnings(job, trainer, reading))
     send(
-        Doing(what="training", resumed_step=resume.step, left_out=left_out, is_damaged=resume.is_damaged, remarks=lines)
+        PhaseStarted(
+            what="training", resumed_step=resume.step, left_out=left_out, is_damaged=resume.is_damaged, remarks=lines
+        )
     )
     trainer.train(resume_from_checkpoint=None if resume.checkpoint is None else str(resume.checkpoint))
 

@@ -35,10 +35,10 @@ from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     WEIGHTS_FOLDER,
-    Doing,
     Done,
     FromWorker,
     Job,
+    PhaseStarted,
     Rebase,
     Score,
     Scoring,
@@ -122,7 +122,7 @@ def _import_libraries(job: Job) -> None:
 
 def run_job(job: Job, send: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]) -> Done | Stopped:
     """Produce the job's model and score it, and return the last message for the parent. Raises TapestryError."""
-    send(Doing(what="loading"))
+    send(PhaseStarted(what="loading"))
     _import_libraries(job)
     tasks = _load_tasks(job, send)  # first, so that a broken task does not waste a stage's training
 
@@ -150,7 +150,7 @@ def run_job(job: Job, send: Callable[[FromWorker], None], is_asked_to_stop: Call
 
     remarks = Remarks()
     held_out = _prepare_held_out(job, remarks)
-    send(Doing(what="scoring", remarks=tuple(remarks.lines)))
+    send(PhaseStarted(what="scoring", remarks=tuple(remarks.lines)))
     evaluation = evaluate(partial(load, device=job.device), job.base, before, after, held_out, job.scoring, tasks)
     return Done(evaluation=evaluation, final_loss=final_loss)
 
@@ -171,7 +171,7 @@ def _train_unless_done(
         return summary
     summary_path = Path(job.out, _SUMMARY_NAME)
     if summary_path.exists():
-        send(Doing(what="loading", is_damaged=True))
+        send(PhaseStarted(what="loading", is_damaged=True))
         summary_path.unlink()
     return _train_and_save(job, send, is_asked_to_stop)
 

@@ -105,7 +105,7 @@ def run(
     print_result(document, text, as_json=as_json)
 
 
-def _single(name: "StageName", summary: str) -> Callable[..., None]:
+def _make_stage_command(name: "StageName", summary: str) -> Callable[..., None]:
     """Return the command that runs one stage of this kind, with its settings as options instead of a recipe."""
 
     def command(
@@ -145,7 +145,7 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
             check_request(request, "the command line")
 
         # No option names evaluation tasks, so the quality check keeps those of the previous stage.
-        earlier_stages = read_manifest(build).accepted
+        earlier_stages = read_manifest(build).accepted_stages
         if earlier_stages:
             request = replace(request, limits=msgspec.structs.replace(limits, tasks=earlier_stages[-1].limits.tasks))
 
@@ -157,12 +157,12 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
     return command
 
 
-app.command("cpt", hidden=True)(_single("cpt", "Private continued pre-training, on text."))
+app.command("cpt", hidden=True)(_make_stage_command("cpt", "Private continued pre-training, on text."))
 app.command("sft", hidden=True)(
-    _single("sft", "Supervised fine-tuning, on JSON lines of prompt and completion, or of messages.")
+    _make_stage_command("sft", "Supervised fine-tuning, on JSON lines of prompt and completion, or of messages.")
 )
 app.command("dpo", hidden=True)(
-    _single("dpo", "Preference alignment (DPO), on JSON lines of prompt, chosen and rejected.")
+    _make_stage_command("dpo", "Preference alignment (DPO), on JSON lines of prompt, chosen and rejected.")
 )
 
 

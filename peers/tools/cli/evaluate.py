@@ -91,13 +91,13 @@ def evaluate(
         if selection is not None:
             loaded_tasks = load_tasks(selection, Path(scratch), progress.report, allows_code=allow_code)
         fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, report=progress.report, warn=warn)
-        opened = open_model(model, round_number, fetcher)
-        window = scoring.choose_window(opened, sequence_length, _DEFAULT_WINDOW)
+        loaded = open_model(model, round_number, fetcher)
+        window = scoring.choose_window(loaded, sequence_length, _DEFAULT_WINDOW)
 
         held_out = None
         # There is an accounting of the files exactly if `--text` was given.
         if accounting is not None:
-            reading = reading_of(opened.tokenizer, opened.model.config)
+            reading = reading_of(loaded.tokenizer, loaded.model.config)
             held_out = scoring.read_held_out(files, reading, window, max_tokens)
             for remark in held_out.remarks:
                 warn(remark)
@@ -106,16 +106,16 @@ def evaluate(
         if loaded_tasks:
             from peers.tools.eval_tasks.scoring import PromptSettings
 
-            task_context = scoring.choose_window(opened, sequence_length, opened.context_length or _DEFAULT_WINDOW)
+            task_context = scoring.choose_window(loaded, sequence_length, loaded.context_length or _DEFAULT_WINDOW)
             settings = PromptSettings(limit=limit, fewshot=num_fewshot, chat=chat, context=task_context)
 
-        score_model = scoring.make_scorer(opened, held_out, loaded_tasks, settings, fetcher)
-        current, initial = scoring.score_with_round_zero(opened, score_model, initial_weights, fetcher)
+        score_model = scoring.make_scorer(loaded, held_out, loaded_tasks, settings, fetcher)
+        current, initial = scoring.score_with_round_zero(loaded, score_model, initial_weights, fetcher)
 
-    document: dict[str, Any] = {"run_id": None if opened.run is None else opened.run.id, "round": opened.round}
+    document: dict[str, Any] = {"run_id": None if loaded.run is None else loaded.run.id, "round": loaded.round}
     lines: list[str] = []
     if held_out is not None and accounting is not None:
-        losses, loss_lines = scoring.loss_table(opened, current, initial)
+        losses, loss_lines = scoring.loss_table(loaded, current, initial)
         text_fields, text_lines = _describe_text(held_out, len(files), window, max_tokens)
         document |= {**losses, **text_fields, **accounting.document}
         lines += [*text_lines, *loss_lines]
@@ -128,7 +128,7 @@ def evaluate(
             f"tasks {'with' if chat else 'without'} a chat template; ± is one standard error, ↑ means higher is better"
         )
         has_round0 = initial is not None and initial is not current
-        lines += task_table(results, scoring.model_label(opened), has_round0=has_round0)
+        lines += task_table(results, scoring.model_label(loaded), has_round0=has_round0)
     document["warnings"] = [*warn.messages, *document.get("warnings", ())]
     print_result(document, "\n".join(lines), as_json=as_json)
 

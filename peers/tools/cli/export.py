@@ -200,17 +200,17 @@ def sample(
         from peers.tools.export.source import BaseFetcher
 
         fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, report=progress.report, warn=warn)
-        opened = open_model(model, round_number, fetcher)
+        loaded = open_model(model, round_number, fetcher)
         progress.report(f"writing up to {max_tokens:,} tokens")
         sampling = Sampling(chat=chat, temperature=0 if greedy else temperature, max_tokens=max_tokens, seed=seed)
-        result = write_text(opened, prompt, sampling)
+        result = write_text(loaded, prompt, sampling)
 
     document = {
         "prompt": prompt,
         **asdict(result),
         "seed": seed,
-        "run_id": None if opened.run is None else opened.run.id,
-        "round": opened.round,
+        "run_id": None if loaded.run is None else loaded.run.id,
+        "round": loaded.round,
         "warnings": warn.messages,
     }
     if isinstance(sys.stdout, io.TextIOWrapper):  # a model may write characters that the locale lacks

@@ -47,7 +47,14 @@ def page(
     from peers.machine.listening import url_of
     from peers.running.visiting import run_until_signal
     from peers.tools.export.source import read_source
-    from peers.tools.page.publishing import Folder, Mirror, Publisher, folder_of, invite_of, prepare_output
+    from peers.tools.page.publishing import (
+        FolderSource,
+        Mirror,
+        Publisher,
+        choose_invite,
+        prepare_output,
+        read_folder_source,
+    )
     from peers.tools.page.server import open_port
 
     folder_or_invite = read_source(source)
@@ -56,10 +63,10 @@ def page(
             f"{source} is neither a folder with a charter.toml nor an invite: give the folder that `tapestry found` "
             "made, or the invite that `tapestry bootstrap` printed"
         )
-    origin = folder_of(folder_or_invite) if isinstance(folder_or_invite, Path) else folder_or_invite
-    run_id = origin.run.id if isinstance(origin, Folder) else origin.run_id
+    origin = read_folder_source(folder_or_invite) if isinstance(folder_or_invite, Path) else folder_or_invite
+    run_id = origin.run.id if isinstance(origin, FolderSource) else origin.run_id
     warn = Warnings()
-    join_invite = invite_of(origin, run_id, invite, warn)
+    join_invite = choose_invite(origin, run_id, invite, warn)
     work_folder = _choose_work_folder(state, run_id)
     follows = follow or serve is not None
     is_published = False
@@ -85,7 +92,7 @@ def page(
                 progress.report("")
                 _print_published(figures, run_id, url, out, warn, follows=follows, as_json=as_json)
 
-        if isinstance(origin, Folder):
+        if isinstance(origin, FolderSource):
             page_source = origin
         else:
             _lock_work_folder(stack, work_folder)

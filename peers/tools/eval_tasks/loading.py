@@ -65,7 +65,7 @@ def load_own(task: OwnTask, scratch: Path, *, allows_code: bool = False) -> Load
         raise CodeError(f"{task.path} names Python functions (`!function`)")
     remarks = Remarks()
     with confined(str(task.path), allows_code=allows_code, is_private=True):
-        if not task.described_in:  # it has no YAML file, so it is a plain file of questions
+        if not task.yaml_files:  # it has no YAML file, so it is a plain file of questions
             data = {"test": datasets.Dataset.from_list(read_questions(task, remarks))}
             config = {**_QUESTIONS_CONFIG, "task": task.name, "custom_dataset": _dataset_factory(data)}
         else:

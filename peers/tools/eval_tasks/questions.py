@@ -53,7 +53,7 @@ def task_rows(task: OwnTask, path: Path, wanted: Collection[str], remarks: Remar
             raise
         # The reader's own remedy is meant for training text.
         problem = getattr(error, "problem", f"{path}: {NO_HEADER}")
-        remedy = f"name the columns as {task.path.name} does" if task.described_in else _FIELDS_REMEDY
+        remedy = f"name the columns as {task.path.name} does" if task.yaml_files else _FIELDS_REMEDY
         raise DataError(f"{problem}: {remedy}") from None
 
 

@@ -33,7 +33,7 @@ class OwnTask:
     name: str
     splits: dict[str, tuple[Path, ...]]
     """Its data files on this machine, by split. Empty if the data comes from the hub, or from the task's code."""
-    described_in: tuple[Path, ...] = ()
+    yaml_files: tuple[Path, ...] = ()
     """Its YAML file and the files that this includes. Empty for a file of questions."""
     has_code: bool = False
     """Whether the YAML names Python functions."""

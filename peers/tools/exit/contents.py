@@ -46,7 +46,7 @@ _OWNER_ONLY = 0o600
 
 
 @dataclass(frozen=True)
-class Piece:
+class BundleFile:
     """One file of a bundle, given either as bytes or as the first `size_bytes` of a file on disk."""
 
     name: str
@@ -58,7 +58,7 @@ class Piece:
     """Whether the file at `path` never changes, although it may be deleted."""
 
     @classmethod
-    def of(cls, name: str, data: bytes) -> "Piece":
+    def of(cls, name: str, data: bytes) -> "BundleFile":
         """Return a piece with this content."""
         return cls(name, data=data, size_bytes=len(data))
 
@@ -84,7 +84,7 @@ class Piece:
             return digests(file, self.size_bytes)[0]
 
 
-def state_pieces(state: Path) -> list[Piece]:
+def state_pieces(state: Path) -> list[BundleFile]:
     """Return everything that a bundle takes from a state folder. Raises StateError."""
     # The order matters: each file comes before those that it refers to.
     pieces = _read_small_file(state, HEADS_NAME)
@@ -104,7 +104,7 @@ def state_pieces(state: Path) -> list[Piece]:
     return pieces
 
 
-def tokenizer_pieces(state: Path, digest: str) -> list[Piece]:
+def tokenizer_pieces(state: Path, digest: str) -> list[BundleFile]:
     """Return the files of the tokenizer with this digest. A run whose tokens are bytes has none.
 
     Raises:
@@ -116,12 +116,12 @@ def tokenizer_pieces(state: Path, digest: str) -> list[Piece]:
     folder = find_tokenizer(state, digest)
     with disk_errors(folder):
         return [
-            Piece.of(f"{STATE_FOLDER}/{TOKENIZER_FOLDER}/{name}", (folder / name).read_bytes())
+            BundleFile.of(f"{STATE_FOLDER}/{TOKENIZER_FOLDER}/{name}", (folder / name).read_bytes())
             for name in tokenizer_files(folder)
         ]
 
 
-def model_pieces(state: Path, model: Model) -> list[Piece]:
+def model_pieces(state: Path, model: Model) -> list[BundleFile]:
     """Return the files of an adopted model, such as buffers and licence. Raises ModelError if some are missing."""
     if not model.files_digest:
         return []
@@ -131,13 +131,13 @@ def model_pieces(state: Path, model: Model) -> list[Piece]:
     return folder_pieces(folder, f"{STATE_FOLDER}/{folder.name}")
 
 
-def copy_pieces(pieces: Sequence[Piece], into: Path) -> list[Piece]:
+def copy_pieces(pieces: Sequence[BundleFile], into: Path) -> list[BundleFile]:
     """Copy the pieces below `into`, out of the peer's reach, and return the copies. Constant files are hard-linked.
 
     Raises:
         OSError: a file has been deleted meanwhile, or the disk refuses.
     """
-    copies: list[Piece] = []
+    copies: list[BundleFile] = []
     for piece in pieces:
         target = into / piece.name
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -160,7 +160,7 @@ def _try_link(path: Path, target: Path) -> bool:
     return True
 
 
-def build_pieces(build: Path) -> list[Piece]:
+def build_pieces(build: Path) -> list[BundleFile]:
     """Return the files of a Sovereign Build, without the checkpoints of an unfinished stage.
 
     Raises:
@@ -175,22 +175,22 @@ def build_pieces(build: Path) -> list[Piece]:
     return pieces
 
 
-def folder_pieces(folder: Path, prefix: str) -> list[Piece]:
+def folder_pieces(folder: Path, prefix: str) -> list[BundleFile]:
     """Return every file below a folder, under `prefix` in the bundle. Raises UsageError or LineageError."""
     with disk_errors(folder):
         return [
-            Piece(f"{prefix}/{name.as_posix()}", path=folder / name, size_bytes=(folder / name).stat().st_size)
+            BundleFile(f"{prefix}/{name.as_posix()}", path=folder / name, size_bytes=(folder / name).stat().st_size)
             for name in files_of(folder, leave_out=())
         ]
 
 
-def _read_small_file(state: Path, name: str) -> list[Piece]:
+def _read_small_file(state: Path, name: str) -> list[BundleFile]:
     """Read a file that the peer may replace at any time. The list is empty if the file does not exist."""
     data = read_file(state / name)
-    return [] if data is None else [Piece.of(f"{STATE_FOLDER}/{name}", data)]
+    return [] if data is None else [BundleFile.of(f"{STATE_FOLDER}/{name}", data)]
 
 
-def _read_small_files(state: Path, name: str) -> list[Piece]:
+def _read_small_files(state: Path, name: str) -> list[BundleFile]:
     """Read all such files directly inside a folder, except for those that are still being written."""
     folder = state / name
     with disk_errors(folder):
@@ -198,26 +198,26 @@ def _read_small_files(state: Path, name: str) -> list[Piece]:
     return [piece for path in paths for piece in _read_small_file(state, path.relative_to(state).as_posix())]
 
 
-def _list_round_files(state: Path, name: str) -> list[Piece]:
+def _list_round_files(state: Path, name: str) -> list[BundleFile]:
     """List the files that are named after their round. Those that were set aside as damaged have a suffix."""
     folder = state / name
-    pieces: list[Piece] = []
+    pieces: list[BundleFile] = []
     with disk_errors(folder):
         for path in sorted(folder.glob("*")):
             if path.name.partition("-")[0].isdecimal() and "." not in path.name:
                 bundle_name = f"{STATE_FOLDER}/{name}/{path.name}"
-                pieces.append(Piece(bundle_name, path=path, size_bytes=path.stat().st_size, is_constant=True))
+                pieces.append(BundleFile(bundle_name, path=path, size_bytes=path.stat().st_size, is_constant=True))
     return pieces
 
 
-def _list_log(state: Path, name: str) -> list[Piece]:
+def _list_log(state: Path, name: str) -> list[BundleFile]:
     """List a file that only grows, up to the end of its last complete line."""
     path = state / name
     with disk_errors(path):
         if not path.is_file():
             return []
         size_bytes = _complete_lines_bytes(path)
-    return [Piece(f"{STATE_FOLDER}/{name}", path=path, size_bytes=size_bytes)]
+    return [BundleFile(f"{STATE_FOLDER}/{name}", path=path, size_bytes=size_bytes)]
 
 
 def _complete_lines_bytes(path: Path) -> int:

@@ -226,7 +226,7 @@ def _write_once(
 
     report(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
     keys = serialization.to_json(keys_of(run, steps, identity.peer_id))
-    pieces.append(contents.Piece.of(manifests.KEYS_NAME, msgspec.json.format(keys) + b"\n"))
+    pieces.append(contents.BundleFile.of(manifests.KEYS_NAME, msgspec.json.format(keys) + b"\n"))
     leaving = Leaving(
         made_at=at,
         peer=identity.peer_id,
@@ -235,7 +235,7 @@ def _write_once(
         has_private_key=extras.private_key is not None,
         code=code(),
     )
-    pieces.append(contents.Piece.of(manifests.GUIDE_NAME, _format_guide(leaving, run.charter.model)))
+    pieces.append(contents.BundleFile.of(manifests.GUIDE_NAME, _format_guide(leaving, run.charter.model)))
     pieces.sort(key=lambda piece: piece.name)
     bundle = scratch / "bundle"
     _write_archive(bundle, pieces, leaving, identity)
@@ -248,7 +248,7 @@ def _write_once(
     return bundle_report
 
 
-def _write_archive(bundle: Path, pieces: Sequence[contents.Piece], leaving: Leaving, identity: Identity) -> None:
+def _write_archive(bundle: Path, pieces: Sequence[contents.BundleFile], leaving: Leaving, identity: Identity) -> None:
     """Sign a manifest of the pieces, and write it and the pieces as a tar file."""
     leaving = msgspec.structs.replace(leaving, sizes_bytes=tuple(piece.size_bytes for piece in pieces))
     subjects = tuple(Subject(piece.name, piece.digest()) for piece in pieces)
@@ -277,7 +277,7 @@ def _signed_model_folder(state: Path, run: Run, head: Base, scratch: Path, ident
     return scratch / EXPORT
 
 
-def _extra_pieces(extras: Extras, included_names: Collection[str]) -> list[contents.Piece]:
+def _extra_pieces(extras: Extras, included_names: Collection[str]) -> list[contents.BundleFile]:
     """Return the files of the extras, without policies that the bundle has already."""
     pieces = [piece for build in extras.builds for piece in contents.build_pieces(build)]
     policies: dict[str, Path] = {}
@@ -285,10 +285,10 @@ def _extra_pieces(extras: Extras, included_names: Collection[str]) -> list[conte
         name = policy_path(Path(manifests.STATE_FOLDER), read_policy(path).digest).as_posix()
         if name not in included_names:
             policies[name] = path
-    pieces += [contents.Piece.of(name, path.read_bytes()) for name, path in policies.items()]
+    pieces += [contents.BundleFile.of(name, path.read_bytes()) for name, path in policies.items()]
     if extras.passport is not None:
         data = read_document(extras.passport, MAX_PASSPORT_BYTES, PassportError)
-        pieces.append(contents.Piece.of(manifests.PASSPORT_NAME, data))
+        pieces.append(contents.BundleFile.of(manifests.PASSPORT_NAME, data))
     if extras.private_key is not None:
-        pieces.append(contents.Piece.of(manifests.IDENTITY_NAME, extras.private_key.read_bytes()))
+        pieces.append(contents.BundleFile.of(manifests.IDENTITY_NAME, extras.private_key.read_bytes()))
     return pieces

@@ -217,7 +217,7 @@ def find_tasks(arguments: Sequence[str], jurisdiction: str | None, warn: Callabl
         name = task.name
         namesakes = [other.path for other in by_path.values() if other.name == task.name]
         # A task without a YAML file is named after its file of questions. Tell de/exam.csv from fr/exam.csv by path.
-        if len(namesakes) > 1 and not task.described_in:
+        if len(namesakes) > 1 and not task.yaml_files:
             name = str(path.relative_to(os.path.commonpath(namesakes)))
         if name in by_name:
             raise UsageError(f"{by_name[name].path} and {path} are both the task {name}: rename one")

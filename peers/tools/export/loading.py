@@ -80,21 +80,21 @@ def open_model(argument: str, round_number: int | None, fetcher: BaseFetcher) ->
     transformers_logging.disable_progress_bar()
     source = read_source(argument)
     if source is not None:
-        opened = _open_from_run(source, round_number, fetcher)
+        loaded = _open_from_run(source, round_number, fetcher)
     elif round_number is not None:
         raise UsageError(f"--round is for a state folder or an invite, and {argument} is neither: leave it out")
     else:
         fetcher.report("loading the model")
-        opened = open_folder(argument)
-    opened.model.eval()
+        loaded = open_folder(argument)
+    loaded.model.eval()
 
-    has_byte_tokens = opened.run is not None and not opened.run.charter.model.tokenizer_digest
+    has_byte_tokens = loaded.run is not None and not loaded.run.charter.model.tokenizer_digest
     if has_byte_tokens:
-        opened = replace(opened, tokenizer=fetcher.scratch / "bytes")
-        write_tokenizer(opened.tokenizer, opened.context_length or 0)
-    if not tokenizer_files(opened.tokenizer):
+        loaded = replace(loaded, tokenizer=fetcher.scratch / "bytes")
+        write_tokenizer(loaded.tokenizer, loaded.context_length or 0)
+    if not tokenizer_files(loaded.tokenizer):
         raise ModelError(f"{argument} has no tokenizer: put its files beside the weights")
-    return opened
+    return loaded
 
 
 def _open_from_run(source: Path | Invite, round_number: int | None, fetcher: BaseFetcher) -> LoadedModel:
@@ -176,7 +176,7 @@ def _find_frozen_weights(folder: Path, spec: Model, state: Path | None) -> Path:
 
 
 def find_round_zero_loader(
-    opened: LoadedModel, run: Run, location: str | None, fetcher: BaseFetcher
+    loaded: LoadedModel, run: Run, location: str | None, fetcher: BaseFetcher
 ) -> Callable[[], None] | str:
     """Return a function that turns `opened.model` into the model of round 0, or a sentence on why that is impossible.
 
@@ -187,29 +187,29 @@ def find_round_zero_loader(
         TapestryError: `location` does not have the initial weights.
     """
     if run.charter.model.is_adapter:
-        return _find_frozen_loader(opened, run, location, fetcher)
+        return _find_frozen_loader(loaded, run, location, fetcher)
     if location is not None:
-        return partial(_load_base, opened, _read_initial_weights(run, location, fetcher))
+        return partial(_load_base, loaded, _read_initial_weights(run, location, fetcher))
 
     failures: list[str] = []
     initial_N = resolver.find(
-        _candidates(run, opened.source, fetcher), partial(_try_candidate, run, fetcher), failures.append
+        _candidates(run, loaded.source, fetcher), partial(_try_candidate, run, fetcher), failures.append
     )
     if initial_N is None:
         cause = "; ".join(failures) or "the run began with a model that is neither kept here nor on the hub"
         return f"round 0 is not scored ({cause}): {REMEDY}"
-    return partial(_load_base, opened, initial_N)
+    return partial(_load_base, loaded, initial_N)
 
 
-def _load_base(opened: LoadedModel, base_N: Readable) -> None:
+def _load_base(loaded: LoadedModel, base_N: Readable) -> None:
     try:
-        load_vector(opened.model, base_N)
+        load_vector(loaded.model, base_N)
     except ValueError:
         raise ModelError("the model is not that of the charter beside it: export it again") from None
 
 
 def _find_frozen_loader(
-    opened: LoadedModel, run: Run, location: str | None, fetcher: BaseFetcher
+    loaded: LoadedModel, run: Run, location: str | None, fetcher: BaseFetcher
 ) -> Callable[[], None] | str:
     """Do what `find_round_zero_loader` does, for an adapter run.
 
@@ -217,12 +217,12 @@ def _find_frozen_loader(
     """
     spec = run.charter.model
     zeros_N = np.zeros(spec.parameters, np.float32)
-    if hasattr(opened.model, "peft_config"):
+    if hasattr(loaded.model, "peft_config"):
         if location is not None:
             raise UsageError(
                 "round 0 of an adapter run is its frozen model, which is here: leave --initial-weights out"
             )
-        return partial(_load_base, opened, zeros_N)
+        return partial(_load_base, loaded, zeros_N)
 
     # The adapter has been merged into the loaded weights, so the frozen ones must come from elsewhere.
     fetcher.report("looking for the frozen model, which is round 0")
@@ -236,7 +236,7 @@ def _find_frozen_loader(
             return f"round 0 is not scored ({error}): {remedy}"
 
     def load() -> None:
-        opened.model = load_adapted_base(spec, zeros_N, frozen, opened.tokenizer)
+        loaded.model = load_adapted_base(spec, zeros_N, frozen, loaded.tokenizer)
 
     return load
 

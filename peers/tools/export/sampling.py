@@ -40,25 +40,25 @@ class Sample:
     tokens: list[int]
 
 
-def write_text(opened: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
+def write_text(loaded: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
     """Continue a prompt, or answer it as a chat message.
 
     Raises:
         UsageError: the prompt is empty or too long, or the model cannot chat.
         ModelError: tokenizer, chat template or generation settings cannot be used.
     """
-    model: Any = opened.model
-    tokenizer = tokenizer_of(opened)
-    is_chat = _should_chat(opened, sampling.chat)
+    model: Any = loaded.model
+    tokenizer = tokenizer_of(loaded)
+    is_chat = _should_chat(loaded, sampling.chat)
     if is_chat:
-        prompt_ids, end_of_turn = _encode_chat(opened.tokenizer, tokenizer, prompt)
+        prompt_ids, end_of_turn = _encode_chat(loaded.tokenizer, tokenizer, prompt)
     else:
         prompt_ids = tokenizer.encode(prompt)
         end_of_turn = None
     if not prompt_ids:
         raise UsageError("the prompt is empty: give some words for the model to continue")
 
-    context_length = opened.context_length
+    context_length = loaded.context_length
     free_tokens = sampling.max_tokens if context_length is None else context_length - len(prompt_ids)
     if free_tokens < 1:
         raise UsageError(
@@ -66,7 +66,7 @@ def write_text(opened: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
         )
 
     settings = _decoding_settings(model, sampling.temperature)
-    stops: list[int | None] = [*stop_tokens(opened.tokenizer, model.generation_config.eos_token_id)]
+    stops: list[int | None] = [*stop_tokens(loaded.tokenizer, model.generation_config.eos_token_id)]
     if is_chat:
         # If the tokenizer has an older format, only transformers knows these two.
         stops += [tokenizer.eos_token_id, end_of_turn]
@@ -96,8 +96,8 @@ def write_text(opened: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
     return Sample(text=text, chat=is_chat, greedy=not settings["do_sample"], prompt_tokens=prompt_ids, tokens=tokens)
 
 
-def _should_chat(opened: LoadedModel, wanted: bool | None) -> bool:
-    template = read_source(opened.tokenizer).template
+def _should_chat(loaded: LoadedModel, wanted: bool | None) -> bool:
+    template = read_source(loaded.tokenizer).template
     if wanted is None:
         # The byte tokenizer's template is only for fine-tuning. A Shared Base has never been trained with it.
         return template not in ("", CHAT_TEMPLATE)
@@ -123,13 +123,13 @@ def _decode_continuation(tokenizer: Any, prompt_ids: list[int], new_ids: list[in
     return tokenizer.decode(new_ids, skip_special_tokens=True)
 
 
-def tokenizer_of(opened: LoadedModel) -> Any:
+def tokenizer_of(loaded: LoadedModel) -> Any:
     """Load the model's tokenizer with transformers. Raises ModelError."""
     try:
-        return AutoTokenizer.from_pretrained(opened.tokenizer, config=opened.model.config, trust_remote_code=False)
+        return AutoTokenizer.from_pretrained(loaded.tokenizer, config=loaded.model.config, trust_remote_code=False)
     except Exception as error:  # noqa: BLE001
         # tokenizers raises a bare Exception for a damaged file
-        raise ModelError(f"the tokenizer in {opened.tokenizer} cannot be read ({error}): get it again") from None
+        raise ModelError(f"the tokenizer in {loaded.tokenizer} cannot be read ({error}): get it again") from None
 
 
 def _encode_chat(folder: Path, tokenizer: Any, prompt: str) -> tuple[list[int], int | None]:

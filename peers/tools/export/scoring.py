@@ -209,7 +209,7 @@ class Scores:
     tasks: "list[TaskResult]"
 
 
-def loss_table(opened: LoadedModel, current: Scores, initial: Scores | None) -> tuple[dict[str, Any], list[str]]:
+def loss_table(loaded: LoadedModel, current: Scores, initial: Scores | None) -> tuple[dict[str, Any], list[str]]:
     """Return the losses of the model and of round 0, as fields for `--json` and as the lines of a table."""
     score = current.text
     assert score is not None, "the text was scored"
@@ -220,7 +220,7 @@ def loss_table(opened: LoadedModel, current: Scores, initial: Scores | None) -> 
     document = {**asdict(score), "round0": None if round0 is None else asdict(round0), "change_percent": change_percent}
 
     lines = [f"{'':<12} {'nats a token':>12} {'bits per byte':>14}"]
-    model_row = _format_row(model_label(opened), score)
+    model_row = _format_row(model_label(loaded), score)
     if round0 is not None and initial is not current:
         lines.append(_format_row("round 0", round0))
         if change_percent is not None:
@@ -228,30 +228,30 @@ def loss_table(opened: LoadedModel, current: Scores, initial: Scores | None) -> 
     return document, [*lines, model_row]
 
 
-def choose_window(opened: LoadedModel, requested: int | None, default: int) -> int:
+def choose_window(loaded: LoadedModel, requested: int | None, default: int) -> int:
     """Return the number of tokens in a window: `--sequence-length`, or as much of `default` as the model can use."""
-    context_length = opened.context_length
+    context_length = loaded.context_length
     if requested is not None:
         if context_length is not None and requested > context_length:
             raise UsageError(f"--sequence-length: give at most {context_length}, the model's context")
         return requested
 
     window = min(default, context_length) if context_length else default
-    if opened.run is None or opened.run.charter.model.checkpoint_digest:
+    if loaded.run is None or loaded.run.charter.model.checkpoint_digest:
         return window
     # A model that was trained from scratch has never seen a longer sequence than its run's.
-    return max(2, min(window, opened.run.charter.training.sequence_length))
+    return max(2, min(window, loaded.run.charter.training.sequence_length))
 
 
 def make_scorer(
-    opened: LoadedModel,
+    loaded: LoadedModel,
     held_out: HeldOut | None,
     tasks: "Sequence[LoadedTasks]",
     settings: "PromptSettings | None",
     fetcher: BaseFetcher,
 ) -> Callable[[str], Scores]:
     """Return a function that scores whatever weights `opened` has at the time. Its argument labels the progress."""
-    tokenizer = tokenizer_of(opened) if tasks else None
+    tokenizer = tokenizer_of(loaded) if tasks else None
     if settings is not None and settings.chat and not getattr(tokenizer, "chat_template", None):
         raise UsageError("the model has no chat template: leave --chat out")
     shown_remarks: set[str] = set()
@@ -264,7 +264,7 @@ def make_scorer(
         if settings is not None:
             from peers.tools.eval_tasks.scoring import score_tasks
 
-            results, remarks = score_tasks(opened.model, tokenizer, tasks, settings, report)
+            results, remarks = score_tasks(loaded.model, tokenizer, tasks, settings, report)
             for remark in remarks:
                 if remark not in shown_remarks:
                     shown_remarks.add(remark)
@@ -272,43 +272,43 @@ def make_scorer(
         if held_out is None:
             return Scores(None, results)
         total = held_out.tokens
-        text_score = score_text(opened.model, held_out, lambda done: report(f"{done:,} of {total:,} tokens scored"))
+        text_score = score_text(loaded.model, held_out, lambda done: report(f"{done:,} of {total:,} tokens scored"))
         return Scores(text_score, results)
 
     return score_model
 
 
 def score_with_round_zero(
-    opened: LoadedModel, score_model: Callable[[str], Scores], initial_weights: str | None, fetcher: BaseFetcher
+    loaded: LoadedModel, score_model: Callable[[str], Scores], initial_weights: str | None, fetcher: BaseFetcher
 ) -> tuple[Scores, Scores | None]:
     """Score the model, and then round 0 if it can be found. That leaves the weights of round 0 in `opened`.
 
     If the model is round 0 itself, both results are the same object.
     """
-    if opened.round == 0 and opened.source is not None:
+    if loaded.round == 0 and loaded.source is not None:
         scores = score_model("round 0")
         return scores, scores
-    if opened.run is None:
+    if loaded.run is None:
         if initial_weights is not None:
             raise UsageError("this model is no export of a run, so it has no round 0: leave --initial-weights out")
         fetcher.warn("round 0 is not scored, since this model is no export of a run: score other models one by one")
-        return score_model(model_label(opened)), None
+        return score_model(model_label(loaded)), None
 
     # This is a function that loads round 0 into `opened`, or a sentence that says why it cannot be found.
-    loader_or_reason = find_round_zero_loader(opened, opened.run, initial_weights, fetcher)
+    loader_or_reason = find_round_zero_loader(loaded, loaded.run, initial_weights, fetcher)
     if isinstance(loader_or_reason, str):
         fetcher.warn(loader_or_reason)
-        return score_model(model_label(opened)), None
-    current = score_model(model_label(opened))
+        return score_model(model_label(loaded)), None
+    current = score_model(model_label(loaded))
     loader_or_reason()
     return current, score_model("round 0")
 
 
-def model_label(opened: LoadedModel) -> str:
+def model_label(loaded: LoadedModel) -> str:
     """Return the model's name in tables and progress messages."""
-    is_verified_round0 = opened.round == 0 and opened.source is not None
-    if opened.round or is_verified_round0:
-        return f"round {opened.round}"
+    is_verified_round0 = loaded.round == 0 and loaded.source is not None
+    if loaded.round or is_verified_round0:
+        return f"round {loaded.round}"
     return "the model"
 
 

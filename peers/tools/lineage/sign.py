@@ -50,7 +50,7 @@ from swarm.vector.grid import Readable
 
 BaseScorer = Callable[[Run, Readable, Path], tuple[Measure, ...]]
 """A function that scores a base, given as a float32 vector and as a model folder."""
-NO_ACCOUNTANT = "the node's own mark"
+WATERMARK_ACCOUNTANT = "the node's own mark"
 """The accountant that a statement names if epsilon comes only from the node's note of the highest one so far."""
 
 
@@ -207,7 +207,7 @@ def _read_privacy_spent(run: Run, state: Path) -> PrivacySpent | None:
 
     delta = run.charter.privacy.delta
     epsilon = 0.0
-    accountant = NO_ACCOUNTANT
+    accountant = WATERMARK_ACCOUNTANT
     if charges:
         # Without Opacus, only the node's figure can be stated.
         with suppress(UsageError, ModuleNotFoundError):

@@ -58,7 +58,7 @@ def refresh_interval_s(run: Run) -> float:
     return min(max(1.0, round_s / 10), 30.0)
 
 
-class Page:
+class FigureTracker:
     """Follows the records in one state folder, and computes the page's figures from them."""
 
     def __init__(self, run: Run, folder: Path, sums_path: Path, invite: str | None, wall_clock: WallClock) -> None:

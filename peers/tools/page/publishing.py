@@ -19,7 +19,7 @@ from peers.running.visiting import visitor_passport
 from peers.tools.lineage.history import read_run
 from peers.tools.page.figures import Figures
 from peers.tools.page.markup import CREDIT, CREDIT_FIGURES, FIGURES, INDEX, render_files
-from peers.tools.page.page import Page, SourceStatus, refresh_interval_s
+from peers.tools.page.page import FigureTracker, SourceStatus, refresh_interval_s
 from peers.tools.page.server import Server
 from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
@@ -159,7 +159,7 @@ class Mirror:
 
 
 @dataclass(frozen=True)
-class Folder:
+class FolderSource:
     """A state folder as the page's source. It need not exist yet."""
 
     run: Run
@@ -168,7 +168,7 @@ class Folder:
     @property
     def status(self) -> SourceStatus:
         """What the folder says besides its records."""
-        invite = invite_of(self, self.run.id, None, lambda _: None)
+        invite = choose_invite(self, self.run.id, None, lambda _: None)
         # The bootstrap node of a consortium is no peer, and gets no records however far the run is.
         is_consortium = len(self.run.charter.members) > 1
         may_be_behind = is_consortium and not _has_records_or_peer(self.path)
@@ -179,7 +179,7 @@ class Folder:
 class Publisher:
     """Publishes a run's page once, or again whenever it changes. `watch` and the dashboard use only its figures."""
 
-    source: Folder | Mirror
+    source: FolderSource | Mirror
     work_folder: Path
     """The page's own folder, for the sums and for a mirror's records."""
     invite: str | None = None
@@ -206,10 +206,10 @@ class Publisher:
 
     async def _publish(self, server: Server) -> None:
         source = self.source
-        folder = source if isinstance(source, Folder) else Folder(await source.fetch(), self.work_folder)
+        folder = source if isinstance(source, FolderSource) else FolderSource(await source.fetch(), self.work_folder)
         # Each source has its own sums, because two sources of one run may be on different chains.
         source_id = hashlib.sha256(bytes(folder.path.resolve())).hexdigest()[:12]
-        page = Page(folder.run, folder.path, self.work_folder / f"sums-{source_id}", self.invite, unix_s)
+        page = FigureTracker(folder.run, folder.path, self.work_folder / f"sums-{source_id}", self.invite, unix_s)
 
         await self._refresh(page, server)
         if not self.follows:
@@ -219,7 +219,7 @@ class Publisher:
         else:
             await first_of(self._keep_refreshing(folder.run, page, server))
 
-    async def _keep_refreshing(self, run: Run, page: Page, server: Server) -> None:
+    async def _keep_refreshing(self, run: Run, page: FigureTracker, server: Server) -> None:
         last_error = ""
         while True:
             await asyncio.sleep(refresh_interval_s(run))
@@ -231,7 +231,7 @@ class Publisher:
                     self.warn(f"{error}; the page keeps its last figures, and tries again")
                 last_error = str(error)
 
-    async def _refresh(self, page: Page, server: Server) -> None:
+    async def _refresh(self, page: FigureTracker, server: Server) -> None:
         figures = await page.refresh(self.source.status, self.report)
         if figures is not None:
             await asyncio.to_thread(self._deliver, figures, server)
@@ -262,25 +262,27 @@ def prepare_output(out: Path) -> None:
         raise UsageError(f"{existing[0]} is no page of a run, and would be overwritten: give --out another folder")
 
 
-def folder_of(path: Path) -> Folder:
+def read_folder_source(path: Path) -> FolderSource:
     """Return the source for a state folder. For the folder of `tapestry found`, that is its bootstrap node's folder."""
     run = read_run(path, None)
     if _has_records_or_peer(path):
-        return Folder(run, path)
+        return FolderSource(run, path)
     state = bootstrap_folder(run.charter)
     has_begun = (path / BOOTSTRAP_KEY_NAME).exists() and not (path / OPENING_KEY_NAME).exists()
     if has_begun and not state.is_dir():
         raise StateError(
             f"this run has begun, and {state} holds nothing of it: give the bootstrap node's folder, or the invite"
         )
-    return Folder(run, state)
+    return FolderSource(run, state)
 
 
 def _has_records_or_peer(folder: Path) -> bool:
     return (folder / "records").is_dir() or (folder / "lock").exists()
 
 
-def invite_of(source: Folder | Invite, run_id: str, option: str | None, warn: Callable[[str], None]) -> str | None:
+def choose_invite(
+    source: FolderSource | Invite, run_id: str, option: str | None, warn: Callable[[str], None]
+) -> str | None:
     """Return the invite for the page's command to join: the value of `--invite`, or else the source's own."""
     if option is not None:
         invite = decode(option)

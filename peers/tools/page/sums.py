@@ -127,14 +127,14 @@ class Records:
                     rules = self.rules(number)
                 rules = rules_after(rules, value)
                 roster = read_roster(value.roster, self.run.under(rules), value.base_digest)
-                summary = self._round(Decided(data, value_digest(record.value), value, roster), record)
+                summary = self.summarise(Decided(data, value_digest(record.value), value, roster), record)
             except ProtocolError:
                 return
             yield summary
             number = summary.number
             digest = summary.digest
 
-    def _round(self, decided: Decided, record: Record) -> Round:
+    def summarise(self, decided: Decided, record: Record) -> Round:
         """Summarise a record, dividing its tokens among the peers whose updates counted."""
         roster = decided.roster
         charter = self.run.charter

@@ -27,9 +27,9 @@ from swarm.telemetry.view import UNPLACED, Links, PeerRow, RegionRow, RoundRow
 from swarm.telemetry.warnings import ALARM
 from swarm.text.escaping import printable
 
-DRAWN_EVERY_S = 5.0
+MAX_REDRAW_INTERVAL_S = 5.0
 """The longest time between two drawings, since the view shows how long ago each peer was heard."""
-MIN_BETWEEN_S = 0.25
+MIN_REDRAW_INTERVAL_S = 0.25
 _MAX_COUNTRY_NAMES = 2
 """A region with more countries shows their codes, because names would push the figures out of the terminal."""
 _MAX_COUNTRY_CODES = 8
@@ -106,10 +106,10 @@ class WatchApp(App[None]):
     async def _keep_drawing(self) -> None:
         scene = self._source.scene
         while True:
-            changed = scene.changed.wait_within(DRAWN_EVERY_S)
+            changed = scene.changed.wait_within(MAX_REDRAW_INTERVAL_S)
             self.draw(scene.view)
             await changed
-            await asyncio.sleep(MIN_BETWEEN_S)
+            await asyncio.sleep(MIN_REDRAW_INTERVAL_S)
 
     def draw(self, view: Overview) -> None:
         """Update every widget from one view."""

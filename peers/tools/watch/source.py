@@ -19,7 +19,7 @@ import msgspec
 
 from peers.tools.lineage.history import read_run
 from peers.tools.page.figures import Figures
-from peers.tools.page.publishing import Folder, Mirror, Publisher
+from peers.tools.page.publishing import FolderSource, Mirror, Publisher
 from peers.tools.watch.overview import Overview, overview
 from swarm import events
 from swarm.charter import files, signing
@@ -41,13 +41,13 @@ from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Announced, Logged, RunSeen, Seen
 from swarm.telemetry.view import SILENT_AFTER_S
 
-OWN_KEY = (
+OWN_KEY_WARNING = (
     "this is the key of a peer that takes part, which cannot answer itself: watch with a key of its own and "
     "`tapestry passport issue FILE --observer`"
 )
 _SNAPSHOT_POLLS = 3
 """How often a swarm is polled to get its present state: once to find the peers, then for their figures and records."""
-LOOK_EVERY_S = 0.5
+LOG_POLL_INTERVAL_S = 0.5
 _RETRY_S = 30.0
 _RECORDS_PER_READ = 64
 """The number of records that are read from one folder before the logs get their turn again."""
@@ -87,7 +87,7 @@ class Logs:
             has_more |= tail.has_more
         return has_more
 
-    def best_folder(self) -> Folder | None:
+    def best_folder(self) -> FolderSource | None:
         """Return the best source for the page's figures: the folder with the most names, and then the most records."""
         if self._client is None or not self._record_folders:
             return None
@@ -95,7 +95,7 @@ class Logs:
         def rank(folder: Path) -> tuple[int, int, Path]:
             return len(load_names(folder)), len(list(folder.glob("records/*[0-9]"))), folder
 
-        return Folder(self._client.stored.run, max(self._record_folders, key=rank))
+        return FolderSource(self._client.stored.run, max(self._record_folders, key=rank))
 
     def _discover_logs(self) -> None:
         if self._path.is_file():
@@ -219,7 +219,7 @@ class Source:
                 has_more = await self._logs.read()
                 if not has_more and polls is not None:
                     return
-                await asyncio.sleep(0.0 if has_more else LOOK_EVERY_S)
+                await asyncio.sleep(0.0 if has_more else LOG_POLL_INTERVAL_S)
 
         self._remark("doing", f"looking for {self.name}: this takes some seconds, on a busy machine a minute")
         await observer.observe(
@@ -230,7 +230,7 @@ class Source:
         while True:
             # While it follows the run, this returns only if it has failed or has no source yet.
             has_failed = await self._read_figures(follows=True)
-            await asyncio.sleep(_RETRY_S if has_failed else LOOK_EVERY_S)
+            await asyncio.sleep(_RETRY_S if has_failed else LOG_POLL_INTERVAL_S)
 
     async def _read_figures(self, *, follows: bool) -> bool:
         """Get the figures as `tapestry page` does, and return whether they have a source. A failure only warns."""
@@ -283,4 +283,4 @@ class Source:
             self._remark("doing", "")
         self.scene.take(seen)
         if isinstance(seen, Announced) and seen.peer == self._own_peer:
-            self._remark("own key", OWN_KEY)
+            self._remark("own key", OWN_KEY_WARNING)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.harness import fingerprint, to_json
 from peers.tools.page.markup import render_files
-from peers.tools.page.page import Page, SourceStatus
+from peers.tools.page.page import FigureTracker, SourceStatus
 from peers.tools.page.server import Server
 from peers.tools.page.sums import Credit, Point, Records, Sums
 from swarm.chain.position import ChainPosition
@@ -53,11 +53,11 @@ def measure(folder: Path) -> dict[str, object]:
     sums.copies = [sums.now.copy() for _ in range(_COPIES)]
     sums.save(folder / "sums")
     heard = SourceStatus([wire.seal(key, wire.Name(RUN.id, "attic-tower", "DE", 1)) for key in keys])
-    pages = list[Page]()
+    pages = list[FigureTracker]()
 
     def refresh() -> None:
         if not pages:
-            pages.append(Page(RUN, folder, folder / "sums", None, lambda: CREATED_S))
+            pages.append(FigureTracker(RUN, folder, folder / "sums", None, lambda: CREATED_S))
         if (figures := asyncio.run(pages[0].refresh(heard, lambda text: None))) is not None:
             Server().show(render_files(figures))
 

@@ -13,7 +13,7 @@ from benchmarks.memory_network import run_virtual
 from peers.cli.run.ban import ban_peers
 from peers.running.consent import remember_name
 from peers.tools.page.figures import Figures
-from peers.tools.page.page import Page, SourceStatus
+from peers.tools.page.page import FigureTracker, SourceStatus
 from swarm.charter.manifest import Corpus, Data
 from swarm.charter.restart import new_restart
 from swarm.errors import ProtocolError, UsageError
@@ -143,8 +143,8 @@ class Copy:
         self.now_s = float(NOW_S)
         self.page = self.new_page("sums")
 
-    def new_page(self, name: str) -> Page:
-        return Page(self.sim.run_info, self.store.folder, self.store.folder / name, None, lambda: self.now_s)
+    def new_page(self, name: str) -> FigureTracker:
+        return FigureTracker(self.sim.run_info, self.store.folder, self.store.folder / name, None, lambda: self.now_s)
 
     async def figures(self, names: tuple[wire.Sealed, ...] = ()) -> Figures:
         source = self.sim.peers[0].store

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from benchmarks.memory_network import run_virtual
 from peers.cli.app import app
 from peers.tools.page.markup import FIGURES, INDEX, render_files
-from peers.tools.page.page import Page, SourceStatus
+from peers.tools.page.page import FigureTracker, SourceStatus
 from peers.tools.page.publishing import Mirror
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter, sign_charter
@@ -41,7 +41,7 @@ async def published(sim: Simulation, answering: list[PeerId], folder: Path) -> t
 
 
 async def page_of(sim: Simulation, folder: Path, heard: SourceStatus) -> tuple[dict[str, Any], str]:
-    page = Page(sim.run_info, folder, folder / "sums", None, lambda: CREATED_S + 5000)
+    page = FigureTracker(sim.run_info, folder, folder / "sums", None, lambda: CREATED_S + 5000)
     figures = await page.refresh(heard, lambda text: None)
     assert figures is not None
     made = render_files(figures)

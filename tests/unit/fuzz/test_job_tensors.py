@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors import torch as library
 
-from peers.cluster.engine import load
+from peers.cluster.engine import map_safetensors
 from peers.models.mapped import DTYPE_NAMES
 from tests.long import example_count
 
@@ -76,10 +76,10 @@ def test_a_file_is_refused_or_read_as_by_the_library(
     seeds = range(example_count(400))
     for chance in map(random.Random, seeds):
         path.write_bytes(content := sound_file(chance))
-        assert bits(load(path)) == bits(library.load(content)), content
+        assert bits(map_safetensors(path)) == bits(library.load(content)), content
         path.write_bytes(content := damage(content, chance))
         try:
-            found = bits(load(path))
+            found = bits(map_safetensors(path))
         except ValueError as error:
             refusals.append(str(error))
         else:
@@ -108,4 +108,4 @@ CAUSES = {
 def test_a_refusal_names_its_cause(tmp_path: Path, cause: str) -> None:
     (path := tmp_path / "file").write_bytes(CAUSES[cause])
     with pytest.raises(ValueError, match=f"is damaged: .*{cause}"):
-        load(path)
+        map_safetensors(path)

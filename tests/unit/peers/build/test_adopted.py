@@ -10,7 +10,7 @@ from peers.data.tokenizer import tokenizer_digest_of, tokenizer_files
 from peers.provenance.mark import BASE_FOLDER
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.tools.exit.check import check_bundle
-from peers.tools.exit.contents import Piece
+from peers.tools.exit.contents import BundleFile
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.history import read_run
 from swarm.errors import LineageError
@@ -134,10 +134,10 @@ def test_missing_tokenizer_error_says_where_to_copy_it(kept: Path, key: Path, me
 
 
 @pytest.fixture
-def put_in(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[Piece]], None]:
+def put_in(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[BundleFile]], None]:
     """Puts these pieces into bundles in place of the tokenizer, and no model."""
 
-    def put(pieces: Sequence[Piece]) -> None:
+    def put(pieces: Sequence[BundleFile]) -> None:
         monkeypatch.setattr("peers.tools.exit.contents.tokenizer_pieces", lambda state, digest: list(pieces))
         monkeypatch.setattr("peers.tools.exit.write.sign_state", lambda *_, folder, **__: folder.mkdir())
 
@@ -145,15 +145,15 @@ def put_in(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[Piece]], None]
 
 
 def test_wrong_tokenizer_in_a_bundle_is_detected(
-    kept: Path, tmp_path: Path, put_in: Callable[[Sequence[Piece]], None]
+    kept: Path, tmp_path: Path, put_in: Callable[[Sequence[BundleFile]], None]
 ) -> None:
-    put_in([Piece.of("state/tokenizer/tokenizer.json", b"{}")])
+    put_in([BundleFile.of("state/tokenizer/tokenizer.json", b"{}")])
     with pytest.raises(LineageError, match="state/tokenizer is not the tokenizer that the charter names"):
         write_bundle(kept, tmp_path / "bundle.tar", ME, Extras(), at=0.0)
 
 
 def test_bundle_of_an_earlier_version_still_verifies(
-    kept: Path, tmp_path: Path, put_in: Callable[[Sequence[Piece]], None]
+    kept: Path, tmp_path: Path, put_in: Callable[[Sequence[BundleFile]], None]
 ) -> None:
     """Such a bundle has no tokenizer."""
     put_in([])

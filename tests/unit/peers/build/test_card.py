@@ -7,7 +7,7 @@ from rich.console import Console
 
 from peers.tools.build.card import model_card
 from peers.tools.build.console import Progress, manifest_lines, score_table
-from peers.tools.build.jobs import Confined, Doing, Step
+from peers.tools.build.jobs import Confined, PhaseStarted, Step
 from peers.tools.build.manifest import Rebased
 from swarm.sovereignty.labels import Label
 from tests.unit.peers.build.records import GOOD, record, score, stage, used
@@ -75,7 +75,7 @@ def test_progress_is_a_few_lines_where_there_is_no_terminal() -> None:
     console = Console(file=io.StringIO(), width=200)
     show = Progress(console, "cpt").show
     show(Confined("confined", "all of it"))
-    show(Doing(what="training", resumed_step=20, left_out=3))
+    show(PhaseStarted(what="training", resumed_step=20, left_out=3))
     for step in range(21, 101):
         show(Step(step=step, steps=100, loss=2.0))
     assert isinstance(console.file, io.StringIO)

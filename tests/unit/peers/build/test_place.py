@@ -111,10 +111,10 @@ def test_a_stage_that_was_refused_is_replaced_by_the_next_attempt() -> None:
     refused = stage(2, verdict="refused", reasons=("no",))
     build = with_stage(record(stage()), refused)
     assert [each.verdict for each in build.stages] == ["accepted", "refused"]
-    assert build.tip == "result 1"
+    assert build.latest_digest == "result 1"
     build = with_stage(build, stage(2))
     assert [each.verdict for each in build.stages] == ["accepted", "accepted"]
-    assert build.tip == "result 2"
+    assert build.latest_digest == "result 2"
 
 
 def test_stage_folder_holds_the_workers_output(tmp_path: Path) -> None:

@@ -116,7 +116,7 @@ def moved(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch, name: str, 
 def test_a_rebase_that_was_refused_is_not_trained_on(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bad = Evaluation(languages=(score("de", 2.5, is_own=True), score("fr", 9.0)), canaries=GOOD.canaries)
     out = moved(build, state, monkeypatch, "refused", bad)
-    assert read_manifest(out).accepted == ()
+    assert read_manifest(out).accepted_stages == ()
     assert read_manifest(out).rebased is not None
     asked = StageRequest("cpt", (OWN,), "lora", Settings(sequence_length=64), Canaries(), Limits())
     with pytest.raises(BuildError, match=r"the quality check refused .* when it was rebased"):
@@ -129,7 +129,7 @@ def test_manifest_keeps_the_base_that_each_stage_was_trained_on(
 ) -> None:
     first = read_manifest(build)
     once = moved(build, state, monkeypatch, "once")
-    ((place, stages),) = read_manifest(once).moves
+    ((place, stages),) = read_manifest(once).earlier_bases
     assert (place.base, [each.n for each in stages]) == (first.base, [1])
     assert first.result is not None
     assert place.build == first.result.digest
@@ -137,14 +137,14 @@ def test_manifest_keeps_the_base_that_each_stage_was_trained_on(
 
     # Back on round 1, as if that were newer: with no stage added, its stages were still trained where they were.
     change(once, round=1, state="11" * 32)
-    ((place, stages),) = read_manifest(moved(once, state, monkeypatch, "twice")).moves
+    ((place, stages),) = read_manifest(moved(once, state, monkeypatch, "twice")).earlier_bases
     assert place.base == first.base
     assert len(stages) == 1
 
     record = read_manifest(once)
-    added = adapter(once, 2, record.tip)
+    added = adapter(once, 2, record.latest_digest)
     write_manifest(once, msgspec.structs.replace(record, stages=(*record.stages, added)))
-    found = read_manifest(moved(once, state, monkeypatch, "later")).moves
+    found = read_manifest(moved(once, state, monkeypatch, "later")).earlier_bases
     assert [(place.base, [each.n for each in stages]) for place, stages in found] == [
         (first.base, [1]),
         (record.base, [2]),

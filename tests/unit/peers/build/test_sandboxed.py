@@ -10,14 +10,14 @@ import pytest
 from peers.machine.sandbox_level import SandboxChoice
 from peers.tools.build import sandboxed
 from peers.tools.build.folder import BuildError, work_folder
-from peers.tools.build.jobs import STOP, Confined, Doing, Done, FromWorker, Score, Scoring, Step, Stopped
+from peers.tools.build.jobs import STOP, Confined, Done, FromWorker, PhaseStarted, Score, Scoring, Step, Stopped
 from peers.tools.build.sandboxed import relay_messages, run_sandboxed
 from swarm.errors import StateError
 from tests.unit.peers.build.records import GOOD
 
 WALLS = Confined("confined", "all of it")
-TRAINING = Doing(what="training")
-LOADING = Doing(what="loading")
+TRAINING = PhaseStarted(what="training")
+LOADING = PhaseStarted(what="loading")
 DONE = Done(evaluation=GOOD)
 STOPPED = Stopped(step=7)
 
@@ -78,7 +78,7 @@ def test_interrupt_ends_the_worker_at_once_if_it_cannot_save(
     ours, theirs = ends
     say(theirs, WALLS, LOADING)
     with pytest.raises(KeyboardInterrupt):
-        relay_messages(ours, Presses(Doing))
+        relay_messages(ours, Presses(PhaseStarted))
     say(theirs, TRAINING, Step(step=1, steps=9), Step(step=2, steps=9))
     with pytest.raises(KeyboardInterrupt):
         relay_messages(ours, Presses(Step))

@@ -22,9 +22,9 @@ from peers.tools.build.folder import work_folder
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     CHECKPOINTS_FOLDER,
-    Doing,
     Done,
     FromWorker,
+    PhaseStarted,
     Score,
     Scoring,
     Step,
@@ -111,13 +111,13 @@ def test_stopped_and_resumed_stage_ends_with_the_same_weights(base: Path, member
     whole, said = told(job(base, member, tmp_path / "whole"))
     assert isinstance(whole, Done)
     assert whole.final_loss is not None
-    assert [each.what for each in said if isinstance(each, Doing)] == ["loading", "training", "scoring"]
+    assert [each.what for each in said if isinstance(each, PhaseStarted)] == ["loading", "training", "scoring"]
     assert [each.step for each in said if isinstance(each, Step)] == list(range(1, STEPS + 1))
     steps = iter((False, False, False, False, True))
     stopped, _ = told(job(base, member, tmp_path / "parts"), lambda: next(steps))
     assert stopped == Stopped(step=5)
     ended, said = told(job(base, member, tmp_path / "parts"))
-    assert [each.resumed_step for each in said if isinstance(each, Doing)] == [0, 5, 0]
+    assert [each.resumed_step for each in said if isinstance(each, PhaseStarted)] == [0, 5, 0]
     assert ended == whole
     adapters = [tmp_path / name / ADAPTER_FOLDER for name in ("whole", "parts")]
     assert weights_digest(adapters[0]) == weights_digest(adapters[1])
@@ -171,7 +171,7 @@ def test_an_adapter_warns_of_an_end_token_that_its_base_never_learnt(
     _, said = told(
         job(model, member, tmp_path / "out", stage="sft", files=(file(chat),), settings=settings), lambda: True
     )
-    remarks = [remark for each in said if isinstance(each, Doing) for remark in each.remarks]
+    remarks = [remark for each in said if isinstance(each, PhaseStarted) for remark in each.remarks]
     assert any("never learnt" in remark for remark in remarks) != is_learnt
 
 
@@ -206,13 +206,13 @@ def test_output_damaged_by_a_power_cut_is_trained_again(
     again, said = told(work)
     assert again == whole
     assert weights_digest(tmp_path / "out" / "model") == digest
-    assert any(each.is_damaged for each in said if isinstance(each, Doing))
+    assert any(each.is_damaged for each in said if isinstance(each, PhaseStarted))
     _, said = told(work)
-    assert not any(isinstance(each, Step) or (isinstance(each, Doing) and each.is_damaged) for each in said)
+    assert not any(isinstance(each, Step) or (isinstance(each, PhaseStarted) and each.is_damaged) for each in said)
     (tmp_path / "out" / "trained.json").write_text("1.5")  # as an earlier version has left it
     again, said = told(work)
     assert again == whole
-    assert any(each.is_damaged for each in said if isinstance(each, Doing))
+    assert any(each.is_damaged for each in said if isinstance(each, PhaseStarted))
 
 
 def test_all_weights_that_a_stage_writes_are_marked_sovereign(base: Path, member: Member, tmp_path: Path) -> None:
@@ -328,7 +328,7 @@ def test_stage_begun_in_fp16_resumes_in_bf16_and_keeps_float32_weights(
         ended, said = told(work)
     assert isinstance(ended, Done)
     assert ended.final_loss is not None
-    assert [each.resumed_step for each in said if isinstance(each, Doing)] == [0, 1, 0]
+    assert [each.resumed_step for each in said if isinstance(each, PhaseStarted)] == [0, 1, 0]
     assert checkpoints.find_resume_point(checkpoint.parent).step == 2
     assert torch.bfloat16 in seen.product_dtypes
     assert {each.dtype for each in load_file(tmp_path / "model" / "model.safetensors").values()} == {torch.float32}

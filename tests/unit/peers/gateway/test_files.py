@@ -14,14 +14,14 @@ from safetensors.torch import load_file, save_file
 from peers.gateway.contract import Answer, HandOverError, RefusedError, read_json, read_rows
 from peers.gateway.folder import Job
 from peers.gateway.probe import Probe
-from peers.gateway.tensors import CheckpointTensors, Rows
+from peers.gateway.tensors import CheckpointTensors, TensorRows
 from peers.models.model import build
 from peers.models.outline import weightless
 from peers.models.weights import flatten_parameters
 from swarm.charter.manifest import Deadlines
 from tests.processes.credentials import MODEL
 
-ROWS = [Rows.all_of("w", (4, 4))]
+ROWS = [TensorRows.all_of("w", (4, 4))]
 MOE = {"model_type": "qwen3_moe", "num_experts": 11, "num_experts_per_tok": 2, "moe_intermediate_size": 8}
 
 

@@ -18,7 +18,7 @@ from peers.provenance import dsse
 from peers.provenance import statement as statements
 from peers.provenance.statement import Parent, Stage, Statement
 from peers.provenance.statement import code as code_of_this_program
-from peers.tools.lineage.sign import NO_ACCOUNTANT
+from peers.tools.lineage.sign import WATERMARK_ACCOUNTANT
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import pre_authentication
@@ -265,7 +265,7 @@ def test_privacy_spent_comes_from_the_account_if_the_watermark_is_lower(
     monkeypatch.setattr("peers.tools.lineage.sign.epsilon_of", no_opacus)
     spent = statements.decode(dsse.read_envelope(signed(state, key))[1], "here").predicate.privacy
     assert spent is not None
-    assert (spent.epsilon, spent.steps, spent.accountant) == (0.001, 3, NO_ACCOUNTANT)
+    assert (spent.epsilon, spent.steps, spent.accountant) == (0.001, 3, WATERMARK_ACCOUNTANT)
 
 
 def test_a_statement_names_the_program_by_a_digest_over_its_sources(state: Path, key: Path) -> None:

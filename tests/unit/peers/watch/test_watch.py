@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.tools.watch.app import WatchApp, format_age, format_bytes
-from peers.tools.watch.source import OWN_KEY, Logs, Source
+from peers.tools.watch.source import OWN_KEY_WARNING, Logs, Source
 from swarm import events
 from swarm.errors import NetworkError, UsageError
 from swarm.events.tail import LOG_NAME
@@ -131,11 +131,11 @@ def test_view_shows_its_status_until_it_is_connected(tmp_path: Path, monkeypatch
         take(announced(1))
         assert source.scene.view.remarks == ()
         take(announced(0))
-        assert source.scene.view.remarks == (OWN_KEY,)
+        assert source.scene.view.remarks == (OWN_KEY_WARNING,)
 
     monkeypatch.setattr("swarm.observer.observer.observe", observe)
     asyncio.run(source.watch())
-    assert source.scene.view.remarks == (OWN_KEY,)
+    assert source.scene.view.remarks == (OWN_KEY_WARNING,)
 
 
 def test_logs_are_read_as_they_grow_and_incomplete_lines_wait(tmp_path: Path) -> None:
