@@ -32,7 +32,7 @@ from swarm.errors import CharterError, UsageError
 from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
-    from peers.models.model import Say
+    from peers.models.model import Notify
 
 MIN_MEMBERS_FOR_A_CAP = 3
 """With fewer members, capping each one's weight in the mean at 50 % would leave no choice of weights."""
@@ -97,7 +97,9 @@ def initial_weights_path(charter_file: Path) -> Path:
     return charter_file.with_name(f"{charter_file.stem}.state0.safetensors")
 
 
-def write_charter(out: Path, options: RunOptions, preset: Preset, report: "Say") -> tuple[manifest.Charter, list[str]]:
+def write_charter(
+    out: Path, options: RunOptions, preset: Preset, report: "Notify"
+) -> tuple[manifest.Charter, list[str]]:
     """Write an unsigned charter and its initial weights: either both files or neither.
 
     Returns:

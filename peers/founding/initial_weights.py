@@ -34,7 +34,7 @@ from swarm.text.escaping import printable, shell_word
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from peers.models.model import AllocateBase, InitialState, Say
+    from peers.models.model import AllocateBase, InitialState, Notify
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ class InitialWeights:
 
 
 def create_initial_weights(
-    draft: Charter, options: RunOptions, lora: Lora | None, allocate: "AllocateBase", report: "Say"
+    draft: Charter, options: RunOptions, lora: Lora | None, allocate: "AllocateBase", report: "Notify"
 ) -> tuple[Charter, InitialWeights]:
     """Return the draft with the model's facts, and the weights: seeded ones, or those that `--adopt` names.
 
@@ -92,7 +92,7 @@ def create_initial_weights(
 
 
 def _from_config(
-    draft: Charter, options: RunOptions, allocate: "AllocateBase", report: "Say", *, shares_bias: bool
+    draft: Charter, options: RunOptions, allocate: "AllocateBase", report: "Notify", *, shares_bias: bool
 ) -> tuple[Charter, InitialWeights]:
     """Create seeded weights for the draft's config."""
     from peers.models.model import initial_state  # imports torch
@@ -112,7 +112,7 @@ def _from_checkpoint(
     source: Path,
     lora: Lora | None,
     allocate: "AllocateBase",
-    report: "Say",
+    report: "Notify",
     *,
     shares_bias: bool,
 ) -> tuple[Charter, InitialWeights]:
@@ -176,7 +176,9 @@ def _has_router_bias(config_json: str) -> bool:
         return bool(router_biases(build(config_json)))
 
 
-def _from_file(draft: Charter, path: Path, allocate: "AllocateBase", report: "Say") -> tuple[Charter, InitialWeights]:
+def _from_file(
+    draft: Charter, path: Path, allocate: "AllocateBase", report: "Notify"
+) -> tuple[Charter, InitialWeights]:
     """Read the weights of any model from a safetensors file.
 
     A file with buffers, such as running statistics or masks, always gets *named tensors*: the charter then identifies

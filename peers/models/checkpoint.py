@@ -39,7 +39,7 @@ from peers.models.model import (
     PIECE_ELEMENTS,
     AllocateBase,
     InitialState,
-    Say,
+    Notify,
     new_base,
     quiet,
     state_from,
@@ -93,7 +93,7 @@ def adopt(
     reduce: Reduce,
     lora: Lora | None = None,
     allocate: AllocateBase = IN_MEMORY,
-    say: Say = quiet,
+    say: Notify = quiet,
     *,
     shares_bias: bool = False,
 ) -> Checkpoint:

@@ -50,7 +50,7 @@ PIECE_ELEMENTS = 2**22
 _QUICK_ELEMENTS = 2**26
 """Work on fewer elements is so quick that it reports no progress."""
 
-Say = Callable[[str], None]
+Notify = Callable[[str], None]
 """A function that reports the current work to the user."""
 AllocateBase = Callable[[int], Vector]
 """A function that returns the memory for a base of the given length, in a file or in the process."""
@@ -62,7 +62,7 @@ _ROW_ALIGNMENT_BYTES = 16
 
 
 def quiet(text: str) -> None:
-    """Report nothing. This is the default `Say`."""
+    """Report nothing. This is the default `Notify`."""
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ def build_to_train(config_json: str, seed: int = 0) -> PreTrainedModel:
 
 
 def initial_state(
-    config_json: str, seed: int, outer: Outer, reduce: Reduce, allocate: AllocateBase = IN_MEMORY, say: Say = quiet
+    config_json: str, seed: int, outer: Outer, reduce: Reduce, allocate: AllocateBase = IN_MEMORY, say: Notify = quiet
 ) -> InitialState:
     """Return the initial state with the random weights of `build`. Raises ModelError, or what `allocate` raises."""
     with weightless():
@@ -139,7 +139,7 @@ def state_of(
     outer: Outer,
     reduce: Reduce,
     allocate: AllocateBase = IN_MEMORY,
-    say: Say = quiet,
+    say: Notify = quiet,
 ) -> InitialState:
     """Return the initial state with a copy of these tensors. Raises ModelError, or what `allocate` raises."""
     base_N, take = new_base(named, allocate, say)
@@ -148,7 +148,7 @@ def state_of(
     return state_from(base_N, named, outer, reduce, say)
 
 
-def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, say: Say) -> tuple[Vector, Take]:
+def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, say: Notify) -> tuple[Vector, Take]:
     """Allocate a base for tensors of these names and shapes.
 
     Returns:
@@ -168,7 +168,7 @@ def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, say: Say
 
 
 def state_from(
-    base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, say: Say
+    base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, say: Notify
 ) -> InitialState:
     """Return the initial state for a base that already holds these tensors. Raises ModelError."""
     return InitialState(
@@ -189,7 +189,7 @@ def load_vector(model: PreTrainedModel, vector_N: Readable) -> None:
     scatter(vector_N, vector_parameters(model))
 
 
-def progress_reporter(say: Say, work: str, total_elements: int) -> Callable[[int], None]:
+def progress_reporter(say: Notify, work: str, total_elements: int) -> Callable[[int], None]:
     """Return a function that counts finished elements, and reports their share unless the work is quick."""
     done_elements = 0
 
@@ -202,7 +202,7 @@ def progress_reporter(say: Say, work: str, total_elements: int) -> Callable[[int
     return count_done
 
 
-def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: Say = quiet) -> str:
+def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: Notify = quiet) -> str:
     """Return the digest, in hex, of a base together with an outer optimizer that has made no step.
 
     Raises:

@@ -19,7 +19,7 @@ from transformers.core_model_loading import revert_weight_conversion
 
 from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
 from peers.models.mapped import header_of
-from peers.models.model import Say, progress_reporter
+from peers.models.model import Notify, progress_reporter
 from peers.models.original_layout import OriginalLayout
 from swarm.node.lifecycle.heap import return_freed
 from swarm.storage.disk import write_at
@@ -38,7 +38,7 @@ def save_weights(
     folder: Path,
     dtype: torch.dtype,
     float32_names: Collection[str],
-    say: Say,
+    say: Notify,
     layout: OriginalLayout | None = None,
 ) -> None:
     """Write the buffers of a model whose parameters are on the meta device, and a base as its parameters.
@@ -132,7 +132,7 @@ def saved_tensors(model: Any) -> dict[str, Tensor]:
 
 
 def _write_planned(
-    folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[str, Tensor]], say: Say
+    folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[str, Tensor]], say: Notify
 ) -> None:
     """Write `tensors`, in any order, into files that are laid out for the shapes and types of `planned`."""
     shards = _plan_shards(planned)

@@ -28,7 +28,7 @@ from transformers.utils import logging as transformers_logging
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files, put_stop_tokens
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
-from peers.models.model import Say, build, quiet, with_shared_bias
+from peers.models.model import Notify, build, quiet, with_shared_bias
 from peers.models.original_layout import read_layout
 from peers.models.outline import Outline, Take, weightless
 from peers.models.pretrained import load_causal_lm, load_config, new_causal_lm
@@ -218,7 +218,7 @@ def generation_settings(folder: Path) -> GenerationConfig | None:
 
 
 def save_model(
-    model: Model, base_N: Readable, files: Path | None, folder: Path, dtype: Dtype = "float32", say: Say = quiet
+    model: Model, base_N: Readable, files: Path | None, folder: Path, dtype: Dtype = "float32", say: Notify = quiet
 ) -> None:
     """Write a base as a folder that `transformers` loads, with all of the model's files. Raises OSError."""
     transformers_logging.disable_progress_bar()

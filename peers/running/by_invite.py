@@ -114,7 +114,7 @@ def enter(
     if consent.agreement_file(options, screen).exists() and not (screen.is_detailed or options.name):
         lines = lines[:1]  # The user has read the rest before.
     for line in lines:
-        screen.say(line)
+        screen.print(line)
 
     if findings.reachable is not None:
         screen.reach = findings.reachable.how
@@ -134,7 +134,7 @@ def enter(
     # peers still keep the results of all rounds since.
     is_young = findings.round <= Run(charter).kept_rounds
     if charter.model.origin and options.adopt is None and is_young:
-        write_initial_state_from_weights(find_cached_snapshot(charter.model.origin), charter.model, state, screen.say)
+        write_initial_state_from_weights(find_cached_snapshot(charter.model.origin), charter.model, state, screen.print)
     return node
 
 
@@ -392,7 +392,7 @@ def _stated_jurisdiction(options: PeerOptions, charter: Charter, screen: Screen)
 
     default = None if guess is None else guess.code
     if default == UNNAMED_JURISDICTION:
-        screen.say(f"{default} means that you name no country; text that must stay in a country cannot be used then")
+        screen.print(f"{default} means that you name no country; text that must stay in a country cannot be used then")
     question = "whose law applies here? Type a country"
     if default:
         question += f" [{format_country(default)}]"
@@ -439,13 +439,13 @@ def _passport(
         else:
             code = _stated_jurisdiction(options, charter, screen)
         hint = " and your country for COUNTRY" if code is None else f"; it puts this machine in {format_country(code)}"
-        screen.say(f"members let peers into this run: send one this line. They type their key file for KEY{hint}")
-        screen.say(f"tapestry admit {peer_id} --invite {invite} --identity KEY --jurisdiction {code or 'COUNTRY'}")
-        screen.say("waiting until a member has typed it; Ctrl+C stops, and the same line waits on")
+        screen.print(f"members let peers into this run: send one this line. They type their key file for KEY{hint}")
+        screen.print(f"tapestry admit {peer_id} --invite {invite} --identity KEY --jurisdiction {code or 'COUNTRY'}")
+        screen.print("waiting until a member has typed it; Ctrl+C stops, and the same line waits on")
         preflight.wait_for_passport()
 
     signed_code = passports.read(path).payload.jurisdiction
-    screen.say(f"the law of {format_country(signed_code)} applies here, as the member's passport says")
+    screen.print(f"the law of {format_country(signed_code)} applies here, as the member's passport says")
     typed_code = options.country(codes)
     if typed_code not in (None, signed_code):
         screen.warn([f"--jurisdiction {typed_code} has no effect: the member's passport says {signed_code}"])

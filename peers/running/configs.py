@@ -269,7 +269,7 @@ class JobText:
         names = ", ".join(dataset.name for dataset in policy.datasets)
         if names:
             label = self._restrictions.label
-            screen.say(f"the job's text counts as {label}, since all of these data sets bind it: {names}")
+            screen.print(f"the job's text counts as {label}, since all of these data sets bind it: {names}")
         else:
             screen.warn(["no policy: the job's text counts as open data (--data labels it)"])
 
@@ -313,7 +313,7 @@ class OwnText:
         with show_progress(screen.console, "reading the data", selection.size_bytes) as progress:
             used = data_used(self._data, selection.trained, self._state, progress)
         for name in selection.silent:
-            screen.say(f"no quality votes rest on {name}: it is private or under a privacy tier")
+            screen.print(f"no quality votes rest on {name}: it is private or under a privacy tier")
 
         held_out = [restrictions_of(file.dataset, policy.isolation) for file in selection.held_out]
         node = msgspec.structs.replace(

@@ -27,7 +27,7 @@ def report_disk_wear(charter: Charter, planned: PlannedPeer, screen: Screen) -> 
     screen.memory_mode = needs.memory_mode or ""
     for text, style in wear.lines(needs, wear.min_round_s(charter, needs, planned.room.link_bps)):
         if style:  # Only warnings have a style.
-            screen.say(text, style)
+            screen.print(text, style)
         else:
             screen.detail(text, style)
 

@@ -197,10 +197,10 @@ class _Session:
         screen = self._screen
         if self._cap is not None:
             used = format_size(self._cap.used_bytes())
-            screen.say(f"traffic in the last 31 days: {used} of {format_size(self._cap.monthly_bytes)}")
+            screen.print(f"traffic in the last 31 days: {used} of {format_size(self._cap.monthly_bytes)}")
         # With --state the command is long, and the live display would break it into lines.
         if self._options.state and (self._options.invited or screen.console.is_terminal):
-            screen.say(screen.how_to_stop, "dim")
+            screen.print(screen.how_to_stop, "dim")
 
     def _prepare_local_files(self) -> None:
         """Read the peer's own text, and take the initial weights from `--adopt` to spare their download."""
@@ -211,7 +211,7 @@ class _Session:
         if adopted and has_weights(adopted):
             model = _look_up_model(self._node, self._training.hidden)
             if model:
-                write_initial_state_from_weights(adopted, model, self._state, self._screen.say)
+                write_initial_state_from_weights(adopted, model, self._state, self._screen.print)
 
     def _check_charter(self) -> Charter | None:
         """Check that this machine suits the stored charter, and return the charter if it can be read."""

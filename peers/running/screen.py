@@ -172,25 +172,25 @@ class Screen:
     def __exit__(self, *_: object) -> None:
         self._live.stop()
 
-    def say(self, text: str, style: str = "") -> None:
+    def print(self, text: str, style: str = "") -> None:
         """Print a line."""
         print_line(self.console, text, style)
 
     def detail(self, text: str, style: str = "") -> None:
         """Print a line only if the screen is detailed."""
         if self.is_detailed:
-            self.say(text, style)
+            self.print(text, style)
 
     def warn(self, warnings: Iterable[str]) -> None:
         """Print each warning in yellow."""
         for text in warnings:
-            self.say(text, "yellow")
+            self.print(text, "yellow")
 
     def show_data_selection(self, selection: DataSelection) -> None:
         """Name the files that are trained on and those that are left out, once, and keep them for `--json`."""
         if selection.sentence != self.shown_selection:
             self.shown_selection = selection.sentence
-            self.say(selection.sentence)
+            self.print(selection.sentence)
         self._totals.fields.update(selection.for_peer().about_files)
 
     def show_sandbox(self, sandbox: SandboxChoice, *, has_text: bool) -> None:
@@ -200,7 +200,7 @@ class Screen:
         is_important = self.is_gateway or level == NONE or (has_text and level != CONFINED)
         if is_important or self.is_detailed:
             text = sandbox.gateway_sentence if self.is_gateway else sandbox.sentence
-            self.say(text, "yellow" if level == NONE else "")
+            self.print(text, "yellow" if level == NONE else "")
         if sandbox.rank_warning:
             self.warn([sandbox.rank_warning])
 
@@ -221,7 +221,7 @@ class Screen:
     def _set_status_line(self, text: str, *, should_log: bool) -> None:
         """Refresh the live display. Without a terminal, print a changed status line if `should_log` is set."""
         if text != self._status_line and should_log and not self.console.is_terminal:
-            self.say(text)
+            self.print(text)
         self._status_line = text
         self._live.update(self._lines())
 
@@ -245,7 +245,7 @@ class Screen:
         self._set_status_line(status_line, should_log=should_log_status)
         if not self.is_detailed and not self.console.is_terminal:
             for text in self._brief_log(event, stamped.at):
-                self.say(text)
+                self.print(text)
 
     def _print_messages(self, event: events.AnyEvent) -> None:
         # After the warning about a single voter, a brief screen also shows that the danger has passed.
@@ -254,7 +254,7 @@ class Screen:
         for text, style in describe_event(event):
             is_warning = style.endswith(("yellow", "red"))
             if shows_all or (is_warning and not isinstance(event, _FOR_OPERATORS)):
-                self.say(replace_own_id(self._totals.fields["peer_id"], text), style)
+                self.print(replace_own_id(self._totals.fields["peer_id"], text), style)
 
     def _should_log_status(self, event: events.AnyEvent) -> bool:
         """Return whether a log should get the status line after this event. A download gets it at every tenth."""
@@ -275,7 +275,7 @@ class Screen:
             case events.IslandBegan() if self._started is not None and self._started.address:
                 # The peer has lost its quorum. The missing voter may be the only node that the run's invite names.
                 invite = encode(Invite(self._started.run_id, (self._started.address,)))
-                self.say(f"an invite that leads through this machine: {invite}", "yellow")
+                self.print(f"an invite that leads through this machine: {invite}", "yellow")
             case events.VotersChanged():
                 self._voters = len(event.voters)
                 self._has_voter_events = True
@@ -283,19 +283,19 @@ class Screen:
                 self._voters = event.voters
                 if event.is_thin and self.is_detailed:
                     whom = "the only voter" if event.voters == 1 else f"one of the {event.voters} voters"
-                    self.say(f"rounds would stop without {whom}, until others join", "yellow")
+                    self.print(f"rounds would stop without {whom}, until others join", "yellow")
             case events.Reachable() if event.how != self.reach and not self.is_detailed:
                 self.reach = event.how
-                self.say(*messages.describe_reachability(event))
+                self.print(*messages.describe_reachability(event))
             case events.TrainerSetUp() if self.memory_mode not in ("", event.rung) and not self.is_detailed:
                 self.memory_mode = event.rung  # the event's name for the memory mode
-                self.say(f"the trainer is now {event.reason}", "yellow")
+                self.print(f"the trainer is now {event.reason}", "yellow")
             case events.MembersAwaited():
                 before = self._awaited
                 self._awaited = messages.describe_awaited_members(event)
                 self.warn(line for line in self._awaited if line not in before)
                 if set(event.proposals) - set(before):
-                    self.say(f"to read and sign: {self.how_to_sign}", "yellow")
+                    self.print(f"to read and sign: {self.how_to_sign}", "yellow")
             case _:
                 pass
 
@@ -313,7 +313,7 @@ class Screen:
                 per_day = format_size(event.bytes_per_day)
                 self._traffic = f"traffic both ways: {format_size(event.bytes)}, {per_day} a day"
                 if not self.console.is_terminal:
-                    self.say(self._traffic)
+                    self.print(self._traffic)
             case events.HeldOutLoss():
                 self._held_out = event
                 figures["held out"] = f"held-out loss {event.loss:.3f} after round {event.round}"
