@@ -7,7 +7,7 @@ from typing import Annotated, Literal, cast
 import typer
 from msgspec.structs import replace
 
-from benchmarks.harness import save, say, show
+from benchmarks.harness import print_progress, save, show
 from swarm.errors import UsageError
 
 app = typer.Typer(name="bench")
@@ -55,10 +55,10 @@ def speed(
         if model is not None or on != "auto" or threads is not None or json:
             raise UsageError(f"write the options of `{context.invoked_subcommand}` after its name")
         return
-    say("loading PyTorch")
+    print_progress("loading PyTorch")
     from benchmarks.device.speed import lines, run
 
-    document = run(model, on, threads, say)
+    document = run(model, on, threads, print_progress)
     show(document, lines(document), as_json=json)
 
 
@@ -99,8 +99,8 @@ def allreduce(
     other_engines += [f"{OURS}-{name}" for name in variant or []]
     if repetitions is None:
         repetitions = 3 if baseline else 1
-    document = run(peers, mb, codec, rounds, other_engines, say, fragments, chunk_elements or 0, repetitions)
-    say(str(document.machine))
+    document = run(peers, mb, codec, rounds, other_engines, print_progress, fragments, chunk_elements or 0, repetitions)
+    print_progress(str(document.machine))
     show(document, [table(document.results), *map(str, document.speedups)], as_json=json)
 
 
@@ -136,11 +136,11 @@ def wan(
     from benchmarks.wan.run import run, tables
 
     if links:
-        measurements = [probe.measure(case, say) for case in selected]
+        measurements = [probe.measure(case, print_progress) for case in selected]
         show({"links": measurements}, map(str, measurements), as_json=json)
         return
-    document = run(selected, mb=mb, rounds=rounds, rest_s=rest, codec=codec, say=say)
-    say(f"{document.machine}, TCP {document.congestion_control}")
+    document = run(selected, mb=mb, rounds=rounds, rest_s=rest, codec=codec, say=print_progress)
+    print_progress(f"{document.machine}, TCP {document.congestion_control}")
     show(document, tables(document.scenarios), as_json=json)
 
 
@@ -153,8 +153,8 @@ def overlap(json: Json = False) -> None:
 
     from benchmarks.overlap.measure import run, table
 
-    document = run(say)
-    say(str(document.machine))
+    document = run(print_progress)
+    print_progress(str(document.machine))
     show(document, [table(document.results)], as_json=json)
 
 
@@ -218,11 +218,11 @@ def home(
         servers = max(charters.servers_needed(simulated_charter, peers), min_servers)
     setup = replace(setup, servers=servers)
     save(out)
-    document = play(simulated_charter, setup, say)
+    document = play(simulated_charter, setup, print_progress)
     show(document, report.lines(document), as_json=json)
     if out is not None:
         save(out, "home", document, report.plot(document))
-    say("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'home.png'}")
+    print_progress("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'home.png'}")
 
 
 @app.command()
@@ -255,7 +255,7 @@ def curves(
     parts = ["faults" if part == "crews" else part for part in map(str, only or CurvePart)]
     setup = replace(MILLION if full else Setup(), peers=peers, outer=Nesterov(lr=outer_lr, momentum=outer_momentum))
     save(out)
-    document = run.run(codecs, parts, setup, seeds=seeds, rounds=rounds, say=say)
+    document = run.run(codecs, parts, setup, seeds=seeds, rounds=rounds, say=print_progress)
     if out is not None:
         run.save(document, out)
     show(document, report.tables(document), as_json=json)
@@ -322,17 +322,19 @@ def scaling(
             raise UsageError("--adopt has no long setting: take --size short or --size large")
         from benchmarks.scaling import continued, continued_report
 
-        adopted = continued.run(adopt, peers or (), seed or (), language or (), size=name, on=on, say=say)
+        adopted = continued.run(adopt, peers or (), seed or (), language or (), size=name, on=on, say=print_progress)
         show(adopted, continued_report.lines(adopted), as_json=json)
         save(out, "scaling", adopted)
         return
     from benchmarks.scaling import measure, plots, report
 
-    document = measure.run(peers or (), seed or (), language or (), size=name, is_rough=rough, on=on, say=say)
+    document = measure.run(
+        peers or (), seed or (), language or (), size=name, is_rough=rough, on=on, say=print_progress
+    )
     show(document, report.lines(document), as_json=json)
     if out is not None:
         save(out, "scaling", document, plots.plot(document))
-    say("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'scaling.png'}")
+    print_progress("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'scaling.png'}")
 
 
 @app.command()
@@ -351,10 +353,10 @@ def device(
 
     This takes several minutes. After Ctrl+C, it prints the measurements that have finished.
     """
-    say("loading PyTorch")
+    print_progress("loading PyTorch")
     from benchmarks.device.measure import lines, run
 
-    document = run(charter, on, largest, say, () if memory_mode == "all" else (memory_mode,))
+    document = run(charter, on, largest, print_progress, () if memory_mode == "all" else (memory_mode,))
     show(document, lines(document), as_json=json)
     if document.interrupted:
         raise KeyboardInterrupt
@@ -371,7 +373,7 @@ def train(
     """Compare the built-in trainer with a bare PyTorch loop: tokens per second, and time lost on waiting."""
     from benchmarks.train.measure import lines, run
 
-    document = run(charter, on, steps, pairs, say)
+    document = run(charter, on, steps, pairs, print_progress)
     show(document, lines(document), as_json=json)
 
 
@@ -380,8 +382,8 @@ def quantise(mb: InputMb = 64, json: Json = False) -> None:
     """Compare our codecs with hivemind's and bitsandbytes': speed on one thread, error, bytes per element."""
     from benchmarks.quantise.measure import run, table
 
-    document = run(mb, say)
-    say(str(document.machine))
+    document = run(mb, print_progress)
+    print_progress(str(document.machine))
     show(document, [table(document)], as_json=json)
 
 
@@ -390,5 +392,5 @@ def blocks(mb: InputMb = 64, json: Json = False) -> None:
     """Compare block sizes of int8, int4, int3 and int2: bytes per element, error with and without outliers, speed."""
     from benchmarks.quantise import blocks as sizes
 
-    document = sizes.run(mb, say)
+    document = sizes.run(mb, print_progress)
     show(document, [sizes.table(document)], as_json=json)

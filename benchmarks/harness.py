@@ -224,6 +224,6 @@ def save(folder: Path | None, name: str = "", document: AnyDocument | None = Non
         raise UsageError(f"--out: cannot write into {folder} ({error.strerror}): name another folder") from None
 
 
-def say(line: str) -> None:
+def print_progress(line: str) -> None:
     """Print progress on stderr, so that stdout holds only the result."""
     print(line, file=sys.stderr)

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
 
-from benchmarks.harness import say
+from benchmarks.harness import print_progress
 from peers.models.loss import Loss, causal_loss
 from peers.models.model import load_vector, vector_parameters
 from peers.training.inner_optimizer import inner_optimizer
@@ -271,5 +271,5 @@ class _Schedule:
         self._tokens += round(batches * self._batch_tokens)
         if process_s() - self._reported_s >= _PROGRESS_EVERY_S:
             self._reported_s = process_s()
-            say(f"{self._label}: {self._tokens / self.decay.tokens:.0%} trained")
+            print_progress(f"{self._label}: {self._tokens / self.decay.tokens:.0%} trained")
         return self._training.inner_lr * share

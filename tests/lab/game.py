@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from benchmarks.harness import fingerprint, say
+from benchmarks.harness import fingerprint, print_progress
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
@@ -115,7 +115,7 @@ def _play(peer: Peer, game: Game, wanted_bytes: int, percent: int) -> dict[str, 
     found = {"trainer_share": round(game.trainer_bytes / CARD.memory_bytes, 2)}
     game.wanted_bytes, game.percent = wanted_bytes, percent
     found["served_s"] = _until_s(peer, lambda: game.held_bytes == wanted_bytes and not game.trainer_bytes)
-    say(str(found))
+    print_progress(str(found))
     time.sleep(PLAYS_S)
     game.wanted_bytes = game.percent = 0
     return found | {"counts_again_s": _counts_after_s(peer)}

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
-from benchmarks.harness import fingerprint, say, to_json
+from benchmarks.harness import fingerprint, print_progress, to_json
 from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.pages import commands
@@ -77,7 +77,7 @@ class Installation:
         line = readme_line("uv tool install")
         attempt = self._run_install_line(line)
         if attempt.returncode and _TORCH_INDEX in attempt.stderr:
-            say(f"{_TORCH_INDEX} cannot be reached, so PyTorch comes from PyPI")
+            print_progress(f"{_TORCH_INDEX} cannot be reached, so PyTorch comes from PyPI")
             line = line.replace(_TORCH_BACKEND, "")
             attempt = self._run_install_line(line)
         if attempt.returncode:
@@ -85,7 +85,7 @@ class Installation:
         return line
 
     def _run_install_line(self, line: str) -> subprocess.CompletedProcess[str]:
-        say(f"$ {line}")
+        print_progress(f"$ {line}")
         argv = shlex.split(line.replace("git+URL", f"git+{self.clone.as_uri()}"))
         return subprocess.run(argv, env=self._environment, capture_output=True, text=True, check=False)
 
@@ -99,7 +99,7 @@ class Installation:
 
     def run(self, line: str, *more: object) -> dict[str, Any]:
         """Run a `tapestry` command to its end, and return its JSON document."""
-        say(f"$ {line}")
+        print_progress(f"$ {line}")
         argv = [str(self.tapestry), *shlex.split(line)[1:], *map(str, more), "--json"]
         return json.loads(subprocess.check_output(argv, env=ENVIRONMENT, stdin=subprocess.DEVNULL))
 
@@ -125,7 +125,7 @@ def run_consortium(installation: Installation) -> dict[str, Any]:
     with ExitStack() as stack:
 
         def start(state: str, line: str, *more: object) -> Peer:
-            say(f"$ {line}")
+            print_progress(f"$ {line}")
             argv = [str(installation.tapestry), *shlex.split(line)[1:]]
             process = Peer(Path(state).absolute(), *more, "--listen", LOOPBACK, command=argv, by=None)
             stack.callback(process.kill)
@@ -166,7 +166,7 @@ def wait_until_ended(peers: list[Peer]) -> None:
             assert not peer.process.poll(), f"{peer.state.name}: {peer.stdout}{peer.stderr}"
         if peers[0].round > reported_round:
             reported_round = peers[0].round
-            say(f"round {reported_round} of {ROUNDS}")
+            print_progress(f"round {reported_round} of {ROUNDS}")
         return not any(peer.is_running for peer in peers)
 
     wait_for("the end of the run", have_ended, _TRAINING_LIMIT_S)

@@ -18,7 +18,7 @@ from pathlib import Path
 import uvloop
 from multiaddr import Multiaddr
 
-from benchmarks.harness import fingerprint, say
+from benchmarks.harness import fingerprint, print_progress
 from benchmarks.wan import namespace
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from benchmarks.wan.topology import Host, Topology, host_network, host_outer
@@ -110,7 +110,7 @@ def mbit_s(bbr: str, loss: float, way: str, seed: int) -> float:
             start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             inside = namespace.start_inside(network.namespace_of(host), partial(start, [*words, "--end", way, printed]))
             printed = stack.enter_context(inside.result()).stdout.readline().strip()
-    say(f"BBR {bbr}, loss {loss:.0%}, {way}: {float(printed):.1f} Mbit/s")
+    print_progress(f"BBR {bbr}, loss {loss:.0%}, {way}: {float(printed):.1f} Mbit/s")
     return float(printed)
 
 

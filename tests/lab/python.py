@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
-from benchmarks.harness import fingerprint, say, to_json
+from benchmarks.harness import fingerprint, print_progress, to_json
 from swarm import events
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
@@ -52,7 +52,7 @@ def install(version: str, folder: Path) -> Path:
         ("git", "clone", "--quiet", ROOT, clone),
         ("make", "-C", clone, "setup", f"PYTHON={python / 'bin/python'}"),
     ):
-        say(f"$ {' '.join(map(str, command))}")
+        print_progress(f"$ {' '.join(map(str, command))}")
         subprocess.run(command, check=True, stdout=sys.stderr)
     return clone
 
@@ -61,7 +61,7 @@ def train(tapestry: Path, folder: Path) -> dict[str, Any]:
     """A founder, a bootstrap node and a volunteer with the new installation, and a volunteer with this one."""
 
     def typed(*words: object) -> dict[str, Any]:
-        say(f"$ tapestry {words[0]}")
+        print_progress(f"$ tapestry {words[0]}")
         return json.loads(subprocess.check_output([tapestry, *map(str, words), "--json"]))
 
     def start(name: str, by: str, *words: object, command: tuple[str, ...] = (str(tapestry),)) -> Peer:

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from benchmarks.allreduce.rounds import WARM_UP_ROUNDS
 from benchmarks.allreduce.run import ENGINES
-from benchmarks.harness import ELEMENTS_PER_MB, fingerprint, say, to_json
+from benchmarks.harness import ELEMENTS_PER_MB, fingerprint, print_progress, to_json
 from benchmarks.workers.control import start_workers
 from benchmarks.workers.interface import Plan, RoundFigures, Site, Worker, WorkerContext
 from peers.founding.pacing import usual_chunk_elements
@@ -178,7 +178,7 @@ def seconds_by_turns(rounds: int) -> dict[str, list[float]]:
             larger = engine("tapestry", elements)
             engines[f"tapestry, chunks of {model}"] = stack.enter_context(larger)
         for index in range(1, WARM_UP_ROUNDS + rounds + 1):
-            say(f"round {index} of {WARM_UP_ROUNDS + rounds}")
+            print_progress(f"round {index} of {WARM_UP_ROUNDS + rounds}")
             for name, play in engines.items():
                 if (took_s := play(index)) is not None and index > WARM_UP_ROUNDS:
                     seconds.setdefault(name, []).append(took_s)

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from benchmarks.harness import fingerprint, say
+from benchmarks.harness import fingerprint, print_progress
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
@@ -67,7 +67,7 @@ def _train(credentials: Credentials, folder: Path, rounds: int, environment: dic
         stack.callback(peer.kill)
         for count in range(1, rounds + 1):
             peer.wait_for(events.RoundCommitted, lambda _, count=count: len(_counted(peer)) >= count)
-            say(f"{folder.name}: {count} of {rounds} rounds")
+            print_progress(f"{folder.name}: {count} of {rounds} rounds")
         peer.end(signal.SIGINT)
     return peer
 

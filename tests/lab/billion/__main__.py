@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from benchmarks.harness import available_memory_bytes, current_commit, fingerprint, say, to_json
+from benchmarks.harness import available_memory_bytes, current_commit, fingerprint, print_progress, to_json
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup
 from swarm import events
@@ -128,10 +128,10 @@ class Lab:
             self._peers.remove(peer)
             peer.process.send_signal(signal.SIGINT)
             self._to_the_end(peer)
-        say(peer.stdout + peer.stderr)
+        print_progress(peer.stdout + peer.stderr)
         for path in peer.state.rglob("*"):  # the export needs their room
             if path.is_file() and path.stat().st_size > _LARGE_BYTES:
-                say(f"it has left {path.relative_to(peer.state)}, {path.stat().st_size / 1e9:.2f} GB")
+                print_progress(f"it has left {path.relative_to(peer.state)}, {path.stat().st_size / 1e9:.2f} GB")
                 path.unlink()
         return peer
 
@@ -178,7 +178,7 @@ class Lab:
         yield
         self.seconds[stage] = round(time.monotonic() - began_s, 1)
         peaks = ", ".join(f"{name} {watch.used.peak_bytes / 1e9:.2f} GB" for name, watch in self.watches.items())
-        say(f"{stage}: {self.seconds[stage]:.0f} s; peaks so far: {peaks}")
+        print_progress(f"{stage}: {self.seconds[stage]:.0f} s; peaks so far: {peaks}")
 
 
 def _trained(peer: Peer) -> list[events.RoundCommitted]:

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from benchmarks.allreduce.run import ENGINES
-from benchmarks.harness import current_commit, fingerprint, say, to_json
+from benchmarks.harness import current_commit, fingerprint, print_progress, to_json
 from benchmarks.workers.control import start_workers
 from benchmarks.workers.interface import Plan, Site
 from tests.summary import write_summary
@@ -37,7 +37,7 @@ def main() -> None:
             assert all(one.group_size == PEERS for one in figures), figures
             seconds = max(one.form_s + one.data_s + one.commit_s for one in figures)
             rounds.append({"seconds": seconds, "stall_s": max(one.stall_s for one in figures)})
-            say(f"round {index}: {rounds[-1]}")
+            print_progress(f"round {index}: {rounds[-1]}")
     figures = {"chunks": CHUNKS, "peers": PEERS, **shape, "rounds": rounds}
     write_summary(typed.out, machine, "python -m tests.lab.cluster.chunks", figures)
     print(to_json(figures))

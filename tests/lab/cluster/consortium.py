@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 import psutil
 
-from benchmarks.harness import current_commit, fingerprint, say
+from benchmarks.harness import current_commit, fingerprint, print_progress
 from benchmarks.scaling.continued_task import fetch_fortunes
 from swarm import events
 from swarm.chain import run as chain
@@ -139,7 +139,7 @@ def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
         traffic = {}
         for number in range(1, ROUNDS):
             first.wait_for(events.UpdateReady, lambda event, number=number: event.round >= number, LIMIT_S)
-            say(f"{name}: round {number}")
+            print_progress(f"{name}: round {number}")
             if gateways:
                 counters = psutil.Process(first.child("peers.gateway")).io_counters()
                 # Each update's weights are written to a file in the state folder, and read from it once.
@@ -205,7 +205,7 @@ def requeue() -> dict[str, Any]:
             seated += [
                 (gateway.id in each.peers, each.voters) for each in committed if died < each.round <= came + waits[-1]
             ]
-            say(f"a job with the mesh {mesh} counts after {waits[-1]} rounds")
+            print_progress(f"a job with the mesh {mesh} counts after {waits[-1]} rounds")
         run.agree("set", "--inner-lr=0.001")
         other.wait_for_round((saved := other.happened(events.CheckpointSaved)[-1].round) + 1)
         run.agree("rollback", "--round", saved)
@@ -271,7 +271,7 @@ def write_inputs() -> None:
     wider = {"hidden_size": 96, "intermediate_size": 256, "num_hidden_layers": 2}
     Path("model.json").write_text(json.dumps(MODEL | wider))
     (debian := Path("debian").absolute()).mkdir()
-    documents = fetch_fortunes(debian, say)["german"]
+    documents = fetch_fortunes(debian, print_progress)["german"]
     for number, name in enumerate(names := (*COUNTRIES, "unseen")):
         Path(name).mkdir()
         Path(name, "text.txt").write_text("\n".join(documents[number :: len(names)]), "utf-8")

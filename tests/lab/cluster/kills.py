@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
-from benchmarks.harness import current_commit, fingerprint, say, to_json
+from benchmarks.harness import current_commit, fingerprint, print_progress, to_json
 from peers.cluster import job
 from swarm.charter.manifest import Training
 from swarm.node.training.messages import UpdateMade
@@ -97,7 +97,7 @@ def measure(folder: Path, kills: int) -> dict[str, Any]:
                 each.kill()
                 each.join()
             moments[MOMENTS[fatal.value]] += 1
-            say(f"kill {start + 1} of {kills}: {MOMENTS[fatal.value]}")
+            print_progress(f"kill {start + 1} of {kills}: {MOMENTS[fatal.value]}")
         is_over.set()
 
     with Site(folder, tensors_of({"w": (ROWS, COLUMNS)}), training, COLUMNS) as site:

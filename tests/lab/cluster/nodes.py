@@ -19,7 +19,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from benchmarks.harness import available_memory_bytes, current_commit, fingerprint, say, to_json
+from benchmarks.harness import available_memory_bytes, current_commit, fingerprint, print_progress, to_json
 from benchmarks.workers.process_group import cpu_s
 from peers.founding.options import RunOptions
 from peers.machine import trainer_memory
@@ -77,7 +77,7 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
     fragments = charter.training.fragments
     trials = [gateway.measure_slowness()]
     needs = gateway.compute_needs(charter, RunOptions(peers=count), 2, trials[0])
-    say(f"founded; predicted: {needs}")
+    print_progress(f"founded; predicted: {needs}")
     in_memory = count if count * needs.memory_bytes < 0.8 * available_memory_bytes() else 1
     words = "--listen", LOOPBACK, "--anyway", *STAND_IN, "--data", write_data(folder / "text", "text")
     peers = list[Peer]()
@@ -103,7 +103,7 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
             wait_for("a round of all peers", lambda: len(whole_rounds()) > len(clocks), _LIMIT_S)
             clocks.append([*map(_clocks, peers)])
             trials.append(gateway.measure_slowness())  # a shared machine's speed changes within seconds
-            say(f"{time.strftime('%X')} round {peers[0].round}: CPU seconds of node and loop {clocks[-1]}")
+            print_progress(f"{time.strftime('%X')} round {peers[0].round}: CPU seconds of node and loop {clocks[-1]}")
         rounds = whole_rounds()
     assert all(len(each) == 1 for each in digests_of(*peers).values())
     needs = gateway.compute_needs(charter, RunOptions(peers=count), 2, slowness := median(trials))

@@ -6,18 +6,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness import current_commit, say
+from benchmarks.harness import current_commit, print_progress
 
 
 def kept(file: Path, work: Callable[..., dict[str, Any]], *arguments: object) -> dict[str, Any]:
     """The result of a part, which is made unless `file` has it."""
     if not file.exists():
-        say(f"{file.stem} begins")
+        print_progress(f"{file.stem} begins")
         before_s = _cpu_s()
         made = work(*arguments) | {"commit": current_commit(), "cpu_s": round(_cpu_s() - before_s)}
         file.with_suffix(".new").write_text(json.dumps(made))
         file.with_suffix(".new").replace(file)
-        say(f"{file.stem} is done: {made.get('loss', '')}")
+        print_progress(f"{file.stem} is done: {made.get('loss', '')}")
     return json.loads(file.read_text())
 
 

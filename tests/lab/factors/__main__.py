@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 from transformers import AutoTokenizer
 
-from benchmarks.harness import fingerprint, say, to_json
+from benchmarks.harness import fingerprint, print_progress, to_json
 from peers.founding.hyperparameters import peak_learning_rate, usual_decay, usual_optimizer_settings
 from peers.models.locate import resolve
 from peers.models.lora.options import Lora
@@ -80,7 +80,9 @@ def main() -> None:
             pooled = [each for text in texts for each in text[: min(map(len, texts))]]  # equal shares, as in the swarm
             errors.append(train(model, [pooled] if is_pooled else texts, planned, seed))
             losses.append(score(model, held_out))
-            say(f"{name}, seed {seed}: {before:.3f} to {losses[-1]:.3f}, error of the factors {errors[-1]:.1%}")
+            print_progress(
+                f"{name}, seed {seed}: {before:.3f} to {losses[-1]:.3f}, error of the factors {errors[-1]:.1%}"
+            )
         results.append({"name": name, "is_pooled": is_pooled, "losses": losses, "errors": errors})
     if given.out:
         sizes = {"model": MODEL, "rank": RANK, "steps": STEPS, "batch": BATCH, "rate": rate, "held_out": len(held_out)}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import asdict
 
-from benchmarks.harness import current_commit, fingerprint, say, to_json
+from benchmarks.harness import current_commit, fingerprint, print_progress, to_json
 from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.setting import cache_folder
 from tests.lab.outer_steps import trials
@@ -20,7 +20,7 @@ def main() -> None:
     machine = fingerprint()
     names, jobs = zip(*getattr(trials, given.kind)(), strict=True)
     jobs = [WatchedJob(**asdict(job)) for job in jobs]
-    with Pool(say, cache_folder()) as pool:
+    with Pool(print_progress, cache_folder()) as pool:
         results = [
             {
                 "name": name,

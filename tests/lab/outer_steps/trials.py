@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from benchmarks.harness import say
+from benchmarks.harness import print_progress
 from benchmarks.scaling.continued import WORKS, adopted_charter
 from benchmarks.scaling.continued_task import AdoptedTask, adopted_task
 from benchmarks.scaling.jobs import SIZES, SwarmJob
@@ -38,7 +38,7 @@ class AdapterTask(AdoptedTask, frozen=True, kw_only=True):
 
 def scratch() -> Trials:
     size = SIZES["long"]
-    setting = Setting.of(size, [LANGUAGE], say)
+    setting = Setting.of(size, [LANGUAGE], print_progress)
     jobs = {steps: setting.job(*setting.paced(8, size.steps // 8, steps), SEED) for steps in (8, 16)}
     yield from (("adaptive", job) for job in jobs.values())
     yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH_OUTER, state_dtype="float32"))
@@ -64,7 +64,7 @@ def adapter() -> Trials:
 
 def _open_setting(kind: type[AdoptedTask]) -> Setting:
     work = WORKS["short"]
-    whole, corpus = adopted_task(resolve(MODEL).folder, LANGUAGE, work, "cpu", say)
+    whole, corpus = adopted_task(resolve(MODEL).folder, LANGUAGE, work, "cpu", print_progress)
     task = kind(**asdict(whole))
     parameters = sum(each.numel() for each in vector_parameters(task.model()).values())
     return Setting.scaled_down(

@@ -17,7 +17,7 @@ import numpy as np
 import psutil
 import torch
 
-from benchmarks.harness import BenchError, say
+from benchmarks.harness import BenchError, print_progress
 from benchmarks.wan import lab, namespace
 from benchmarks.wan.topology import host_outer
 from benchmarks.workers import process_group
@@ -47,7 +47,7 @@ def run(entries: Sequence[Entry], folder: Path) -> list[dict[str, Any]]:
         for heat in heats:
             heat.start()
         for tenth in range(10):
-            say(f"{len(heats)} heats: {tenth * DURATION_S / 10:.0f} of {DURATION_S:.0f} s")
+            print_progress(f"{len(heats)} heats: {tenth * DURATION_S / 10:.0f} of {DURATION_S:.0f} s")
             for heat in heats:
                 heat.check()
             time.sleep(DURATION_S / 10)

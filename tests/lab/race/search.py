@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.harness import current_commit, fingerprint, say, to_json
+from benchmarks.harness import current_commit, fingerprint, print_progress, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from tests.lab.race import heat
 from tests.lab.race.course import LINKS_MBIT, lay_out
@@ -57,7 +57,7 @@ def main() -> None:
             for one, figures in zip(some, results, strict=True):
                 del figures["curve"]
                 tried[one] = {"setting": one, "commit": current_commit(), **figures}
-                say(msgspec.json.encode(tried[one]).decode())
+                print_progress(msgspec.json.encode(tried[one]).decode())
             options.out.write_text(to_json({"machine": machine, "tried": list(tried.values())}) + "\n")
 
 

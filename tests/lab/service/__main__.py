@@ -19,7 +19,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.harness import fingerprint, say, to_json
+from benchmarks.harness import fingerprint, print_progress, to_json
 from swarm import events
 from tests.lab.service.container import UID, USER, Container, Done, call
 from tests.paths import ROOT
@@ -61,7 +61,7 @@ def found(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
 
 def told(done: Done, *, fails: bool = False) -> str:
     text = (done.stdout + done.stderr).strip()
-    say(text[-2500:])
+    print_progress(text[-2500:])
     assert bool(done.returncode) == fails, text
     return text
 
@@ -80,7 +80,7 @@ def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str,
         began_s = time.monotonic()
         wait_for(f"rounds after {what}", lambda: len(counted()) >= before + 2 or time.sleep(1), limit_s=600)
         seconds[what] = round(time.monotonic() - began_s)
-        say(f"counts {seconds[what]} s after {what}")
+        print_progress(f"counts {seconds[what]} s after {what}")
 
     seen["version"] = told(pc.typed("tapestry --version"))
     seen["has_compiler"] = not pc.typed("command -v cc gcc g++ clang").returncode
