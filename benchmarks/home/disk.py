@@ -97,7 +97,7 @@ class Disk(MemoryStore):
     def start_trainer(self) -> None:
         """Start the schedule by which a new trainer process saves its inner optimizer's state."""
         now_s = monotonic_s()
-        pause_s = write_budget.pause_s(self._scale.run.charter, self._inner_bytes / self._scale.element_factor)
+        pause_s = write_budget.save_interval_s(self._scale.run.charter, self._inner_bytes / self._scale.element_factor)
         self._inner_saves = SaveSchedule(pause_s, now_s, now_s - self._inner_saved_s)
 
     def keep_inner_state(self, *, is_last: bool = False) -> None:

@@ -17,7 +17,7 @@ from benchmarks.home.scale import Scale
 from benchmarks.memory_network import Link, MemoryDHT, MemoryNetwork, MemoryTransport, StreamEnd
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.listing import WHOLE_ENTRIES
+from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
 from swarm.net.tasks import all_of
 from swarm.net.transport import AnnouncementSample, StreamLostError
 from swarm.reduce.plan import MAX_RATE_BPS
@@ -348,7 +348,7 @@ class HomeDHT:
     async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         entries, total = self._network.dht.sample(self._peer, named)
         await self._read(len(named), [sealed for sealed, _ in entries.values()])
-        if total > WHOLE_ENTRIES:
+        if total > MAX_SAMPLE_ENTRIES:
             self._network.addresses.setdefault(self._peer, set()).update(entries)
         else:
             self._network.addresses.pop(self._peer, None)

@@ -68,12 +68,12 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
     def record_turn(server: StateServer, size_bytes: int) -> Awaitable[None]:
         # This waits until the uplink may send a commit record. The engine sees a shrunken uplink rate, but a record
         # does not shrink with the vector, so its size is shrunk here to make the wait as long as the real one.
-        return server._upload.turn(scale.shrink(size_bytes))
+        return server._upload.wait_for_turn(scale.shrink(size_bytes))
 
     spot_check_bytes = coordinator.spot_check_bytes(scale.real, scale.sampled_chunks) / scale.element_factor
     with (
         patch.object(coordinator, "spot_check_bytes", return_value=spot_check_bytes),
-        patch.object(StateServer, "_record_turn", record_turn),
+        patch.object(StateServer, "_throttle_old_record", record_turn),
         patch.object(broadcast, "is_long", is_really_long),
         patch.object(SilenceDetector, "_probe", probe_unless_moving),
         # Time limits for one real frame. Sending needs none, because the network breaks streams to dead machines.

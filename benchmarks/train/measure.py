@@ -114,7 +114,7 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say:
     step = InnerStep(model, training, device)
     peak_flops = _measure_peak_flops(device)
     say(f"{device.kind}: {device.name}, {source} model, {parameters:,} parameters, {steps} steps a round")
-    pause_s = write_budget.pause_s(founded, _FLOAT32_BYTES * parameters)
+    pause_s = write_budget.save_interval_s(founded, _FLOAT32_BYTES * parameters)
     with tempfile.TemporaryDirectory() as folder:
         compiling, pairs, time_shares = take_turns(step, Path(folder), count, pause_s, say)
 

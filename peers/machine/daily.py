@@ -29,7 +29,7 @@ from swarm.chain.committee import LARGE_ROSTER, MAX_VOTERS, VOTERS
 from swarm.chain.compact_entries import COMPACT_ENTRY_BYTES, allows_compact_entries
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
-from swarm.net.dht.listing import WHOLE_ENTRIES
+from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
 from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND
@@ -38,7 +38,7 @@ from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, OwnerLimits, owner_
 from swarm.round.due import usual_pause_s
 from swarm.round.followers import HEARTBEAT_S
 from swarm.storage import write_budget
-from swarm.storage.checkpoints import usual_rounds
+from swarm.storage.checkpoints import default_interval_rounds
 
 ENTRY_BYTES = 398
 """The space that a sent frame takes in the ledger and its hash tree."""
@@ -90,7 +90,7 @@ class RunPeers(msgspec.Struct, frozen=True, kw_only=True):
         trainers = max(1, 2 - auxiliary, trainers)
 
         min_dialable = 1
-        if self.participants > WHOLE_ENTRIES:  # the DHT shows only a sample of a large run
+        if self.participants > MAX_SAMPLE_ENTRIES:  # the DHT shows only a sample of a large run
             min_dialable = auxiliary + round(_DIALABLE_SHARE * trainers)
         return RunPeers(trainers=trainers, auxiliary=auxiliary, dialable=max(min_dialable, dialable))
 
@@ -306,13 +306,13 @@ class PeerInRun:
         state_bytes = self._run.whole.state_bytes
         result_bytes = self._run.encoded_bytes_total
         if not self.choices.has_trainer:
-            return result_bytes + state_bytes / usual_rounds(self._run)
+            return result_bytes + state_bytes / default_interval_rounds(self._run)
 
         budget_rounds = write_budget.checkpoint_rounds(charter, state_bytes, result_bytes)
-        checkpoint_bytes = state_bytes / max(usual_rounds(self._run), budget_rounds)
+        checkpoint_bytes = state_bytes / max(default_interval_rounds(self._run), budget_rounds)
         residual_bytes = parameters if write_budget.fits_every_round(charter, parameters) else 0
 
         inner_bytes = inner_state_bytes(charter, self.choices, memory_mode) * parameters
-        inner_interval_s = max(write_budget.pause_s(charter, inner_bytes), inner_bytes / _INNER_BYTES_PER_S)
+        inner_interval_s = max(write_budget.save_interval_s(charter, inner_bytes), inner_bytes / _INNER_BYTES_PER_S)
         inner_interval_rounds = max(1, math.ceil(inner_interval_s / round_s))
         return result_bytes + checkpoint_bytes + residual_bytes + inner_bytes / inner_interval_rounds

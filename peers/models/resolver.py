@@ -301,7 +301,7 @@ class _Download:
 
         url = hf_hub_url(self.hub_id.repo, file.name, revision=self.hub_id.revision)
         headers = build_hf_headers() | {"Accept-Encoding": "identity", "Range": f"bytes={offset}-"}
-        finished_bytes = self.folder.whole_bytes()
+        finished_bytes = self.folder.complete_bytes()
         retried_codes = (429,) if self.window_s > QUICK_S else ()  # a rate limit is waited out once peers have failed
         has_answered = False
         try:

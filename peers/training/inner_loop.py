@@ -374,7 +374,7 @@ def _load_optimizer_state(run: TrainerContext, step: InnerStep) -> StateKeeper:
     convertible = [setup_digest(run.charter, files, other_states)]
 
     bytes_per_parameter = inner_state_bytes(run.charter, run.options, step.memory_mode)
-    pause_s = write_budget.pause_s(run.charter, bytes_per_parameter * run.charter.model.parameters)
+    pause_s = write_budget.save_interval_s(run.charter, bytes_per_parameter * run.charter.model.parameters)
     if not run.is_sharded:
         return InnerState(run.scratch, run.model, step.inner, digest, run.ranks, pause_s, alike=convertible)
 

@@ -114,7 +114,11 @@ class FileFetch(PieceDownload):
 
     def _find_valid_pieces(self) -> set[int]:
         """Return the pieces that an earlier attempt has left on the disk and that match their digests."""
-        return {index for index, data in enumerate(self._folder.begun(self._number)) if self._is_valid(index, data)}
+        return {
+            index
+            for index, data in enumerate(self._folder.unfinished_pieces(self._number))
+            if self._is_valid(index, data)
+        }
 
     def _report_progress(self, *, is_due: bool) -> None:
         assert self._pieces is not None, "a piece has come"

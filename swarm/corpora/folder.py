@@ -62,7 +62,7 @@ class CorpusFolder:
         replace_file(path / CONTENTS_NAME, [encoded])
         return folder
 
-    def numbers_of(self, shard: int) -> range:
+    def shard_file_numbers(self, shard: int) -> range:
         """Return the numbers of a shard's files."""
         return range(self._shard_starts[shard], self._shard_starts[shard + 1])
 
@@ -97,7 +97,7 @@ class CorpusFolder:
         """Return the numbers of the files that are not complete."""
         return [number for number in range(len(self.files)) if not self.has(number)]
 
-    def whole_bytes(self) -> int:
+    def complete_bytes(self) -> int:
         """Return the total size of the complete files."""
         return self.contents.bytes - sum(self.files[number].bytes for number in self.lacking())
 
@@ -114,7 +114,7 @@ class CorpusFolder:
 
     def has_shard(self, shard: int) -> bool:
         """Return whether all of a shard's files are here."""
-        return all(map(self.has, self.numbers_of(shard)))
+        return all(map(self.has, self.shard_file_numbers(shard)))
 
     def shard_bytes(self, shard: int) -> int:
         """Return the total size of a shard's files, whether or not they are here."""
@@ -136,7 +136,7 @@ class CorpusFolder:
 
     def drop_shard(self, shard: int) -> None:
         """Delete a shard. A reader that has one of its files open can continue to use it."""
-        for number in self.numbers_of(shard):
+        for number in self.shard_file_numbers(shard):
             for path in (self.path / self.files[number].name, self.part(number)):
                 # Either the file is not there, or the disk is broken and will not take new shards anyway.
                 with suppress(OSError):
@@ -146,7 +146,7 @@ class CorpusFolder:
         """Return the path of a file while it is unfinished."""
         return self.path / (self.files[number].name + _PART)
 
-    def begun(self, number: int) -> Iterator[bytes]:
+    def unfinished_pieces(self, number: int) -> Iterator[bytes]:
         """Yield the pieces of an unfinished file as they are on the disk, without checking them."""
         with suppress(OSError):
             yield from pieces_of(self.part(number))

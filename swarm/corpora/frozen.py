@@ -111,7 +111,7 @@ async def fetch(
     """
     check_free_space(folder)
     for number in folder.lacking():
-        before_bytes = folder.whole_bytes()
+        before_bytes = folder.complete_bytes()
         download = FileFetch(caller, folder, number, bad_sources, report, folder.files[number].name)
         download.progress = lambda count: on_progress(before_bytes + count)  # noqa: B023 - used within the iteration
         await download.run(sources)  # Even if the sources lack this file, they may have the next.

@@ -118,7 +118,7 @@ class CorpusServer:
                     data = await asyncio.to_thread(folder.read, number, index)
                 except OSError:
                     return  # This peer has deleted the shard to free space.
-                await self._slots.turn(stream, len(data))
+                await self._slots.wait_for_turn(stream, len(data))
                 await stream.send(wire.CorpusPiece(index, data), permit)
 
             async with asyncio.timeout(IDLE_LIMIT_S):

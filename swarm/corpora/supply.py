@@ -377,7 +377,7 @@ class ShardSupply:
         digest, number = turn.shard
         folder = self._folders[digest]
         began_s = monotonic_s()
-        if not await self._fetch_files(folder, folder.numbers_of(number), self._choose_sources(turn.shard)):
+        if not await self._fetch_files(folder, folder.shard_file_numbers(number), self._choose_sources(turn.shard)):
             return False
 
         self._supplied_s = monotonic_s()

@@ -140,7 +140,7 @@ class Throttle:
         self._free_s = 0.0
         """The time at which all bytes so far would have been sent at the limit."""
 
-    async def turn(self, size_bytes: int) -> None:
+    async def wait_for_turn(self, size_bytes: int) -> None:
         """Wait until `size_bytes` may be sent."""
         now_s = monotonic_s()
         cost_s = 8 * size_bytes / self._limit_bps
@@ -176,7 +176,7 @@ class AuditedStream:
         self,
         stream: Stream,
         ledger: Ledger,
-        standing: Permit,
+        standing_permit: Permit,
         reads: str = serialization.FIRST_RELEASE,
         throttle: Throttle | None = None,
     ) -> None:
@@ -187,7 +187,7 @@ class AuditedStream:
         self.patience_s: float | None = SEND_LIMIT_S
         """How long sending one frame may take, or None if other code checks that the other end is still there."""
         self._ledger = ledger
-        self._standing = standing
+        self._standing_permit = standing_permit
         """The gate's standing permit, which covers the protocol's own frames."""
         self._relay_region: str | None = getattr(stream, "relay_region", None)  # None without a relay
 
@@ -213,7 +213,7 @@ class AuditedStream:
             StateError: The ledger cannot be written, so nothing was sent.
             PermitViolationError: The permit does not cover this frame.
         """
-        permit = permit or self._standing
+        permit = permit or self._standing_permit
         kind = _KIND_OF[type(frame)]
         if kind is Kind.CORPUS and Kind.MODEL_FILES in permit.kinds:
             kind = Kind.MODEL_FILES  # A model's files travel in the same frames as text.
@@ -222,7 +222,7 @@ class AuditedStream:
         size_bytes = len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0
         payload, digest = await compute(size_bytes, self._encode, frame)
         if self._throttle is not None:
-            await self._throttle.turn(len(payload))
+            await self._throttle.wait_for_turn(len(payload))
 
         # The ledger entry comes first: if it cannot be written, the frame does not leave.
         self._ledger.record_digest(self.remote, kind, len(payload), digest.hex(), permit.id)
@@ -277,7 +277,12 @@ class AuditedTransport:
     """A transport that opens `AuditedStream`s. Handlers of incoming streams wrap theirs with `audit`."""
 
     def __init__(
-        self, transport: Transport, ledger: Ledger, standing: Permit, needs: str = "", throttle: Throttle | None = None
+        self,
+        transport: Transport,
+        ledger: Ledger,
+        standing_permit: Permit,
+        needs: str = "",
+        throttle: Throttle | None = None,
     ) -> None:
         """Wrap a transport.
 
@@ -290,7 +295,7 @@ class AuditedTransport:
         self._needs = needs or serialization.FIRST_RELEASE
         self._transport = transport
         self._ledger = ledger
-        self._standing = standing
+        self._standing_permit = standing_permit
 
     @property
     def peer_id(self) -> PeerId:
@@ -319,19 +324,19 @@ class AuditedTransport:
         release = self._transport.reads(stream.remote)
         if release == serialization.FIRST_RELEASE:  # A peer behind a relay has named no release.
             release = self._needs
-        return AuditedStream(stream, self._ledger, self._standing, release, self._throttle)
+        return AuditedStream(stream, self._ledger, self._standing_permit, release, self._throttle)
 
 
 class AuditedDHT:
     """A DHT that writes each of this peer's announcements to the ledger before publishing it."""
 
-    def __init__(self, dht: DHT, ledger: Ledger, standing: Permit) -> None:
+    def __init__(self, dht: DHT, ledger: Ledger, standing_permit: Permit) -> None:
         self._dht = dht
         self._ledger = ledger
-        self._standing = standing
+        self._standing_permit = standing_permit
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-        self._ledger.record(DIRECTORY, Kind.ANNOUNCE, sealed, self._standing.id)
+        self._ledger.record(DIRECTORY, Kind.ANNOUNCE, sealed, self._standing_permit.id)
         await self._dht.announce(sealed, lifetime_s)
 
     async def announcements(self) -> Sequence[bytes]:

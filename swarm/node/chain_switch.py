@@ -38,7 +38,7 @@ from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.node.rollbacks import donors_in_term, report_rollback
+from swarm.node.rollbacks import report_rollback, sources_in_term
 from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.storage.checkpoints import Checkpoints
@@ -171,7 +171,7 @@ class ChainSwitch:
         source = peer_record_source(self.caller, peer)
         recent_rounds = ctx.run.kept_rounds
         return await find_fork(
-            chain, source, our_round=ctx.head.round, their_round=their_round, first_look=recent_rounds
+            chain, source, our_round=ctx.head.round, their_round=their_round, first_rounds_back=recent_rounds
         )
 
     # --- switching ----------------------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ class ChainSwitch:
             return False
 
         rounds_lost = ctx.head.round - position.round
-        choose_sources = partial(donors_in_term, ctx.peer, ballot_term(ctx.run, restart), donors)
+        choose_sources = partial(sources_in_term, ctx.peer, ballot_term(ctx.run, restart), donors)
         if not await self._switch(position, position.restarted(ctx.run, ctx.inbox.restarts), choose_sources):
             text = f"nobody gives the state of round {position.round} yet, where founders restart"
             self.sink(events.Note(text=text, holds_up="peer"))
@@ -248,7 +248,7 @@ class ChainSwitch:
                     continue
 
             old_digest = ctx.head.record_digest
-            choose_sources = partial(donors_in_term, ctx.peer, term, list(heads))
+            choose_sources = partial(sources_in_term, ctx.peer, term, list(heads))
             has_switched = await self._switch(fork.at, fork.at, choose_sources)
             if has_switched and ctx.head.record_digest != old_digest:
                 if fork.ours:
@@ -271,7 +271,7 @@ class ChainSwitch:
                 "Its own records and last checkpoint stay in its --state folder, with names that end in .damaged"
             )
             self.sink(events.ChainsApart(peer=peer, rounds=len(fork.ours), reason=reason))
-            self.checkpoints.keep_state(ctx.head)
+            self.checkpoints.queue_head(ctx.head)
 
         their_digests = {decided.digest for decided in fork.theirs}
         answers = await survey(self.caller, donors)

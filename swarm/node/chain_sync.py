@@ -31,11 +31,11 @@ from swarm.storage.store import Store
 from swarm.sync.catchup import CatchUp, CaughtUp
 from swarm.sync.partial import DownloadStore
 
-MAX_DONORS = 8
+MAX_SOURCES = 8
 """The number of peers that are asked for their head at once. The next try asks others."""
 _MAX_PER_ROLE = 3
 """The number of those peers that are chosen for being voters, and likewise for being auxiliary peers."""
-_UNRESTRICTED_DONORS = 2
+_UNRESTRICTED_SOURCES = 2
 """The number that are drawn from all peers, so that every peer is asked sooner or later."""
 CATCH_UP_TRIES = 30
 """A peer gives up after this many consecutive tries that bring neither a state nor a sign that one will come."""
@@ -54,7 +54,7 @@ Reconnect = Callable[[int], Awaitable[Sequence[PeerId]]]
 """A function that dials some remembered peers, others for each attempt number, and returns those that answer."""
 
 
-def choose_donors(
+def choose_sources(
     peers: Sequence[PeerId], voters: frozenset[PeerId], known: Mapping[PeerId, wire.Announcement], salt: str
 ) -> list[PeerId]:
     """Choose a few of `peers` to download from. Each `salt` gives a different choice.
@@ -70,8 +70,8 @@ def choose_donors(
     announced = [peer for peer in peers if peer in known]
     choose_from([peer for peer in announced if known[peer].phase == "auxiliary"], _MAX_PER_ROLE)
     choose_from([peer for peer in peers if peer in voters], _MAX_PER_ROLE)
-    choose_from([peer for peer in announced if known[peer].dialable], MAX_DONORS - _UNRESTRICTED_DONORS - len(chosen))
-    choose_from(peers, MAX_DONORS - len(chosen))
+    choose_from([peer for peer in announced if known[peer].dialable], MAX_SOURCES - _UNRESTRICTED_SOURCES - len(chosen))
+    choose_from(peers, MAX_SOURCES - len(chosen))
     return chosen
 
 
@@ -134,7 +134,7 @@ class ChainSync:
             NetworkError: No peer could provide a verified state.
             StateError: The state folder cannot be used.
         """
-        self.seeds = sample_peers(seeds, MAX_DONORS, self.me)
+        self.seeds = sample_peers(seeds, MAX_SOURCES, self.me)
         began_s = monotonic_s()
         on_disk = await resume(self.run, self.store, lambda text: self.sink(events.Note(text=text)))
 
@@ -235,7 +235,7 @@ class ChainSync:
     async def _leave_chain(self, ctx: Context, chains: ChainSwitch, stop_training: Callable[[], None]) -> bool:
         """Try to leave this chain for as long as it is known to have lost, and return whether the head has moved."""
         while True:
-            donors = await self._find_donors(sorted(ctx.voter_set.peers), ctx.head.position)
+            donors = await self._find_sources(sorted(ctx.voter_set.peers), ctx.head.position)
             # The seeds include the bootstrap node, the only one that keeps the initial weights for a restart from them.
             if await chains.switch_chain([*donors, *self.seeds]):
                 return True
@@ -288,10 +288,10 @@ class ChainSync:
         await asyncio.sleep(max(_RETRY_S, last.rules.charter.training.round_seconds / _RETRIES_PER_ROUND))
 
     def _make_catch_up(self, contacts: Sequence[PeerId]) -> CatchUp:
-        find_donors = partial(self._find_donors, contacts)
-        return CatchUp(self.run, self.store, self.caller, find_donors, self.partials, self.sink)
+        find_sources = partial(self._find_sources, contacts)
+        return CatchUp(self.run, self.store, self.caller, find_sources, self.partials, self.sink)
 
-    async def _find_donors(self, contacts: Sequence[PeerId], last: ChainPosition) -> list[PeerId]:
+    async def _find_sources(self, contacts: Sequence[PeerId], last: ChainPosition) -> list[PeerId]:
         """Read the DHT, and choose source peers among the announced peers, the voters at `last` and the contacts."""
         await self.presence.refresh()
         self._tries += 1
@@ -300,7 +300,7 @@ class ChainSync:
         # The voters of round 1 may have left long ago, because the run could be months old.
         recent_voters = sorted(voters) if last.round else ()
         candidates = [peer for peer in dict.fromkeys((*announced, *recent_voters, *contacts)) if peer != self.me]
-        return choose_donors(candidates, voters, announced, f"{self.me}/{self._tries}")
+        return choose_sources(candidates, voters, announced, f"{self.me}/{self._tries}")
 
 
 def _must_leave_chain(ctx: Context) -> bool:

@@ -149,7 +149,7 @@ class Engine:
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own_passport.encoded()))
 
         # What this peer serves to others. The "donor" serves records and states to peers that are catching up.
-        self._donor = StateServer(run, store, self._upload)
+        self._state_server = StateServer(run, store, self._upload)
         self.corpus_server = CorpusServer(gate, self._upload, self._note)
         """Serves shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
         self.hosted: HostedCorpora | None = None
@@ -225,10 +225,16 @@ class Engine:
         self.ctx = ctx
         self._chain_switch = ChainSwitch(ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._sink)
         self._loop = RoundLoop(
-            ctx, self._presence, self._chain_sync, self._chain_switch, self.checkpoints, self._donor, self.history
+            ctx,
+            self._presence,
+            self._chain_sync,
+            self._chain_switch,
+            self.checkpoints,
+            self._state_server,
+            self.history,
         )
         self.membership.ctx = ctx
-        self._donor.on_damage = ctx.inbox.suspect_state
+        self._state_server.on_damage = ctx.inbox.suspect_state
         await lost_votes.review_suspension(ctx.peer, ctx.replica)
 
         restarts = load_restarts(self._store)
@@ -350,7 +356,7 @@ class Engine:
 
         # A checkpoint of a chain that the founders have abandoned could replace the one that they go back to.
         head = None if ctx.replica.is_restart_due else ctx.head
-        self.checkpoints.keep_last(head, carried_tokens)
+        self.checkpoints.queue_unsaved(head, carried_tokens)
 
     def progress(self, tokens: int, tokens_per_s: float) -> None:
         """Set the trainer's progress in this round, which the next announcement will include."""
@@ -409,7 +415,7 @@ class Engine:
             case wire.GetRecords(first, may_refer=True) if self.ctx is not None and self.ctx.head.round == first:
                 await serve_round(self.ctx, stream, request, passport.region)
             case wire.GetRecords():
-                await self._donor.give_records(stream, request)
+                await self._state_server.give_records(stream, request)
             case wire.ShowHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
             case wire.TellName() | wire.GetNames():
@@ -431,7 +437,7 @@ class Engine:
             case wire.GetRestorable() | wire.OfferRestart():
                 await serve_rollback(self.ctx.peer, self.ctx.replica, self.restorer, stream, request)
             case wire.GetState():
-                await self._donor.give_state(stream, request, self.ctx.head)
+                await self._state_server.give_state(stream, request, self.ctx.head)
             case _:
                 await serve_round(self.ctx, stream, request, passport.region)
 

@@ -98,7 +98,7 @@ def _next_term(replica: Replica) -> int:
     return next_term(replica.run, max(replica.voter_set.term, pending_term))
 
 
-async def donors_in_term(
+async def sources_in_term(
     local: LocalPeer, term: int, donors: Sequence[PeerId], last: ChainPosition
 ) -> Sequence[PeerId]:
     """Return source peers that have already switched to a term, or `donors` if only bootstrap nodes or none have.

@@ -59,18 +59,18 @@ class TrainerRounds:
         left: SavedResidual,
         presence: Presence,
         checkpoints: Checkpoints,
-        donor: StateServer,
+        state_server: StateServer,
     ) -> None:
         """Connect a trainer to the rounds.
 
         Args:
             left: The residual that an earlier process of this peer has saved.
-            donor: Serves this peer's state to newcomers. Its `gave_s` is the time at which it last did so.
+            donor: Serves this peer's state to newcomers. Its `last_sent_s` is the time at which it last did so.
         """
         self._ctx = ctx
         self._presence = presence
         self._checkpoints = checkpoints
-        self._donor = donor
+        self._state_server = state_server
 
         spent_round = ctx.aggregator.masks.spent_before
         left = _discard_if_unusable(ctx, left, spent_round)
@@ -200,7 +200,7 @@ class TrainerRounds:
         if peer.back_s is not None and offer.tokens > self.updates.carried_tokens:
             peer.end_idleness()
             self.updates.set_idle(is_idle=False)
-        await wait_for_slower_peers(self._ctx, self._donor.gave_s)
+        await wait_for_slower_peers(self._ctx, self._state_server.last_sent_s)
 
         self._presence.mine.tokens = offer.tokens
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
@@ -250,7 +250,7 @@ class RoundLoop:
     sync: ChainSync
     switch: ChainSwitch
     checkpoints: Checkpoints
-    donor: StateServer
+    state_server: StateServer
     """Serves this peer's state to peers that are catching up."""
     history: History | None
     """Keeps older checkpoints on an auxiliary peer, or is None if only the newest ones are kept."""
@@ -268,9 +268,9 @@ class RoundLoop:
         while self._has_rounds_left:
             read_documents(ctx)
             self.presence.set_phase("auxiliary")
-            await self.checkpoints.keep_head(ctx.head)
+            await self.checkpoints.queue_head_if_due(ctx.head)
             if self.history is not None and self.history.is_due(ctx.head.round):
-                self.checkpoints.keep_state(ctx.head)
+                self.checkpoints.queue_head(ctx.head)
 
             await self._advance(NoTrainer())
             on_round_end()
@@ -279,7 +279,7 @@ class RoundLoop:
         """Take part in rounds with a trainer's updates."""
         ctx = self.ctx
         left = await self.checkpoints.restore_residual(ctx.head)
-        training = TrainerRounds(ctx, trainer, left, self.presence, self.checkpoints, self.donor)
+        training = TrainerRounds(ctx, trainer, left, self.presence, self.checkpoints, self.state_server)
         self.training = training
         self._drop_work_after_rollback(training)
 

@@ -26,7 +26,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
-from swarm.node.chain_sync import MAX_DONORS
+from swarm.node.chain_sync import MAX_SOURCES
 from swarm.node.discovery.network import Network, run_as_client
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.reporting.observer_service import MAX_SUMMARY_BYTES
@@ -325,6 +325,6 @@ async def _dial_some_peers(entrance: Entrance, salt: int) -> list[PeerId]:
     announced = entrance.known
     present = [peer for peer, entry in announced.items() if entry.phase != "leaving" and peer != own_id]
     furthest = sorted(present, key=lambda peer: announced[peer].round)[-1:]
-    peers = [*furthest, *sample_peers(present, MAX_DONORS, f"{own_id}/{salt}")]
+    peers = [*furthest, *sample_peers(present, MAX_SOURCES, f"{own_id}/{salt}")]
     await entrance.dial(peers)
     return peers

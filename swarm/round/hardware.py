@@ -19,7 +19,7 @@ from swarm.net.transport import Buffer
 from swarm.round.aggregation import Aggregator
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
-from swarm.storage.head import Successor, has_checksums, is_intact
+from swarm.storage.head import Successor, is_intact, matches_checksums
 from swarm.storage.resume import resume
 from swarm.vector.threads import map_chunks
 
@@ -35,7 +35,9 @@ class HardwareCheck:
     async def ensure_unflipped(self) -> bool:
         """Like `ensure_intact`, but cheap enough for every round: hash only if a checksum is wrong or unknown."""
         replica = self._replica
-        if not replica.inbox.is_state_suspect and await has_checksums(replica.run, replica.head, self._round_chunks):
+        if not replica.inbox.is_state_suspect and await matches_checksums(
+            replica.run, replica.head, self._round_chunks
+        ):
             return True
         return await self.ensure_intact()
 

@@ -37,7 +37,7 @@ _SLOWEST_DISK_BYTES_PER_S = 30e6
 T = TypeVar("T")
 
 
-def usual_rounds(run: Run) -> int:
+def default_interval_rounds(run: Run) -> int:
     """Return the number of rounds between two checkpoints, unless the write budget requires more."""
     return run.kept_rounds - _MARGIN_ROUNDS
 
@@ -116,11 +116,13 @@ class Checkpoints:
             self._residuals.put(residual.parts(head.round, carried_tokens))
 
         results_bytes = self._run.of_round(1).encoded_bytes_total
-        await self.keep_head(head, write_budget.checkpoint_rounds(charter, self._run.state_bytes, results_bytes))
+        await self.queue_head_if_due(
+            head, write_budget.checkpoint_rounds(charter, self._run.state_bytes, results_bytes)
+        )
 
-    async def keep_head(self, head: Head, min_rounds: int = 0) -> None:
+    async def queue_head_if_due(self, head: Head, min_rounds: int = 0) -> None:
         """Queue the head if a checkpoint is due, but at most every `min_rounds`. Wait if the disk has fallen behind."""
-        interval_rounds = max(min_rounds, usual_rounds(self._run))
+        interval_rounds = max(min_rounds, default_interval_rounds(self._run))
 
         # A head that is being written keeps its chunks, so every later round takes space for one more fragment.
         writing = self._states.writing
@@ -129,13 +131,13 @@ class Checkpoints:
             await self._states.idle.wait()
 
         if head.round - self._newest_snapshot >= interval_rounds and self._states.idle.is_set():
-            self.keep_state(head)
+            self.queue_head(head)
 
-    def keep_state(self, head: Head) -> None:
+    def queue_head(self, head: Head) -> None:
         """Queue a head, however recent the last checkpoint is. The queue takes its own pin."""
         self._states.put(head.pin())
 
-    def keep_last(self, head: Head | None, carried_tokens: int) -> None:
+    def queue_unsaved(self, head: Head | None, carried_tokens: int) -> None:
         """Queue everything that is not saved yet, because the peer is leaving, perhaps in the middle of a round."""
         if self._unsaved is not None and self._store.keeps_residual:
             # The residual is labelled with its own round, because it may not reflect the head's round yet. If it does
@@ -143,11 +145,11 @@ class Checkpoints:
             residual, round_number = self._unsaved
             self._residuals.put(residual.parts(round_number, carried_tokens))
         if head is not None:
-            self.keep_state(head)
+            self.queue_head(head)
 
     @property
-    def last_limit_s(self) -> float:
-        """How long a leaving peer waits for the writes of `keep_last`. It is 0 if every round has saved enough."""
+    def exit_timeout_s(self) -> float:
+        """How long a leaving peer waits for the writes of `queue_unsaved`. It is 0 if every round has saved enough."""
         if self._unsaved is None:
             return 0.0
         size_bytes = self._run.state_bytes + self._run.grid.elements

@@ -62,7 +62,7 @@ class Head(Pinned):
     leaves: tuple[bytes, ...] = ()
     """The Merkle leaves of the state. If they are unknown, this is empty, and they are computed when needed."""
     checksums: tuple[int | None, ...] = ()
-    """For each leaf, a cheap checksum if this process has computed its chunk (see `has_checksums`)."""
+    """For each leaf, a cheap checksum if this process has computed its chunk (see `matches_checksums`)."""
     step: OuterStep | None = None
     """The outer learning rate, momentum and related settings in this round's record, if the schedule is adaptive."""
 
@@ -203,7 +203,7 @@ async def is_intact(run: Run, head: Head, chunks: range) -> bool:
     return await _all_chunks_match(run, head, chunks, compute_leaf, head.leaves)
 
 
-async def has_checksums(run: Run, head: Head, chunks: range) -> bool:
+async def matches_checksums(run: Run, head: Head, chunks: range) -> bool:
     """Verify these chunks of the state against `head.checksums`. Return False if one differs or is unknown.
 
     This is eight times as fast as `is_intact`. It finds flipped bits, but not a change that was crafted to pass.

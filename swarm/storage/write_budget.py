@@ -22,7 +22,7 @@ _MAX_STATES_REPLAYED = 2
 exceeds the budget, before those results add up to more than this many times the size of the state."""
 
 
-def pause_s(charter: Charter, size_bytes: float) -> float:
+def save_interval_s(charter: Charter, size_bytes: float) -> float:
     """Return the interval at which saves of this size use up the daily budget, or 0 if the run has no budget."""
     if not charter.training.round_seconds:
         return 0.0
@@ -31,7 +31,7 @@ def pause_s(charter: Charter, size_bytes: float) -> float:
 
 def fits_every_round(charter: Charter, size_bytes: float) -> bool:
     """Return whether the budget allows a save of this size in every round."""
-    return size_bytes <= BYTES_A_DAY and pause_s(charter, size_bytes) <= charter.training.round_seconds
+    return size_bytes <= BYTES_A_DAY and save_interval_s(charter, size_bytes) <= charter.training.round_seconds
 
 
 def checkpoint_rounds(charter: Charter, state_bytes: float, results_bytes: float) -> int:
@@ -42,6 +42,6 @@ def checkpoint_rounds(charter: Charter, state_bytes: float, results_bytes: float
     """
     if not charter.training.round_seconds:
         return 0
-    rounds_for_budget = math.ceil(pause_s(charter, state_bytes) / charter.training.round_seconds)
+    rounds_for_budget = math.ceil(save_interval_s(charter, state_bytes) / charter.training.round_seconds)
     max_replayed_rounds = int(_MAX_STATES_REPLAYED * state_bytes / results_bytes)
     return min(rounds_for_budget, max_replayed_rounds)

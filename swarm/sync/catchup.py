@@ -287,7 +287,7 @@ class CatchUp:
         newest = self.records.position
         download = await self._download_at(newest)
         if download.leaves or not download.is_refused:  # It has Merkle leaves once any source has offered the state.
-            return download.has_gained
+            return download.has_new_pieces
 
         # Nobody has that state. Unless the run has simply moved on, settle for an older one.
         await self._sync_records()
@@ -296,7 +296,7 @@ class CatchUp:
                 download = await self._download_at(older)
                 if download.leaves:
                     break
-        return download.has_gained
+        return download.has_new_pieces
 
     def _older_states(self) -> list[ChainPosition]:
         """Return the states to try if no source has the newest: the previous one and their heads, newest first."""
@@ -333,7 +333,7 @@ class CatchUp:
                 break
             before = self.records.at(number - 1)
             decided = None if before is None else self.records.after(before)
-            if decided is None or not await self._collect_with_retry(number, self._partials.steppable(partial)):
+            if decided is None or not await self._collect_with_retry(number, self._partials.steppable_chunks(partial)):
                 break  # The pieces stay until a source shows a newer state, so an outage costs none of them.
             await self._partials.step(partial, decided, self._collected.pop(decided.digest))
         self._collected.clear()

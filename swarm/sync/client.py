@@ -197,7 +197,7 @@ class ChainClient:
 
     async def _fork(self, source: RecordSource, their_round: int) -> Fork | None:
         our_round = self.stored.position.round
-        return await find_fork(self.stored, source, our_round=our_round, their_round=their_round, first_look=1)
+        return await find_fork(self.stored, source, our_round=our_round, their_round=their_round, first_rounds_back=1)
 
     async def _switch_if_better(self, fork: Fork, our_end: ChainPosition, floor: int) -> bool:
         if not fork.theirs:

@@ -56,7 +56,7 @@ class Download(PieceDownload):
         self._target = target
         self._sink = sink
         self.follows = follows
-        self.has_gained = False
+        self.has_new_pieces = False
         """Whether any missing piece has arrived."""
         self._partial: PartialState
         """The pieces so far. It is opened only once a source has shown the leaves, so earlier pieces are not lost."""
@@ -127,7 +127,7 @@ class Download(PieceDownload):
         return state_leaf(vector, chunk, data) == self.leaves[index]
 
     async def _keep(self, index: int, data: bytes) -> None:
-        self.has_gained = True
+        self.has_new_pieces = True
         await self._partials.keep(self._partial, index, data)
 
     def _distrust(self, source: PeerId) -> None:

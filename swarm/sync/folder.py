@@ -49,7 +49,7 @@ class _CollectingChain(StoredChain):
         _VERIFIED_ROUNDS[decided.record] = verified_round
 
 
-def folder_source(state: Path, until: int, say: Callable[[str], None] = lambda text: None) -> RecordSource:
+def folder_source(state: Path, until: int, on_progress: Callable[[str], None] = lambda text: None) -> RecordSource:
     """Return a source of a state folder's records, up to round `until` or the first gap. It may raise StateError.
 
     `say` is called with a line of progress after each record.
@@ -61,13 +61,13 @@ def folder_source(state: Path, until: int, say: Callable[[str], None] = lambda t
             if record is None:
                 return
             yield record
-            say(_PROGRESS.format(number, until))
+            on_progress(_PROGRESS.format(number, until))
 
     return records
 
 
 def verify_folder(
-    run: Run, state: Path, until: int | None = None, say: Callable[[str], None] = lambda text: None
+    run: Run, state: Path, until: int | None = None, on_progress: Callable[[str], None] = lambda text: None
 ) -> list[VerifiedRound]:
     """Return a state folder's rounds from 1 to `until`, or all of them, each verified against the one before.
 
@@ -76,13 +76,13 @@ def verify_folder(
     """
     if until is None:
         until = last_record(state)
-    rounds = _reuse_verified(run, state, until, say)
+    rounds = _reuse_verified(run, state, until, on_progress)
 
     # Neither this source nor this chain ever suspends, so one `send` runs the coroutine to its end. Callers therefore
     # need no event loop, and may also be inside one.
     client = ChainClient(_CollectingChain(run, rounds))
     try:
-        client.take(folder_source(state, until, say)).send(None)
+        client.take(folder_source(state, until, on_progress)).send(None)
     except StopIteration as finished:
         fault = finished.value
     else:
@@ -95,7 +95,7 @@ def verify_folder(
     return rounds
 
 
-def _reuse_verified(run: Run, state: Path, until: int, say: Callable[[str], None]) -> list[VerifiedRound]:
+def _reuse_verified(run: Run, state: Path, until: int, on_progress: Callable[[str], None]) -> list[VerifiedRound]:
     """Return the folder's first rounds, as far as this process has verified the very same records before."""
     load_record = record_reader(state)
     rounds: list[VerifiedRound] = []
@@ -104,7 +104,7 @@ def _reuse_verified(run: Run, state: Path, until: int, say: Callable[[str], None
         if cached is None or cached.before != end_of(run, rounds):
             break
         rounds.append(cached)
-        say(_PROGRESS.format(number, until))
+        on_progress(_PROGRESS.format(number, until))
     return rounds
 
 

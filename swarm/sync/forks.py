@@ -73,14 +73,14 @@ def weight_of(run: Run, decided: Decided) -> int:
 
 
 async def find_fork(
-    chain: StoredChain, source: RecordSource, *, our_round: int, their_round: int, first_look: int
+    chain: StoredChain, source: RecordSource, *, our_round: int, their_round: int, first_rounds_back: int
 ) -> Fork | None:
     """Return the fork between a source's chain and the stored one, or None if none of the source's records verifies.
 
-    The search begins `first_look` rounds back, and doubles that distance until it reaches the start of the run.
+    The search begins `first_rounds_back` rounds back, and doubles that distance until it reaches the start of the run.
     """
     run = chain.run
-    rounds_back = first_look
+    rounds_back = first_rounds_back
     while True:
         start_round = max(0, min(our_round, their_round) - rounds_back)
         start = chain.saved_at(start_round)

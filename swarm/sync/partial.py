@@ -184,7 +184,7 @@ class DownloadStore:
             self._rename(self._current, target)
         return self._current
 
-    def steppable(self, partial: PartialState) -> list[int]:
+    def steppable_chunks(self, partial: PartialState) -> list[int]:
         """Return the chunks that can take the next outer step, because they are present in all vectors.
 
         They are numbered within the next round's fragment.
@@ -204,7 +204,7 @@ class DownloadStore:
         effective_peers = decided.effective_peers
         round_number = partial.target.round + 1
         outer_steps = (round_number - 1) // run.fragments.count + 1
-        steppable = set(self.steppable(partial))
+        steppable_chunks = set(self.steppable_chunks(partial))
 
         # All pieces must be checked again, so that those from an abandoned chain cannot pass as the new state's.
         partial.unchecked |= partial.held
@@ -212,7 +212,7 @@ class DownloadStore:
 
         changed_chunks = () if value.keeps_base else self._next_chunks(partial)
         for offset, chunk in enumerate(changed_chunks):
-            if offset not in results or offset not in steppable:
+            if offset not in results or offset not in steppable_chunks:
                 partial.unchecked.difference_update(self._pieces_of(chunk))
                 continue
 

@@ -84,7 +84,7 @@ class PieceScheduler:
         """The number of pieces that have not arrived yet."""
         return len(self._missing)
 
-    def asked_of(self, source: PeerId) -> tuple[int, ...]:
+    def owed_by(self, source: PeerId) -> tuple[int, ...]:
         """Return the pieces that a source owes, in order."""
         queue = self._queues.get(source)
         return () if queue is None else tuple(queue.asked)
@@ -105,7 +105,7 @@ class PieceScheduler:
     def is_missing(self, index: int) -> bool:
         return index in self._missing
 
-    def arrived(self, source: PeerId, index: int, now_s: float) -> bool:
+    def note_arrival(self, source: PeerId, index: int, now_s: float) -> bool:
         """Note a verified piece from a source that owed it, and return whether it is the first copy."""
         queue = self._queues[source]
         queue.asked.remove(index)
@@ -323,7 +323,7 @@ class PieceDownload(ABC):
             wanted = self._pieces.ask(source, monotonic_s())
             if wanted:
                 await stream.send(self._request(wanted))
-            if not self._pieces.asked_of(source):
+            if not self._pieces.owed_by(source):
                 await self._changed.wait_within(max(_POLL_EVERY_S, self._beat_s))
                 continue
 
@@ -333,7 +333,7 @@ class PieceDownload(ABC):
             index, data = answer
             arrived_s = monotonic_s()
             self.received_bytes += len(data)
-            if index not in self._pieces.asked_of(source):
+            if index not in self._pieces.owed_by(source):
                 raise BadPieceError(f"it sent piece {index}, which it was not asked for")
             if not self._is_valid(index, data):
                 raise BadPieceError(f"it sent a piece {index} that is not what its digest says")
@@ -341,7 +341,7 @@ class PieceDownload(ABC):
             # Store the piece before counting it, because counting the last one ends the download.
             if self._pieces.is_missing(index):
                 await self._keep(index, data)
-            self._pieces.arrived(source, index, arrived_s)
+            self._pieces.note_arrival(source, index, arrived_s)
             self._report_progress(is_due=not self._pieces.left)
             if not self._pieces.left:
                 self._changed.fire()

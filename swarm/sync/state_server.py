@@ -6,7 +6,7 @@ A *piece* is one chunk of one of the state's vectors. A downloader gets its piec
   it can cope with the stream ending at the next commit.
 - A *pinned* state, which is a copy-on-write copy of a head that stays unchanged while rounds commit. This is for
   downloaders that need all pieces from the same round: exports, older releases, and newcomers to runs with short
-  rounds. It is released `HELD_S` after the last request for it.
+  rounds. It is released `PINNED_S` after the last request for it.
 - The file of a *snapshot*, which is a checkpoint of an earlier round on disk.
 
 Training has priority, so pieces wait for their turn on the uplink (`upload.py`), and the event loop is never blocked
@@ -36,9 +36,9 @@ from swarm.vector.stored import StoredVector, pin_all, release_all
 MAX_RECORDS_PER_REQUEST = 256
 MAX_NEWCOMERS = 4
 """The number of simultaneous downloads, unless the uplink is fast. Each holds one piece in memory."""
-HELD_STATES = 2
+MAX_PINNED_STATES = 2
 """The most states pinned for downloads. Each costs the chunks that rounds have changed since, at most a whole state."""
-HELD_S = 300.0
+PINNED_S = 300.0
 """How long a state stays pinned after the last request for it, because a newcomer that was killed may come back."""
 _TIMER_SLACK_S = 0.1
 """A timer may fire a little early, in which case the state would stay pinned until the next download."""
@@ -73,7 +73,7 @@ class StateServer:
         self._pinning = asyncio.Lock()
         self.on_damage: Callable[[], None] = lambda: None
         """Called when a piece that is about to be sent does not match its hash."""
-        self.gave_s = -math.inf
+        self.last_sent_s = -math.inf
         """The time on the monotonic clock at which a record or a piece was last sent to another peer."""
 
     async def give_records(self, stream: AuditedStream, request: wire.GetRecords) -> None:
@@ -91,15 +91,15 @@ class StateServer:
             if record is None:
                 break
             if request.count:
-                await self._record_turn(len(record))
+                await self._throttle_old_record(len(record))
                 await asyncio.sleep(0)
             await stream.send(wire.RecordIs(record))
-            self.gave_s = monotonic_s()
+            self.last_sent_s = monotonic_s()
         await stream.send(wire.Missing())
 
-    async def _record_turn(self, size_bytes: int) -> None:
+    async def _throttle_old_record(self, size_bytes: int) -> None:
         """Wait until the uplink has room for an old record, so that a long batch does not slow down the rounds."""
-        await self._upload.turn(size_bytes)
+        await self._upload.wait_for_turn(size_bytes)
 
     async def give_state(self, stream: AuditedStream, request: wire.GetState, head: Head) -> None:
         """Send a state's Merkle leaves, and then the pieces that this request and later ones on the stream name.
@@ -129,7 +129,7 @@ class StateServer:
             finally:
                 state.users -= 1
                 state.used_s = monotonic_s()
-                asyncio.get_running_loop().call_later(HELD_S + _TIMER_SLACK_S, self._release_unused)
+                asyncio.get_running_loop().call_later(PINNED_S + _TIMER_SLACK_S, self._release_unused)
 
     async def give_vectors(
         self, stream: AuditedStream, request: wire.GetState, state: Sequence[Readable], leaves: tuple[bytes, ...]
@@ -171,9 +171,9 @@ class StateServer:
                     stream.close()
                     return
 
-                await self._slots.turn(stream, len(data))
+                await self._slots.wait_for_turn(stream, len(data))
                 await stream.send(wire.StateChunk(index, data))
-                self.gave_s = monotonic_s()
+                self.last_sent_s = monotonic_s()
                 await asyncio.sleep(0)
 
             async with asyncio.timeout(IDLE_LIMIT_S):
@@ -191,10 +191,10 @@ class StateServer:
         return data if state_leaf(vector, chunk, data) == leaves[index] else None
 
     def _release_unused(self) -> None:
-        """Release the states that nobody has requested for `HELD_S`."""
+        """Release the states that nobody has requested for `PINNED_S`."""
         now_s = monotonic_s()
         for digest, state in list(self._pinned.items()):
-            if not state.users and now_s - state.used_s >= HELD_S:
+            if not state.users and now_s - state.used_s >= PINNED_S:
                 self._unpin(digest)
 
     def _unpin(self, digest: bytes) -> None:
@@ -215,12 +215,12 @@ class StateServer:
             if state is None:
                 # At the limit, the least recently used idle state makes way, but only once the new one has loaded.
                 unused = [other for other, pinned in self._pinned.items() if not pinned.users]
-                if len(self._pinned) >= HELD_STATES and not unused:
-                    return wire.Refusal(BUSY, f"this peer gives {HELD_STATES} other states just now")
+                if len(self._pinned) >= MAX_PINNED_STATES and not unused:
+                    return wire.Refusal(BUSY, f"this peer gives {MAX_PINNED_STATES} other states just now")
                 state = await self._load_state(round_number, head, digest)
                 if state is None:
                     return wire.Missing()
-                if len(self._pinned) >= HELD_STATES:
+                if len(self._pinned) >= MAX_PINNED_STATES:
                     self._unpin(min(unused, key=lambda other: self._pinned[other].used_s))
                 self._pinned[digest] = state
             state.used_s = monotonic_s()

@@ -61,7 +61,7 @@ class Upload:
         self._changed = Signal()
 
     @property
-    def places(self) -> int:
+    def slot_count(self) -> int:
         """The number of download slots that keep this uplink busy, or 0 if that is unknown."""
         if self._run is None or not self._run.charter.deadlines.are_scaled:
             return 0
@@ -103,7 +103,7 @@ class Upload:
             case _:
                 pass
 
-    async def turn(self, size_bytes: int) -> None:
+    async def wait_for_turn(self, size_bytes: int) -> None:
         """Wait until this many bytes may be sent."""
         if self._is_in_round:
             await self._wait_for_share(size_bytes)
@@ -156,7 +156,7 @@ class DownloadSlots:
         earlier = self._served.pop(downloader, None)
         if earlier is not None:
             earlier.cancel()
-        if len(self._served) >= max(self._min_slots, self._upload.places):
+        if len(self._served) >= max(self._min_slots, self._upload.slot_count):
             yield False
             return
 
@@ -169,9 +169,9 @@ class DownloadSlots:
             if self._served.get(downloader) is task:
                 del self._served[downloader]
 
-    async def turn(self, stream: AuditedStream, size_bytes: int) -> None:
+    async def wait_for_turn(self, stream: AuditedStream, size_bytes: int) -> None:
         """Wait until this many bytes may be sent, and meanwhile send keep-alives so that the downloader waits too."""
-        turn = asyncio.create_task(self._upload.turn(size_bytes))
+        turn = asyncio.create_task(self._upload.wait_for_turn(size_bytes))
         try:
             while True:
                 done, _ = await asyncio.wait([turn], timeout=KEEP_ALIVE_EVERY_S)

@@ -84,7 +84,7 @@ class BlockCodec(Codec):
         self._pack(codes_N, data[scale_bytes:])
 
     @property
-    def encodes_twice(self) -> bool:
+    def can_encode_twice(self) -> bool:
         """Whether `encode_twice` supports this block size and this machine's byte order."""
         return _TILE_ELEMENTS % self._block == 0 and _SCALE.isnative
 

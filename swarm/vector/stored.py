@@ -175,7 +175,7 @@ class Int8Chunks:
         """
         try:
             # Some codecs can encode the values and quantise their error to int8 in a single pass.
-            if isinstance(codec, BlockCodec) and codec.encodes_twice:
+            if isinstance(codec, BlockCodec) and codec.can_encode_twice:
                 with self._version.writing(chunk, self._chunk_bytes(chunk)) as error_out:
                     return codec.encode_twice(values_n, factor, error_out)
 

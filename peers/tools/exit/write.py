@@ -217,7 +217,7 @@ def _write_once(
     # The head is derived from the copy, which a running peer cannot change.
     state_copy = scratch / manifests.STATE_FOLDER
     run = read_run(state_copy, None)
-    steps = verify_folder(run, state_copy, say=report)
+    steps = verify_folder(run, state_copy, on_progress=report)
     head = base_at(run, end_of(run, steps))
     report(f"signing the Shared Base of round {head.round}")
     model_folder = _signed_model_folder(state, run, head, scratch, identity, at)

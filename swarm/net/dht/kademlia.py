@@ -158,7 +158,7 @@ class KademliaDHT:
 
     async def pass_on(self, authors: Collection[PeerId]) -> None:
         """Publish the new entries that these peers have stored here, because they can reach no other node."""
-        stored: Mapping[PeerId, tuple[bytes, float]] = self._node.kept if authors else {}
+        stored: Mapping[PeerId, tuple[bytes, float]] = self._node.stored_entries if authors else {}
         entries = {peer: entry for peer, entry in stored.items() if peer in authors}
         # An entry is a pair of announcement and expiry time, so a different expiry shows that it has been renewed.
         new_entries = {peer: entry for peer, entry in entries.items() if entry[1] != self._passed_on.get(peer)}
@@ -174,14 +174,14 @@ class KademliaDHT:
 
     async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         """Like `announcements`, but ask only for the named peers' entries, or for a sample if none is named."""
-        self._usual_question = partial(self._node.ask_some, named=())
-        entries = await self._look_up(partial(self._node.ask_some, named=named), named)
+        self._usual_question = partial(self._node.ask_for_sample, named=())
+        entries = await self._look_up(partial(self._node.ask_for_sample, named=named), named)
         return AnnouncementSample(entries, max(*self._totals, len(entries)))
 
     @property
     def records(self) -> int:
         """The number of entries that this node stores, including its own."""
-        return len(self._node.kept)
+        return len(self._node.stored_entries)
 
     async def close(self) -> None:
         for question in self._questions:
@@ -192,7 +192,7 @@ class KademliaDHT:
 
     async def _look_up(self, question: _Question, named: Collection[PeerId] = ()) -> Sequence[bytes]:
         """Refresh the known entries from other nodes, and return the announcements that have not expired."""
-        self._merge(self._node.kept)
+        self._merge(self._node.stored_entries)
         others = self._others()
         turn = next(self._turns)
         with suppress(TimeoutError):  # The entries that are already known remain valid.
@@ -224,7 +224,7 @@ class KademliaDHT:
 
         Nobody else stores entries at such a node, yet it may be the only one that a peer behind a proxy can ask.
         """
-        stored = self._node.kept
+        stored = self._node.stored_entries
         for peer, (sealed, expires_s) in list(self._entries.items()):
             if expires_s > _expiry_of(stored, peer):
                 await self._node.store(self._node.me, peer, sealed, expires_s)
@@ -237,7 +237,7 @@ class KademliaDHT:
 
     def _holders(self) -> list[_Node]:
         """Return the reachable nodes nearest to the key, which may include this one if it stores entries."""
-        self._nearest.add((node, peer) for node, peer in self._node.near if self.may_ask(peer))
+        self._nearest.add((node, peer) for node, peer in self._node.nearest_nodes if self.may_ask(peer))
         if self._node.stores_entries:
             self._nearest.add([(self._node.node, self._node.me)])
         return [(node, peer) for node, peer in self._nearest.nodes() if peer == self._node.me or self.may_ask(peer)]

@@ -15,7 +15,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
-WHOLE_ENTRIES = 64
+MAX_SAMPLE_ENTRIES = 64
 """Up to this many entries, a sample contains all of them. No answer to an ordinary peer contains more."""
 _AUXILIARY = 0
 _DIALABLE = 1
@@ -60,7 +60,7 @@ class Listing:
         entries = self._entries
         if named:
             chosen = named
-        elif len(entries) <= WHOLE_ENTRIES:
+        elif len(entries) <= MAX_SAMPLE_ENTRIES:
             chosen = entries
         else:
             chosen = (asker, *self._next_peers())

@@ -23,7 +23,7 @@ import msgspec
 
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.listing import WHOLE_ENTRIES, EntryQuota, Listing
+from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES, EntryQuota, Listing
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.wire import MAX_ANNOUNCEMENT_BYTES, MAX_PEERS
 
@@ -70,7 +70,7 @@ _ENTRY_OVERHEAD_BYTES = 16
 """The additional bytes of each entry in an answer, for its expiry time and lengths."""
 _SAMPLE_DECODER = msgspec.msgpack.Decoder(
     tuple[
-        Annotated[dict[PeerId, tuple[bytes, float]], msgspec.Meta(max_length=WHOLE_ENTRIES)],
+        Annotated[dict[PeerId, tuple[bytes, float]], msgspec.Meta(max_length=MAX_SAMPLE_ENTRIES)],
         Annotated[int, msgspec.Meta(ge=0, le=MAX_PEERS)],
     ]
 )
@@ -195,12 +195,12 @@ class KademliaNode:
         return cls(protocol, me, key, stores_entries=is_dialable)
 
     @property
-    def near(self) -> Sequence[tuple[int, PeerId]]:
+    def nearest_nodes(self) -> Sequence[tuple[int, PeerId]]:
         """The known nodes that are nearest to the key, excluding this one."""
         return _genuine_nodes(self._protocol.routing_table.get_nearest_neighbors(self._key, COPIES))
 
     @property
-    def kept(self) -> Mapping[PeerId, tuple[bytes, float]]:
+    def stored_entries(self) -> Mapping[PeerId, tuple[bytes, float]]:
         """The entries that this node stores, including its own."""
         return _read_entries(self._protocol.storage.get(self._key))
 
@@ -222,7 +222,7 @@ class KademliaNode:
         value, neighbours = answer[key]
         return NodeAnswer(_read_entries(value), _genuine_nodes(neighbours.items()))
 
-    async def ask_some(self, peer: PeerId, named: Collection[PeerId]) -> NodeAnswer | None:
+    async def ask_for_sample(self, peer: PeerId, named: Collection[PeerId]) -> NodeAnswer | None:
         """Like `ask`, but only for the named peers' entries, or for a sample if none is named."""
         return await self._protocol.call_some(libp2p_id(peer), self._key, named)
 
@@ -286,7 +286,7 @@ class _Protocol(DHTProtocol):
 
     async def rpc_some(self, request: FindRequest, context: P2PContext) -> FindResponse:
         """Answer a request for a sample, or for the peers named in `request.keys`. Raises ValueError for too many."""
-        if len(request.keys) > WHOLE_ENTRIES:
+        if len(request.keys) > MAX_SAMPLE_ENTRIES:
             raise ValueError(f"{len(request.keys)} peers in one question")
         assert isinstance(self.storage, _Entries)
         named = [PeerId(key.decode(errors="replace")) for key in request.keys]

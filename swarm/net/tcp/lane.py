@@ -91,7 +91,7 @@ class Connection:
                     await self._pipe.write(encrypted[: _LENGTH.size])
                     await self.stripes.write(self._pipe, encrypted[_LENGTH.size :])
                 else:
-                    await self._pipe.write_alone(await compute(len(frame), self._seal, frame))
+                    await self._pipe.write_frame(await compute(len(frame), self._seal, frame))
         except (asyncio.CancelledError, *GONE):
             self.close()  # The frame may have used up its nonce, so the other end could decrypt no later one.
             raise

@@ -217,7 +217,7 @@ class Pipe(asyncio.BufferedProtocol):
         self._transport.writelines(parts)
         await self.writable()
 
-    async def write_alone(self, data: memoryview) -> None:
+    async def write_frame(self, data: memoryview) -> None:
         """Write one frame, in a thread if it is large. The caller should await `writable` afterwards.
 
         Nothing else may be written until this returns, or at all if it is cancelled.

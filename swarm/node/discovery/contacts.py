@@ -18,7 +18,7 @@ from swarm.errors import TapestryError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
-from swarm.net.dht.listing import WHOLE_ENTRIES
+from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import idle_period_s
@@ -144,7 +144,7 @@ class Contacts:
         If such a peer never connects, this one's port is probably closed. That does not follow for a peer behind a
         proxy, or for any peer of a large swarm, which dials only a sample. Those are therefore left out.
         """
-        if self.engine.is_sampled or len(self.engine.announced()) > WHOLE_ENTRIES:
+        if self.engine.is_sampled or len(self.engine.announced()) > MAX_SAMPLE_ENTRIES:
             return {}
         entries = self._other_entries()
         return {peer: entry.at for peer, entry in entries.items() if not entry.dialable and not entry.is_proxied}

@@ -19,7 +19,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedDHT
-from swarm.net.dht.listing import WHOLE_ENTRIES
+from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
 from swarm.net.tasks import set_within, spawn
 from swarm.net.transport import AnnouncementSample, Stream, StreamHandler, Transport
 from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, idle_period_s, lifetime_s, read_announcement
@@ -196,7 +196,9 @@ class Presence:
             return  # The previous view stays.
         entries, total = sample
         self.total = max(total, len(entries))
-        self.is_sampled = total > WHOLE_ENTRIES  # A larger DHT answers with a sample, unless all entries are asked for.
+        self.is_sampled = (
+            total > MAX_SAMPLE_ENTRIES
+        )  # A larger DHT answers with a sample, unless all entries are asked for.
 
         invalid = self._replace_view(entries)
         if invalid and not self._invalid_entries:  # This is reported only when such entries first appear.
@@ -280,10 +282,10 @@ class LookupTransport:
         if not unknown:
             return
 
-        if self._next_lookup is None or len(self._next_lookup.peers | unknown) > WHOLE_ENTRIES:
+        if self._next_lookup is None or len(self._next_lookup.peers | unknown) > MAX_SAMPLE_ENTRIES:
             batch: set[PeerId] = set()
             self._next_lookup = _Lookup(batch, spawn(self._tasks, self._query(batch)))
-        self._next_lookup.peers.update(sorted(unknown)[:WHOLE_ENTRIES])
+        self._next_lookup.peers.update(sorted(unknown)[:MAX_SAMPLE_ENTRIES])
         await asyncio.wait([self._next_lookup.task], timeout=_LOOKUP_LIMIT_S)
 
     async def _query(self, batch: set[PeerId]) -> None:

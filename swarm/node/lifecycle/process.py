@@ -462,7 +462,7 @@ class Node:
             run_ended = handover.run_ended_event(ctx)
             if run_ended is None:
                 return
-            engine.checkpoints.keep_state(engine.head)
+            engine.checkpoints.queue_head(engine.head)
             self._sink(run_ended)
 
     def _relabel(self, gate: Gate, store: DiskStore, passport: Passport, config: NodeConfig) -> None:

@@ -167,7 +167,7 @@ async def leave(engine: Engine, sink: events.Sink) -> None:
     leaving = asyncio.create_task(engine.leave())
     await asyncio.wait((leaving,), timeout=LEAVE_LIMIT_S)
 
-    save_limit_s = 0 if leaving.done() else engine.checkpoints.last_limit_s
+    save_limit_s = 0 if leaving.done() else engine.checkpoints.exit_timeout_s
     if save_limit_s:
         with contextlib.suppress(TimeoutError, StateError):  # On a full disk, even logging the event fails.
             sink(events.LastSaveBegan(limit_s=save_limit_s))

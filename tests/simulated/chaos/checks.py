@@ -18,7 +18,7 @@ from swarm import events
 from swarm.chain.records import NO_RECORD, Decided, VoterSet, value_digest, verify_record
 from swarm.net import wire
 from swarm.round.acceptor import AcceptorState
-from swarm.sync.state_server import HELD_STATES
+from swarm.sync.state_server import MAX_PINNED_STATES
 from swarm.vector.digest import state_digest
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 Vote = tuple[int, wire.Ballot, bytes]
 """Round, ballot, value digest."""
-_MAX_STATES = 3 + HELD_STATES
+_MAX_STATES = 3 + MAX_PINNED_STATES
 """The head, its successor or the head before it, a checkpoint, and those for downloads."""
 
 

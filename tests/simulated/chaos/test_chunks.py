@@ -44,7 +44,7 @@ def stores(sim: Simulation, number: int) -> StrictStores:
 def test_peer_keeps_space_for_the_state_and_at_most_one_more_fragment(
     placement: Placement, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarm.sync.state_server.HELD_S", ROUND_S)
+    monkeypatch.setattr("swarm.sync.state_server.PINNED_S", ROUND_S)
 
     async def main() -> None:
         sim = await swarm(placement)

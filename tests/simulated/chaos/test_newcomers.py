@@ -261,7 +261,7 @@ def test_source_that_corrupts_every_piece_is_dropped_from_the_download(
         sim = await three_trained(3)
         rogue = sim.peers[liar].engine
         assert rogue is not None
-        give = rogue._donor.give_state
+        give = rogue._state_server.give_state
 
         async def lie(stream: AuditedStream, request: wire.GetState, head: object) -> None:
             stream.send = lambda frame, permit=None: send(  # pyright: ignore
@@ -269,7 +269,7 @@ def test_source_that_corrupts_every_piece_is_dropped_from_the_download(
             )
             await give(stream, request, head)  # pyright: ignore
 
-        monkeypatch.setattr(rogue._donor, "give_state", lie)
+        monkeypatch.setattr(rogue._state_server, "give_state", lie)
         late = await sim.start(LATE)
         await end(sim, 2)
         lost = [event for event in late.of(events.PeerLost) if event.role == "donor"]

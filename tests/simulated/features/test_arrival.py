@@ -12,7 +12,7 @@ from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
 from swarm.net import wire
-from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_DONORS, choose_donors
+from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_SOURCES, choose_sources
 from tests.simulated.home import context, counted, end, home_run, until
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
 
@@ -47,7 +47,7 @@ def test_a_download_over_many_rounds_fetches_the_state_about_once(is_clocked: bo
         assert late.of(events.StateReady)[0].round > 3
         assert PIECES <= frames[True] < 1.3 * PIECES
         assert first.engine is not None
-        assert len(first.engine._donor._pinned) == (0 if is_clocked else 1)
+        assert len(first.engine._state_server._pinned) == (0 if is_clocked else 1)
         await end(sim)
 
     with memoised():
@@ -106,9 +106,9 @@ def test_sources_include_voters_auxiliary_peers_and_eventually_everybody() -> No
     entry = wire.Announcement("", peers[0], "", b"", (), 1, 0, 0.0, "training", 0.0, False, ())
     known = {peer: replace(entry, dialable=number < 8) for number, peer in enumerate(peers)}
     known[peers[10]] = replace(entry, phase="auxiliary")
-    choices = [set(choose_donors(peers, frozenset(peers[11:14]), known, str(salt))) for salt in range(60)]
+    choices = [set(choose_sources(peers, frozenset(peers[11:14]), known, str(salt))) for salt in range(60)]
     for chosen in choices:
-        assert len(chosen) == MAX_DONORS
+        assert len(chosen) == MAX_SOURCES
         assert chosen >= set(peers[10:14])
         assert len(chosen & set(peers[:8])) >= 2
     assert set().union(*choices) == set(peers)

@@ -271,7 +271,7 @@ def test_a_voter_that_stops_with_the_restart_on_disk_keeps_its_state(
         async def then_replaced(restorer: Restorer, number: int, record: bytes) -> bool:
             is_restored = await prepare(restorer, number, record)
             if is_killed and not is_reached.is_set():
-                voter.engine.checkpoints.keep_state(voter.engine.head)
+                voter.engine.checkpoints.queue_head(voter.engine.head)
             return is_restored
 
         monkeypatch.setattr(Acceptor, "begin_term", held_up)

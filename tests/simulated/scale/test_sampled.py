@@ -6,11 +6,11 @@ from benchmarks.home import day
 from benchmarks.home.figures import longest_streak
 from benchmarks.home.network import HomeDHT
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.listing import WHOLE_ENTRIES
+from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
 from tests.lab.thousand import played
 from tests.long import LONG
 
-PCS = WHOLE_ENTRIES + 8
+PCS = MAX_SAMPLE_ENTRIES + 8
 
 
 @LONG
@@ -24,7 +24,7 @@ def test_peers_that_sample_the_dht_find_their_owners_and_keep_rounds_on_time(mon
         return await announcements(dht)
 
     monkeypatch.setattr(HomeDHT, "announcements", noted)
-    monkeypatch.setattr(day, "MAX_DOWNLOADING", WHOLE_ENTRIES)
+    monkeypatch.setattr(day, "MAX_DOWNLOADING", MAX_SAMPLE_ENTRIES)
     found = played(PCS, 20 * 60 / day.DAY_S)
     assert (found.full_rounds, found.forks, found.errors) == (3, 0, [])
     assert found.counted_share is not None

@@ -79,7 +79,7 @@ def test_a_file_that_nobody_has_is_named_and_holds_up_no_other_copy(tmp_path: Pa
         hosted = HostedCorpora(tmp_path / "hosted", corpus_server, lambda: town.run.rules, town.said.append)
         caller = town.caller()
         source_peers = [await town.add(1, source)]
-        lost = source.numbers_of(0)[0]
+        lost = source.shard_file_numbers(0)[0]
         aside = (path := source.path / source.files[lost].name).rename(tmp_path / "aside")
         for _ in range(2):
             with pytest.raises(DataError, match=path.name):

@@ -120,10 +120,10 @@ def test_node_stores_a_thousand_entries_and_serves_a_sample_or_named_ones() -> N
             named = await reader.sample(wanted)
             assert named == await view.sample(wanted)
             assert set(named.entries) - set(sample.entries) == {entries[peer] for peer in wanted}
-            assert await reader._node.ask_some(node._node.me, list(entries)[:65]) is None, "too many names"
+            assert await reader._node.ask_for_sample(node._node.me, list(entries)[:65]) is None, "too many names"
             assert set(await reader.announcements()) == set(entries.values())
             del entries[wanted[0]]
-            found = await reader._node.ask_some(node._node.me, wanted)
+            found = await reader._node.ask_for_sample(node._node.me, wanted)
             assert found is not None and list(found.entries) == wanted[1:], "the reader checks each entry itself"
 
     asyncio.run(look())

@@ -19,7 +19,7 @@ def test_all_streams_keep_the_limit_together(streams: int) -> None:
 
         async def send() -> None:
             for _ in range(20 // streams):
-                await throttle.turn(MBIT)
+                await throttle.wait_for_turn(MBIT)
 
         await asyncio.gather(*(send() for _ in range(streams)))
         assert monotonic_s() - began_s == pytest.approx(20, abs=0.6)
@@ -31,12 +31,12 @@ def test_short_frames_go_at_once_and_delay_the_bulk_that_follows() -> None:
     async def main() -> None:
         throttle = Throttle(8 * MBIT)
         began_s = monotonic_s()
-        bulk = asyncio.create_task(throttle.turn(10 * MBIT))
+        bulk = asyncio.create_task(throttle.wait_for_turn(10 * MBIT))
         await asyncio.sleep(0)
         for _ in range(100):
-            await throttle.turn(10_000)
+            await throttle.wait_for_turn(10_000)
         assert monotonic_s() == began_s
-        await throttle.turn(MBIT)
+        await throttle.wait_for_turn(MBIT)
         assert monotonic_s() - began_s > 11.4
         await bulk
 
@@ -49,9 +49,9 @@ def test_what_was_cancelled_costs_nothing() -> None:
         for _ in range(10):
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(1):
-                    await throttle.turn(100 * MBIT)
+                    await throttle.wait_for_turn(100 * MBIT)
         began_s = monotonic_s()
-        await throttle.turn(MBIT)
+        await throttle.wait_for_turn(MBIT)
         assert monotonic_s() - began_s <= 1
 
     run_virtual(main())

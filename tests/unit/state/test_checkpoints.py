@@ -84,7 +84,7 @@ def played(store: Store, play: Callable[[Checkpoints], object], me: str = ME) ->
 def saved(store: Store, head: Head) -> list[events.AnyEvent]:
     async def play(checkpoints: Checkpoints) -> None:
         await checkpoints.keep(head, await left(), 0)
-        checkpoints.keep_state(head)
+        checkpoints.queue_head(head)
         await checkpoints.finish()
 
     return played(store, play)
@@ -117,7 +117,7 @@ def test_saving_does_not_block_and_only_the_newest_pending_checkpoint_is_written
     async def play(checkpoints: Checkpoints) -> None:
         store.go_on = asyncio.Event()
         for made in CHAIN[:3]:
-            checkpoints.keep_state(made.after)
+            checkpoints.queue_head(made.after)
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         assert store.taken == []
@@ -138,10 +138,10 @@ def test_a_checkpoint_pins_its_head_for_two_rounds_at_most() -> None:
 
     async def play(checkpoints: Checkpoints) -> None:
         with CHAIN[0].after.pin() as head:
-            checkpoints.keep_state(head)
+            checkpoints.queue_head(head)
         await asyncio.sleep(0)
-        await checkpoints.keep_head(CHAIN[1].after)
-        keeping = asyncio.create_task(checkpoints.keep_head(CHAIN[2].after))
+        await checkpoints.queue_head_if_due(CHAIN[1].after)
+        keeping = asyncio.create_task(checkpoints.queue_head_if_due(CHAIN[2].after))
         await asyncio.wait([keeping], timeout=0.01)
         assert not keeping.done()
         store.go_on.set()
@@ -159,7 +159,7 @@ def test_a_residual_does_not_wait_for_a_checkpoint_that_is_being_written() -> No
         checkpoints = Checkpoints(RUN, ME, store, lambda event: None)
         writing = asyncio.create_task(checkpoints.run())
         for made in CHAIN[:2]:
-            checkpoints.keep_state(made.after)
+            checkpoints.queue_head(made.after)
             await checkpoints.keep(made.after, await left(RESIDUAL_N * made.after.round), 0)
             await asyncio.sleep(0)
             await asyncio.sleep(0)
@@ -178,7 +178,7 @@ def test_rounds_wait_for_a_slow_disk_before_their_results_would_be_pruned() -> N
         store = SlowStore()
         checkpoints = Checkpoints(RUN, ME, store, lambda event: None)
         writing = asyncio.create_task(checkpoints.run())
-        checkpoints.keep_state(CHAIN[0].after)
+        checkpoints.queue_head(CHAIN[0].after)
         await asyncio.sleep(0)
         async with asyncio.timeout(1):  # the disk has two rounds for a checkpoint
             await checkpoints.keep(replace(CHAIN[1].after, round=KEPT_ROUNDS - 1), await left(), 0)
@@ -201,10 +201,10 @@ def test_failed_checkpoint_is_reported_and_the_next_one_is_tried() -> None:
     asyncio.run(MemoryStore.save_snapshot(store, 0, (CHAIN[0].before.base_N,)))
 
     async def play(checkpoints: Checkpoints) -> None:
-        checkpoints.keep_state(CHAIN[0].after)
+        checkpoints.queue_head(CHAIN[0].after)
         await checkpoints.finish()
         store.is_full = False
-        checkpoints.keep_state(CHAIN[1].after)
+        checkpoints.queue_head(CHAIN[1].after)
         await checkpoints.finish()
 
     failed, done = played(store, play)
@@ -360,7 +360,7 @@ def live(folder: Path, rounds: list[MadeRound], committed: list[int]) -> None:
             await store.save_record(made.value.round, made.record)
             committed.append(made.value.round)
             await checkpoints.keep(made.after, await left(), 0)
-            checkpoints.keep_state(made.after)
+            checkpoints.queue_head(made.after)
             finishing = asyncio.create_task(checkpoints.finish())
             await asyncio.wait((finishing, writing), return_when=asyncio.FIRST_COMPLETED)
             if writing.done():

@@ -19,7 +19,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
-from swarm.sync.state_server import HELD_S, HELD_STATES, MAX_NEWCOMERS, StateServer
+from swarm.sync.state_server import MAX_NEWCOMERS, MAX_PINNED_STATES, PINNED_S, StateServer
 from swarm.sync.upload import BUSY, IDLE_LIMIT_S, SHARE, Upload, unlimited_upload
 from swarm.vector.digest import merkle_root, state_leaf
 from swarm.vector.stored import StoredVector
@@ -132,7 +132,7 @@ def test_state_that_is_no_longer_requested_is_released() -> None:
         stream = await server.ask(1, 0)
         await leaves_of(stream)
         stream.close()
-        await asyncio.sleep(HELD_S - 1)
+        await asyncio.sleep(PINNED_S - 1)
         assert held() == before + 1
         await asyncio.sleep(2)
         assert held() == before
@@ -179,7 +179,7 @@ def test_pinned_state_uses_extra_space_only_until_it_is_released() -> None:
         await stream.send(wire.encode(wire.GetState(1, (0,))))
         assert await pieces_of(stream, 1) == [0]
         assert store.used_slots == RUN.grid.chunks
-        await asyncio.sleep(IDLE_LIMIT_S + HELD_S + 1)  # the client stays silent
+        await asyncio.sleep(IDLE_LIMIT_S + PINNED_S + 1)  # the client stays silent
         assert store.used_slots == 0
 
     run_virtual(main())
@@ -195,11 +195,11 @@ def test_a_state_that_somebody_downloads_is_kept_however_far_the_head_moves() ->
         await first.send(wire.encode(wire.GetState(0, (2,))))
         assert await pieces_of(first, 1) == [2]
         first.close()
-        await asyncio.sleep(HELD_S - 10)  # the newcomer was killed and started again: its state is still held
+        await asyncio.sleep(PINNED_S - 10)  # the newcomer was killed and started again: its state is still held
         again = await server.ask(1, 0)
         assert await leaves_of(again) == HEADS[0].state_digest
         again.close()
-        await asyncio.sleep(HELD_S + 10)
+        await asyncio.sleep(PINNED_S + 10)
         assert isinstance(await answer(await server.ask(1, 0)), wire.Missing)
         assert await leaves_of(await server.ask(1, 3)) == HEADS[3].state_digest  # from a snapshot on disk
 
@@ -210,7 +210,7 @@ def test_number_of_pinned_states_is_limited_and_those_in_use_stay() -> None:
     async def main() -> None:
         server = await Booth().open()
         streams = list[Stream]()
-        for number in range(HELD_STATES):
+        for number in range(MAX_PINNED_STATES):
             await server.move_to(number)
             streams.append(await server.ask(10 + number, number))
             assert await leaves_of(streams[-1]) == HEADS[number].state_digest

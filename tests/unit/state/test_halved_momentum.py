@@ -19,7 +19,7 @@ from swarm.charter.sizes import state_bytes
 from swarm.errors import CharterError, StateError
 from swarm.net import wire
 from swarm.storage.chunk_stores import ChunkStores
-from swarm.storage.head import has_checksums
+from swarm.storage.head import matches_checksums
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.resume import read_initial_weights, resume
 from swarm.storage.store import DiskStore
@@ -74,9 +74,9 @@ def test_a_restart_replays_from_a_snapshot_that_torch_can_read(tmp_path: Path, p
         assert head is not None
         assert head.state_digest == SECOND.after.state_digest
         assert [each.version.store.slots.slot_bytes for each in head.vectors] == [4 * 256, 2 * 256]
-        assert await has_checksums(RUN, head, range(3))
+        assert await matches_checksums(RUN, head, range(3))
         head.outer_VN[0].chunk(2)[-1] ^= 1
-        assert not await has_checksums(RUN, head, range(3))
+        assert not await matches_checksums(RUN, head, range(3))
 
     asyncio.run(main())
     (m_N,) = (each for each in load_file(tmp_path / "snapshots" / "000000001").values() if each.dtype == torch.bfloat16)

@@ -26,16 +26,16 @@ def fetch(
     due_s = dict.fromkeys(piece_s, 0.0)
     while pieces.left:
         for source in piece_s:
-            was_idle = not pieces.asked_of(source)
+            was_idle = not pieces.owed_by(source)
             if pieces.ask(source, now_s) and was_idle:
                 due_s[source] = now_s + piece_s[source]
-        busy = [source for source in piece_s if pieces.asked_of(source)]
+        busy = [source for source in piece_s if pieces.owed_by(source)]
         assert busy, "pieces are left and nobody owes one"
         source = min(busy, key=lambda one: due_s[one])
         now_s = due_s[source]
         assert now_s < until_s
         given_by[source] += 1
-        pieces.arrived(source, pieces.asked_of(source)[0], now_s)
+        pieces.note_arrival(source, pieces.owed_by(source)[0], now_s)
         due_s[source] = now_s + piece_s[source]
     return now_s, given_by
 
@@ -55,8 +55,8 @@ def test_pieces_of_a_silent_source_are_requested_again_without_delay() -> None:
 def test_source_that_falls_silent_after_a_good_start_is_not_waited_for() -> None:
     pieces = PieceScheduler(range(6))
     assert pieces.ask(SILENT, 0.0) == (0, 1)
-    assert pieces.arrived(SILENT, 0, 0.01)
-    assert pieces.arrived(SILENT, 1, 0.02)
+    assert pieces.note_arrival(SILENT, 0, 0.01)
+    assert pieces.note_arrival(SILENT, 1, 0.02)
     assert pieces.ask(SILENT, 0.02) == (2, 3, 4, 5)
     assert pieces.ask(FAST, 0.02) == ()  # at the observed rate, they arrive before another source could send them
     assert pieces.ask(FAST, 9.0) == (5,)
@@ -68,9 +68,9 @@ def test_the_first_copy_counts_and_nobody_is_asked_for_a_piece_twice() -> None:
     assert pieces.ask(FAST, 0.0) == (7,)
     assert pieces.ask(SILENT, 0.0) == ()  # two are enough
     assert pieces.ask(FAST, 50.0) == ()
-    assert pieces.arrived(FAST, 7, 0.1)
+    assert pieces.note_arrival(FAST, 7, 0.1)
     assert pieces.left == 0
-    assert not pieces.arrived(SLOW, 7, 0.2)
+    assert not pieces.note_arrival(SLOW, 7, 0.2)
 
 
 def test_pieces_of_a_departed_source_are_reassigned_first() -> None:
@@ -87,14 +87,14 @@ def test_request_window_covers_about_a_second() -> None:
     now_s = 0.0
     for _ in range(100):
         now_s += 0.1
-        pieces.arrived(FAST, pieces.asked_of(FAST)[0], now_s)
+        pieces.note_arrival(FAST, pieces.owed_by(FAST)[0], now_s)
         pieces.ask(FAST, now_s)
-    assert 9 <= len(pieces.asked_of(FAST)) <= 11
+    assert 9 <= len(pieces.owed_by(FAST)) <= 11
     for _ in range(100):
         now_s += 0.001
-        pieces.arrived(FAST, pieces.asked_of(FAST)[0], now_s)
+        pieces.note_arrival(FAST, pieces.owed_by(FAST)[0], now_s)
         pieces.ask(FAST, now_s)
-    assert len(pieces.asked_of(FAST)) == MAX_WINDOW
+    assert len(pieces.owed_by(FAST)) == MAX_WINDOW
 
 
 @given(
@@ -107,14 +107,14 @@ def test_no_piece_is_lost_or_counted_twice_whatever_sources_do(count: int, steps
     now_s = 0.0
     for source, step in steps:
         now_s += 0.5
-        owed = pieces.asked_of(source)
+        owed = pieces.owed_by(source)
         if step == "a":
             fresh = pieces.ask(source, now_s)
             assert not set(fresh) & set(owed)
             assert len(owed) + len(fresh) <= MAX_WINDOW
         elif step == "l":
             pieces.leave(source)
-        elif owed and pieces.arrived(source, owed[0], now_s):
+        elif owed and pieces.note_arrival(source, owed[0], now_s):
             here[owed[0]] += 1
     assert pieces.left == count - len(here)
     for source in (SLOW, SILENT):
@@ -122,6 +122,6 @@ def test_no_piece_is_lost_or_counted_twice_whatever_sources_do(count: int, steps
     while pieces.left:
         now_s += 0.1
         pieces.ask(FAST, now_s)
-        index = pieces.asked_of(FAST)[0]
-        here[index] += pieces.arrived(FAST, index, now_s)
+        index = pieces.owed_by(FAST)[0]
+        here[index] += pieces.note_arrival(FAST, index, now_s)
     assert here == dict.fromkeys(range(count), 1)

@@ -25,7 +25,7 @@ ENDS = (COMMITTED, ABORTED, events.RoundInDoubt(round=3, attempt=1))
 async def seconds_for(upload: Upload, pieces: int) -> float:
     began_s = monotonic_s()
     for _ in range(pieces):
-        await upload.turn(MB)
+        await upload.wait_for_turn(MB)
     return monotonic_s() - began_s
 
 
@@ -108,10 +108,10 @@ def test_downloads_get_the_uplink_that_a_round_leaves(needed: float, share: floa
 def test_fast_measured_uplink_allows_more_concurrent_downloads() -> None:
     async def main() -> None:
         upload = Upload(lambda: 0, Run(replace(make_charter(2), deadlines=MEASURED_DEADLINES)))
-        assert upload.places == 0
+        assert upload.slot_count == 0
         for _ in range(30):
-            await upload.turn(125 * MB)
+            await upload.wait_for_turn(125 * MB)
             await asyncio.sleep(1.0)
-        assert upload.places in (19, 20)
+        assert upload.slot_count in (19, 20)
 
     run_virtual(main())
