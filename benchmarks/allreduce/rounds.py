@@ -108,7 +108,7 @@ def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample
         "loop_cpu_s": mean(peer.loop_cpu_s for peer in figures),
         "wire_bytes_per_peer": (open_socket_bytes + closed_socket_bytes) / len(figures),
         "rss_extra_bytes": extra_bytes,
-        "rss_beyond_bytes": extra_bytes - max(peer.named_bytes for peer in figures),
+        "rss_beyond_bytes": extra_bytes - max(peer.algorithm_bytes for peer in figures),
     }
 
 

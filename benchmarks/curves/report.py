@@ -63,7 +63,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     """The largest acceptable difference for any seed, or None if this variant has no such bar."""
 
 
-class Paced(msgspec.Struct, frozen=True, kw_only=True):
+class CaseResult(msgspec.Struct, frozen=True, kw_only=True):
     """A pacing, a fault or a variant of the larger model, compared with the baseline of its group."""
 
     name: str
@@ -98,7 +98,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """The largest effect of changing one update by one ulp. Smaller differences mean nothing."""
     results: tuple[Result, ...]
     curves: tuple[Curve, ...]
-    variants: tuple[Paced, ...] = ()
+    variants: tuple[CaseResult, ...] = ()
     """The rows for pacings, for broken or missing peers, and for the larger model."""
 
 
@@ -168,7 +168,9 @@ def compare_with_float32(variant: Variant, curves: Sequence[Curve], sent_bytes: 
     )
 
 
-def compare_with_baseline(cases: Sequence[Variant | Pacing], curves: Sequence[Curve], languages: int) -> list[Paced]:
+def compare_with_baseline(
+    cases: Sequence[Variant | Pacing], curves: Sequence[Curve], languages: int
+) -> list[CaseResult]:
     """Return a row for each case in a group, compared with the group's baseline.
 
     The baseline is the best pacing in which trainers wait. If there is none, it is the first case.
@@ -177,7 +179,7 @@ def compare_with_baseline(cases: Sequence[Variant | Pacing], curves: Sequence[Cu
     waiting_losses = [losses[case.name] for case in cases if isinstance(case, Pacing) and case.waits]
     baseline = min(waiting_losses, key=mean, default=losses[cases[0].name])
 
-    rows: list[Paced] = []
+    rows: list[CaseResult] = []
     for case in cases:
         changes = report.changes_percent(losses[case.name], baseline)
         if isinstance(case, Variant):
@@ -188,7 +190,7 @@ def compare_with_baseline(cases: Sequence[Variant | Pacing], curves: Sequence[Cu
             peers = languages
             sent_bytes = _FLOAT32_BYTES
         rows.append(
-            Paced(
+            CaseResult(
                 name=case.name,
                 peers=peers,
                 bytes_per_parameter=sent_bytes,
@@ -259,7 +261,7 @@ def _format_codec_row(result: Result) -> tuple[str, ...]:
     return name, f"{result.bytes_per_element:.3f}", losses, *differences, verdict
 
 
-def _format_paced_row(row: Paced) -> tuple[str, ...]:
+def _format_paced_row(row: CaseResult) -> tuple[str, ...]:
     return row.name, f"{row.bits_per_byte:.4f}", f"{row.change_percent:+.2f}", f"{row.spread_percent:.2f}"
 
 

@@ -69,7 +69,7 @@ def run(
                 return list(map(_Job.curve, jobs, pool.results(jobs)))
 
         curves = train_all(setup, codec_variants, rounds)
-        rows: list[report.Paced] = []
+        rows: list[report.CaseResult] = []
         for part, (part_setup, cases, part_rounds) in other_parts.items():
             if part in parts:
                 part_curves = train_all(part_setup, cases, part_rounds)

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from benchmarks.curves.setup import Fault, Pacing, Point, Setup, Variant
 from benchmarks.home.charters import draft
-from benchmarks.scaling.training import Batch, Trainers, replicas_of
+from benchmarks.scaling.training import Batch, Trainers, wrap_as_replicas
 from peers.data.batches import ByteSampler
 from peers.demo.text.store import Corpus
 from peers.models.model import build, load_vector
@@ -75,7 +75,7 @@ class _Peers:
         self._held_out = texts.held_out
         self._scoring_model = build(setup.size.config_json)
         self._trainers = Trainers(build(setup.size.config_json, seed), setup.training, count)
-        self.replicas = replicas_of(self._trainers, [1.0] * count)
+        self.replicas = wrap_as_replicas(self._trainers, [1.0] * count)
         self.base_N = self.replicas[0].weights()
 
         files = cycle(texts.train)

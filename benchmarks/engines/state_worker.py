@@ -24,7 +24,7 @@ from swarm.sync.catchup import CatchUp
 from swarm.sync.partial import DownloadStore
 
 
-class Donor(TapestryWorker):
+class SourcePeer(TapestryWorker):
     """An honest source of the state."""
 
     async def prepare(self, context: WorkerContext) -> None:

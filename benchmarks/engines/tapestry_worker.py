@@ -58,7 +58,7 @@ class VectorTrainer:
         self.began.set()
         return self._pending
 
-    def give(self, vector_N: torch.Tensor) -> None:
+    def hand_over(self, vector_N: torch.Tensor) -> None:
         """Hand the engine the update that it is waiting for."""
         assert self._pending is not None and self.began.is_set(), "the engine is still in the round before"
         self.began.clear()
@@ -112,7 +112,7 @@ class TapestryWorker(Worker):
         abroad_bytes = self._abroad_bytes()
 
         called_s = monotonic_s()
-        self._trainer.give(self._worker_context.vector)
+        self._trainer.hand_over(self._worker_context.vector)
         await self._ready()
         settled_s = monotonic_s()
 
@@ -128,7 +128,7 @@ class TapestryWorker(Worker):
             abroad_bytes=self._abroad_bytes() - abroad_bytes,
             # The vectors that the algorithm needs: the base and the outer state in float32, the residual in int8, and
             # the encoded means.
-            named_bytes=(4 * (1 + run.rule.vectors) + 1) * run.grid.elements + run.encoded_bytes_total,
+            algorithm_bytes=(4 * (1 + run.rule.vectors) + 1) * run.grid.elements + run.encoded_bytes_total,
             group_size=min(counted_peers(self._engine, self._round_context.head.round)),
         )
 

@@ -53,7 +53,7 @@ def from_options(path: Path | None, parameters: str | None, rules: str, setup: d
         parameters: The drafted model's size, such as "1B", which is also what None stands for.
         rules: "today" for the settings that `tapestry found` chooses now, or "0.8" for those of that release.
     """
-    if setup.rough and setup.holds_state:
+    if setup.rough and setup.starts_with_state:
         raise UsageError(f"--rough needs PCs that download the state: take --peers {day.MAX_DOWNLOADING} or fewer")
     if path is not None:
         if parameters is not None or rules != "today":

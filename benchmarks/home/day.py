@@ -82,7 +82,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     rough: bool = False
 
     @property
-    def holds_state(self) -> bool:
+    def starts_with_state(self) -> bool:
         """Whether all machines begin with the initial state, instead of downloading it."""
         return self.peers > MAX_DOWNLOADING
 
@@ -127,7 +127,7 @@ def outages(setup: Setup) -> list[Span]:
     if setup.rough:
         spans = [_DEAD_SERVER_S]
     else:
-        first_start_s = (70 if setup.holds_state else 160) * MINUTE_S
+        first_start_s = (70 if setup.starts_with_state else 160) * MINUTE_S
         spans = [(first_start_s, first_start_s + HOUR_S)]
     for day_s in _day_starts_s(setup):
         spans.append((day_s + 12 * HOUR_S, day_s + 13 * HOUR_S))
@@ -137,7 +137,7 @@ def outages(setup: Setup) -> list[Span]:
 def hosts(setup: Setup) -> list[Host]:
     """Draw all machines: first the servers, then the steady PCs, then the night PCs."""
     rng = random.Random(setup.seed)
-    if setup.holds_state:
+    if setup.starts_with_state:
         steady_pcs = setup.peers
         stays = [_stays_with_random_power_cuts(setup, rng) for _ in range(steady_pcs)]
     else:

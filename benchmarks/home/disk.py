@@ -8,7 +8,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
 
-from benchmarks.home.scale import Scale, pass_s
+from benchmarks.home.scale import Scale, processing_time_s
 from peers.machine.daily import PAGE_BYTES
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup, inner_state_bytes
@@ -37,7 +37,7 @@ class Disk(MemoryStore):
         """
         super().__init__()
         self._scale = scale
-        self._known = known
+        self._shared_records = known
         self._on_record = on_record
         self.written_bytes = 0.0
         self.record_bytes = 0.0
@@ -56,8 +56,8 @@ class Disk(MemoryStore):
 
     async def save_record(self, round_number: int, data: bytes) -> None:
         await self._write(len(data) + self._scale.value_bytes)
-        is_new = data not in self._known
-        await super().save_record(round_number, self._known.setdefault(data, data))
+        is_new = data not in self._shared_records
+        await super().save_record(round_number, self._shared_records.setdefault(data, data))
         self.record_bytes += _in_pages(len(data) + self._scale.value_bytes)
         if is_new:
             self._on_record(round_number)
@@ -73,7 +73,7 @@ class Disk(MemoryStore):
 
     async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         vectors = await super().fetch_snapshot(round_number)
-        await asyncio.sleep(pass_s(bytes_of(vectors or ()) * self._scale.element_factor))
+        await asyncio.sleep(processing_time_s(bytes_of(vectors or ()) * self._scale.element_factor))
         if vectors is not None:
             # A PC with its state in files rewrites them for the checkpoint, and one fragment for each later round.
             replayed_rounds = last_round(lambda number: self.load_record(number) is not None) - round_number
@@ -100,21 +100,21 @@ class Disk(MemoryStore):
         pause_s = write_budget.save_interval_s(self._scale.run.charter, self._inner_bytes / self._scale.element_factor)
         self._inner_saves = SaveSchedule(pause_s, now_s, now_s - self._inner_saved_s)
 
-    def keep_inner_state(self, *, is_last: bool = False) -> None:
+    def save_inner_state_if_due(self, *, is_last: bool = False) -> None:
         """Count a save of the inner optimizer's state, if one is due."""
         now_s = monotonic_s()
         if self._inner_saves is not None and self._inner_saves.is_due(now_s, is_last=is_last):
-            self._inner_saves.note_saved(now_s - pass_s(self._inner_bytes), now_s)
+            self._inner_saves.note_saved(now_s - processing_time_s(self._inner_bytes), now_s)
             self._inner_saved_s = now_s
             self.written_bytes += self._inner_bytes
 
     def end_trainer(self) -> None:
         """Count a clean stop, at which the trainer saves its state and writes the Shared Base as a float32 model."""
-        self.keep_inner_state(is_last=True)
+        self.save_inner_state_if_due(is_last=True)
         self.written_bytes += 4 * self._scale.real.grid.elements
 
     async def _write(self, size_bytes: float) -> None:
-        await asyncio.sleep(_SYNC_S + pass_s(size_bytes))
+        await asyncio.sleep(_SYNC_S + processing_time_s(size_bytes))
         self.written_bytes += _in_pages(size_bytes)
 
 

@@ -18,7 +18,7 @@ from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, average_swarm, e
 from benchmarks.home.links import DHT
 from benchmarks.home.log import Round, Session
 from benchmarks.home.machine import Machine, World
-from benchmarks.home.usage import GROWTH, WRITTEN, Usual
+from benchmarks.home.usage import GROWTH, WRITTEN, TypicalCosts
 from peers.founding.useful_size import UsefulSize, predict_useful_size
 from swarm.charter.manifest import DECAY_SHARE, Charter
 from swarm.storage.tokens import count_tokens
@@ -145,7 +145,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     other_disk_bytes_per_day: int | None = None
     written_bytes_per_day: int
     """All writes of the busiest PC, including results, checkpoints, residuals, downloads and optimizer state."""
-    usual: Usual | None = None
+    usual: TypicalCosts | None = None
     """A PC's daily costs under the most frequent mix of peers."""
     sent_bytes_per_day: int
     server_bytes_per_day: int
@@ -233,8 +233,8 @@ def compute_result(
         _bar("forks", log.forks, le, 0),
         _bar("compute_share", compute_share, ge, _MIN_COMPUTE_SHARE),
         _bar("counted_share", counted_share, ge, _MIN_COUNTED_SHARE),
-        Bar("newcomer_s", _MAX_NEWCOMER_WAIT_S, all_count_within(steady_sessions, _MAX_NEWCOMER_WAIT_S, end_s)),
-        Bar("return_s", _MAX_RETURN_WAIT_S, all_count_within(night_sessions, _MAX_RETURN_WAIT_S, end_s)),
+        Bar("newcomer_s", _MAX_NEWCOMER_WAIT_S, are_counted_within(steady_sessions, _MAX_NEWCOMER_WAIT_S, end_s)),
+        Bar("return_s", _MAX_RETURN_WAIT_S, are_counted_within(night_sessions, _MAX_RETURN_WAIT_S, end_s)),
         _bar("outage_pause_s", outage_pause_s, le, _MAX_PAUSE_ROUNDS * round_s),
         _bar("errors", len(log.errors), le, 0),
         _bar("leader_bytes_per_round", leader_bytes or None, le, _MAX_LEADER_BYTES),
@@ -243,7 +243,7 @@ def compute_result(
         _bar("written_bytes_per_day", written_bytes if is_whole_day else None, le, _MAX_WRITTEN_BYTES),
         judge_decay(decay_day, planned_days, setup),
     ]
-    if setup.holds_state:
+    if setup.starts_with_state:
         had_enough_time = end_s / round_s >= _MIN_FULL_ROUNDS + _OPEN_ROUNDS
         can_judge = full_rounds >= _MIN_FULL_ROUNDS or had_enough_time
         bars.append(_bar("full_rounds", full_rounds if can_judge else None, ge, _MIN_FULL_ROUNDS))
@@ -321,7 +321,9 @@ def with_rough_bars(plain: Document, conduct: Conduct, night_sessions: Sequence[
         for session in night_sessions
         if any(from_s <= session.from_s < to_s for from_s, to_s in outages(plain.setup))
     ]
-    late_arrivals = sum(all_count_within([session], _MAX_ARRIVAL_WAIT_S, end_s) is False for session in outage_arrivals)
+    late_arrivals = sum(
+        are_counted_within([session], _MAX_ARRIVAL_WAIT_S, end_s) is False for session in outage_arrivals
+    )
     return msgspec.structs.replace(
         plain,
         honest_named=len(conduct.honest_named),
@@ -339,7 +341,9 @@ def with_rough_bars(plain: Document, conduct: Conduct, night_sessions: Sequence[
             _bar("honest_named", len(conduct.honest_named), le, 0),
             _bar("broken_named_s", longest_unnamed_s if can_judge_naming else None, le, _MAX_UNNAMED_S),
             _bar("unearned_credit_share", unearned_share if broken else None, le, _MAX_UNEARNED_SHARE),
-            Bar("outage_arrival_s", _MAX_ARRIVAL_WAIT_S, all_count_within(outage_arrivals, _MAX_ARRIVAL_WAIT_S, end_s)),
+            Bar(
+                "outage_arrival_s", _MAX_ARRIVAL_WAIT_S, are_counted_within(outage_arrivals, _MAX_ARRIVAL_WAIT_S, end_s)
+            ),
         ],
     )
 
@@ -366,7 +370,7 @@ def _decay_day(
 def judge_decay(decay_day: float | None, planned_days: float, setup: Setup) -> Bar:
     """Judge whether the learning rate's decay begins in the last fifth of the planned days."""
     first_day = round((1 - DECAY_SHARE) * planned_days, 2)
-    min_days = _DECAY_DAYS_WITHOUT_DOWNLOADS if setup.holds_state else 1
+    min_days = _DECAY_DAYS_WITHOUT_DOWNLOADS if setup.starts_with_state else 1
     if decay_day is None or setup.days < min_days:
         return Bar("decay_day", first_day, None)
     return Bar("decay_day", first_day, first_day <= decay_day < planned_days)
@@ -390,7 +394,7 @@ def longest_streak(are_full: Sequence[bool], on_time: Sequence[bool]) -> int:
     return longest
 
 
-def all_count_within(sessions: Sequence[Session], limit_s: float, end_s: float) -> bool | None:
+def are_counted_within(sessions: Sequence[Session], limit_s: float, end_s: float) -> bool | None:
     """Return whether every PC was counted within the limit, or None if it is too early to tell."""
     longest_s = _longest_wait_s(sessions, end_s)
     if longest_s is not None and longest_s > limit_s:

@@ -168,7 +168,7 @@ class Learner:
     def cosines(self) -> wire.Cosines:
         return self._cosines
 
-    def check_beside(self, steps: int, step_s: float) -> float:
+    def work_on_spot_check(self, steps: int, step_s: float) -> float:
         """Spend time on the current spot check alongside `steps` steps, and return the seconds that this takes."""
         spot_check = self._spot_check
         if spot_check is None:

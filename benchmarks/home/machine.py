@@ -56,7 +56,7 @@ class World:
     network: HomeNetwork
     log: Log
     see: EventObserver
-    holds_state: bool
+    starts_with_state: bool
     """Whether all machines begin with the initial state. Otherwise only the genesis peer does."""
     conduct: Conduct | None = None
     """Present only in a rough run, whose PCs download text and train a model."""
@@ -88,7 +88,7 @@ class Machine:
 
     async def live(self) -> None:
         """Run the machine through all its stays."""
-        if self._world.holds_state or self._identity.peer_id in self._run.charter.genesis.peers:
+        if self._world.starts_with_state or self._identity.peer_id in self._run.charter.genesis.peers:
             await self.disk.save_snapshot(0, (self._world.network.scale.base_N, *initial_outer_state(self._run)))
         for at_s in self.link.host.new_addresses_s:
             asyncio.get_running_loop().call_at(at_s, self._world.network.change_address, self._identity.peer_id)
@@ -195,7 +195,7 @@ class Machine:
     def _on_step(self, tokens: int, tokens_per_s: float) -> None:
         assert self._engine is not None
         self._engine.progress(tokens, tokens_per_s)
-        self.disk.keep_inner_state()
+        self.disk.save_inner_state_if_due()
 
     def _make_passport(self) -> passport.SignedPassport:
         """Return a passport from the founder for its own machines and in closed runs, and a volunteer's otherwise."""

@@ -21,7 +21,7 @@ from functools import lru_cache
 from unittest.mock import patch
 
 from benchmarks.home.network import HomeNetwork, kind_of
-from benchmarks.home.scale import Scale, pass_s
+from benchmarks.home.scale import Scale, processing_time_s
 from benchmarks.shared_work import memoised, shared_work
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
@@ -120,7 +120,7 @@ class _OuterSteps:
 
     def __init__(self, scale: Scale) -> None:
         self._real_step = head._step_in_place
-        self._pass_s = pass_s(scale.real.state_bytes / scale.real.fragments.count)
+        self._pass_s = processing_time_s(scale.real.state_bytes / scale.real.fragments.count)
         """The virtual time of one outer step, which passes once over one fragment of the real state."""
         self._cache: dict[tuple[int, bytes, tuple[float, ...], OuterStep | None, bytes], Successor] = {}
 

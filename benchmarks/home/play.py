@@ -67,7 +67,7 @@ def play(
     links = {identity.peer_id: HostLink(host) for identity, host in zip(identities, hosts, strict=True)}
 
     conduct = Conduct(scale.run, links) if setup.rough else None
-    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.holds_state, conduct)
+    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.starts_with_state, conduct)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(_run_machines(machines, world.log, setup.days * day.DAY_S, say))
@@ -88,7 +88,7 @@ def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
     """Return the number of simulated chunks in a round. Few suffice if the servers own all of them throughout."""
     needed_servers = max(2, charters.servers_needed(charter, setup.peers))
     servers_suffice = setup.servers >= needed_servers and setup.server_mbit * 1e6 >= SERVER_BPS
-    if setup.holds_state and servers_suffice and not day.outages(setup):
+    if setup.starts_with_state and servers_suffice and not day.outages(setup):
         return CHUNKS_OF_SERVERS
     return CHUNKS_A_ROUND
 

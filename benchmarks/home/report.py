@@ -118,7 +118,7 @@ def _notes(document: Document) -> list[str]:
             named = "never named" if case.named_s is None else f"named after {_minutes(case.named_s - case.broken_s)}"
             notes.append(f"broken machine {case.host} ({case.fault}): {named}")
 
-    if setup.holds_state:
+    if setup.starts_with_state:
         notes.append(f"above {MAX_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")
     elif any(bar.met is None for bar in document.bars):
         days = 0.25 if setup.rough else 0.2
@@ -127,7 +127,7 @@ def _notes(document: Document) -> list[str]:
     if setup.days < 1:
         if setup.rough:
             notes.append("the bars are set for a whole day, and that of the decay needs one")
-        elif setup.holds_state:
+        elif setup.starts_with_state:
             notes.append("the bars of the disk need a whole day")
         else:
             notes.append("the bars of the disk and of the decay need a whole day")

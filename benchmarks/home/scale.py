@@ -98,6 +98,6 @@ class Scale:
         return payload_bytes * self.element_factor + header_bytes * self.chunk_factor, self.chunk_factor
 
 
-def pass_s(size_bytes: float) -> float:
+def processing_time_s(size_bytes: float) -> float:
     """Return the time that a machine needs to compute on, read or write this many real bytes."""
     return size_bytes / _PASS_BYTES_PER_S

@@ -40,7 +40,7 @@ class Updates(Protocol):
         """Forget the local progress that has not been sent."""
         ...
 
-    def check_beside(self, steps: int, step_s: float) -> float:
+    def work_on_spot_check(self, steps: int, step_s: float) -> float:
         """Work on a spot check alongside `steps` steps, and return the seconds that this takes."""
         ...
 
@@ -62,7 +62,7 @@ class CommonGoal:
     def drop_steps(self) -> None:
         """Do nothing, because there is no local progress."""
 
-    def check_beside(self, steps: int, step_s: float) -> float:
+    def work_on_spot_check(self, steps: int, step_s: float) -> float:
         return 0.0
 
 
@@ -184,7 +184,7 @@ class SimulatedTrainer:
         self._steps += steps
         self._progress(self._steps * self._step_tokens, tokens_per_s)
 
-        spot_check_s = self._updates.check_beside(steps, self._step_s)
+        spot_check_s = self._updates.work_on_spot_check(steps, self._step_s)
         if spot_check_s:
             await asyncio.sleep(spot_check_s)
 

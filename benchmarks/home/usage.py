@@ -35,21 +35,21 @@ _FILES_A_ROUND = 9
 """The number of small files that every round touches, such as the ledger, the event log and the totals."""
 
 
-class Pair(msgspec.Struct, frozen=True):
+class CostComparison(msgspec.Struct, frozen=True):
     """The daily cost for one kind of PC, as simulated and as `tapestry join` would state it."""
 
     simulated: daily.Daily
     stated: daily.Daily
 
 
-class Usual(msgspec.Struct, frozen=True, kw_only=True):
+class TypicalCosts(msgspec.Struct, frozen=True, kw_only=True):
     """The daily costs during rounds with the most frequent mix of peers. A kind of PC that it lacks is None."""
 
     company: daily.RunPeers
     """That mix: the numbers of trainers, auxiliary peers and dialable peers."""
     rounds: int
-    dialable: Pair | None
-    behind_nat: Pair | None
+    dialable: CostComparison | None
+    behind_nat: CostComparison | None
 
 
 @dataclass
@@ -141,19 +141,19 @@ class Usage:
         accounts = [account for account in self.accounts.values() if of_owners in (None, account.owns_chunks)]
         return max((float(account.totals()[figure]) for account in accounts), default=None)
 
-    def usual(self, charter: Charter) -> Usual | None:
+    def usual(self, charter: Charter) -> TypicalCosts | None:
         """Return the daily costs under the most frequent mix of peers, or None if no mix lasted for two rounds."""
         if not self._stretches:
             return None
         mix = max(self._stretches, key=lambda candidate: self._stretches[candidate].rounds)
-        return Usual(
+        return TypicalCosts(
             company=mix,
             rounds=self._stretches[mix].rounds,
             dialable=self._daily_costs(charter, mix, is_dialable=True),
             behind_nat=self._daily_costs(charter, mix, is_dialable=False),
         )
 
-    def _daily_costs(self, charter: Charter, mix: daily.RunPeers, *, is_dialable: bool) -> Pair | None:
+    def _daily_costs(self, charter: Charter, mix: daily.RunPeers, *, is_dialable: bool) -> CostComparison | None:
         """Compare the mean simulated cost of one kind of PC with the estimate of `tapestry join`."""
         stretch = self._stretches[mix]
         peers = [peer for peer in stretch.seconds if self.accounts[peer].link.host.is_dialable == is_dialable]
@@ -171,7 +171,7 @@ class Usage:
         link_bps = self.accounts[peers[0]].link.host.up_bps
         estimate = daily.PeerInRun(charter=charter, company=mix, is_dialable=is_dialable, choices=PC, link_bps=link_bps)
         round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds
-        return Pair(simulated, estimate.daily(round_s))
+        return CostComparison(simulated, estimate.daily(round_s))
 
 
 def _add_round(account: Account, mix: daily.RunPeers, seconds: float) -> None:

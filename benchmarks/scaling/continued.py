@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from benchmarks.harness import ProgressLog, fingerprint
 from benchmarks.home import charters
 from benchmarks.scaling import continued_report as report
-from benchmarks.scaling.continued_task import Losses, Work, adopted_task
+from benchmarks.scaling.continued_task import Losses, Workload, adopted_task
 from benchmarks.scaling.pool import Job, Pool
 from benchmarks.scaling.setting import (
     DEFAULTS,
@@ -25,10 +25,10 @@ from benchmarks.scaling.setting import (
     RELEASE_0_8,
     Setting,
     device_for,
-    options,
     pool_on,
+    reproducing_options,
 )
-from benchmarks.scaling.worth import MAX_RATES, Worth, against_the_better, search_worth
+from benchmarks.scaling.worth import MAX_TRIALS, Worth, against_better_optimizer, search_worth
 from peers.founding.corpora import REPLAY_SHARE
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
@@ -42,10 +42,10 @@ from swarm.text.escaping import shell_word
 PEERS = (1, 8)
 SEEDS = (1,)
 LANGUAGE = "id"
-WORKS = {
-    "short": Work(vocabulary=1024, batch_size=2, sequence_length=64, steps=256, held_out_windows=96),
-    "large": Work(vocabulary=4096, batch_size=4, sequence_length=128, steps=640, held_out_windows=128),
-    "full": Work(vocabulary=None, batch_size=4, sequence_length=512, steps=640, held_out_windows=64),
+WORKLOADS = {
+    "short": Workload(vocabulary=1024, batch_size=2, sequence_length=64, steps=256, held_out_windows=96),
+    "large": Workload(vocabulary=4096, batch_size=4, sequence_length=128, steps=640, held_out_windows=128),
+    "full": Workload(vocabulary=None, batch_size=4, sequence_length=512, steps=640, held_out_windows=64),
 }
 
 
@@ -69,7 +69,7 @@ def run(
     peers = sorted(set(peers or PEERS))
     seeds = list(dict.fromkeys(seeds or SEEDS))
     language = languages[0] if languages else LANGUAGE
-    work = WORKS[size]
+    work = WORKLOADS[size]
     machine = fingerprint()
     device = device_for(size, on)
 
@@ -87,7 +87,7 @@ def run(
         measurement = Measurement(setting, pool, seeds, original)
         results = asyncio.run(measurement.results(peers))
 
-    command_options = options(
+    command_options = reproducing_options(
         None if size == "short" else size,
         on,
         language=([language], (LANGUAGE,)),
@@ -95,7 +95,7 @@ def run(
         seed=(seeds, SEEDS),
     )
     return report.Document(
-        **setting.described(device, pool, seeds, [f"--adopt {shell_word(model)}", *command_options]),
+        **setting.report_fields(device, pool, seeds, [f"--adopt {shell_word(model)}", *command_options]),
         machine=machine,
         model=located.origin or located.folder.name,
         vocabulary=vocabulary,
@@ -114,11 +114,13 @@ def adopted_charter(parameters: int) -> Charter:
     return with_home_link_settings(replace(draft, model=adopted), RunOptions(link_mbit=LINK_MBIT))
 
 
-async def best_within(max_old_loss: float, losses_at: Callable[[float], Awaitable[Losses]], first_rate: float) -> float:
+async def best_loss_without_forgetting(
+    max_old_loss: float, losses_at: Callable[[float], Awaitable[Losses]], first_rate: float
+) -> float:
     """Search for the lowest loss on the new text among the learning rates that do not forget too much.
 
     The search halves or doubles the rate until the best candidate lies between two rates that it has tried, or until it
-    has tried `MAX_RATES`.
+    has tried `MAX_TRIALS`.
 
     Args:
         max_old_loss: The highest acceptable loss on the old text.
@@ -134,7 +136,7 @@ async def best_within(max_old_loss: float, losses_at: Callable[[float], Awaitabl
         candidates = _acceptable_losses(losses_by_rate, max_old_loss)
         best_loss, best_rate = min(candidates, default=(math.inf, rates[0]))
         is_enclosed = best_rate not in (rates[0], rates[-1])
-        if is_enclosed or len(losses_by_rate) == MAX_RATES:
+        if is_enclosed or len(losses_by_rate) == MAX_TRIALS:
             return best_loss
 
         # Without a candidate every rate forgets too much, so only a lower one can help.
@@ -194,18 +196,22 @@ class Measurement:
             return result
 
         adamw, muon = await asyncio.gather(*(self._find_worth(losses, peers, optimizer) for optimizer in OPTIMIZERS))
-        return replace(result, worth=against_the_better([adamw, muon]), worth_against_adamw=adamw)
+        return replace(result, worth=against_better_optimizer([adamw, muon]), worth_against_adamw=adamw)
 
     async def _find_worth(self, swarm: Losses, peers: int, optimizer: str) -> Worth:
         """Find how many replicas with this optimizer learn as much as the swarm, without forgetting more."""
 
         async def loss_of(replicas: float) -> float:
             default_rate = self._setting.defaults.training.inner_lr
-            best_loss = await best_within(swarm.old, partial(self._train_baseline, optimizer, replicas), default_rate)
+            best_loss = await best_loss_without_forgetting(
+                swarm.old, partial(self._train_baseline, optimizer, replicas), default_rate
+            )
             return min(best_loss, self._original.new)  # a rate of zero forgets nothing
 
         max_replicas = 2.0 ** math.ceil(math.log2(peers))
-        return await search_worth(swarm.new, loss_of, first=max_replicas, least=1, most=max_replicas)
+        return await search_worth(
+            swarm.new, loss_of, first_replicas=max_replicas, min_replicas=1, max_replicas=max_replicas
+        )
 
     async def _train_baseline(self, optimizer: str, replicas: float, rate: float) -> Losses:
         """Train and remember a data-parallel baseline, and return its mean losses."""

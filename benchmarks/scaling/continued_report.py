@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from benchmarks.report import table
-from benchmarks.scaling.report import Common
+from benchmarks.scaling.report import CommonFields
 from benchmarks.scaling.setting import OPTIMIZERS
 from benchmarks.scaling.worth import Worth
 
@@ -40,7 +40,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     worth_against_adamw: Worth | None = None
 
 
-class Document(Common, frozen=True, kw_only=True):
+class Document(CommonFields, frozen=True, kw_only=True):
     """The result of `tapestry bench scaling --adopt`."""
 
     model: str

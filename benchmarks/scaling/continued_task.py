@@ -57,7 +57,7 @@ class Losses(NamedTuple):
     new: float
 
 
-class Work(msgspec.Struct, frozen=True, kw_only=True):
+class Workload(msgspec.Struct, frozen=True, kw_only=True):
     """How much one peer trains, and how much text is scored."""
 
     vocabulary: int | None
@@ -76,7 +76,7 @@ class AdoptedTask(Task, frozen=True, kw_only=True):
     weights_digest: str
     tokens: str
     """The path of a file from `write_tokens`."""
-    work: Work
+    work: Workload
 
     def loss(self, model: Any, tokens_BL: Tensor) -> Tensor:
         return loss_of_kept(model, tokens_BL)
@@ -121,7 +121,7 @@ class AdoptedTask(Task, frozen=True, kw_only=True):
         return safetensors.numpy.load_file(self.tokens)[name].astype(np.int64)
 
 
-def adopted_task(folder: Path, language: str, work: Work, device: str, say: ProgressLog) -> tuple[AdoptedTask, str]:
+def adopted_task(folder: Path, language: str, work: Workload, device: str, say: ProgressLog) -> tuple[AdoptedTask, str]:
     """Tokenize the texts for the model in a folder. Return its task, and the source of the new text.
 
     Raises:
@@ -171,7 +171,7 @@ def load_documents(language: str, cache: Path, say: ProgressLog) -> tuple[dict[s
 
 
 def write_tokens(
-    documents: Mapping[str, Sequence[str]], tokenizer: TextTokenizer, boundary: int, work: Work, cache: Path
+    documents: Mapping[str, Sequence[str]], tokenizer: TextTokenizer, boundary: int, work: Workload, cache: Path
 ) -> Path:
     """Tokenize the texts into one file in the cache, which is named after its hash, and return its path.
 

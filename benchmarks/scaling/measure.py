@@ -25,7 +25,7 @@ from msgspec.structs import asdict, replace
 from benchmarks.harness import ProgressLog, fingerprint
 from benchmarks.scaling.jobs import SIZES, ByteTask, Size
 from benchmarks.scaling.pool import Pool
-from benchmarks.scaling.report import Baseline, Document, OfSeed, Result, bars
+from benchmarks.scaling.report import Baseline, Document, Result, SeedResult, bars
 from benchmarks.scaling.setting import (
     DEFAULTS,
     OPTIMIZERS,
@@ -35,11 +35,11 @@ from benchmarks.scaling.setting import (
     Setting,
     device_for,
     long_rows,
-    options,
     pool_on,
+    reproducing_options,
     short_rows,
 )
-from benchmarks.scaling.worth import Search, Tuning, Worth, against_the_better, search_worth, tune
+from benchmarks.scaling.worth import Search, Tuning, Worth, against_better_optimizer, search_worth, tune
 from peers.machine.device import DeviceChoice
 
 # The defaults. The hyperparameters were chosen on German with seed 0, so they are judged on other text and seeds.
@@ -83,7 +83,7 @@ def run(
     languages = sorted(set(languages or LANGUAGES))
     machine = fingerprint()
     device = device_for(size, on)
-    setting = Setting.of(SIZES[size], languages, say, device.kind)
+    setting = Setting.for_new_model(SIZES[size], languages, say, device.kind)
 
     is_long = bool(SIZES[size].outer_steps)
     rows: list[Row] = []
@@ -95,14 +95,14 @@ def run(
         measurement = Measurement(setting, SIZES[size], pool, peers, seeds)
         results = asyncio.run(measurement.results(rows))
 
-    arguments = options(
+    arguments = reproducing_options(
         None if size == "long" else size, on, peers=(peers, PEERS), seed=(seeds, SEEDS), language=(languages, LANGUAGES)
     )
     if is_rough:
         arguments.append("--rough")
     assert isinstance(setting.task, ByteTask)
     return Document(
-        **setting.described(device, pool, seeds, arguments),
+        **setting.report_fields(device, pool, seeds, arguments),
         machine=machine,
         languages=tuple(languages),
         text_bytes=sum(Path(path).stat().st_size for path in setting.task.train),
@@ -174,10 +174,10 @@ class Measurement:
         async def final_loss_of_first_seed(tuning: Tuning) -> float:
             return (await loss_curve(self._seeds[0], tuning.rate))[-1]
 
-        async def measure_seed(seed: int, rate: float) -> OfSeed:
+        async def measure_seed(seed: int, rate: float) -> SeedResult:
             losses = await loss_curve(seed, rate)
             adamw, muon = await self._worths(losses[-1], swarm.rounds * training.round_steps, seed)
-            return OfSeed(seed, losses[-1], against_the_better([adamw, muon]), adamw, muon, losses)
+            return SeedResult(seed, losses[-1], against_better_optimizer([adamw, muon]), adamw, muon, losses)
 
         rate = training.inner_lr
         tried = ()
@@ -218,7 +218,11 @@ class Measurement:
         async def worth_against(optimizer: str) -> Worth:
             loss_of = partial(self._tuned_loss, optimizer, seed)
             budget = await search_worth(
-                bits_per_byte, loss_of, first=self._first_budget, least=self._min_budget, most=self._max_budget
+                bits_per_byte,
+                loss_of,
+                first_replicas=self._first_budget,
+                min_replicas=self._min_budget,
+                max_replicas=self._max_budget,
             )
             return Worth(budget.replicas / peer_steps, budget.bound)
 

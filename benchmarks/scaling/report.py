@@ -25,8 +25,8 @@ from benchmarks.scaling.setting import (
     RELEASE_0_8,
     SLOW_PEERS,
     USUAL_PEERS,
-    with_0_9,
-    with_slow,
+    release_0_9_row_name,
+    slow_peers_row_name,
 )
 from benchmarks.scaling.worth import Bound, Tried, Worth
 from peers.founding.hyperparameters import MAX_EPOCHS
@@ -43,7 +43,7 @@ _MAX_LAYOUT_LOSS_PERCENT = 0.5
 _SEEDS_FOR_BARS = 3
 
 
-class OfSeed(msgspec.Struct, frozen=True):
+class SeedResult(msgspec.Struct, frozen=True):
     """The result of one swarm with one seed."""
 
     seed: int
@@ -79,7 +79,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     rate: float
     tried: tuple[Tried, ...]
     """The learning rates that were tried with the first seed. Empty if the charter's rate was used."""
-    seeds: tuple[OfSeed, ...]
+    seeds: tuple[SeedResult, ...]
 
 
 class Baseline(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,7 +108,7 @@ class Bar(msgspec.Struct, frozen=True):
     """Whether every seed meets the target."""
 
 
-class Common(msgspec.Struct, frozen=True, kw_only=True):
+class CommonFields(msgspec.Struct, frozen=True, kw_only=True):
     """The fields that the documents with and without `--adopt` share.
 
     `rounds` and the charter's tables are those of the default charter. In a long setting, each result has its own
@@ -147,7 +147,7 @@ class Common(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-class Document(Common, frozen=True, kw_only=True):
+class Document(CommonFields, frozen=True, kw_only=True):
     """The result of `tapestry bench scaling` for models that are trained from scratch."""
 
     languages: tuple[str, ...]
@@ -178,7 +178,7 @@ def _comparison_bars(row: Result, rows: dict[tuple[str, int], Result], is_long: 
     if row.name != DEFAULTS:
         subject += f" ({row.name})"
 
-    release_0_9 = rows.get((with_0_9(row.name), row.peers))
+    release_0_9 = rows.get((release_0_9_row_name(row.name), row.peers))
     if release_0_9 is not None:
         min_gain = _MIN_GAINS_OVER_0_9.get((row.name, row.peers))
         if is_long and min_gain:
@@ -212,7 +212,7 @@ def _default_bars(row: Result, rows: dict[tuple[str, int], Result], is_long: boo
         yield _no_worse_bar(f"{subject}: no worse than {USUAL_PEERS}", row, fewer_peers)
 
     if peers in SLOW_PEERS:
-        with_slow_peers = rows.get((with_slow(peers), peers + SLOW_PEERS[peers]))
+        with_slow_peers = rows.get((slow_peers_row_name(peers), peers + SLOW_PEERS[peers]))
         if with_slow_peers is not None:
             yield _no_worse_bar(f"{with_slow_peers.name}: no worse than {peers}", with_slow_peers, row)
 

@@ -98,7 +98,7 @@ class Setting:
     delay_steps: int
 
     @classmethod
-    def of(cls, size: Size, languages: Sequence[str], say: ProgressLog, device: str = "cpu") -> Self:
+    def for_new_model(cls, size: Size, languages: Sequence[str], say: ProgressLog, device: str = "cpu") -> Self:
         """Return the setting for training a new model. It raises the errors of `corpus_with`."""
         corpus = corpus_with(languages, say)
         train = [corpus.train[language] for language in languages]
@@ -140,7 +140,7 @@ class Setting:
             delay_steps=math.ceil(delay_share * round_steps),
         )
 
-    def paced(self, peers: int, steps: int, inner_steps: int) -> tuple[Charter, Swarm]:
+    def with_sync_interval(self, peers: int, steps: int, inner_steps: int) -> tuple[Charter, Swarm]:
         """Return the charter and swarm of equal peers that each make `steps` steps, about `inner_steps` between syncs.
 
         A *sync* averages the whole model, and takes one round for each fragment. Each round needs a step, so there may
@@ -171,7 +171,9 @@ class Setting:
         steps = self.rounds * usual.round_steps
         return BaselineJob(task=replace(self.task, seed=seed), training=training, replicas=replicas, steps=steps)
 
-    def described(self, device: Device, pool: Pool, seeds: Sequence[int], arguments: Sequence[str]) -> dict[str, Any]:
+    def report_fields(
+        self, device: Device, pool: Pool, seeds: Sequence[int], arguments: Sequence[str]
+    ) -> dict[str, Any]:
         """Return the fields of `report.Common`, except the machine. Call it after the trainings."""
         return {
             "commit": current_commit(),
@@ -200,12 +202,12 @@ class Row:
     """Whether its inner learning rate is tuned, instead of taken from the charter."""
 
 
-def with_slow(peers: int) -> str:
+def slow_peers_row_name(peers: int) -> str:
     """Return the name of the row in which slow peers join this many ordinary ones."""
     return f"{peers} plus {SLOW_PEERS[peers]} at a tenth of the speed"
 
 
-def with_0_9(name: str) -> str:
+def release_0_9_row_name(name: str) -> str:
     """Return the name of the row that differs from the named one only in having the outer step of release 0.9."""
     return RELEASE_0_9 if name == DEFAULTS else f"{name}, {RELEASE_0_9}"
 
@@ -223,19 +225,19 @@ def short_rows(setting: Setting, peers: int) -> Iterator[Row]:
     if peers in SLOW_PEERS:
         # The ordinary peers come first, so they get the same batches as without the slow ones.
         speeds = equal.speeds + (_SLOW_SPEED,) * SLOW_PEERS[peers]
-        yield Row(with_slow(peers), defaults, replace(equal, speeds=speeds))
+        yield Row(slow_peers_row_name(peers), defaults, replace(equal, speeds=speeds))
 
 
 def long_rows(setting: Setting, size: Size, is_rough: bool, peers: int) -> Iterator[Row]:
     """Yield the rows of a long setting, which all train on the same tokens. `is_rough` adds harder conditions."""
     steps = max(1, size.steps // peers)
     usual = setting.defaults.training
-    defaults, equal = setting.paced(peers, steps, max(1, steps // size.outer_steps))
+    defaults, equal = setting.with_sync_interval(peers, steps, max(1, steps // size.outer_steps))
     yield from _with_both_outer_steps(DEFAULTS, defaults, equal)
 
     if peers == USUAL_PEERS:
         yield Row(CEILING, _in_every_step(defaults, peers), replace(equal, rounds=steps, delay_steps=0))
-        yield from _with_both_outer_steps(PUBLIC, *setting.paced(peers, steps, usual.inner_steps))
+        yield from _with_both_outer_steps(PUBLIC, *setting.with_sync_interval(peers, steps, usual.inner_steps))
 
     if peers == USUAL_PEERS and is_rough:
         missing = replace(equal, missing_share=1 / 3, rounds=equal.rounds * 3 // 2)
@@ -247,7 +249,7 @@ def long_rows(setting: Setting, size: Size, is_rough: bool, peers: int) -> Itera
     if peers == MANY_PEERS and is_rough:
         yield from _with_both_outer_steps(LATE, defaults, replace(equal, delay_steps=math.ceil(equal.delay_steps)))
         # With one step a round, the night swarm needs as many rounds as it takes to make the same steps in total.
-        charter, crowd = setting.paced(_NIGHT_PEERS, steps, usual.fragments)
+        charter, crowd = setting.with_sync_interval(_NIGHT_PEERS, steps, usual.fragments)
         nights = replace(crowd, has_nights=True)
         rounds = 0
         total_steps = 0
@@ -259,7 +261,7 @@ def long_rows(setting: Setting, size: Size, is_rough: bool, peers: int) -> Itera
 
 def _with_both_outer_steps(name: str, charter: Charter, swarm: Swarm) -> tuple[Row, Row]:
     """Return a row with today's outer step, and the same row with that of release 0.9."""
-    return Row(name, charter, swarm), Row(with_0_9(name), replace(charter, outer=_OUTER_0_9), swarm)
+    return Row(name, charter, swarm), Row(release_0_9_row_name(name), replace(charter, outer=_OUTER_0_9), swarm)
 
 
 def _unequal(equal: Swarm) -> Swarm:
@@ -335,7 +337,7 @@ def pool_on(device: Device, say: ProgressLog) -> Pool:
     return Pool(say, cache_folder(), None if device.kind == "cpu" else 1)
 
 
-def options(
+def reproducing_options(
     size: str | None, on: DeviceChoice | None, **repeated: tuple[Sequence[object], Sequence[object]]
 ) -> list[str]:
     """Return the command-line options that repeat a measurement.

@@ -187,7 +187,7 @@ def train_swarm(
     batches: Batches,
     label: str = "",
     loss: Loss = causal_loss,
-    after: Mapping[int, Callable[[], None]] | None = None,
+    after_round: Mapping[int, Callable[[], None]] | None = None,
 ) -> None:
     """Train as a swarm, starting from the model's weights, and leave the last Shared Base in the model.
 
@@ -200,7 +200,7 @@ def train_swarm(
     trainers = Trainers(model, training, len(swarm.speeds), loss)
     streams = [batches(peer) for peer in range(len(swarm.speeds))]
     schedule = _Schedule(training, swarm.total_speed * swarm.rounds * training.round_steps, label)
-    replicas = replicas_of(trainers, swarm.speeds)
+    replicas = wrap_as_replicas(trainers, swarm.speeds)
     planned = Run(replace(charter, lr_decay=schedule.decay))
 
     def inner_step(_round: int, ending: Sequence[Replica]) -> None:
@@ -217,9 +217,9 @@ def train_swarm(
             run.outer_step()
         run.delay_steps = max(1, late_steps)
         run.round(number, [replicas[peer] for peer in swarm.present(number)])
-        if after and number in after:
+        if after_round and number in after_round:
             load_vector(model, base_N)
-            after[number]()
+            after_round[number]()
     run.outer_step()
     load_vector(model, base_N)
 
@@ -243,7 +243,7 @@ def train_data_parallel(
     load_vector(model, trainers.weights_MN[0].cpu().numpy())
 
 
-def replicas_of(trainers: Trainers, speeds: Sequence[float]) -> list[Replica]:
+def wrap_as_replicas(trainers: Trainers, speeds: Sequence[float]) -> list[Replica]:
     """Wrap the trainers as replicas for `swarm.diloco.algorithm`."""
     replicas: list[Replica] = []
     for peer, (weights_N, speed) in enumerate(zip(trainers.weights_MN, speeds, strict=True)):

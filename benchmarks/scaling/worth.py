@@ -13,7 +13,7 @@ from typing import Literal, Self
 import msgspec
 from msgspec.structs import asdict, replace
 
-MAX_RATES = 10
+MAX_TRIALS = 10
 """A search ends after this many trials for each axis, even if it has not found the best values."""
 _NOISE = 0.002
 """Seeds differ by more than this share of the loss. A search accepts a smaller gain, but does not continue from it."""
@@ -77,7 +77,7 @@ async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, axe
     losses: dict[Tuning, float] = {}
     while True:
         untried = _next_trials(centre, axes, losses)
-        if not untried or len(losses) >= MAX_RATES * len(axes):
+        if not untried or len(losses) >= MAX_TRIALS * len(axes):
             break
         new_losses = await asyncio.gather(*map(loss_at, untried))
         losses.update(zip(untried, new_losses, strict=True))
@@ -100,18 +100,23 @@ def _next_trials(centre: Tuning, axes: Sequence[Sequence[str]], losses: dict[Tun
 
 
 async def search_worth(
-    bits_per_byte: float, loss_of: Callable[[float], Awaitable[float]], *, first: float, least: float, most: float
+    bits_per_byte: float,
+    loss_of: Callable[[float], Awaitable[float]],
+    *,
+    first_replicas: float,
+    min_replicas: float,
+    max_replicas: float,
 ) -> Worth:
     """Return the replicas with which a baseline reaches the loss `bits_per_byte`. `loss_of` trains such a baseline.
 
     Beginning at `first`, it halves or doubles the replicas until two neighbours enclose the loss, and interpolates in
     their logarithm. Nothing is extrapolated, so outside the range from `least` to `most` the result is only a bound.
     """
-    replicas = first
-    loss = await loss_of(first)
+    replicas = first_replicas
+    loss = await loss_of(first_replicas)
     needs_more = loss > bits_per_byte
     factor = 2.0 if needs_more else 0.5
-    while least <= replicas * factor <= most:
+    while min_replicas <= replicas * factor <= max_replicas:
         next_loss = await loss_of(replicas * factor)
         if (next_loss > bits_per_byte) != needs_more:
             fraction_of_step = (loss - bits_per_byte) / (loss - next_loss)
@@ -121,7 +126,7 @@ async def search_worth(
     return Worth(replicas, "at least" if needs_more else "at most")
 
 
-def against_the_better(worths: Sequence[Worth]) -> Worth:
+def against_better_optimizer(worths: Sequence[Worth]) -> Worth:
     """Return the worth against the better of the baselines' optimizers, which is the one that needs fewer replicas."""
     tie_breaks = {"at most": -1, "at least": 1}
     return min(worths, key=lambda worth: (worth.replicas, tie_breaks.get(worth.bound, 0)))

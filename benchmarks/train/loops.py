@@ -50,7 +50,7 @@ _EXTRA_ROUNDS = 2
 
 
 @dataclass
-class Spent:
+class LoopTime:
     """The steps that one loop made in one pair, and the time that they took."""
 
     steps: int = 0
@@ -64,8 +64,8 @@ class Spent:
 class Pair:
     """One round of the built-in trainer (`ours`), and the same number of steps of the bare loop."""
 
-    ours: Spent
-    bare: Spent
+    ours: LoopTime
+    bare: LoopTime
 
     @property
     def share(self) -> float:
@@ -73,7 +73,7 @@ class Pair:
         return (self.ours.steps / self.ours.wall_s) / (self.bare.steps / self.bare.wall_s)
 
     @property
-    def share_by_cpu(self) -> float:
+    def cpu_speed_ratio(self) -> float:
         """The same ratio as `share`, by CPU time."""
         return (self.ours.steps / self.ours.cpu_s) / (self.bare.steps / self.bare.cpu_s)
 
@@ -104,7 +104,7 @@ def take_turns(
 
     say("compiling: a minute or more")
     compiling = step.compile()
-    bare_loop.run_steps(_STEPS_PER_TURN, Spent())  # its first steps compile it
+    bare_loop.run_steps(_STEPS_PER_TURN, LoopTime())  # its first steps compile it
     say(compiling)
 
     held_out = HeldOutText(sampler.held_out(), step)
@@ -124,7 +124,7 @@ def take_turns(
             # Round 1 warms up, so the first pair that counts ends when round 3 starts.
             if optimizer.round > 2:
                 pairs.append(pair)
-                shares = f"{pair.share:.1%} of the bare loop, {pair.share_by_cpu:.1%} by CPU time"
+                shares = f"{pair.share:.1%} of the bare loop, {pair.cpu_speed_ratio:.1%} by CPU time"
                 say(f"pair {len(pairs)} of {count}: {shares}")
             scheduler.begin_pair()
             if optimizer.round < last_round:
@@ -160,7 +160,7 @@ class _BareLoop:
         self._optimizer = inner_optimizer(step.model, step.training)
         self._scaler = torch.amp.GradScaler(step.device.kind, enabled=step.device.precision == "fp16")
 
-    def run_steps(self, count: int, spent: Spent) -> None:
+    def run_steps(self, count: int, spent: LoopTime) -> None:
         """Make `count` steps, and add them and their wait for tokens to `spent`."""
         model = self._step.model
         device = self._step.device
@@ -204,7 +204,7 @@ class _TurnScheduler:
     def begin_pair(self) -> None:
         """Start counting steps and time for a new pair."""
         # The feed's waiting time is a running total, so subtract it now and add it again in `end_pair`.
-        self._pair = Pair(Spent(waited_s=-self._feed.waited_s), Spent())
+        self._pair = Pair(LoopTime(waited_s=-self._feed.waited_s), LoopTime())
         self._restart_clocks()
 
     def end_pair(self) -> Pair:
@@ -221,7 +221,7 @@ class _TurnScheduler:
         self._bare_loop.run_steps(ours.steps - bare.steps, bare)
         self._charge(bare)
 
-    def _charge(self, spent: Spent) -> None:
+    def _charge(self, spent: LoopTime) -> None:
         """Add the time since the current turn began to `spent`, and begin the next turn."""
         wait_for(self._step.device)
         began_wall_s = self._turn_began_wall_s

@@ -21,7 +21,7 @@ from benchmarks.device.measure import charter_model
 from benchmarks.harness import Machine, ProgressLog, fingerprint
 from benchmarks.home.charters import founded_charter
 from benchmarks.report import with_quartiles
-from benchmarks.train.loops import Spent, take_turns
+from benchmarks.train.loops import LoopTime, take_turns
 from peers.founding.options import RunOptions
 from peers.machine.accelerator import Device, DeviceChoice
 from peers.machine.device import DTYPES, wait_for
@@ -118,7 +118,7 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say:
     with tempfile.TemporaryDirectory() as folder:
         compiling, pairs, time_shares = take_turns(step, Path(folder), count, pause_s, say)
 
-    def summarise_loop(engine: Literal["tapestry", "plain"], spent_by_pair: list[Spent]) -> TrainFigures:
+    def summarise_loop(engine: Literal["tapestry", "plain"], spent_by_pair: list[LoopTime]) -> TrainFigures:
         step_tokens = training.batch_size * training.sequence_length
         tokens_per_s = median(spent.steps * step_tokens / spent.wall_s for spent in spent_by_pair)
         return TrainFigures(
@@ -148,9 +148,9 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say:
         share_of_plain=median(pair.share for pair in pairs),
         time=time_shares,
         optimizer=training.recipe.optimizer,
-        share_of_plain_by_cpu=median(pair.share_by_cpu for pair in pairs),
+        share_of_plain_by_cpu=median(pair.cpu_speed_ratio for pair in pairs),
         shares=tuple(round(pair.share, 4) for pair in pairs),
-        shares_by_cpu=tuple(round(pair.share_by_cpu, 4) for pair in pairs),
+        shares_by_cpu=tuple(round(pair.cpu_speed_ratio, 4) for pair in pairs),
     )
 
 

@@ -108,7 +108,7 @@ def measure_rounds(scenario: StateScenario, *, rounds: int, say: ProgressLog) ->
         run_rounds("warm-up", _WARM_UP_ROUNDS)
         usual = run_rounds("alone", rounds)
 
-        newcomer.tell("go")
+        newcomer.send("go")
         during = run_rounds("during a download", rounds)
         # The newcomer answers only when it has finished.
         if newcomer.peers[0].connection.poll():

@@ -83,7 +83,7 @@ class Workers:
         """Return the user and system seconds that all these processes have used so far."""
         return sum(map(process_group.cpu_s, self.pids()))
 
-    def tell(self, command: Command, round_index: int = 0) -> None:
+    def send(self, command: Command, round_index: int = 0) -> None:
         """Send a command to all workers without waiting for their replies."""
         for peer in self.peers:
             try:
@@ -93,7 +93,7 @@ class Workers:
 
     def ask(self, command: Command, round_index: int = 0, watch: Watch | None = None) -> list[Any]:
         """Send a command to all workers, and return their replies in the order of their ranks."""
-        self.tell(command, round_index)
+        self.send(command, round_index)
         if watch is None:
             watch = self.watch
         timeout_s = _TIMEOUTS_S.get(command, self.plan.timeout_s)

@@ -127,7 +127,7 @@ class RoundFigures:
     """The CPU time of the event loop's thread."""
     stall_s: float = 0.0
     """The longest time for which the event loop ran no timer."""
-    named_bytes: int = 0
+    algorithm_bytes: int = 0
     """The size of the vectors that the algorithm needs besides its input: residual, result, base and outer state."""
     group_size: int
     """The number of peers in the group, including this one. If any peer is missing, the round is incomplete."""

@@ -83,20 +83,20 @@ class Enrolled:
     """The sentence on the data folder that the member has read before signing; empty if there was none."""
 
 
-def enrol(typed: PeerOptions, invitation: Invitation) -> Enrolled:
+def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
     """Make the invited party a member, unless it is one already. The command ends if it declines.
 
     Raises:
         TapestryError: The enrolment cannot proceed. The message says what to do next.
     """
-    if typed.passport or typed.join or typed.run_id:
+    if given_options.passport or given_options.join or given_options.run_id:
         raise UsageError("an invitation brings the run and the passport: leave out --join, --run-id and --passport")
 
     # The default folder is named after the invitation, not the run, since several members may share one machine.
     invitation_hash = hashlib.sha256(invitation.secret).hexdigest()
-    state = typed.state or state_folders.state_folder_for(invitation_hash)
-    options = replace(typed, invite=encode(invitation.invite), state=state, fingerprint=None, member_key=None)
-    expected_fingerprint = _parse_fingerprint(typed.fingerprint)
+    state = given_options.state or state_folders.state_folder_for(invitation_hash)
+    options = replace(given_options, invite=encode(invitation.invite), state=state, fingerprint=None, member_key=None)
+    expected_fingerprint = _parse_fingerprint(given_options.fingerprint)
     enrolment = _Enrolment(options, invitation, expected_fingerprint)
 
     invited_to = state / _INVITED_TO_NAME
@@ -109,16 +109,20 @@ def enrol(typed: PeerOptions, invitation: Invitation) -> Enrolled:
     unlabelled = options.unlabelled_data
     if unlabelled:
         ask_for_labels(unlabelled, options.country() or invitation.country, shows_all=bool(options.trainer))
-    check_ready(replace(options, jurisdiction=typed.jurisdiction or invitation.country, member_key=typed.member_key))
+    check_ready(
+        replace(
+            options, jurisdiction=given_options.jurisdiction or invitation.country, member_key=given_options.member_key
+        )
+    )
     selection = _select_text(options)
     restrictions = _text_restrictions(options, selection, invitation)
 
     # The key is kept outside the state folder, which the node can read, so that the node cannot sign for the member.
-    key_file = typed.member_key or Path(f"{state.resolve()}-member.key")
+    key_file = given_options.member_key or Path(f"{state.resolve()}-member.key")
     shown_selection = ""
     with state_folders.lock(state), interrupt_on_signals():
         if not (state / PASSPORT_NAME).exists():
-            if typed.member_key is None and state.is_mount():
+            if given_options.member_key is None and state.is_mount():
                 raise UsageError(f"{key_file} would lie outside the volume: give --member-key with a place that lasts")
             member = _load_member_key(key_file)
             write_document(invited_to, invitation_hash.encode(), CharterError)

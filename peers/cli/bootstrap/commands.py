@@ -213,7 +213,7 @@ def bootstrap(
     start = StartingNode(
         path=charter,
         charter=run.charter,
-        me=peer_id,
+        peer_id=peer_id,
         state=folder,
         plain=plain,
         anyway=anyway,

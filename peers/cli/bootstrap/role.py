@@ -44,7 +44,7 @@ class StartingNode:
     path: Path
     """The charter's file."""
     charter: Charter
-    me: PeerId
+    peer_id: PeerId
     """This node's own id."""
     state: Path
     plain: bool = False
@@ -58,13 +58,13 @@ class StartingNode:
     """The value of `--memory-gb`."""
 
     @cached_property
-    def room(self) -> Resources:
+    def resources(self) -> Resources:
         """The resources that this machine has for the node."""
         return measure_resources(self.state, cpu(), self.granted_bytes)
 
     @cached_property
     def needs(self) -> Needs:
-        return needs_of(self.charter, TrainerSetup(has_trainer=False, memory_bytes=self.room.planned_bytes))
+        return needs_of(self.charter, TrainerSetup(has_trainer=False, memory_bytes=self.resources.planned_bytes))
 
 
 def has_lost_state(start: StartingNode) -> bool:
@@ -82,7 +82,7 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
         TapestryError: It can have neither role. The message gives the remedy.
     """
     is_second_server = start.passport is not None
-    if not is_second_server and start.me not in auxiliary_server_ids(start.charter):
+    if not is_second_server and start.peer_id not in auxiliary_server_ids(start.charter):
         return False
 
     store = DiskStore(start.state, read_only=True)
@@ -120,11 +120,11 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
 
 def _check_machine(start: StartingNode, warn: Callable[[str], None], *, may_be_plain: bool) -> bool:
     """Return whether this machine can hold an auxiliary peer. If not, and the node may not be plain either, raise."""
-    comparisons = compare(start.needs, start.room)
+    comparisons = compare(start.needs, start.resources)
     shortages = "; ".join(comparison.sentence for comparison in comparisons if comparison.fit is Fit.TOO_SMALL)
     if shortages and not start.anyway:
         folders = " and ".join(map(str, dict.fromkeys((start.path.parent, start.state))))
-        raise_limit = "raise --memory-gb, " if start.room.is_granted else ""
+        raise_limit = "raise --memory-gb, " if start.resources.is_granted else ""
         cause = f"{shortages}: {raise_limit}move {folders} to a larger machine, or try --anyway"
         if not may_be_plain:
             raise DeviceError(cause if start.passport else f"{cause}; {_VOTER_WARNING}")

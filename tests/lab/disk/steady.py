@@ -5,14 +5,14 @@ from dataclasses import replace
 
 from benchmarks.home import day
 from benchmarks.home.play import play
-from benchmarks.home.usage import Usual
+from benchmarks.home.usage import TypicalCosts
 from peers.machine.daily import Daily
 from swarm.charter.manifest import Charter
 
 TOLERANCE = 0.2
 
 
-def usual(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> Usual:
+def usual(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> TypicalCosts:
     """Raises AssertionError if the PCs do not all take part."""
     links = {"up_mbit": 20, "down_mbit": 100, "server_mbit": 1000}
     setup = day.Setup(peers=pcs, days=seconds / day.DAY_S, seed=0, nat_share=1 - dialable / pcs, night_share=0, **links)

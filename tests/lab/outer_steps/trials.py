@@ -6,7 +6,7 @@ from typing import Any
 from msgspec.structs import asdict, replace
 
 from benchmarks.harness import print_progress
-from benchmarks.scaling.continued import WORKS, adopted_charter
+from benchmarks.scaling.continued import WORKLOADS, adopted_charter
 from benchmarks.scaling.continued_task import AdoptedTask, adopted_task
 from benchmarks.scaling.jobs import SIZES, SwarmJob
 from benchmarks.scaling.setting import MANY_PEERS, NIGHTS, Setting, long_rows
@@ -38,8 +38,8 @@ class AdapterTask(AdoptedTask, frozen=True, kw_only=True):
 
 def scratch() -> Trials:
     size = SIZES["long"]
-    setting = Setting.of(size, [LANGUAGE], print_progress)
-    jobs = {steps: setting.job(*setting.paced(8, size.steps // 8, steps), SEED) for steps in (8, 16)}
+    setting = Setting.for_new_model(size, [LANGUAGE], print_progress)
+    jobs = {steps: setting.job(*setting.with_sync_interval(8, size.steps // 8, steps), SEED) for steps in (8, 16)}
     yield from (("adaptive", job) for job in jobs.values())
     yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH_OUTER, state_dtype="float32"))
     nights = (row for row in long_rows(setting, size, True, MANY_PEERS) if row.name.startswith(NIGHTS))
@@ -51,7 +51,7 @@ def scratch() -> Trials:
 
 def adopted() -> Trials:
     setting = _open_setting(AdoptedTask)
-    job = setting.job(*setting.paced(4, _OPEN_STEPS, 8), SEED)
+    job = setting.job(*setting.with_sync_interval(4, _OPEN_STEPS, 8), SEED)
     yield from (("plain mean", _with(job, PRETRAINED_OUTER, inner_lr=rate)) for rate in (3e-5, 6e-5))
     yield from (("adaptive", _with(job, FROM_SCRATCH_OUTER, inner_lr=rate)) for rate in (5e-6, 1e-5, 3e-5))
 
@@ -63,7 +63,7 @@ def adapter() -> Trials:
 
 
 def _open_setting(kind: type[AdoptedTask]) -> Setting:
-    work = WORKS["short"]
+    work = WORKLOADS["short"]
     whole, corpus = adopted_task(resolve(MODEL).folder, LANGUAGE, work, "cpu", print_progress)
     task = kind(**asdict(whole))
     parameters = sum(each.numel() for each in vector_parameters(task.model()).values())

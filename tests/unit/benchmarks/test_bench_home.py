@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from benchmarks.home import charters, day
 from benchmarks.home.disk import Disk
-from benchmarks.home.figures import all_count_within
+from benchmarks.home.figures import are_counted_within
 from benchmarks.home.links import RELAYED, HostLink
 from benchmarks.home.log import Log, Session
 from benchmarks.home.network import HomeNetwork
@@ -121,7 +121,7 @@ def test_pc_that_is_never_counted_misses_the_target(
     counted_s: float | None, end_s: float, verdict: bool | None
 ) -> None:
     sessions = [Session(1, 0.0, counted_s=10.0), Session(2, 0.0, counted_s=counted_s)]
-    assert all_count_within(sessions, 100.0, end_s) is verdict
+    assert are_counted_within(sessions, 100.0, end_s) is verdict
 
 
 def test_two_records_after_the_same_one_are_a_fork() -> None:

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from benchmarks import harness
 from benchmarks.cli import app
 from benchmarks.curves import report, run
-from benchmarks.curves.report import Curve, Document, Paced
+from benchmarks.curves.report import CaseResult, Curve, Document
 from benchmarks.curves.setup import BAR_PERCENT, CODECS, MILLION, NUDGED, REFERENCE, Fault, Setup, Variant, variants
 from benchmarks.curves.training import Texts, train, write_texts
 from peers.demo.text.store import Corpus
@@ -214,7 +214,7 @@ def test_guards_hold_back_one_broken_peer(tmp_path: Path, fault: Fault) -> None:
 
 
 def test_saving_keeps_earlier_results(tmp_path: Path) -> None:
-    row = Paced(name="a", peers=2, bytes_per_parameter=1, bits_per_byte=3, change_percent=0, spread_percent=0)
+    row = CaseResult(name="a", peers=2, bytes_per_parameter=1, bits_per_byte=3, change_percent=0, spread_percent=0)
     before = replace(_document(), variants=(row, replace(row, name="b")))
     run.save(before, tmp_path)
     run.save(replace(before, results=(), curves=(), variants=(replace(row, peers=4),)), tmp_path)

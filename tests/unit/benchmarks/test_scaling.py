@@ -21,10 +21,10 @@ from benchmarks.scaling import measure, pool, report, setting
 from benchmarks.scaling.jobs import SIZES, BaselineJob, Size, SwarmJob
 from benchmarks.scaling.training import Batch, Swarm, Trainers, train_data_parallel, train_swarm
 from benchmarks.scaling.worth import (
-    MAX_RATES,
+    MAX_TRIALS,
     Tuning,
     Worth,
-    against_the_better,
+    against_better_optimizer,
     search_worth,
     tune,
 )
@@ -171,13 +171,13 @@ def test_worth_is_interpolated_in_the_logarithm_and_never_extrapolated(first: fl
     async def loss_of(replicas: float) -> float:
         return 5 - math.log2(replicas)
 
-    found = asyncio.run(search_worth(bits, loss_of, first=first, least=0.5, most=16))
+    found = asyncio.run(search_worth(bits, loss_of, first_replicas=first, min_replicas=0.5, max_replicas=16))
     assert (found.replicas, found.bound) == (pytest.approx(worth.replicas), worth.bound)
 
 
 def test_bounds_survive_means_and_the_choice_of_the_better_optimizer() -> None:
-    assert against_the_better([Worth(16, "at least"), Worth(4)]) == Worth(4)
-    assert against_the_better([Worth(1), Worth(1, "at most")]) == Worth(1, "at most")
+    assert against_better_optimizer([Worth(16, "at least"), Worth(4)]) == Worth(4)
+    assert against_better_optimizer([Worth(1), Worth(1, "at most")]) == Worth(1, "at most")
     assert str(Worth.mean([Worth(16, "at least"), Worth(12)])) == "at least 14.0"
 
 
@@ -198,12 +198,12 @@ def test_search_revisits_a_parameter_whose_optimum_has_moved() -> None:
 
 def test_a_search_without_a_best_rate_ends_and_says_so() -> None:
     found = asyncio.run(tune(lambda one: asyncio.sleep(0, 1 / one.rate), ONES, [["rate"]]))
-    assert len(found.tried) == MAX_RATES
+    assert len(found.tried) == MAX_TRIALS
     assert not found.is_bracketed
 
 
 def _result(name: str, peers: int, *seeds: tuple[float, float]) -> report.Result:
-    each = tuple(report.OfSeed(0, bits, Worth(worth), Worth(worth), Worth(worth)) for bits, worth in seeds)
+    each = tuple(report.SeedResult(0, bits, Worth(worth), Worth(worth), Worth(worth)) for bits, worth in seeds)
     means = {"bits_per_byte": 0.0, "worth": 0.0, "worth_bound": "", "worth_against_adamw": 0.0, "adamw_bound": ""}
     shape = {"total_speed": 1, "inner_steps": 1, "outer_steps": 1, "tokens": ()}
     return report.Result(name=name, peers=peers, optimizer="", rate=1, tried=(), seeds=each, **means, **shape)
@@ -250,7 +250,7 @@ def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("toy")
 def test_the_setting_is_that_of_the_public_run() -> None:
-    small = setting.Setting.of(SIZES["large"], ["fr"], print)
+    small = setting.Setting.for_new_model(SIZES["large"], ["fr"], print)
     assert (small.rounds, small.defaults.training.round_steps, small.delay_steps) == (80, 8, 6)
     assert Run(small.defaults).fragments.count == 4
     assert 32 <= Run(small.defaults).grid.chunks <= 36
@@ -263,7 +263,7 @@ def test_the_setting_is_that_of_the_public_run() -> None:
 @pytest.mark.usefixtures("toy")
 def test_long_swarms_have_equal_tokens_and_480_outer_steps_and_hold_out_their_own_text(tmp_path: Path) -> None:
     size = SIZES["long"]
-    long = setting.Setting.of(size, ["fr"], print)
+    long = setting.Setting.for_new_model(size, ["fr"], print)
     for row in (row for peers in measure.PEERS for row in setting.long_rows(long, size, True, peers)):
         swarm = row.swarm
         training = row.charter.training

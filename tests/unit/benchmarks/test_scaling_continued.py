@@ -16,9 +16,9 @@ from typer.testing import CliRunner
 
 from benchmarks.cli import app
 from benchmarks.scaling import continued, continued_report, continued_task, pool, setting
-from benchmarks.scaling.continued import best_within
-from benchmarks.scaling.continued_task import Losses, Work, keep_frequent, loss_of_kept
-from benchmarks.scaling.worth import MAX_RATES
+from benchmarks.scaling.continued import best_loss_without_forgetting
+from benchmarks.scaling.continued_task import Losses, Workload, keep_frequent, loss_of_kept
+from benchmarks.scaling.worth import MAX_TRIALS
 from peers.demo.text.store import Corpus
 from peers.models.model import build
 from swarm.charter.manifest import Nesterov
@@ -65,8 +65,8 @@ def test_a_baseline_may_forget_as_much_as_the_swarm(first: float, old: float, ne
         tried.append(rate)
         return Losses(old=rate, replay=0.0, new=1 + (math.log2(rate) - 2) ** 2)
 
-    assert asyncio.run(best_within(old, losses_at, first)) == new
-    assert len(set(tried)) == len(tried) <= MAX_RATES
+    assert asyncio.run(best_loss_without_forgetting(old, losses_at, first)) == new
+    assert len(set(tried)) == len(tried) <= MAX_TRIALS
 
 
 @pytest.fixture
@@ -80,8 +80,8 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
     monkeypatch.setattr(continued_task, "fetch_fortunes", lambda *_: {"english": ["Fortune favours."] * 700})
     monkeypatch.setattr(continued_task, "reference_pages", lambda: ["The if statement is for conditional execution."])
     monkeypatch.setattr(pool, "ProcessPoolExecutor", lambda *_: ThreadPoolExecutor(1))
-    work = Work(vocabulary=64, batch_size=4, sequence_length=16, steps=8, held_out_windows=8)
-    monkeypatch.setitem(continued.WORKS, "short", work)
+    work = Workload(vocabulary=64, batch_size=4, sequence_length=16, steps=8, held_out_windows=8)
+    monkeypatch.setitem(continued.WORKLOADS, "short", work)
     argv = ["scaling", "--adopt", str(make_checkpoint(tmp_path / "model"))]
     return lambda *more: CliRunner().invoke(app, [*argv, *more], catch_exceptions=False).stdout
 

@@ -21,14 +21,14 @@ def start(tmp_path: Path) -> StartingNode:
     charter = make_charter(1)
     charter = structs.replace(charter, training=structs.replace(charter.training, round_seconds=1.0))
     return StartingNode(
-        path=tmp_path / "charter.toml", charter=charter, me=charter.genesis.peers[0], state=tmp_path / "state"
+        path=tmp_path / "charter.toml", charter=charter, peer_id=charter.genesis.peers[0], state=tmp_path / "state"
     )
 
 
 def test_only_the_first_voter_of_a_run_with_timed_rounds_is_a_peer(start: StartingNode) -> None:
     assert is_auxiliary(start, print)
     assert not is_auxiliary(replace(start, charter=make_charter(1)), pytest.fail)
-    assert not is_auxiliary(replace(start, me="another"), pytest.fail)
+    assert not is_auxiliary(replace(start, peer_id="another"), pytest.fail)
 
 
 def test_small_server_falls_back_to_a_plain_node_only_before_it_has_voted(
