@@ -31,7 +31,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata
 
-from .engine import Engine, Layer, Rows, box_of, boxes_in, load, save, slices
+from .engine import Engine, Layer, RowRanges, box_of, box_slices, boxes_in, encode_boxes, map_safetensors
 
 VERSION = 1
 LATE_FILES_S = 120.0
@@ -232,7 +232,7 @@ class Gateway:
                 raise ValueError(f"version {VERSION} of the contract has no `{order.get('verb')}` with these fields")
         return None
 
-    def _load_rows(self, rows: Rows, files: dict[str, int], apply: Callable[[Tensor, Tensor], object]) -> None:
+    def _load_rows(self, rows: RowRanges, files: dict[str, int], apply: Callable[[Tensor, Tensor], object]) -> None:
         """Call `apply(own, values)` for each of this rank's boxes of some rows, with their values in the files."""
         layers = self._layers_with(rows)
         sources: dict[str, Tensor] = {}
@@ -250,11 +250,11 @@ class Gateway:
             tensors = layer.read()
             with self._failing_together():
                 for name, box, offsets in boxes_in(tensors, rows):
-                    apply(box, sources[name][slices(offsets, box.shape)].to(box.device))
+                    apply(box, sources[name][box_slices(offsets, box.shape)].to(box.device))
             if layer.write is not None:
                 layer.write(tensors)
 
-    def _save_rows(self, rows: Rows) -> dict[str, int]:
+    def _save_rows(self, rows: RowRanges) -> dict[str, int]:
         """Save this rank's boxes of some rows. On rank 0, return the sizes of all ranks' files by name."""
         folder = self.path / str(self._order_number)
         with self._failing_together():
@@ -269,14 +269,14 @@ class Gateway:
                 boxes = list(boxes_in(tensors, own_rows))
                 if boxes:
                     path = folder / f"layer-{number}-rank-{self._rank}.safetensors"
-                    own_files[path.name] = _write(path, save(boxes))
+                    own_files[path.name] = _write(path, encode_boxes(boxes))
 
         all_files: dict[str, int] = {}
         for files in self._gather(own_files):
             all_files |= files
         return all_files
 
-    def _layers_with(self, rows: Rows) -> list[Layer]:
+    def _layers_with(self, rows: RowRanges) -> list[Layer]:
         """Return the layers that hold some rows, with an empty one for each that is in another pipeline stage.
 
         All ranks get the same list, because a conversion's collectives also need the ranks without any of these rows.
@@ -449,7 +449,7 @@ def _await_tensors(path: Path, size_bytes: int) -> dict[str, Tensor]:
     def load_if_whole() -> dict[str, Tensor]:
         if not (_is_listed(path.parent) and _is_listed(path) and path.stat().st_size == size_bytes):
             raise TimeoutError(f"the file system does not show {path} with its {size_bytes} bytes")
-        return load(path)
+        return map_safetensors(path)
 
     return _retry(load_if_whole, str(path), LATE_FILES_S)
 

@@ -34,7 +34,7 @@ from torchtitan.tools.logging import logger
 from torchtitan.trainer import Trainer
 
 from .batches import Batches
-from .engine import Engine, Layer, local
+from .engine import Engine, Layer, local_shard
 from .job import Gateway, GatewayError
 
 _MAX_PIECES = 4096
@@ -184,7 +184,7 @@ class TitanEngine(Engine):
         sums, counts = totals
 
         def recording_loss(logits_BLV: Tensor, labels_BL: Tensor, **_: object) -> Tensor:
-            targets_BL, pieces_BL = classify(local(labels_BL))
+            targets_BL, pieces_BL = classify(local_shard(labels_BL))
             losses_BL = -compute_logprobs(logits_BLV, targets_BL)  # gathers the vocabulary under loss parallelism
             sums.index_add_(0, pieces_BL.flatten(), losses_BL.flatten().double())
             counts.index_add_(0, pieces_BL.flatten(), (targets_BL != IGNORE_INDEX).flatten().double())
@@ -213,7 +213,7 @@ def train_in_run(trainer: Any, train_alone: Callable[[], None], folder: Path) ->
 
     def recorded_pass(**batch: Any) -> Tensor:
         loss = forward_backward(**batch)
-        passes.append((batch["global_valid_tokens"], local(loss).float().sum()))
+        passes.append((batch["global_valid_tokens"], local_shard(loss).float().sum()))
         return loss
 
     def report_step() -> None:

@@ -38,7 +38,7 @@ class CheckTask(msgspec.Struct, frozen=True, kw_only=True):
 
     limits: TaskLimits
     name: str
-    yaml_files: tuple[str, ...]
+    yaml_files: tuple[str, ...] = msgspec.field(name="described_in")
     splits: dict[str, tuple[str, ...]]
     encoding: str
     quoting: Quoting = "auto"
@@ -128,7 +128,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
     loss: float | None = None
 
 
-class PhaseStarted(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
+class PhaseStarted(msgspec.Struct, frozen=True, kw_only=True, tag="Doing", tag_field="t"):
     """Reports that the worker enters a new phase."""
 
     what: Literal["loading", "training", "scoring"]
@@ -142,7 +142,7 @@ class PhaseStarted(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_fiel
     """The readers' remarks on the data, such as the number of rows without text."""
 
 
-class TaskProgress(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
+class TaskProgress(msgspec.Struct, frozen=True, kw_only=True, tag="Answered", tag_field="t"):
     """Reports the progress of an evaluation task, or a remark on its examples."""
 
     text: str

@@ -182,7 +182,7 @@ def test_nan_discards_the_steps_and_the_optimizer_state(site: Site, job: Countin
 
 
 @pytest.mark.parametrize(
-    ("module", "name"), [(weights, "write_rows"), (job_side, "save"), (os, "fsync"), (weights, "write_all")]
+    ("module", "name"), [(weights, "write_rows"), (job_side, "encode_boxes"), (os, "fsync"), (weights, "write_all")]
 )
 def test_a_full_disk_is_named_and_waited_out(site: Site, job: Counting, module: Any, name: str) -> None:
     def fail(*_: object) -> None:
