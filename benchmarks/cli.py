@@ -139,7 +139,7 @@ def wan(
         measurements = [probe.measure(case, print_progress) for case in selected]
         show({"links": measurements}, map(str, measurements), as_json=json)
         return
-    document = run(selected, mb=mb, rounds=rounds, rest_s=rest, codec=codec, say=print_progress)
+    document = run(selected, mb=mb, rounds=rounds, rest_s=rest, codec=codec, notify=print_progress)
     print_progress(f"{document.machine}, TCP {document.congestion_control}")
     show(document, tables(document.scenarios), as_json=json)
 
@@ -255,7 +255,7 @@ def curves(
     parts = ["faults" if part == "crews" else part for part in map(str, only or CurvePart)]
     setup = replace(MILLION if full else Setup(), peers=peers, outer=Nesterov(lr=outer_lr, momentum=outer_momentum))
     save(out)
-    document = run.run(codecs, parts, setup, seeds=seeds, rounds=rounds, say=print_progress)
+    document = run.run(codecs, parts, setup, seeds=seeds, rounds=rounds, notify=print_progress)
     if out is not None:
         run.save(document, out)
     show(document, report.tables(document), as_json=json)
@@ -322,14 +322,14 @@ def scaling(
             raise UsageError("--adopt has no long setting: take --size short or --size large")
         from benchmarks.scaling import continued, continued_report
 
-        adopted = continued.run(adopt, peers or (), seed or (), language or (), size=name, on=on, say=print_progress)
+        adopted = continued.run(adopt, peers or (), seed or (), language or (), size=name, on=on, notify=print_progress)
         show(adopted, continued_report.lines(adopted), as_json=json)
         save(out, "scaling", adopted)
         return
     from benchmarks.scaling import measure, plots, report
 
     document = measure.run(
-        peers or (), seed or (), language or (), size=name, is_rough=rough, on=on, say=print_progress
+        peers or (), seed or (), language or (), size=name, is_rough=rough, on=on, notify=print_progress
     )
     show(document, report.lines(document), as_json=json)
     if out is not None:

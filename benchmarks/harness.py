@@ -120,7 +120,7 @@ class Rounds:
 
 
 def take_turns(
-    plays: Mapping[str, RunRound], progress: str, *, rounds: int, warm_up: int, say: ProgressLog
+    plays: Mapping[str, RunRound], progress: str, *, rounds: int, warm_up: int, notify: ProgressLog
 ) -> dict[str, Rounds]:
     """Run one round of each engine in turn, until each has completed `rounds` rounds after the warm-up.
 
@@ -147,7 +147,7 @@ def take_turns(
             sample = plays[name](round_number)
             title = "warm-up" if is_warm_up else f"round {len(result.samples) + 1}/{rounds}"
             outcome = "incomplete, not every peer was averaged" if sample is None else progress.format_map(sample)
-            say(f"{name}: {title}: {outcome}")
+            notify(f"{name}: {title}: {outcome}")
             if is_warm_up:
                 continue
 

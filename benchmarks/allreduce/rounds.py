@@ -53,26 +53,26 @@ _MEMORY_ROUNDS = 8
 """The rounds over which memory is measured, for each fragment. In one of them the state is written to the disk."""
 
 
-def measure_in_turns(plans: Mapping[str, Plan], rounds: int, say: ProgressLog) -> dict[str, Rounds]:
+def measure_in_turns(plans: Mapping[str, Plan], rounds: int, notify: ProgressLog) -> dict[str, Rounds]:
     """Start the engines of all named plans, and let them take turns for `rounds` rounds each. Raises BenchError."""
     with ExitStack() as stack:
         engines: list[Workers] = []
         round_runners: dict[str, RunRound] = {}
         for name, plan in plans.items():
-            say(f"{name}: starting {len(plan.sites)} peers")
+            notify(f"{name}: starting {len(plan.sites)} peers")
             workers = stack.enter_context(start_workers(plan))
             engines.append(workers)
             resting_bytes = [process_group.memory_bytes(pids) for pids in workers.pids()]
             round_runners[name] = partial(_round, workers, resting_bytes)
-        results = take_turns(round_runners, PROGRESS, rounds=rounds, warm_up=WARM_UP_ROUNDS, say=say)
+        results = take_turns(round_runners, PROGRESS, rounds=rounds, warm_up=WARM_UP_ROUNDS, notify=notify)
         for workers in engines:
             workers.ask("close")
     return results
 
 
-def measure(plan: Plan, rounds: int, say: ProgressLog) -> tuple[list[Sample], int]:
+def measure(plan: Plan, rounds: int, notify: ProgressLog) -> tuple[list[Sample], int]:
     """Return the samples of `rounds` rounds of one engine, and the number of incomplete ones. Raises BenchError."""
-    result = measure_in_turns({plan.worker: plan}, rounds, say)[plan.worker]
+    result = measure_in_turns({plan.worker: plan}, rounds, notify)[plan.worker]
     return result.samples, result.incomplete
 
 
@@ -112,10 +112,10 @@ def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample
     }
 
 
-def ns_per_parameter(plan: Plan, rounds: int, say: ProgressLog) -> tuple[float, float]:
+def ns_per_parameter(plan: Plan, rounds: int, notify: ProgressLog) -> tuple[float, float]:
     """Return a node's CPU nanoseconds per parameter, first for all its threads and then for its event loop alone."""
-    idle_samples, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, say)
-    full_samples, _ = measure(replace(plan, chunk_elements=MAX_CHUNK_ELEMENTS), rounds, say)
+    idle_samples, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, notify)
+    full_samples, _ = measure(replace(plan, chunk_elements=MAX_CHUNK_ELEMENTS), rounds, notify)
 
     def extra_ns_per_parameter(figure: str) -> float:
         extra_s = median_of(full_samples, figure) - median_of(idle_samples, figure)
@@ -124,11 +124,11 @@ def ns_per_parameter(plan: Plan, rounds: int, say: ProgressLog) -> tuple[float, 
     return extra_ns_per_parameter("node_cpu_s"), extra_ns_per_parameter("loop_cpu_s")
 
 
-def bytes_per_parameter(plan: Plan, say: ProgressLog) -> float:
+def bytes_per_parameter(plan: Plan, notify: ProgressLog) -> float:
     """Return an engine's peak memory per parameter, beyond that of an idle peer. Raises BenchError."""
-    say(f"{plan.worker}: memory of {len(plan.sites)} idle peers")
+    notify(f"{plan.worker}: memory of {len(plan.sites)} idle peers")
     idle_bytes = _peak_bytes(replace(plan, elements=_IDLE_ELEMENTS, fragments=1))
-    say(f"{plan.worker}: memory with {plan.elements:,} parameters")
+    notify(f"{plan.worker}: memory with {plan.elements:,} parameters")
     return (_peak_bytes(plan) - idle_bytes) / plan.elements
 
 

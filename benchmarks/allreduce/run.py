@@ -155,7 +155,7 @@ def run(
     codec: str,
     rounds: int,
     baselines: Sequence[str],
-    say: ProgressLog,
+    notify: ProgressLog,
     fragments: int = 1,
     chunks: int = 0,
     repetitions: int = 1,
@@ -189,17 +189,17 @@ def run(
     timed_plans = {name: replace(plan, chunk_elements=chunks) for name, plan in plans.items()}
     timings: list[dict[str, Rounds]] = []
     for number in range(1, repetitions + 1):
-        say(f"repetition {number} of {repetitions}")
-        timings.append(measure_in_turns(timed_plans, rounds, say))
+        notify(f"repetition {number} of {repetitions}")
+        timings.append(measure_in_turns(timed_plans, rounds, notify))
 
     results: list[Result] = []
     for name, plan in plans.items():
         stored_plan = replace(plan, worker=engines[name].memory_worker or plan.worker)
         # Only memory is measured with fragments. Seconds and bytes are always those of whole vectors.
-        peak = bytes_per_parameter(replace(stored_plan, fragments=fragments), say)
+        peak = bytes_per_parameter(replace(stored_plan, fragments=fragments), notify)
         measured = result(name, timed_plans[name], [timing[name] for timing in timings], peak)
         if name == OURS:
-            node_ns, loop_ns = ns_per_parameter(stored_plan, rounds, say)
+            node_ns, loop_ns = ns_per_parameter(stored_plan, rounds, notify)
             measured = msgspec.structs.replace(measured, node_ns_per_parameter=node_ns, loop_ns_per_parameter=loop_ns)
         results.append(measured)
     ours, *others = results

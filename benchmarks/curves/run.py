@@ -39,7 +39,7 @@ PARTS = ("codecs", "pacing", "faults", "million")
 
 
 def run(
-    codecs: Sequence[CodecName], parts: Sequence[str], setup: Setup, *, seeds: int, rounds: int, say: ProgressLog
+    codecs: Sequence[CodecName], parts: Sequence[str], setup: Setup, *, seeds: int, rounds: int, notify: ProgressLog
 ) -> Document:
     """Train every case of the selected parts with every seed.
 
@@ -48,7 +48,7 @@ def run(
     """
     machine = fingerprint()
     seed_numbers = tuple(range(1, seeds + 1))
-    corpus = prepare(default_cache(), say)
+    corpus = prepare(default_cache(), notify)
     codec_variants = variants(codecs) if "codecs" in parts else ()
 
     # Each of the other parts has a setup, its cases and a length. A pacing's length is counted in phases, in each of
@@ -65,7 +65,7 @@ def run(
         def train_all(setup: Setup, cases: Sequence[Variant | Pacing], rounds: int) -> list[Curve]:
             """Train every case with every seed, on all processors at once."""
             jobs = [_Job(setup, texts, case, seed, rounds) for seed in seed_numbers for case in cases]
-            with Pool(say) as pool:
+            with Pool(notify) as pool:
                 return list(map(_Job.curve, jobs, pool.results(jobs)))
 
         curves = train_all(setup, codec_variants, rounds)

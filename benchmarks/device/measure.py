@@ -121,7 +121,7 @@ def run(
     charter: Path | None,
     choice: DeviceChoice,
     largest: int | None,
-    say: ProgressLog,
+    notify: ProgressLog,
     memory_modes: Sequence[MemoryMode] = (),
 ) -> Document:
     """Measure one device of this machine.
@@ -150,7 +150,7 @@ def run(
     else:
         config_json, training, source = from_charter
         model_facts = _describe_model(config_json, training, source, "")
-    say(f"{device.kind}: {device.name}; {_format_model(model_facts)}")
+    notify(f"{device.kind}: {device.name}; {_format_model(model_facts)}")
 
     if not memory_modes:
         memory_modes = ("float32", "lean") if device.kind == "cpu" else get_args(MemoryMode)
@@ -169,8 +169,8 @@ def run(
     interrupted = False
     try:
         for number, job in enumerate(jobs, start=1):
-            say(f"measurement {number} of {len(jobs)}")
-            mode_results.append(measure_in_subprocess(job, say))
+            notify(f"measurement {number} of {len(jobs)}")
+            mode_results.append(measure_in_subprocess(job, notify))
         working_modes = {result.memory_mode for result in mode_results if not result.cause}
 
         device = probe(device.kind)  # not earlier, because the driver would take memory from the jobs
@@ -186,9 +186,9 @@ def run(
                 # A trainer on an accelerator compiles at its start, and only its own precision is worth that wait.
                 compiles = device.kind != "cpu" and precision == device.precision
                 notice = "compiling, which can take minutes, and " if compiles else ""
-                say(f"{precision}: {notice}timing steps")
+                notify(f"{precision}: {notice}timing steps")
                 throughputs.append(measure(model, device, precision, training, largest, compiles=compiles))
-            say("timing the optimizers")
+            notify("timing the optimizers")
             optimiser_results = measure_optimisers(model, device, training)
     except KeyboardInterrupt:
         if not mode_results:

@@ -96,12 +96,12 @@ class MemoryModeFacts(msgspec.Struct, frozen=True, kw_only=True):
     None for that mode itself."""
 
 
-def measure_in_subprocess(job: Job, say: ProgressLog) -> MemoryModeFacts:
+def measure_in_subprocess(job: Job, notify: ProgressLog) -> MemoryModeFacts:
     """Run `measure` in a new process. If the process fails, the result records why.
 
     The process reads the job from standard input, prints lines of progress, and prints its result as the last line.
     """
-    say(f"{job.memory_mode} mode, {job.training.recipe.optimizer}: starting")
+    notify(f"{job.memory_mode} mode, {job.training.recipe.optimizer}: starting")
     command = [sys.executable, "-P", "-m", __name__]
     with tempfile.TemporaryFile() as job_file, tempfile.TemporaryFile() as error_file:
         job_file.write(msgspec.json.encode(job))
@@ -114,7 +114,7 @@ def measure_in_subprocess(job: Job, say: ProgressLog) -> MemoryModeFacts:
                 for line in process.stdout:
                     last_line = line.decode(errors="replace").rstrip()
                     if last_line.startswith(_PROGRESS_PREFIX):
-                        say(f"  {last_line.removeprefix(_PROGRESS_PREFIX)}")
+                        notify(f"  {last_line.removeprefix(_PROGRESS_PREFIX)}")
             except KeyboardInterrupt:
                 process.kill()
                 process.wait()
@@ -130,7 +130,7 @@ def measure_in_subprocess(job: Job, say: ProgressLog) -> MemoryModeFacts:
     return _failure(job, f"its process ended with {process.returncode}")
 
 
-def measure(job: Job, device: Device, say: ProgressLog = quiet) -> MemoryModeFacts:
+def measure(job: Job, device: Device, notify: ProgressLog = quiet) -> MemoryModeFacts:
     """Measure a job in this process. If there is too little memory, the result records that."""
     needs = _predict_needs(job, device)
     if needs.trainer_bytes > _host_bytes() + available_memory_bytes():
@@ -140,7 +140,7 @@ def measure(job: Job, device: Device, say: ProgressLog = quiet) -> MemoryModeFac
     pinning = refuse_pinning if job.refuses_pinning else nullcontext()
     try:
         with _watch_host_memory() as host_peak, pinning:
-            facts = _measure_steps(job, device, say)
+            facts = _measure_steps(job, device, notify)
     except NoMemoryError as error:
         return _failure(job, f"no memory for {error.what}")
 
@@ -171,7 +171,7 @@ def add_loss_gaps(results: Sequence[MemoryModeFacts]) -> tuple[MemoryModeFacts, 
     return tuple(replace(facts, loss_gap=loss_gap(facts)) for facts in results)
 
 
-def _measure_steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFacts:
+def _measure_steps(job: Job, device: Device, notify: ProgressLog) -> MemoryModeFacts:
     """Build the job's model, and measure everything but the host's memory."""
     training = job.training
     model = model_for(job.config_json, memory_mode=job.memory_mode)
@@ -182,10 +182,10 @@ def _measure_steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFact
 
     losses: list[float] = []
     for number in range(1, _COMPARED_STEPS + 1):
-        say(f"step {number} of {_COMPARED_STEPS}, to compare losses")
+        notify(f"step {number} of {_COMPARED_STEPS}, to compare losses")
         losses.append(float(step(tokens_BL)))
 
-    say("timing whole steps")
+    notify("timing whole steps")
     reset_peak(device)  # attempts that ran out of memory have filled the device
     step_s = measure_seconds(lambda: step(tokens_BL), device, MEASURED_S)
     facts = MemoryModeFacts(
@@ -198,7 +198,7 @@ def _measure_steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFact
         losses=tuple(losses),
     )
 
-    say(f"{facts.tokens_per_s:,.0f} tokens/s; timing the passes without the optimizer")
+    notify(f"{facts.tokens_per_s:,.0f} tokens/s; timing the passes without the optimizer")
     passes_s = measure_seconds(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
     if isinstance(accumulator, StreamedAccumulator):
         with without_copies():
@@ -206,7 +206,7 @@ def _measure_steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFact
         copy_wait_share = max(0.0, passes_s - computing_s) / step_s
         facts = replace(facts, copy_wait_share=copy_wait_share, pinning_refusal=accumulator.copies.refusal)
 
-    say("measuring the step that needs least memory")
+    notify("measuring the step that needs least memory")
     accumulator.setting = (1, True)  # one sequence at a time, with activation checkpointing
     reset_peak(device)
     step(tokens_BL[:1])

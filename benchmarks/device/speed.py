@@ -73,7 +73,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     gpu: Gpu
 
 
-def run(model: str | None, choice: DeviceChoice, threads: int | None, say: ProgressLog) -> Document:
+def run(model: str | None, choice: DeviceChoice, threads: int | None, notify: ProgressLog) -> Document:
     """Measure the training speed of one device.
 
     Args:
@@ -89,7 +89,7 @@ def run(model: str | None, choice: DeviceChoice, threads: int | None, say: Progr
     name = SMOLLM2_NAME if model is None else model
     config_json = json.dumps(SMOLLM2) if model is None else read_config(model)
 
-    say("looking for a GPU")
+    notify("looking for a GPU")
     discovered = find(choice)
     os.environ.update(allocator_settings(Path("/")) | os.environ)  # the user's own settings win
     device = probe(discovered.kind)
@@ -97,10 +97,10 @@ def run(model: str | None, choice: DeviceChoice, threads: int | None, say: Progr
         threads = spare_cores() if device.kind == "cpu" else 1
     torch.set_num_threads(threads)
 
-    say(f"building {name} on the {_format_device(device.kind, device.name, threads)}")
+    notify(f"building {name} on the {_format_device(device.kind, device.name, threads)}")
     charter = planned_run(config_json, device)
     step = _build_step(name, charter, device)
-    tokens_per_s = _measure_tokens_per_s(step, say)
+    tokens_per_s = _measure_tokens_per_s(step, notify)
 
     parameters = charter.model.parameters
     gpu = Gpu(name=TYPICAL_GPU, tflops=GPU_TFLOPS, predicted_tokens_per_s=1 / gpu_seconds(parameters, 1))
@@ -163,7 +163,7 @@ def _build_step(name: str, charter: Charter, device: Device) -> InnerStep:
     return step
 
 
-def _measure_tokens_per_s(step: InnerStep, say: ProgressLog) -> float:
+def _measure_tokens_per_s(step: InnerStep, notify: ProgressLog) -> float:
     """Return the tokens a second of whole steps, after a short step that warms up."""
     training = step.training
     tokens_BL = random_documents(step.model, training.batch_size, training.sequence_length)
@@ -171,18 +171,18 @@ def _measure_tokens_per_s(step: InnerStep, say: ProgressLog) -> float:
 
     # The first step allocates the optimizer's state. On an accelerator it also finds the micro-batch that fits, which
     # takes two of them because the second one runs beside the gradients of the first.
-    say("warming up")
+    notify("warming up")
     warm_up_rows = 1 if step.device.kind == "cpu" else 2 * step.accumulator.micro_batch
     step(tokens_BL[:warm_up_rows])
 
-    say(f"timing steps of {step_tokens:,} tokens for about {MEASURED_S:.0f} seconds")
+    notify(f"timing steps of {step_tokens:,} tokens for about {MEASURED_S:.0f} seconds")
     reported_s = process_s()
 
     def report(steps: int, step_s: float) -> None:
         nonlocal reported_s
         if process_s() - reported_s >= _PROGRESS_EVERY_S:
             reported_s = process_s()
-            say(f"  step {steps}: {_format_rate(step_tokens / step_s)} tokens/s")
+            notify(f"  step {steps}: {_format_rate(step_tokens / step_s)} tokens/s")
 
     mean_step_s = measure_seconds(lambda: step(tokens_BL), step.device, MEASURED_S, report)
     return step_tokens / mean_step_s

@@ -46,7 +46,7 @@ QuickLoop = VirtualTimeLoop  # for scripts written against 0.9
 def play(
     charter: Charter,
     setup: day.Setup,
-    say: ProgressLog,
+    notify: ProgressLog,
     see: EventObserver = lambda number, event: None,
     hosts: Sequence[day.Host] = (),
 ) -> Document:
@@ -70,7 +70,7 @@ def play(
     world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.starts_with_state, conduct)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        runner.run(_run_machines(machines, world.log, setup.days * day.DAY_S, say))
+        runner.run(_run_machines(machines, world.log, setup.days * day.DAY_S, notify))
     world.log.errors += map(repr, world.network.errors)
     return compute_result(charter, setup, world, machines, computer, thread_cpu_s() - began_cpu_s)
 
@@ -93,7 +93,7 @@ def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
     return CHUNKS_A_ROUND
 
 
-async def _run_machines(machines: list[Machine], log: Log, end_s: float, say: ProgressLog) -> None:
+async def _run_machines(machines: list[Machine], log: Log, end_s: float, notify: ProgressLog) -> None:
     """Run all machines until the virtual time `end_s`, and report progress meanwhile."""
     reported_s = process_s()
     async with asyncio.TaskGroup() as group:
@@ -102,7 +102,7 @@ async def _run_machines(machines: list[Machine], log: Log, end_s: float, say: Pr
             await asyncio.sleep(min(end_s - monotonic_s(), _POLL_EVERY_S))
             if process_s() - reported_s >= _PROGRESS_EVERY_S:
                 reported_s = process_s()
-                say(_describe_progress(log, end_s))
+                notify(_describe_progress(log, end_s))
         for task in tasks:
             task.cancel()
 

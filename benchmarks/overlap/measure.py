@@ -100,7 +100,7 @@ class Moment:
         return round(min(figures.computed_s for figures in self.commits) / scaled_run.step_s)
 
 
-def run(say: ProgressLog) -> Document:
+def run(notify: ProgressLog) -> Document:
     """Measure all rows.
 
     Raises:
@@ -114,7 +114,7 @@ def run(say: ProgressLog) -> Document:
             f"{PEERS} peers with {PARAMETERS:,} parameters need about {needed_bytes / 1e9:.0f} GB of memory, and "
             f"{available_bytes / 1e9:.1f} GB are free"
         )
-    results = (result(row, measure(row.name, row.scaled_run(), phases=row.phases, say=say)) for row in ROWS)
+    results = (result(row, measure(row.name, row.scaled_run(), phases=row.phases, notify=notify)) for row in ROWS)
     return Document(machine=fingerprint(), results=tuple(results))
 
 
@@ -134,7 +134,7 @@ def result(row: Row, measured: Measured) -> Result:
     )
 
 
-def measure(name: str, scaled_run: ScaledRun, *, phases: int, say: ProgressLog, count: int = PEERS) -> Measured:
+def measure(name: str, scaled_run: ScaledRun, *, phases: int, notify: ProgressLog, count: int = PEERS) -> Measured:
     """Build the network, run `count` engines in it for `phases` times their inner steps, and tear it all down.
 
     Raises:
@@ -142,7 +142,7 @@ def measure(name: str, scaled_run: ScaledRun, *, phases: int, say: ProgressLog, 
     """
     topology = Topology(hosts=(Host(rate_bps=scaled_run.link_bps),) * count, round_trip_s=scaled_run.round_trip_s)
     timeout_s = max(_MIN_TIMEOUT_S, _TIMEOUT_FACTOR * scaled_run.inner_steps * scaled_run.step_s)
-    say(f"{name}: {count} peers, preparing")
+    notify(f"{name}: {count} peers, preparing")
     plan = Plan(worker=_WORKER, sites=(Site(scaled_run=scaled_run),) * count, codec="", elements=1, timeout_s=timeout_s)
     with start_lab_with_workers(topology, plan) as (lab, workers):
 
@@ -153,7 +153,7 @@ def measure(name: str, scaled_run: ScaledRun, *, phases: int, say: ProgressLog, 
         start = next_commit()
         while start.steps(scaled_run) < scaled_run.inner_steps:
             start = next_commit()
-        say(f"{name}: warm")
+        notify(f"{name}: warm")
 
         moments = [start]
         target_steps = phases * scaled_run.inner_steps
@@ -162,7 +162,7 @@ def measure(name: str, scaled_run: ScaledRun, *, phases: int, say: ProgressLog, 
             moments.append(next_commit())
             steps = moments[-1].steps(scaled_run) - start.steps(scaled_run)
             last_round = figures_between(moments[-2:], scaled_run)
-            say(f"{name}: {steps} of {target_steps} steps: {_PROGRESS.format(last_round)}")
+            notify(f"{name}: {steps} of {target_steps} steps: {_PROGRESS.format(last_round)}")
         workers.ask("close")
     return figures_between(moments, scaled_run)
 

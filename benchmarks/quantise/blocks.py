@@ -30,13 +30,13 @@ class Blocks(msgspec.Struct, frozen=True, kw_only=True):
     student_t3: Document
 
 
-def run(mb: int, say: ProgressLog) -> Blocks:
+def run(mb: int, notify: ProgressLog) -> Blocks:
     """Measure every codec with each of its block sizes."""
     sizes = [(name, block) for name, blocks in BLOCK_ELEMENTS.items() for block in blocks]
     loaders = {f"{name} {block}": partial(OurCodec, name, block) for name, block in sizes}
     return Blocks(
-        gaussian=measure.run(mb, say, loaders, draw=gaussian),
-        student_t3=measure.run(mb, say, loaders, repetitions=1, draw=student_t3),
+        gaussian=measure.run(mb, notify, loaders, draw=gaussian),
+        student_t3=measure.run(mb, notify, loaders, repetitions=1, draw=student_t3),
     )
 
 

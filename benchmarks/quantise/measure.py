@@ -73,7 +73,11 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run(
-    mb: int, say: ProgressLog, contestants: Entries | None = None, repetitions: int = REPETITIONS, draw: Draw = gaussian
+    mb: int,
+    notify: ProgressLog,
+    contestants: Entries | None = None,
+    repetitions: int = REPETITIONS,
+    draw: Draw = gaussian,
 ) -> Document:
     """Measure the given contestants, or by default all, on `mb` x 10^6 bytes of float32."""
     machine = fingerprint()
@@ -90,18 +94,18 @@ def run(
     absent: list[Absent] = []
     try:
         for codec, load in contestants.items():
-            say(f"loading {codec}")
+            notify(f"loading {codec}")
             try:
                 loaded[codec] = load()
                 quality[codec] = _error_and_size(loaded[codec], vector_N)
             except _COMPETITOR_ERRORS as error:
                 cause = f"{type(error).__name__}: {error}".splitlines()[0]
-                say(f"{codec} is absent: {cause}")
+                notify(f"{codec} is absent: {cause}")
                 absent.append(Absent(codec=codec, cause=cause))
 
         timings: dict[str, list[Sample]] = {codec: [] for codec in quality}
         for repetition in range(repetitions):
-            say(f"repetition {repetition + 1} of {repetitions}")
+            notify(f"repetition {repetition + 1} of {repetitions}")
             for codec, samples in timings.items():
                 samples.append(_time_one_pass(loaded[codec], vector_N))
     finally:

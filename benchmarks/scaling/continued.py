@@ -57,7 +57,7 @@ def run(
     *,
     size: str,
     on: DeviceChoice | None,
-    say: ProgressLog,
+    notify: ProgressLog,
 ) -> report.Document:
     """Measure swarms with each of these numbers of peers. Empty `peers`, `seeds` or `languages` select the default.
 
@@ -74,7 +74,7 @@ def run(
     device = device_for(size, on)
 
     located = resolve(model)
-    task, corpus = adopted_task(located.folder, language, work, device.kind, say)
+    task, corpus = adopted_task(located.folder, language, work, device.kind, notify)
     original_model = task.model()
     original = task.score(original_model)
     vocabulary = len(original_model.get_input_embeddings().weight)
@@ -83,7 +83,7 @@ def run(
 
     shape = (parameters, work.batch_size, work.sequence_length)
     setting = Setting.scaled_down(task, corpus, adopted_charter, shape, work.steps)
-    with pool_on(device, say) as pool:
+    with pool_on(device, notify) as pool:
         measurement = Measurement(setting, pool, seeds, original)
         results = asyncio.run(measurement.results(peers))
 

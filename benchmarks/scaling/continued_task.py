@@ -121,7 +121,9 @@ class AdoptedTask(Task, frozen=True, kw_only=True):
         return safetensors.numpy.load_file(self.tokens)[name].astype(np.int64)
 
 
-def adopted_task(folder: Path, language: str, work: Workload, device: str, say: ProgressLog) -> tuple[AdoptedTask, str]:
+def adopted_task(
+    folder: Path, language: str, work: Workload, device: str, notify: ProgressLog
+) -> tuple[AdoptedTask, str]:
     """Tokenize the texts for the model in a folder. Return its task, and the source of the new text.
 
     Raises:
@@ -133,7 +135,7 @@ def adopted_task(folder: Path, language: str, work: Workload, device: str, say: 
         raise UsageError(f"--adopt: this size needs a model with a context of {work.sequence_length} tokens or more")
 
     try:
-        documents, corpus = load_documents(language, cache_folder(), say)
+        documents, corpus = load_documents(language, cache_folder(), notify)
         tokens = write_tokens(documents, tokenizer, boundary_of(model.config), work, cache_folder())
     except OSError as error:
         raise DataError(f"the cache {cache_folder()} cannot be used: {error.strerror or error}") from None
@@ -143,7 +145,7 @@ def adopted_task(folder: Path, language: str, work: Workload, device: str, say: 
     return task, corpus
 
 
-def load_documents(language: str, cache: Path, say: ProgressLog) -> tuple[dict[str, list[str]], str]:
+def load_documents(language: str, cache: Path, notify: ProgressLog) -> tuple[dict[str, list[str]], str]:
     """Return the documents of every text by its name, and the source of the new text.
 
     Raises:
@@ -151,11 +153,11 @@ def load_documents(language: str, cache: Path, say: ProgressLog) -> tuple[dict[s
         OSError: The cache cannot be used.
         UsageError: The language is unknown.
     """
-    corpus = corpus_with([language], say)
+    corpus = corpus_with([language], notify)
     fortunes_file = cache / "fortunes.json"
     if not fortunes_file.exists():
         with tempfile.TemporaryDirectory() as scratch:
-            fortunes = fetch_fortunes(Path(scratch), say)
+            fortunes = fetch_fortunes(Path(scratch), notify)
             _write_atomically(fortunes_file, msgspec.json.encode(fortunes["english"]))
     english = msgspec.json.decode(fortunes_file.read_bytes(), type=list[str])
 
@@ -262,13 +264,13 @@ def _write_atomically(path: Path, content: bytes) -> None:
     Path(file.name).replace(path)
 
 
-def fetch_fortunes(folder: Path, say: ProgressLog) -> dict[str, list[str]]:
+def fetch_fortunes(folder: Path, notify: ProgressLog) -> dict[str, list[str]]:
     """Download Debian's fortunes into an empty folder, and return them under the keys `german` and `english`.
 
     Raises:
         DataError: The packages are not available.
     """
-    unpack(("fortunes", "fortunes-de"), folder, say)
+    unpack(("fortunes", "fortunes-de"), folder, notify)
     fortunes = folder / "unpacked/usr/share/games/fortunes"
     return {"german": _read_fortunes(fortunes / "de"), "english": _read_fortunes(fortunes)}
 

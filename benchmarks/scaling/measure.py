@@ -71,7 +71,7 @@ def run(
     size: str,
     is_rough: bool,
     on: DeviceChoice | None,
-    say: ProgressLog,
+    notify: ProgressLog,
 ) -> Document:
     """Measure all rows for these numbers of peers. An empty sequence stands for the default.
 
@@ -83,7 +83,7 @@ def run(
     languages = sorted(set(languages or LANGUAGES))
     machine = fingerprint()
     device = device_for(size, on)
-    setting = Setting.for_new_model(SIZES[size], languages, say, device.kind)
+    setting = Setting.for_new_model(SIZES[size], languages, notify, device.kind)
 
     is_long = bool(SIZES[size].outer_steps)
     rows: list[Row] = []
@@ -91,7 +91,7 @@ def run(
         rows += long_rows(setting, SIZES[size], is_rough, count) if is_long else short_rows(setting, count)
     if size.endswith("large"):  # a processor can afford only the main rows at this size
         rows = [row for row in rows if row.name in (DEFAULTS, RELEASE_0_9, RELEASE_0_8)]
-    with pool_on(device, say) as pool:
+    with pool_on(device, notify) as pool:
         measurement = Measurement(setting, SIZES[size], pool, peers, seeds)
         results = asyncio.run(measurement.results(rows))
 

@@ -71,9 +71,9 @@ class Trained(msgspec.Struct, frozen=True):
 class Pool:
     """A pool of processes that trains each distinct job at most once."""
 
-    def __init__(self, say: ProgressLog, cache_folder: Path | None = None, processes: int | None = None) -> None:
+    def __init__(self, notify: ProgressLog, cache_folder: Path | None = None, processes: int | None = None) -> None:
         """Create the pool. By default it caches nothing on disk, and has one process for each processor."""
-        self._say = say
+        self._say = notify
         self._folder = cache_folder
         processes = processes or len(os.sched_getaffinity(0))
         self._executor = ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare_process)

@@ -98,9 +98,9 @@ class Setting:
     delay_steps: int
 
     @classmethod
-    def for_new_model(cls, size: Size, languages: Sequence[str], say: ProgressLog, device: str = "cpu") -> Self:
+    def for_new_model(cls, size: Size, languages: Sequence[str], notify: ProgressLog, device: str = "cpu") -> Self:
         """Return the setting for training a new model. It raises the errors of `corpus_with`."""
-        corpus = corpus_with(languages, say)
+        corpus = corpus_with(languages, notify)
         train = [corpus.train[language] for language in languages]
         held_out = [corpus.held_out[language] for language in languages]
         if size.outer_steps:
@@ -313,9 +313,9 @@ def cache_folder() -> Path:
     return default_cache() / "scaling"
 
 
-def corpus_with(languages: Sequence[str], say: ProgressLog) -> Corpus:
+def corpus_with(languages: Sequence[str], notify: ProgressLog) -> Corpus:
     """Return the demo's text. Raises DataError if it is unavailable, and UsageError if it lacks a language."""
-    corpus = prepare(default_cache(), say)
+    corpus = prepare(default_cache(), notify)
     for language in languages:
         if language not in corpus.train:
             raise UsageError(f"--language: the text has no {language}: take {', '.join(corpus.train)}")
@@ -331,10 +331,10 @@ def device_for(size: str, on: DeviceChoice | None) -> Device:
     return device
 
 
-def pool_on(device: Device, say: ProgressLog) -> Pool:
+def pool_on(device: Device, notify: ProgressLog) -> Pool:
     """Return a caching pool, with one process for each processor or a single one for an accelerator."""
-    say(f"finished trainings are kept in {cache_folder()}, so an interrupted run resumes where it was")
-    return Pool(say, cache_folder(), None if device.kind == "cpu" else 1)
+    notify(f"finished trainings are kept in {cache_folder()}, so an interrupted run resumes where it was")
+    return Pool(notify, cache_folder(), None if device.kind == "cpu" else 1)
 
 
 def reproducing_options(

@@ -79,7 +79,7 @@ class Pair:
 
 
 def take_turns(
-    step: InnerStep, folder: Path, count: int, pause_s: float, say: ProgressLog
+    step: InnerStep, folder: Path, count: int, pause_s: float, notify: ProgressLog
 ) -> tuple[str, list[Pair], dict[str, float]]:
     """Run a warm-up round, one round for each pair, and a profiled round, all on random tokens.
 
@@ -102,10 +102,10 @@ def take_turns(
     sampler = PackedSampler([shard], *batch_shape, seed=0)
     bare_loop = _BareLoop(step, PackedSampler([shard], *batch_shape, seed=0))
 
-    say("compiling: a minute or more")
+    notify("compiling: a minute or more")
     compiling = step.compile()
     bare_loop.run_steps(_STEPS_PER_TURN, LoopTime())  # its first steps compile it
-    say(compiling)
+    notify(compiling)
 
     held_out = HeldOutText(sampler.held_out(), step)
     inner_state = InnerState(folder, model, step.inner, "", pause_s=pause_s)
@@ -125,7 +125,7 @@ def take_turns(
             if optimizer.round > 2:
                 pairs.append(pair)
                 shares = f"{pair.share:.1%} of the bare loop, {pair.cpu_speed_ratio:.1%} by CPU time"
-                say(f"pair {len(pairs)} of {count}: {shares}")
+                notify(f"pair {len(pairs)} of {count}: {shares}")
             scheduler.begin_pair()
             if optimizer.round < last_round:
                 score_base()

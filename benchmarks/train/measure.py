@@ -86,7 +86,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """The ratio in each pair, by CPU time."""
 
 
-def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say: ProgressLog) -> Document:
+def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, notify: ProgressLog) -> Document:
     """Measure both loops.
 
     Args:
@@ -113,10 +113,10 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say:
 
     step = InnerStep(model, training, device)
     peak_flops = _measure_peak_flops(device)
-    say(f"{device.kind}: {device.name}, {source} model, {parameters:,} parameters, {steps} steps a round")
+    notify(f"{device.kind}: {device.name}, {source} model, {parameters:,} parameters, {steps} steps a round")
     pause_s = write_budget.save_interval_s(founded, _FLOAT32_BYTES * parameters)
     with tempfile.TemporaryDirectory() as folder:
-        compiling, pairs, time_shares = take_turns(step, Path(folder), count, pause_s, say)
+        compiling, pairs, time_shares = take_turns(step, Path(folder), count, pause_s, notify)
 
     def summarise_loop(engine: Literal["tapestry", "plain"], spent_by_pair: list[LoopTime]) -> TrainFigures:
         step_tokens = training.batch_size * training.sequence_length

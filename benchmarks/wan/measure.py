@@ -87,7 +87,7 @@ class Result(ScenarioResult, frozen=True, kw_only=True):
     """The minimum and maximum of the main figures. Those of `seconds` are under `data_s`."""
 
 
-def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: str, say: ProgressLog) -> Result:
+def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: str, notify: ProgressLog) -> Result:
     """Build the scenario's network, measure all-reduces on it, and remove it again.
 
     Raises:
@@ -96,7 +96,7 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
     elements = mb * ELEMENTS_PER_MB
     encoded_bytes = _mean_encoded_bytes(codec, elements)
     ideal_s = scenario.ideal_s(encoded_bytes)
-    say(f"{scenario.name}: {scenario.about}; {mb} MB per peer, ideal {ideal_s:.2f} s")
+    notify(f"{scenario.name}: {scenario.about}; {mb} MB per peer, ideal {ideal_s:.2f} s")
 
     sites = [
         Site(jurisdiction=host.region, levels=scenario.levels, min_contributors=scenario.min_contributors)
@@ -111,7 +111,9 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
             return _measure_round(lab, workers, index)
 
         progress = PROGRESS + ", machine {cpu_busy:.0%} busy"
-        outcomes = take_turns({scenario.name: run_round}, progress, rounds=rounds, warm_up=_WARM_UP_ROUNDS, say=say)
+        outcomes = take_turns(
+            {scenario.name: run_round}, progress, rounds=rounds, warm_up=_WARM_UP_ROUNDS, notify=notify
+        )
         outcome = outcomes[scenario.name]
         workers.ask("close")
 

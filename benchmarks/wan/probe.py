@@ -155,14 +155,14 @@ class Links(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def measure(scenario: AnyScenario, say: ProgressLog) -> Links:
+def measure(scenario: AnyScenario, notify: ProgressLog) -> Links:
     """Build a scenario's network and measure TCP on it.
 
     Raises:
         BenchError: No network can be built here.
         NetworkError: The network does not carry TCP.
     """
-    say(f"{scenario.name}: {scenario.about}")
+    notify(f"{scenario.name}: {scenario.about}")
     topology = scenario.topology
     last_host = scenario.peers - 1
     single_pair = [(0, last_host)]

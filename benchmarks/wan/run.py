@@ -42,7 +42,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run(
-    scenarios: Sequence[AnyScenario], *, mb: int, rounds: int, rest_s: float, codec: str, say: ProgressLog
+    scenarios: Sequence[AnyScenario], *, mb: int, rounds: int, rest_s: float, codec: str, notify: ProgressLog
 ) -> Document:
     """Measure each scenario.
 
@@ -55,11 +55,13 @@ def run(
 
     def measure_scenario(scenario: AnyScenario) -> AnyResult:
         if isinstance(scenario, Scenario):
-            return measure(scenario, mb=_size_mb(scenario, mb), rounds=rounds, rest_s=rest_s, codec=codec, say=say)
-        say(f"{scenario.name}: {scenario.about}")
+            return measure(
+                scenario, mb=_size_mb(scenario, mb), rounds=rounds, rest_s=rest_s, codec=codec, notify=notify
+            )
+        notify(f"{scenario.name}: {scenario.about}")
         if scenario.with_rounds:
-            return measure_rounds(scenario, rounds=rounds, say=say)
-        return measure_joins(scenario, times=rounds, say=say)
+            return measure_rounds(scenario, rounds=rounds, notify=notify)
+        return measure_joins(scenario, times=rounds, notify=notify)
 
     for scenario in scenarios:
         check_memory(peers=scenario.peers, mb=_size_mb(scenario, mb), available_bytes=available_memory_bytes())

@@ -73,7 +73,7 @@ class StateRoundsResult(ScenarioResult, frozen=True, kw_only=True):
     spread: Spread
 
 
-def measure_joins(scenario: StateScenario, *, times: int, say: ProgressLog) -> StateResult:
+def measure_joins(scenario: StateScenario, *, times: int, notify: ProgressLog) -> StateResult:
     """Measure a newcomer's download several times, each time in a new network.
 
     Raises:
@@ -85,11 +85,11 @@ def measure_joins(scenario: StateScenario, *, times: int, say: ProgressLog) -> S
             sample = _measure_join(scenario, lab, workers)
             samples.append(sample)
         durations = f"{sample['download_s']:.2f} s to the last piece, {sample['ready_s']:.2f} s in all"
-        say(f"{scenario.name}: {number}/{times}: {durations}")
+        notify(f"{scenario.name}: {number}/{times}: {durations}")
     return state_result(scenario, samples)
 
 
-def measure_rounds(scenario: StateScenario, *, rounds: int, say: ProgressLog) -> StateRoundsResult:
+def measure_rounds(scenario: StateScenario, *, rounds: int, notify: ProgressLog) -> StateRoundsResult:
     """Measure rounds without a newcomer, and then the same number during its download.
 
     Raises:
@@ -102,7 +102,7 @@ def measure_rounds(scenario: StateScenario, *, rounds: int, say: ProgressLog) ->
 
         def run_rounds(title: str, count: int) -> list[Sample]:
             samples = [_measure_round(lab, sources, next(round_indices)) for _ in range(count)]
-            say(f"{scenario.name}: {title}: {', '.join(map(_format_round, samples))}")
+            notify(f"{scenario.name}: {title}: {', '.join(map(_format_round, samples))}")
             return samples
 
         run_rounds("warm-up", _WARM_UP_ROUNDS)

@@ -93,7 +93,7 @@ def adopt(
     reduce: Reduce,
     lora: Lora | None = None,
     allocate: AllocateBase = IN_MEMORY,
-    say: Notify = quiet,
+    notify: Notify = quiet,
     *,
     shares_bias: bool = False,
 ) -> Checkpoint:
@@ -125,10 +125,10 @@ def adopt(
         outline = outline_of(folder, shares_bias=shares_bias)
         if shares_bias:
             config[SHARES_BIAS] = True
-        base_N, take = new_base(outline.parameters, allocate, say)
+        base_N, take = new_base(outline.parameters, allocate, notify)
         model = load_each(folder, outline, take)
         adapter = Adapter()
-        state = state_from(base_N, outline.parameters, outer, reduce, say)
+        state = state_from(base_N, outline.parameters, outer, reduce, notify)
         files |= _buffer_and_precision_files(model, dtype)
     else:
         model, adapter, frozen_files = _load_with_new_adapter(folder, lora)

@@ -54,7 +54,7 @@ def require_unquantised(folder: Path, config: dict[str, Any]) -> None:
     )
 
 
-def dequantise(folder: Path, out: Path, say: Callable[[str], None]) -> None:
+def dequantise(folder: Path, out: Path, notify: Callable[[str], None]) -> None:
     """Write a bfloat16 copy of `folder` as the new folder `out`, whole or not at all.
 
     Raises:
@@ -76,7 +76,7 @@ def dequantise(folder: Path, out: Path, say: Callable[[str], None]) -> None:
     with disk_errors(out, "write"), hidden_beside(out, "tapestry") as scratch:
         copy = scratch / "model"
         copy.mkdir()
-        write_shards(tensors, copy, lambda elements: say(f"{elements:,} parameters are written"))
+        write_shards(tensors, copy, lambda elements: notify(f"{elements:,} parameters are written"))
         config.pop(_SETTINGS_KEY, None)
         if isinstance(config.get("text_config"), dict):
             config["text_config"].pop(_SETTINGS_KEY, None)

@@ -93,7 +93,7 @@ def create_initial_state_file(path: Path) -> Generator[InitialStateWriter]:
 
 
 def write_initial_state_from_weights(
-    weights: Path | None, model: Model, state: Path, say: Callable[[str], None]
+    weights: Path | None, model: Model, state: Path, notify: Callable[[str], None]
 ) -> None:
     """Convert a local model folder into the initial state, so that a new peer need not download that.
 
@@ -103,7 +103,7 @@ def write_initial_state_from_weights(
     """
     if weights is None or model.is_adapter or not has_weights(weights) or snapshot_rounds(state):
         return
-    say(f"taking the first weights from {weights}")
+    notify(f"taking the first weights from {weights}")
 
     # A separate process does the work, since the supervisor would keep torch's memory for the whole run.
     command = [sys.executable, "-P", "-m", __name__, str(weights), str(state / LOCAL_WEIGHTS_NAME)]
@@ -113,7 +113,7 @@ def write_initial_state_from_weights(
     if process.returncode:
         lines = process.stderr.splitlines()
         cause = lines[-1] if lines else "their reader was killed"
-        say(f"these weights cannot be used ({cause}): the peer asks the swarm instead")
+        notify(f"these weights cannot be used ({cause}): the peer asks the swarm instead")
 
 
 def main(weights: Path, out: Path, *, shares_bias: bool) -> None:

@@ -124,14 +124,19 @@ def build_to_train(config_json: str, seed: int = 0) -> PreTrainedModel:
 
 
 def initial_state(
-    config_json: str, seed: int, outer: Outer, reduce: Reduce, allocate: AllocateBase = IN_MEMORY, say: Notify = quiet
+    config_json: str,
+    seed: int,
+    outer: Outer,
+    reduce: Reduce,
+    allocate: AllocateBase = IN_MEMORY,
+    notify: Notify = quiet,
 ) -> InitialState:
     """Return the initial state with the random weights of `build`. Raises ModelError, or what `allocate` raises."""
     with weightless():
         outline = Outline(partial(build, config_json))
-    base_N, take = new_base(outline.parameters, allocate, say)
+    base_N, take = new_base(outline.parameters, allocate, notify)
     outline.fill(partial(build, config_json, seed), take)
-    return state_from(base_N, outline.parameters, outer, reduce, say)
+    return state_from(base_N, outline.parameters, outer, reduce, notify)
 
 
 def state_of(
@@ -139,16 +144,16 @@ def state_of(
     outer: Outer,
     reduce: Reduce,
     allocate: AllocateBase = IN_MEMORY,
-    say: Notify = quiet,
+    notify: Notify = quiet,
 ) -> InitialState:
     """Return the initial state with a copy of these tensors. Raises ModelError, or what `allocate` raises."""
-    base_N, take = new_base(named, allocate, say)
+    base_N, take = new_base(named, allocate, notify)
     for name, tensor in named.items():
         take(name, tensor.detach())
-    return state_from(base_N, named, outer, reduce, say)
+    return state_from(base_N, named, outer, reduce, notify)
 
 
-def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, say: Notify) -> tuple[Vector, Take]:
+def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, notify: Notify) -> tuple[Vector, Take]:
     """Allocate a base for tensors of these names and shapes.
 
     Returns:
@@ -156,7 +161,7 @@ def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, say: Not
     """
     base_N = allocate(elements(schema(named.items())))
     slices = {span.name: slice(span.start, span.stop) for span in tensor_spans(named)}
-    count_done = progress_reporter(say, "making the first weights", base_N.size)
+    count_done = progress_reporter(notify, "making the first weights", base_N.size)
 
     def take(name: str, tensor: torch.Tensor) -> torch.Tensor:
         count_done(tensor.numel())
@@ -168,14 +173,14 @@ def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, say: Not
 
 
 def state_from(
-    base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, say: Notify
+    base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, notify: Notify
 ) -> InitialState:
     """Return the initial state for a base that already holds these tensors. Raises ModelError."""
     return InitialState(
         base=base_N,
         parameters=base_N.size,
         schema_digest=schema_digest(schema(named.items())),
-        state_digest=initial_state_digest(base_N, outer, reduce, say),
+        state_digest=initial_state_digest(base_N, outer, reduce, notify),
     )
 
 
@@ -189,7 +194,7 @@ def load_vector(model: PreTrainedModel, vector_N: Readable) -> None:
     scatter(vector_N, vector_parameters(model))
 
 
-def progress_reporter(say: Notify, work: str, total_elements: int) -> Callable[[int], None]:
+def progress_reporter(notify: Notify, work: str, total_elements: int) -> Callable[[int], None]:
     """Return a function that counts finished elements, and reports their share unless the work is quick."""
     done_elements = 0
 
@@ -197,12 +202,12 @@ def progress_reporter(say: Notify, work: str, total_elements: int) -> Callable[[
         nonlocal done_elements
         done_elements += new_elements
         if total_elements > _QUICK_ELEMENTS:
-            say(f"{work}: {min(done_elements / total_elements, 1):.0%}")
+            notify(f"{work}: {min(done_elements / total_elements, 1):.0%}")
 
     return count_done
 
 
-def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: Notify = quiet) -> str:
+def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, notify: Notify = quiet) -> str:
     """Return the digest, in hex, of a base together with an outer optimizer that has made no step.
 
     Raises:
@@ -210,7 +215,7 @@ def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: No
     """
     grid = Grid(base_N.size, reduce.chunk_elements)
     optimizer_state = [StoredVector.zeros(grid, dtype=dtype) for dtype in outer_rule(outer).dtypes[1:]]
-    checked_N = _CheckedBase(base_N, progress_reporter(say, "hashing the initial weights", base_N.size))
+    checked_N = _CheckedBase(base_N, progress_reporter(notify, "hashing the initial weights", base_N.size))
     return state_digest(grid, checked_N, optimizer_state).hex()
 
 

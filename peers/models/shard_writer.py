@@ -38,7 +38,7 @@ def save_weights(
     folder: Path,
     dtype: torch.dtype,
     float32_names: Collection[str],
-    say: Notify,
+    notify: Notify,
     layout: OriginalLayout | None = None,
 ) -> None:
     """Write the buffers of a model whose parameters are on the meta device, and a base as its parameters.
@@ -100,7 +100,7 @@ def save_weights(
         for key, tensor in untrained.items():
             yield key, tensor.to(planned[key].dtype)
 
-    _write_planned(folder, planned, stored_tensors(), say)
+    _write_planned(folder, planned, stored_tensors(), notify)
 
 
 def shard_names(count: int) -> list[str]:
@@ -132,7 +132,7 @@ def saved_tensors(model: Any) -> dict[str, Tensor]:
 
 
 def _write_planned(
-    folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[str, Tensor]], say: Notify
+    folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[str, Tensor]], notify: Notify
 ) -> None:
     """Write `tensors`, in any order, into files that are laid out for the shapes and types of `planned`."""
     shards = _plan_shards(planned)
@@ -149,7 +149,7 @@ def _write_planned(
         headers[path] = header
         unwritten |= {key: (path, len(header) + offset) for key, offset in offsets.items()}
 
-    count_done = progress_reporter(say, "writing the weights", sum(tensor.numel() for tensor in planned.values()))
+    count_done = progress_reporter(notify, "writing the weights", sum(tensor.numel() for tensor in planned.values()))
     for key, tensor in tensors:
         assert (tensor.shape, tensor.dtype) == (planned[key].shape, planned[key].dtype), key
         path, offset = unwritten.pop(key)

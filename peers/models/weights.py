@@ -218,7 +218,7 @@ def generation_settings(folder: Path) -> GenerationConfig | None:
 
 
 def save_model(
-    model: Model, base_N: Readable, files: Path | None, folder: Path, dtype: Dtype = "float32", say: Notify = quiet
+    model: Model, base_N: Readable, files: Path | None, folder: Path, dtype: Dtype = "float32", notify: Notify = quiet
 ) -> None:
     """Write a base as a folder that `transformers` loads, with all of the model's files. Raises OSError."""
     transformers_logging.disable_progress_bar()
@@ -231,7 +231,7 @@ def save_model(
 
     skeleton.save_pretrained(folder, state_dict={})  # writes the configs, and removes the shards of an earlier model
     layout = read_layout(files) if model.files_digest else None
-    save_weights(skeleton, base_N, folder, getattr(torch, dtype), float32_names, say, layout)
+    save_weights(skeleton, base_N, folder, getattr(torch, dtype), float32_names, notify, layout)
 
     config = json.loads((folder / CONFIG_NAME).read_bytes())
     original = json.loads(model.config_json)

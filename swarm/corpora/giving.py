@@ -36,9 +36,9 @@ _FileVersion = tuple[int, int, int]
 class CorpusServer:
     """Answers requests for the folders that were passed to `offer`."""
 
-    def __init__(self, gate: Gate, upload: Upload, say: Callable[[str], None]) -> None:
+    def __init__(self, gate: Gate, upload: Upload, notify: Callable[[str], None]) -> None:
         self._gate = gate
-        self._log = say
+        self._log = notify
         self._slots = DownloadSlots(MAX_DOWNLOADERS, upload)
         self._folders: dict[str, CorpusFolder] = {}
         self._digests: dict[tuple[str, int, _FileVersion], asyncio.Task[bytes | None]] = {}

@@ -105,13 +105,13 @@ class HostedCorpora:
     """The host's side: the corpora that members have uploaded to this peer, or that it copied from other servers."""
 
     def __init__(
-        self, folder: Path, server: CorpusServer, rules: Callable[[], Rules], say: Callable[[str], None]
+        self, folder: Path, server: CorpusServer, rules: Callable[[], Rules], notify: Callable[[str], None]
     ) -> None:
         """Keep corpora in `folder`, and offer them through `server`. `rules` returns the rules in force."""
         self._folder = folder
         self._corpus_server = server
         self._rules = rules
-        self._log = say
+        self._log = notify
         self._busy = set[str]()
         """The digests of the corpora that are being uploaded or copied now."""
         self._failures = Counter[tuple[str, int]]()

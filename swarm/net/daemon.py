@@ -56,7 +56,7 @@ class Daemon:
         *,
         identity: Path,
         listen: Sequence[Multiaddr],
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
         announce: Sequence[Multiaddr] = (),
         limit_s: float = START_LIMIT_S,
     ) -> "Daemon":
@@ -78,7 +78,7 @@ class Daemon:
                 return daemon
             if monotonic_s() + _RETRY_AFTER_S > deadline:
                 raise NetworkError(f"p2pd did not start within {limit_s:.0f} s; its log ends with: {log or 'nothing'}")
-            say("p2pd did not start, trying again")
+            notify("p2pd did not start, trying again")
             await asyncio.sleep(_RETRY_AFTER_S)
 
     @classmethod

@@ -86,12 +86,12 @@ _GONE = (OSError, asyncio.IncompleteReadError, P2PDaemonError, RuntimeError)
 class LibP2PTransport:
     """Opens and accepts streams by peer id. Addresses come from p2pd's own search, or from a call to `connect`."""
 
-    def __init__(self, p2p: P2P, port: Port, say: Callable[[str], None]) -> None:
+    def __init__(self, p2p: P2P, port: Port, notify: Callable[[str], None]) -> None:
         self.p2p = p2p
         self.port = port
         self.outside: Sequence[Multiaddr] = ()
         """Addresses that lead to the port and are not the machine's own, such as a router's."""
-        self._log = say
+        self._log = notify
         self.lanes = Lanes()
         self.tunnels = Tunnels(self)
         self._tickets: dict[PeerId, Ticket] = {}
@@ -104,7 +104,7 @@ class LibP2PTransport:
         self.peer_id = PeerId(p2p.peer_id.to_base58())
 
     @classmethod
-    async def attach(cls, control: Path, port: Port, say: Callable[[str], None]) -> "LibP2PTransport":
+    async def attach(cls, control: Path, port: Port, notify: Callable[[str], None]) -> "LibP2PTransport":
         """Attach to a running daemon's control socket, and start serving the node's port.
 
         Raises:
@@ -117,7 +117,7 @@ class LibP2PTransport:
                 f"the libp2p daemon (p2pd) ended as soon as it had started: {_one_line(error)}"
             ) from None
         close_failed_calls(p2p._client.control)  # pyright: ignore
-        transport = cls(p2p, port, say)
+        transport = cls(p2p, port, notify)
         await transport.p2p.add_binary_stream_handler(TICKET_PROTOCOL, transport._give_ticket)
         await transport.p2p.add_binary_stream_handler(DIAL_BACK_PROTOCOL, transport._dial_back)
         await port.serve(transport.lanes.accept)

@@ -100,7 +100,7 @@ class ChainClient:
         self,
         chain: StoredChain,
         progress: Callable[[str], None] = lambda text: None,
-        say: Callable[[str], None] = lambda text: None,
+        notify: Callable[[str], None] = lambda text: None,
     ) -> None:
         """Create a client. `progress` receives a line whenever the chain grows, and `say` receives peers' faults."""
         self.stored = chain
@@ -111,7 +111,7 @@ class ChainClient:
         self.is_rolled_back = False
         """Whether the last `sync` stopped because a peer proved a rollback to a round before `floor`."""
         self._progress = progress
-        self._log = say
+        self._log = notify
         self._claimed_round = 0
         self._end: ChainPosition | None = None
         """The chain's end while later stored records do not count, such as cached ones that no peer confirms."""

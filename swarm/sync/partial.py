@@ -142,7 +142,7 @@ class DownloadStore:
     """
 
     def __init__(
-        self, run: Run, folder: Path | None, say: Callable[[str], None], chunks: ChunkStores | None = None
+        self, run: Run, folder: Path | None, notify: Callable[[str], None], chunks: ChunkStores | None = None
     ) -> None:
         """Create a store whose file is in `folder`. If that is None, the download does not outlive the process.
 
@@ -151,7 +151,7 @@ class DownloadStore:
         self._run = run
         self._file = None if folder is None else DownloadFile(folder, run.grid, run.rule.dtypes)
         self._chunks = chunks or ChunkStores()
-        self._log = say
+        self._log = notify
         self._current: PartialState | None = None
         self._bad_sources: dict[PeerId, None] = {}
 

@@ -73,7 +73,7 @@ class Ballast:
         return found.f_bavail * found.f_frsize
 
 
-def play(folder: Path, say: Callable[[str], None]) -> None:
+def play(folder: Path, notify: Callable[[str], None]) -> None:
     """Plays one disk that fills up. Raises AssertionError if a check fails."""
     credentials = Credentials(folder / "papers", model=WIDE_MODEL, chunk_elements=CHUNK_ELEMENTS)
     bootstrap = Bootstrap(credentials, folder / "bootstrap")
@@ -81,13 +81,13 @@ def play(folder: Path, say: Callable[[str], None]) -> None:
     try:
         fleet.muster()
         fleet[SMALL].wait_for_round(ROUNDS_BEFORE)
-        _fill(fleet, Ballast(fleet[SMALL].state), say)
+        _fill(fleet, Ballast(fleet[SMALL].state), notify)
     finally:
         fleet.end()
         bootstrap.kill()
 
 
-def _fill(fleet: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
+def _fill(fleet: Fleet, ballast: Ballast, notify: Callable[[str], None]) -> None:
     small = fleet[SMALL]
     credentials = fleet.credentials
     identity = small.id
@@ -98,7 +98,7 @@ def _fill(fleet: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
     assert "No space left on device" in failed.reason, failed
     assert 0 < failed.newest < failed.round, failed
     small.wait_for_round(failed.round + ROUNDS_ON)
-    say(f"no room for a checkpoint: that of round {failed.newest} stays, rounds go on to {small.round}")
+    notify(f"no room for a checkpoint: that of round {failed.newest} stays, rounds go on to {small.round}")
 
     ballast.leave(0)
     wait_for("the end of a peer whose disk is full", lambda: not small.is_running)
@@ -112,7 +112,7 @@ def _fill(fleet: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
     front = max(fleet[name].round for name in OTHERS)
     for name in OTHERS:
         fleet[name].wait_for_round(front + ROUNDS_ON)
-    say(f"no room for anything: it ends after round {last} with {said[-1]!r}, the others go on")
+    notify(f"no room for anything: it ends after round {last} with {said[-1]!r}, the others go on")
 
     ballast.drop()
     on_disk = max(int(path.name) for path in (small.state / "records").iterdir() if path.name.isdecimal())
@@ -124,11 +124,11 @@ def _fill(fleet: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
     assert ready.round >= last, (ready, last)
     counted = again.wait_for(events.RoundCommitted, lambda event: identity in event.contributors)
     assert isinstance(counted, events.RoundCommitted)
-    say(f"room again: round {on_disk} is on its disk, it stands at {ready.round}, counted again in {counted.round}")
+    notify(f"room again: round {on_disk} is on its disk, it stands at {ready.round}, counted again in {counted.round}")
     _check_one_state_a_round([*fleet.peers.values(), small])
 
 
-def play_auxiliary(folder: Path, say: Callable[[str], None]) -> None:
+def play_auxiliary(folder: Path, notify: Callable[[str], None]) -> None:
     """Raises AssertionError if a check fails."""
     with ExitStack() as stack:
         for name in ("server", "helper"):
@@ -136,41 +136,41 @@ def play_auxiliary(folder: Path, say: Callable[[str], None]) -> None:
         run = Founded(folder, stack, "--round-seconds", 0.5)
         server = run.bootstrap()
         ada = run.train("ada")
-        _fill_auxiliary(server, ada, say)
+        _fill_auxiliary(server, ada, notify)
         helper = run.join("helper", "--no-trainer")
-        _fill_auxiliary(helper, ada, say)
+        _fill_auxiliary(helper, ada, notify)
         Ballast(helper.state).leave(0)
         wait_for("a second rest", lambda: helper.stdout.count("the disk is full") == 2)
         assert helper.end(signal.SIGINT) == 0, helper.stderr
         _check_one_state_a_round([server, helper, ada])
 
 
-def _fill_auxiliary(peer: Peer, trainer: Peer, say: Callable[[str], None]) -> None:
+def _fill_auxiliary(peer: Peer, trainer: Peer, notify: Callable[[str], None]) -> None:
     ballast = Ballast(peer.state)
 
     def said(words: str) -> str:
         wait_for(repr(words), lambda: words in peer.stdout + peer.stderr)
         return next(line for line in (peer.stdout + peer.stderr).splitlines() if words in line)
 
-    say(said("older checkpoints"))
+    notify(said("older checkpoints"))
     wait_for("older checkpoints", lambda: len(snapshot_rounds(peer.state)) > KEPT_SNAPSHOTS + 1)
     ballast.leave(2 * 2**20)
-    say(said("the disk is nearly full"))
+    notify(said("the disk is nearly full"))
     peer.wait_for_round(peer.round + ROUNDS_ON)
     ballast.leave(0)
     wait_for("a full disk", lambda: ballast.leave(0) or "the disk is full" in peer.stdout + peer.stderr)
-    say(said("the disk is full"))
+    notify(said("the disk is full"))
     stood = trainer.round
     ballast.drop()
-    say(said("room again"))
+    notify(said("room again"))
     peer.wait_for_round(stood + ROUNDS_ON)
     trainer.wait_for(events.RoundCommitted, lambda event: event.round > stood + 1 and peer.id in event.peers)
     assert peer.is_running, peer.stderr
     assert "Traceback" not in peer.stderr, peer.stderr
-    say(f"the same process has its seat again, in round {peer.round}")
+    notify(f"the same process has its seat again, in round {peer.round}")
 
 
-def play_on_files(folder: Path, say: Callable[[str], None]) -> None:
+def play_on_files(folder: Path, notify: Callable[[str], None]) -> None:
     """Raises AssertionError if a check fails."""
     with ExitStack() as stack:
         for name in ("helper", "bo"):
@@ -191,14 +191,14 @@ def play_on_files(folder: Path, say: Callable[[str], None]) -> None:
         def goes_on(peer: Peer) -> None:
             stood = peers[0].round
             peer.wait_for(events.RoundCommitted, lambda event: event.round > stood and peer.id in event.peers)
-            say(f"room again: {peer.state.name} has its seat in round {peer.round}")
+            notify(f"room again: {peer.state.name} has its seat in round {peer.round}")
             assert peer.end(signal.SIGINT) == 0, peer.stderr
             assert "Traceback" not in peer.stderr, peer.stderr
 
         bo = on_too_little_room(lambda: run.train("bo", *IN_FILES))
         assert bo.end() == 1, bo.stderr
         assert _NO_CHUNKS in bo.stderr.splitlines()[-1], bo.stderr
-        say(f"on files: the trainer ends with {bo.stderr.splitlines()[-1]!r}")
+        notify(f"on files: the trainer ends with {bo.stderr.splitlines()[-1]!r}")
         Ballast(bo.state).drop()
         goes_on(run.train("bo", *IN_FILES))
 
@@ -207,7 +207,7 @@ def play_on_files(folder: Path, say: Callable[[str], None]) -> None:
         assert _NO_CHUNKS in helper.stdout, helper.stdout + helper.stderr
         peers[0].wait_for_round(peers[0].round + ROUNDS_ON)
         assert "room again" not in helper.stdout, helper.stdout
-        say("on files: the auxiliary peer rests, though its files have gone with its node")
+        notify("on files: the auxiliary peer rests, though its files have gone with its node")
         Ballast(helper.state).drop()
         goes_on(helper)
         _check_one_state_a_round(peers)

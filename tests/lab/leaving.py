@@ -60,7 +60,7 @@ def left(fleet: Fleet, peer: str, bundle: Path) -> dict[str, Any]:
     assert found["ledger_entries"] > 0
     assert (found["policies"], found["policies_missing"]) == (1, 0)
     assert found["countersigned_frames"] > 0
-    say(f"{peer} left at round {found['round']} with {found['files']} files, {bundle.stat().st_size:,} bytes")
+    notify(f"{peer} left at round {found['round']} with {found['files']} files, {bundle.stat().st_size:,} bytes")
     return found
 
 
@@ -74,7 +74,7 @@ def checked_alone(fleet: Fleet, folder: Path, made: dict[str, dict[str, Any]]) -
     words = ("exit", "verify", folder / "ada.tar", *run_id(fleet), "--notary", fleet["bo"].state, "--json")
     witnessed = said(tapestry(*words, limit_s=LIMIT_S))
     assert witnessed["ledger"] == "witnessed" and witnessed["later_heads"] > 0, "ada trained on after it had left"
-    say("both bundles hold without a network, for who knows the run id alone; bo's heads witness ada's ledger")
+    notify("both bundles hold without a network, for who knows the run id alone; bo's heads witness ada's ledger")
 
 
 def restored(fleet: Fleet, folder: Path, found: dict[str, Any]) -> None:
@@ -95,7 +95,7 @@ def restored(fleet: Fleet, folder: Path, found: dict[str, Any]) -> None:
     }
     for form in ("spdx", "cyclonedx", "eu-summary"):
         alone(folder, "-m", "peers", "lineage", "export", state, "--format", form, "--out", folder / form)
-    say(f"{elements.strip()} parameters load; {rounds} of {rounds} means replayed; three exports written")
+    notify(f"{elements.strip()} parameters load; {rounds} of {rounds} means replayed; three exports written")
 
 
 def goes_on(fleet: Fleet, folder: Path, found: dict[str, Any]) -> None:
@@ -111,7 +111,7 @@ def goes_on(fleet: Fleet, folder: Path, found: dict[str, Any]) -> None:
     ready = ada.happened(events.StateReady)[0]
     assert ready.round >= found["round"]
     assert ada.round > found["round"]
-    say(f"ada went on from round {found['round']} and is in round {ada.round} with the others")
+    notify(f"ada went on from round {found['round']} and is in round {ada.round} with the others")
 
 
 def run_id(fleet: Fleet) -> tuple[str, str]:
@@ -134,7 +134,7 @@ def said(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return json.loads(done.stdout)
 
 
-def say(text: str) -> None:
+def notify(text: str) -> None:
     print(text, flush=True)
 
 

@@ -35,7 +35,7 @@ def main() -> None:
     again_s: dict[str, float] = {}
     commits_s: list[float] = []
 
-    async def with_rollback(machines: list[Machine], log: Log, end_s: float, say: Callable[[str], None]) -> None:
+    async def with_rollback(machines: list[Machine], log: Log, end_s: float, notify: Callable[[str], None]) -> None:
         async def roll_back() -> None:
             await asyncio.sleep(AT_S)
             ctx = machines[0]._engine.ctx
@@ -47,7 +47,7 @@ def main() -> None:
             unsigned = restarts.SignedRestart(restart=replace(restart, undoes=ctx.head.round - PAST))
             ctx.replica.receive_restarts((restarts.encode(restarts.sign_restart(unsigned, charter, charters.FOUNDER)),))
 
-        await asyncio.gather(live(machines, log, end_s, say), roll_back())
+        await asyncio.gather(live(machines, log, end_s, notify), roll_back())
 
     def see(number: int, event: events.AnyEvent) -> None:
         if number or not isinstance(event, events.RoundCommitted | events.RoundEmpty):

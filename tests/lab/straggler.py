@@ -37,7 +37,7 @@ def measure(slow: int, up_mbit: float, down_mbit: float) -> dict[str, float]:
     logs = list[Log]()
     live = play._run_machines
 
-    async def with_slow_link(machines: list[Machine], log: Log, end_s: float, say: Callable[[str], None]) -> None:
+    async def with_slow_link(machines: list[Machine], log: Log, end_s: float, notify: Callable[[str], None]) -> None:
         async def slow_down() -> None:
             await asyncio.sleep(AT_S)
             link = list(log.links.values())[slow]
@@ -46,7 +46,7 @@ def measure(slow: int, up_mbit: float, down_mbit: float) -> dict[str, float]:
                 direction.bytes_per_s = Direction(mbit * 1e6).bytes_per_s
 
         logs.append(log)
-        await asyncio.gather(live(machines, log, end_s, say), slow_down())
+        await asyncio.gather(live(machines, log, end_s, notify), slow_down())
 
     links = {"up_mbit": 20.0, "down_mbit": 100.0, "server_mbit": 1000.0}
     setup = Setup(peers=PCS, days=END_S / DAY_S, seed=0, nat_share=0.6, night_share=0.0, **links)

@@ -124,6 +124,6 @@ def test_a_border_reaches_its_rate_and_hosts_behind_it_are_near() -> None:
 
 def test_every_step_beside_a_round_is_counted() -> None:
     played = ScaledRun(parameters=600_000, step_s=0.05, inner_steps=10, link_bps=10 * MBIT, round_trip_s=0.004)
-    found = measure("tiny", played, phases=2, say=print, count=2)
+    found = measure("tiny", played, phases=2, notify=print, count=2)
     assert found.steps_per_round > 0.9 * played.inner_steps
     assert found.counted_share == 1

@@ -11,7 +11,7 @@ def test_trainers_compute_until_their_rounds_cross_the_links() -> None:
     played = ScaledRun(parameters=600_000, step_s=0.05, inner_steps=10, link_bps=10_000_000, round_trip_s=0.004)
     messages: list[str] = []
     with refusal_expected_where_impossible():
-        found = measure("tiny", played, phases=2, say=messages.append, count=2)
+        found = measure("tiny", played, phases=2, notify=messages.append, count=2)
         assert 0 < found.compute_share < 1
         assert found.steps_per_round > 0
         assert 0 < found.counted_share <= 1

@@ -112,7 +112,7 @@ def test_the_engine_averages_between_hosts() -> None:
     )
     messages: list[str] = []
     with refusal_expected_where_impossible():
-        found = measure.measure(scenario, mb=1, rounds=1, codec="int8", rest_s=0.0, say=messages.append)
+        found = measure.measure(scenario, mb=1, rounds=1, codec="int8", rest_s=0.0, notify=messages.append)
         assert found.rounds == 1
         # Half of the codes and half of the result leave each host, and TCP's repetitions when the machine is busy.
         assert found.encoded_bytes < found.host_bytes < 3 * found.encoded_bytes

@@ -234,7 +234,7 @@ class Story:
 
     fleet: Fleet
     crowd: int
-    say: Callable[[Phase], None] = lambda phase: None
+    notify: Callable[[Phase], None] = lambda phase: None
     phases: list[Phase] = field(default_factory=list[Phase])
     _shares: list[float] = field(default_factory=list[float])
 
@@ -302,4 +302,4 @@ class Story:
         phase.longest = round(max(self._shares), 3)
         phase.refused_from = round(MAX_QUANTISATION_GROWTH / median(sorted(self._shares)[len(self._shares) * 3 // 4 :]))
         self.phases.append(phase)
-        self.say(phase)
+        self.notify(phase)

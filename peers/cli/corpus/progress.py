@@ -21,7 +21,7 @@ class _ConsoleReporter:
         self._lines = lines
         self._task = bar.add_task("", total=None, visible=False)
 
-    def say(self, text: str) -> None:
+    def notify(self, text: str) -> None:
         self._bar.console.print(printable(text), markup=False, highlight=False, emoji=False, soft_wrap=True)
 
     def doing(self, text: str, share: float | None) -> None:

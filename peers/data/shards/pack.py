@@ -202,7 +202,7 @@ class PackResult:
 class PackReporter(Protocol):
     """The display on which packing reports its progress."""
 
-    def say(self, text: str) -> None:
+    def notify(self, text: str) -> None:
         """Print a sentence that stays on the screen."""
         ...
 
@@ -245,7 +245,7 @@ def pack(
                 raise DataError(f"the corpus cannot be written to {out.parent}: {cause}") from None
         except BaseException:
             if journal.has_work:
-                reporter.say(f"the same command resumes from here; the work so far is in {journal.corpus.parent}")
+                reporter.notify(f"the same command resumes from here; the work so far is in {journal.corpus.parent}")
             raise
     return result
 
@@ -278,7 +278,7 @@ def _pack(
 
     tracker = _ProgressTracker(packing, start, reporter, journal.keep)
     limit = f"up to {options.max_tokens:,} tokens of " if options.max_tokens else ""
-    reporter.say(f"packing {limit}{format_size(tracker.total_bytes)}, with a vocabulary of {tokenizer.size:,}")
+    reporter.notify(f"packing {limit}{format_size(tracker.total_bytes)}, with a vocabulary of {tokenizer.size:,}")
     tracker.on_read(0)
     end = write_shards(journal.corpus, packing, start, tracker.on_read, tracker.on_position)
     if not end.shards:
@@ -305,15 +305,17 @@ def _resume_or_begin(
         reporter.doing("checking the work so far", None)
     position = journal.resume()
     if position is not None:
-        reporter.say(f"resuming after {format_count(position.tokens, 'token')} that an interrupted command has packed")
+        reporter.notify(
+            f"resuming after {format_count(position.tokens, 'token')} that an interrupted command has packed"
+        )
         return position
     if had_work:
-        reporter.say("text, options or shards have changed since the interruption: packing begins anew")
+        reporter.notify("text, options or shards have changed since the interruption: packing begins anew")
 
     folder = journal.corpus / TOKENIZER_FOLDER
     folder.mkdir()
     if options.tokenizer is None:
-        reporter.say("training a tokenizer on a sample")
+        reporter.notify("training a tokenizer on a sample")
         train_vocabulary(files, folder, options.vocabulary or MAX_VOCABULARY, options.max_tokens, reporter.doing)
         sync_folder(folder)
         journal.keep(PackPosition())  # so that an interruption does not lose the new tokenizer

@@ -127,7 +127,7 @@ def estimate_local_bytes(state: Path, adopted: Path | None, model: Model) -> tup
 
 
 def provide(
-    state: Path, model: Model, others: Sequence[Path], from_peers: FromPeers, say: Callable[[str], None]
+    state: Path, model: Model, others: Sequence[Path], from_peers: FromPeers, notify: Callable[[str], None]
 ) -> None:
     """Fetch the weights for a command, unless this machine has them. `frozen_of` then finds them, also later on.
 
@@ -148,7 +148,7 @@ def provide(
 
     def progress_from(source: str) -> frozen.Progress:
         doing = f"come from {source} into {folder.path.parent}"
-        return frozen.Progress(doing, folder.contents.bytes, lambda note: say(note.text))
+        return frozen.Progress(doing, folder.contents.bytes, lambda note: notify(note.text))
 
     def ask_peers(folder: CorpusFolder) -> list[str]:
         try:
@@ -166,7 +166,7 @@ def provide(
         folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = folder.path.with_suffix(".lock").open("a")
     with lock:
-        say("looking for the frozen weights")
+        notify("looking for the frozen weights")
         fcntl.flock(lock, fcntl.LOCK_EX)  # another command may be downloading them
         resolver.clean(folder, ignore_count)
         fill(folder, local_sources, lambda fault: None)
@@ -176,7 +176,9 @@ def provide(
             raise NetworkError(f"the frozen weights are not on this machine: {'; '.join(dict.fromkeys(faults))}")
 
 
-def point_to_frozen(charter: Path, model: Model, adopt: Path | None, state: Path, say: Callable[[str], None]) -> bool:
+def point_to_frozen(
+    charter: Path, model: Model, adopt: Path | None, state: Path, notify: Callable[[str], None]
+) -> bool:
     """Link the weights into a bootstrap node's folder, without copying or loading them. Return whether it has all.
 
     Args:
@@ -195,7 +197,7 @@ def point_to_frozen(charter: Path, model: Model, adopt: Path | None, state: Path
     initial_file = charter.with_suffix(".state0.safetensors")
     has_files = model_files.open_verified(state, model.files_digest)
     if not has_files and not model_files.unpack(initial_file, model.files_digest, state):
-        say(f"this node cannot check frozen weights without {initial_file}: put it there, and start the node again")
+        notify(f"this node cannot check frozen weights without {initial_file}: put it there, and start the node again")
         return False
     folder = frozen.folder_in(state, model.adapter)
 
@@ -211,7 +213,7 @@ def point_to_frozen(charter: Path, model: Model, adopt: Path | None, state: Path
         _refuse_adopted(link_files(adopted, resolver.files_to_relink(adopted, folder)), model)
     locations = (find_location(charter, folder.digest), _hub_snapshot(model))
     sources = [partial(link_missing, path) for path in locations if path is not None]
-    if fill(folder, sources, lambda fault: say(f"frozen weights: {fault}")):
+    if fill(folder, sources, lambda fault: notify(f"frozen weights: {fault}")):
         return True
 
     if hub.pinned_id(model.origin):
@@ -220,7 +222,7 @@ def point_to_frozen(charter: Path, model: Model, adopt: Path | None, state: Path
     else:
         effect = "peers may wait for them"
         argument = f"with the folder of {model.origin}"
-    say(f"the frozen weights are not here, so {effect}: give --adopt {argument}")
+    notify(f"the frozen weights are not here, so {effect}: give --adopt {argument}")
     return False
 
 

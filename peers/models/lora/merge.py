@@ -36,7 +36,7 @@ def save_merged(
     files: Path | None,
     folder: Path,
     dtype: Dtype,
-    say: Callable[[str], None] = lambda text: None,
+    notify: Callable[[str], None] = lambda text: None,
 ) -> None:
     """Write the merged model as a folder that `transformers` loads, with all of the model's files.
 
@@ -52,7 +52,7 @@ def save_merged(
     cast_to = None if dtype == model.dtype else getattr(torch, dtype)
 
     def report(elements: int) -> None:
-        say(f"merging the adapter into the frozen weights: {min(elements / model.adapter.frozen_parameters, 1):.0%}")
+        notify(f"merging the adapter into the frozen weights: {min(elements / model.adapter.frozen_parameters, 1):.0%}")
 
     write_shards(_merged_tensors(model, base_N, frozen, cast_to), folder, report)
     architecture = type(build_hollow_model(model)).__name__

@@ -27,12 +27,12 @@ _REMOVE_LIMIT_S = 1.0
 class Forwarding:
     """A context manager that adds a port mapping, renews it, and removes it. A refusal is logged, not raised."""
 
-    def __init__(self, port: int, find_gateway: Callable[[], Gateway], say: Callable[[str], None]) -> None:
+    def __init__(self, port: int, find_gateway: Callable[[], Gateway], notify: Callable[[str], None]) -> None:
         self.mapping: PortMapping | None = None
         """The mapping that the router granted last. It is kept after a failed renewal, as its lease may still run."""
         self._port = port
         self._find_gateway = find_gateway
-        self._log = say
+        self._log = notify
         self._client: NatPmp | Upnp | None = None
 
     async def __aenter__(self) -> Self:

@@ -36,7 +36,7 @@ class _Page(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class AddressBook:
     """One peer's remembered addresses. The file is read before the run is known, and `open` verifies it later."""
 
-    def __init__(self, path: Path, me: PeerId, say: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, me: PeerId, notify: Callable[[str], None]) -> None:
         self._path = path
         self._me = me
         self._entries: dict[PeerId, tuple[wire.Announcement, bytes]] = {}
@@ -49,7 +49,7 @@ class AddressBook:
             if data is not None:
                 self._page = msgspec.msgpack.decode(data, type=_Page)
         except (StateError, msgspec.DecodeError) as error:
-            say(f"the addresses remembered in {path} are damaged ({error}): this peer uses only the given ones")
+            notify(f"the addresses remembered in {path} are damaged ({error}): this peer uses only the given ones")
 
     @property
     def port(self) -> int:

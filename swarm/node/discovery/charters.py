@@ -45,7 +45,7 @@ def decode_and_verify(data: bytes, run_id: str | None) -> Charter:
 
 
 async def ask_charter(
-    caller: Caller, addresses: Sequence[Multiaddr], run_id: str | None = None, say: Callable[[str], None] = quiet
+    caller: Caller, addresses: Sequence[Multiaddr], run_id: str | None = None, notify: Callable[[str], None] = quiet
 ) -> tuple[bytes, Charter]:
     """Return the first valid charter that a peer at one of `addresses` serves, both as bytes and decoded.
 
@@ -62,7 +62,7 @@ async def ask_charter(
                 answer = await caller.ask(peer_of(address), wire.GetCharter(), wire.CharterIs, _MAX_BYTES, _LIMIT_S)
             except (StreamLostError, ProtocolError) as error:
                 last_cause = str(error)
-                say(f"{address} did not give its charter: {last_cause}")
+                notify(f"{address} did not give its charter: {last_cause}")
                 continue
 
             unanswered.remove(address)
@@ -71,7 +71,7 @@ async def ask_charter(
             except CharterError as error:
                 if first_rejection is None:
                     first_rejection = error
-                say(f"{address} gave a charter that does not count: {error}")
+                notify(f"{address} gave a charter that does not count: {error}")
 
     if first_rejection is not None:
         raise first_rejection
@@ -79,7 +79,7 @@ async def ask_charter(
 
 
 async def ask_documents(
-    caller: Caller, addresses: Sequence[Multiaddr], say: Callable[[str], None] = quiet
+    caller: Caller, addresses: Sequence[Multiaddr], notify: Callable[[str], None] = quiet
 ) -> tuple[bytes, ...]:
     """Return the amendments and revocations that the peers at `addresses` have, without verifying them.
 
@@ -93,7 +93,7 @@ async def ask_documents(
             )
             documents += answer.documents
         except (StreamLostError, ProtocolError) as error:
-            say(f"{address} did not give its amendments and revocations: {error}")
+            notify(f"{address} did not give its amendments and revocations: {error}")
     return tuple(dict.fromkeys(documents))
 
 

@@ -50,12 +50,12 @@ class Naming:
     """Sends this peer's display name to the keepers, and acts as a keeper for other peers."""
 
     def __init__(
-        self, run: Run, identity: Identity, country: str, state: Path, now_s: float, say: Callable[[str], None]
+        self, run: Run, identity: Identity, country: str, state: Path, now_s: float, notify: Callable[[str], None]
     ) -> None:
         """Load this peer's name and the names that it keeps from the state folder, or raise `StateError`."""
         self._run = run
         self._me = identity.peer_id
-        self._note = say
+        self._note = notify
 
         name = display_names.read_stored_name(state)
         # None means that the user never chose a name, and an empty one that it is being withdrawn.

@@ -91,7 +91,7 @@ class Network:
 async def open_network(
     identity: Path,
     listen: Sequence[Multiaddr],
-    say: Callable[[str], None] = quiet,
+    notify: Callable[[str], None] = quiet,
     *,
     usual_port: int = 0,
     outside: Sequence[Multiaddr] = (),
@@ -113,11 +113,11 @@ async def open_network(
         port = Port(listen, _preferred_ports(identity, usual_port))
         stack.push_async_callback(port.close)
         if usual_port and listen and not port_of(listen) and port.number != usual_port:
-            say(f"another program has this peer's usual port {usual_port}: listening on {port.number} this time")
+            notify(f"another program has this peer's usual port {usual_port}: listening on {port.number} this time")
 
         forwarding = None
         if forward_port:
-            forwarding = await stack.enter_async_context(Forwarding(port.number, default_router, say))
+            forwarding = await stack.enter_async_context(Forwarding(port.number, default_router, notify))
             mapping = forwarding.mapping
             if mapping is not None:
                 outside = with_ports(outside or [tcp_address(mapping.host, mapping.port)], mapping.port)
@@ -125,10 +125,10 @@ async def open_network(
 
         local = [tcp_address(*host_and_port) for host_and_port in port.addresses()]
         announce = _addresses_for_daemons([*outside, *local])
-        daemon = await Daemon.start(identity=identity, listen=[port.daemon_address], announce=announce, say=say)
+        daemon = await Daemon.start(identity=identity, listen=[port.daemon_address], announce=announce, notify=notify)
         stack.callback(daemon.stop)
 
-        transport = await LibP2PTransport.attach(daemon.control, port, say)
+        transport = await LibP2PTransport.attach(daemon.control, port, notify)
         transport.outside = outside
         stack.push_async_callback(transport.close)
         yield Network(daemon, transport, stack, outside, forwarding)
@@ -144,7 +144,7 @@ def _preferred_ports(identity: Path, usual_port: int) -> list[int]:
 
 @asynccontextmanager
 async def open_peer_network(
-    identity: Path, config: NodeConfig, usual_port: int, say: Callable[[str], None]
+    identity: Path, config: NodeConfig, usual_port: int, notify: Callable[[str], None]
 ) -> AsyncGenerator[Network]:
     """Run `open_network` with a peer's settings, and count its traffic against the monthly cap if it has one."""
     listen = [parse_listen_address(text) for text in config.listen]
@@ -153,7 +153,12 @@ async def open_peer_network(
         hosts = [config.seen_host]
 
     async with open_network(
-        identity, listen, say, usual_port=usual_port, outside=parse_announced(hosts), forward_port=config.forward_port
+        identity,
+        listen,
+        notify,
+        usual_port=usual_port,
+        outside=parse_announced(hosts),
+        forward_port=config.forward_port,
     ) as network:
         if config.monthly_bytes:
             counting = DataCap(Path(config.state), config.monthly_bytes).count(network.carried_bytes)

@@ -70,7 +70,7 @@ class Presence:
     wall_clock: WallClock
     open_round: Callable[[], int]
     """Returns the number of the round that this peer is in."""
-    say: Callable[[str], None]
+    notify: Callable[[str], None]
     """Logs a message for the user."""
 
     def __post_init__(self) -> None:
@@ -124,7 +124,7 @@ class Presence:
             try:
                 await self.announce()
             except (TimeoutError, OSError) as error:
-                self.say(f"the DHT did not take the announcement ({error}); trying again")
+                self.notify(f"the DHT did not take the announcement ({error}); trying again")
                 pause_s = ANNOUNCE_EVERY_S
 
             # Only an urgent change can cut the first part of the pause short, but any change ends the second part.
@@ -202,7 +202,7 @@ class Presence:
 
         invalid = self._replace_view(entries)
         if invalid and not self._invalid_entries:  # This is reported only when such entries first appear.
-            self.say(
+            self.notify(
                 f"{invalid} of {len(entries)} entries in the DHT are passed over: not signed or admitted, or of "
                 f"another time (more than {MAX_CLOCK_SKEW_S:.0f} s from this machine's clock)"
             )

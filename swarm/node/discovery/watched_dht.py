@@ -25,7 +25,7 @@ class WatchedDHT:
     dht: DHT
     me: PeerId
     wall_clock: WallClock
-    say: Callable[[str], None]
+    notify: Callable[[str], None]
     learn: Callable[[Sequence[bytes]], None]
     """Called with all entries that are read, for the address book."""
 
@@ -57,7 +57,7 @@ class WatchedDHT:
             duplicate = self._read_if_duplicate(data)
             if duplicate is not None:
                 where = ", ".join(duplicate.addresses) or "an address that nobody can dial"
-                self.say(
+                self.notify(
                     f"this peer's key is in use twice, here and at {where}: stop one of the two machines, and start it "
                     "with a key, a passport and a state folder of its own"
                 )

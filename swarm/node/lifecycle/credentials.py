@@ -46,11 +46,11 @@ _SLOW_ELEMENTS = 10**8
 class Credentials:
     """Obtains one peer's charter and passport. Every refusal is an error whose message says what to fix."""
 
-    def __init__(self, config: NodeConfig, state: Path, identity: Identity, say: Callable[[str], None]) -> None:
+    def __init__(self, config: NodeConfig, state: Path, identity: Identity, notify: Callable[[str], None]) -> None:
         self.config = config
         self._stored_path = state / "charter.toml"
         self._identity = identity
-        self._note = say
+        self._note = notify
 
         self.trust = "first use"
         """Why the charter is trusted, as `CharterReady` reports it.
@@ -197,7 +197,7 @@ def read_stored_run(state: Path) -> Run | None:
         return None
 
 
-async def import_initial_weights(config: NodeConfig, run: Run, store: Store, say: Callable[[str], None]) -> None:
+async def import_initial_weights(config: NodeConfig, run: Run, store: Store, notify: Callable[[str], None]) -> None:
     """Import the run's initial weights from this machine if they are here, which saves a download.
 
     They may be beside the charter file, or in the state folder, from which the file is removed afterwards.
@@ -214,13 +214,13 @@ async def import_initial_weights(config: NodeConfig, run: Run, store: Store, say
 
     if base_N is not None:
         if base_N.size >= _SLOW_ELEMENTS:
-            say(f"checking and copying the model of round 0 ({4e-9 * base_N.size:.1f} GB)")
+            notify(f"checking and copying the model of round 0 ({4e-9 * base_N.size:.1f} GB)")
         verified_leaves = await asyncio.to_thread(initial_state_leaves, run, base_N)
         if verified_leaves:  # There are none if the weights do not match the charter's digest.
             await store.save_snapshot(0, (base_N, *initial_outer_state(run)))
         else:
             where = "on this machine" if config.charter is None else f"beside {config.charter}"
-            say(f"the weights {where} are not the charter's initial weights: asking the swarm for them")
+            notify(f"the weights {where} are not the charter's initial weights: asking the swarm for them")
 
     if config.charter is None:
         path.unlink(missing_ok=True)

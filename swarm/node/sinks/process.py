@@ -36,7 +36,7 @@ class NodeLink:
         self._writer = writer
         self._unanswered: deque[asyncio.Future[bool]] = deque()
 
-    def say(self, text: str) -> None:
+    def notify(self, text: str) -> None:
         """Have the node show the user a note."""
         self._send(messages.Say(text[: messages.MAX_NOTE_CHARACTERS]))
 
@@ -71,7 +71,7 @@ async def forward_figures(settings: messages.Settings, control: socket.socket) -
         address = parse_address(service.address)
         web = AuditedWeb(HttpWeb(address), node.record)
         client = client_of(service, settings.author)
-        reporters.append(Reporter(f"{service.kind} at {address.origin}", client, web, node.say))
+        reporters.append(Reporter(f"{service.kind} at {address.origin}", client, web, node.notify))
 
     decoder = msgspec.json.Decoder(messages.FromNode)
     async with asyncio.TaskGroup() as group:

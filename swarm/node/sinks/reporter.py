@@ -76,11 +76,11 @@ class HeartbeatClient(Protocol):
 class Reporter:
     """The queue of figures for one service. Its owner must run `run` as a task."""
 
-    def __init__(self, name: str, client: Client, web: AuditedWeb, say: Callable[[str], None]) -> None:
+    def __init__(self, name: str, client: Client, web: AuditedWeb, notify: Callable[[str], None]) -> None:
         self._name = name
         self._client = client
         self._web = web
-        self._note = say
+        self._note = notify
         self._waiting: deque[Figures] = deque(maxlen=MAX_WAITING)
         self._has_new_figures = asyncio.Event()
         self._is_refused = False

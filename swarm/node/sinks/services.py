@@ -44,7 +44,7 @@ class MetricsProcess:
     """
 
     def __init__(
-        self, settings: Settings, keys: Mapping[str, str], record: Callable[[Ask], bool], say: Callable[[str], None]
+        self, settings: Settings, keys: Mapping[str, str], record: Callable[[Ask], bool], notify: Callable[[str], None]
     ) -> None:
         """Start the process from within a running event loop, or raise `OSError`.
 
@@ -54,7 +54,7 @@ class MetricsProcess:
             say: Shows the user a note.
         """
         self._record = record
-        self._note = say
+        self._note = notify
         ours, theirs = socket.socketpair()
         with theirs:
             try:
@@ -114,11 +114,11 @@ class MetricsProcess:
 class Services:
     """All metrics services of one peer. Pass every event of the node to `see`."""
 
-    def __init__(self, config: NodeConfig, ledger: Ledger, say: Callable[[str], None]) -> None:
+    def __init__(self, config: NodeConfig, ledger: Ledger, notify: Callable[[str], None]) -> None:
         """Remove the services' keys from the node's environment, so that its other children do not inherit them."""
         self._config = config
         self._ledger = ledger
-        self._note = say
+        self._note = notify
         self._keys = take_keys(os.environ)
         self._gate: Gate | None = None
         self._permits: list[Permit] = []

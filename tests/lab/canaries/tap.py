@@ -26,7 +26,7 @@ def _install(state: str) -> None:
     write = Pipe.write
     write_soon = Pipe.write_soon
     seal = Connection._seal
-    say = asyncio.StreamWriter.write
+    notify = asyncio.StreamWriter.write
     leak = os.environ.get("TAPESTRY_TEST_LEAK", "").encode()
 
     async def tapped_write(self: Any, *parts: Any) -> None:
@@ -43,7 +43,7 @@ def _install(state: str) -> None:
 
     def tapped_say(self: Any, data: Any) -> None:
         tap.write(data)
-        say(self, data)
+        notify(self, data)
 
     Pipe.write, Pipe.write_soon = tapped_write, tapped_write_soon
     Connection._seal, asyncio.StreamWriter.write = tapped_seal, tapped_say

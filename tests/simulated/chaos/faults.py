@@ -63,7 +63,7 @@ class Schedule:
     """One seed's swarm and its faults."""
 
     seed: int
-    say: Callable[[str], None]
+    notify: Callable[[str], None]
     faults: list[str] = field(default_factory=list[str])
     kinds: Counter[str] = field(default_factory=Counter[str])
     events_digest: str = ""
@@ -190,7 +190,7 @@ class Schedule:
 
     def _tell(self, text: str) -> None:
         self.events_digest = chained(self.events_digest, text)
-        self.say(text)
+        self.notify(text)
 
     def strike(self, kind: str, whom: str) -> None:
         self.kinds[kind] += 1

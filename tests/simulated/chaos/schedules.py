@@ -36,14 +36,14 @@ TIME_LIMIT_S = 120.0
 """Processor seconds. A schedule takes about two."""
 
 
-def play(seed: int, say: Callable[[str], None] = lambda text: None) -> Outcome:
+def play(seed: int, notify: Callable[[str], None] = lambda text: None) -> Outcome:
     """Runs one schedule. If a check fails, the AssertionError says how to replay it."""
     try:
         with memoised(), at_most(TIME_LIMIT_S):
             if seed >= THREADED:
                 with late_threads(seed):
-                    return run_virtual(_KINDS[seed % 3](seed, say).run())
-            return run_virtual(_KINDS[min(seed, ADAPTIVE) // CLOCKED](seed, say).run())
+                    return run_virtual(_KINDS[seed % 3](seed, notify).run())
+            return run_virtual(_KINDS[min(seed, ADAPTIVE) // CLOCKED](seed, notify).run())
     except (Exception, OverdueError) as error:
         raise AssertionError(f"seed {seed}: {error}\nreplay: {command(seed)} -v") from error
 
@@ -63,7 +63,7 @@ def main() -> int:
     machine = fingerprint()
     began_s = time.monotonic()
     seeds = range(given.seed, given.seed + given.count)
-    tally = play_all(partial(play, say=print) if given.verbose else play, seeds, given.processes)
+    tally = play_all(partial(play, notify=print) if given.verbose else play, seeds, given.processes)
     figures = {"first_seed": given.seed, **tally.figures(), "seconds": round(time.monotonic() - began_s)}
     write_summary(given.summary, machine, f"{command(given.seed)} --count {tally.seeds}", figures)
     return 1 if tally.failed or tally.seeds < given.count else 0

@@ -33,7 +33,7 @@ def main() -> int:
     )
     print(command, file=sys.stderr, flush=True)
 
-    def say(each: Round) -> None:
+    def notify(each: Round) -> None:
         print(
             f"round {each.number}: {each.counted} of {each.present} counted, {each.catching_up} catching up, "
             f"attempt {each.attempt}, formed in {each.form_s:.2f} s, {each.round_s:.2f} s",
@@ -47,7 +47,7 @@ def main() -> int:
         regions=given.regions,
         churn_percent=given.churn_percent,
         seed=given.seed,
-        say=say,
+        notify=notify,
     )
     print(report(outcome))
     for error in outcome.errors[:5]:

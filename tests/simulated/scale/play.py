@@ -34,13 +34,13 @@ class Outcome:
 
 
 def play(
-    *, peers: int, rounds: int, regions: int, churn_percent: float, seed: int, say: Callable[[Round], None]
+    *, peers: int, rounds: int, regions: int, churn_percent: float, seed: int, notify: Callable[[Round], None]
 ) -> Outcome:
     """Runs `rounds` rounds of `peers` machines under virtual time."""
     began_s = time.process_time()
     gc.disable()
     try:
-        return run_virtual(_play(peers, rounds, regions, churn_percent, seed, say, began_s))
+        return run_virtual(_play(peers, rounds, regions, churn_percent, seed, notify, began_s))
     finally:
         gc.enable()
         gc.unfreeze()
@@ -52,7 +52,7 @@ async def _play(
     regions: int,
     churn_percent: float,
     seed: int,
-    say: Callable[[Round], None],
+    notify: Callable[[Round], None],
     began_s: float,
 ) -> Outcome:
     loop = asyncio.get_running_loop()
@@ -68,7 +68,7 @@ async def _play(
         while len(measure.rounds) < rounds:
             await _next_commit(measure, reported)
             reported += 1
-            say(measure.rounds[reported - 1])
+            notify(measure.rounds[reported - 1])
             if reported == 1:
                 gc.freeze()
             elif reported % _COLLECT_EVERY == 0:

@@ -26,7 +26,7 @@ def test_nearly_all_live_peers_are_in_the_committed_rounds_under_churn(
             depths.add(self.depth)
 
     monkeypatch.setattr("benchmarks.shared_work.ReducePlan", Seen)
-    outcome = play(peers=PEERS, rounds=ROUNDS, regions=2, churn_percent=40.0, seed=4, say=lambda each: None)
+    outcome = play(peers=PEERS, rounds=ROUNDS, regions=2, churn_percent=40.0, seed=4, notify=lambda each: None)
     rounds = outcome.measure.rounds
     assert [each.number for each in rounds] == list(range(1, ROUNDS + 1))
     assert not outcome.errors

@@ -100,7 +100,7 @@ def test_memory_mode_that_needs_more_ram_than_available_is_not_started(monkeypat
 
 
 def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
-    def measure_in_subprocess(job: memory_modes.Job, say: object) -> memory_modes.MemoryModeFacts:
+    def measure_in_subprocess(job: memory_modes.Job, notify: object) -> memory_modes.MemoryModeFacts:
         if job.memory_mode == "lean":
             raise KeyboardInterrupt
         return memory_modes.MemoryModeFacts(

@@ -53,7 +53,7 @@ def test_engines_take_turns_and_an_incomplete_round_is_repeated() -> None:
         return None if order[-1] == "b2" else {"index": index}
 
     plays = {name: partial(play, name) for name in "ab"}
-    played = harness.take_turns(plays, "", rounds=2, warm_up=1, say=lambda _: None)
+    played = harness.take_turns(plays, "", rounds=2, warm_up=1, notify=lambda _: None)
 
     assert order == ["a1", "b1", "a2", "b2", "a3", "b3", "b4"]
     assert played["a"] == harness.Rounds([{"index": 2}, {"index": 3}], incomplete=0)
@@ -74,14 +74,14 @@ def test_the_speedup_compares_engines_within_each_repetition() -> None:
 def test_a_comparison_is_repeated_three_times_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     hivemind_s = iter([4.7, 3.7, 6.7])
 
-    def measure_in_turns(plans: dict[str, Plan], rounds: int, say: harness.ProgressLog) -> dict[str, harness.Rounds]:
+    def measure_in_turns(plans: dict[str, Plan], rounds: int, notify: harness.ProgressLog) -> dict[str, harness.Rounds]:
         assert list(plans) == ["tapestry", "hivemind"]
         seconds = {"tapestry": 0.7, "hivemind": next(hivemind_s)}
         return {name: harness.Rounds([_sample(seconds[name])] * rounds) for name in plans}
 
     monkeypatch.setattr(run, "measure_in_turns", measure_in_turns)
-    monkeypatch.setattr(run, "bytes_per_parameter", lambda plan, say: 20.0)
-    monkeypatch.setattr(run, "ns_per_parameter", lambda plan, rounds, say: (30.0, 3.0))
+    monkeypatch.setattr(run, "bytes_per_parameter", lambda plan, notify: 20.0)
+    monkeypatch.setattr(run, "ns_per_parameter", lambda plan, rounds, notify: (30.0, 3.0))
     monkeypatch.setattr(run, "available_memory_bytes", lambda: 10**11)
     outcome = CliRunner().invoke(app, ["allreduce", "--baseline", "hivemind", "--rounds", "2", "--json"])
 

@@ -38,7 +38,7 @@ def test_the_steps_have_a_real_vocabulary(monkeypatch: pytest.MonkeyPatch) -> No
 def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("benchmarks.device.measure.VOCABULARY_SIZE", 512)
     monkeypatch.setattr("benchmarks.device.memory_modes.MEASURED_S", 0.0)
-    monkeypatch.setattr("benchmarks.device.memory_modes.measure_in_subprocess", lambda job, say: measure(job, cpu()))
+    monkeypatch.setattr("benchmarks.device.memory_modes.measure_in_subprocess", lambda job, notify: measure(job, cpu()))
 
 
 @pytest.mark.usefixtures("in_this_process")
@@ -59,7 +59,7 @@ def test_every_memory_mode_learns_like_float32_with_both_optimizers() -> None:
 
 
 def test_memory_mode_with_a_different_loss_fails_and_keeps_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
-    def given(job: Job, say: object) -> MemoryModeFacts:
+    def given(job: Job, notify: object) -> MemoryModeFacts:
         losses = (6.0, 5.5 if job.memory_mode == "lean" else 5.0)
         return MemoryModeFacts(memory_mode=job.memory_mode, optimizer=job.training.recipe.optimizer, losses=losses)
 

@@ -39,7 +39,7 @@ def fake_binary(path: Path, script: str, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def start_fails(identity: Path, said: list[str]) -> str:
     with pytest.raises(NetworkError) as caught:
-        asyncio.run(Daemon.start(identity=identity, listen=LISTEN, say=said.append, limit_s=2.0))
+        asyncio.run(Daemon.start(identity=identity, listen=LISTEN, notify=said.append, limit_s=2.0))
     return str(caught.value)
 
 
@@ -67,7 +67,7 @@ def test_a_daemon_that_dies_is_noticed(identity: Path, tmp_path: Path, monkeypat
     fake_binary(tmp_path / "p2pd", "echo Peer ID: made up; sleep 0.1; echo bad news; exit 4", monkeypatch)
 
     async def scenario() -> None:
-        running = await Daemon.start(identity=identity, listen=LISTEN, say=lambda text: None)
+        running = await Daemon.start(identity=identity, listen=LISTEN, notify=lambda text: None)
         folder = running.control.parent
         (folder / "p2pd.log").unlink()  # by a program that tidies /tmp
         try:
@@ -87,7 +87,7 @@ def test_the_log_of_a_talkative_daemon_is_bounded(
     fake_binary(tmp_path / "p2pd", f"{talk}; exec sleep 60", monkeypatch)
 
     async def scenario() -> None:
-        running = await Daemon.start(identity=identity, listen=LISTEN, say=lambda text: None)
+        running = await Daemon.start(identity=identity, listen=LISTEN, notify=lambda text: None)
         log = running.control.parent / "p2pd.log"
 
         async def until_trimmed() -> None:
@@ -113,7 +113,7 @@ def test_work_over_a_daemon_ends_when_the_daemon_does(
     fake_binary(tmp_path / "p2pd", "echo Peer ID: made up; sleep 0.1; echo bad news; exit 4", monkeypatch)
 
     async def scenario() -> None:
-        running = await Daemon.start(identity=identity, listen=LISTEN, say=lambda text: None)
+        running = await Daemon.start(identity=identity, listen=LISTEN, notify=lambda text: None)
         try:
             assert await running.during(asyncio.sleep(0, "done")) == "done"
             await running.during(asyncio.Event().wait())

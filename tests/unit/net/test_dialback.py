@@ -118,9 +118,9 @@ def test_only_the_peer_that_gave_the_ticket_proves_its_lanes() -> None:
 
 
 def _saying(words: bytes) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]:
-    async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def notify(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(words)
         await writer.drain()
         writer.close()
 
-    return say
+    return notify

@@ -74,11 +74,11 @@ def test_a_peer_that_is_busy_at_first_is_asked_again() -> None:
     async def main() -> Charter:
         opening: list[asyncio.Task[None]] = []
 
-        def say(text: str) -> None:
+        def notify(text: str) -> None:
             opening.append(asyncio.create_task(door.open()))
 
         asking = caller(network, peer_identity(49), wire.Hello("", b""))
-        _, found = await ask_charter(asking, [at(identity)], say=say)
+        _, found = await ask_charter(asking, [at(identity)], notify=notify)
         assert len(opening) == 1
         return found
 

@@ -42,7 +42,7 @@ class Trainer:
         self.shared = shared
         self._lines: list[bytes] = []
 
-    def say(self, message: Message) -> None:
+    def notify(self, message: Message) -> None:
         self.control.sendall(msgspec.json.encode(message) + b"\n")
 
     async def hears(self) -> Told:
@@ -84,9 +84,9 @@ def test_a_trainer_at_work_scores_between_two_steps_and_its_update_is_still_want
         assert asked.table != given.table
         assert np.array_equal(trainer.shared.base(asked.table)[:], CANDIDATE_N)
         assert np.array_equal(trainer.shared.base(given.table)[:], HEAD.base_N[:]), "the trainer still reads it"
-        trainer.say(UpdateMade(1, 7, None, 2))  # it was on its way
+        trainer.notify(UpdateMade(1, 7, None, 2))  # it was on its way
         assert (await update).tokens == 7
-        trainer.say(Scored(1, 0.5))
+        trainer.notify(Scored(1, 0.5))
         assert await scoring == 0.5
 
     play(scene)
@@ -101,7 +101,7 @@ def test_messages_sent_while_a_base_is_written_arrive_after_it() -> None:
         assert await trainer.hears() == Finish(1)
         assert await trainer.hears() == Release()
         assert not over.done()
-        trainer.say(Released())
+        trainer.notify(Released())
         await over
 
     play(scene)
@@ -118,7 +118,7 @@ def test_scored_candidate_is_kept_when_a_new_base_arrives() -> None:
         assert isinstance(given, Base)
         assert np.array_equal(trainer.shared.base(asked.table)[:], CANDIDATE_N)
         assert np.array_equal(trainer.shared.base(given.table)[:], following.base_N[:])
-        trainer.say(Scored(1, 0.25))
+        trainer.notify(Scored(1, 0.25))
         assert await scoring == 0.25
 
     play(scene)
@@ -132,8 +132,8 @@ def test_answer_to_a_cancelled_request_is_not_used_for_a_later_one() -> None:
         await asyncio.wait([first])
         second = asks(trainer)
         assert isinstance(await trainer.hears(), Score)
-        trainer.say(Scored(1, 9.0))
-        trainer.say(Scored(2, 0.75))
+        trainer.notify(Scored(1, 9.0))
+        trainer.notify(Scored(2, 0.75))
         assert await second == 0.75
 
     play(scene)

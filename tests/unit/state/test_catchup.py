@@ -550,7 +550,7 @@ def test_source_that_keeps_sending_records_does_not_time_out() -> None:
         crowd = Crowd(RUN, chain)
         kept = StoredChain(RUN, MemoryStore())
         faults = list[str]()
-        await ChainClient(kept, say=faults.append).fetch(crowd.caller(), await crowd.add(50, slowly))
+        await ChainClient(kept, notify=faults.append).fetch(crowd.caller(), await crowd.add(50, slowly))
         assert (kept.position.round, faults) == (len(chain), [])
 
     run_virtual(main())

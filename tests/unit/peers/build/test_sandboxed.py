@@ -29,7 +29,7 @@ def ends() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield ours, theirs
 
 
-def say(theirs: socket.socket, *messages: FromWorker) -> None:
+def notify(theirs: socket.socket, *messages: FromWorker) -> None:
     theirs.sendall(b"".join(msgspec.json.encode(message) + b"\n" for message in messages))
 
 
@@ -47,7 +47,7 @@ class Presses:
 def test_all_messages_of_a_worker_are_relayed(ends: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = ends
     said = (WALLS, LOADING, TRAINING, Step(step=1, steps=2), Step(step=2, steps=2, loss=1.0), DONE)
-    say(theirs, *said)
+    notify(theirs, *said)
     theirs.close()
     seen: list[FromWorker] = []
     assert relay_messages(ours, seen.append) == [WALLS, DONE]
@@ -56,7 +56,7 @@ def test_all_messages_of_a_worker_are_relayed(ends: tuple[socket.socket, socket.
 
 def test_interrupt_asks_a_training_worker_to_stop_and_waits_for_it(ends: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = ends
-    say(theirs, WALLS, TRAINING, Step(step=7, steps=9), STOPPED)
+    notify(theirs, WALLS, TRAINING, Step(step=7, steps=9), STOPPED)
     theirs.shutdown(socket.SHUT_WR)
     assert relay_messages(ours, Presses(Step)) == [WALLS, STOPPED]
     assert theirs.recv(100) == STOP
@@ -66,7 +66,7 @@ def test_messages_are_relayed_if_the_worker_exits_without_reading(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     ours, theirs = ends
-    say(theirs, WALLS, TRAINING, STOPPED)
+    notify(theirs, WALLS, TRAINING, STOPPED)
     ours.sendall(STOP)
     theirs.close()
     assert relay_messages(ours, lambda message: None) == [WALLS, STOPPED]
@@ -76,13 +76,13 @@ def test_interrupt_ends_the_worker_at_once_if_it_cannot_save(
     ends: tuple[socket.socket, socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = ends
-    say(theirs, WALLS, LOADING)
+    notify(theirs, WALLS, LOADING)
     with pytest.raises(KeyboardInterrupt):
         relay_messages(ours, Presses(PhaseStarted))
-    say(theirs, TRAINING, Step(step=1, steps=9), Step(step=2, steps=9))
+    notify(theirs, TRAINING, Step(step=1, steps=9), Step(step=2, steps=9))
     with pytest.raises(KeyboardInterrupt):
         relay_messages(ours, Presses(Step))
-    say(theirs, TRAINING, Step(step=1, steps=9))
+    notify(theirs, TRAINING, Step(step=1, steps=9))
     monkeypatch.setattr(sandboxed, "STOP_LIMIT_S", 0.0)
     with pytest.raises(KeyboardInterrupt):
         relay_messages(ours, Presses(Step))

@@ -131,12 +131,12 @@ class Answers:
         return [words for name, *words in self.said if name == region]
 
 
-def made(out: Path, say: Callable[[str], None] = lambda _: None) -> dict[str, Model]:
+def made(out: Path, notify: Callable[[str], None] = lambda _: None) -> dict[str, Model]:
     settings = PilotSettings(rounds=2, out=out, seed=0, build=True)
     for region in REGIONS:
         (settings.sovereign / region).mkdir(parents=True)
     peers = [peer_of(region, region, out / "state", own=out / "data") for region in REGIONS]
-    return make_models(settings, peers, out / "state0", say)
+    return make_models(settings, peers, out / "state0", notify)
 
 
 def answered(monkeypatch: pytest.MonkeyPatch, *, apart: bool = True, **ran: Any) -> Answers:
