@@ -38,7 +38,7 @@ from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import NoMemoryError, peak_bytes, probe
 from peers.machine.needs import Needs, needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
-from peers.models.model import build, quiet
+from peers.models.model import build, report_nothing
 from peers.models.weights import weightless
 from peers.training.step import InnerStep, StepOptions, model_for
 from peers.training.streamed.accumulator import StreamedAccumulator
@@ -130,7 +130,7 @@ def measure_in_subprocess(job: Job, notify: ProgressLog) -> MemoryModeFacts:
     return _failure(job, f"its process ended with {process.returncode}")
 
 
-def measure(job: Job, device: Device, notify: ProgressLog = quiet) -> MemoryModeFacts:
+def measure(job: Job, device: Device, notify: ProgressLog = report_nothing) -> MemoryModeFacts:
     """Measure a job in this process. If there is too little memory, the result records that."""
     needs = _predict_needs(job, device)
     if needs.trainer_bytes > _host_bytes() + available_memory_bytes():

@@ -38,8 +38,8 @@ _FILES_A_ROUND = 9
 class CostComparison(msgspec.Struct, frozen=True):
     """The daily cost for one kind of PC, as simulated and as `tapestry join` would state it."""
 
-    simulated: daily.Daily
-    stated: daily.Daily
+    simulated: daily.DailyCosts
+    stated: daily.DailyCosts
 
 
 class TypicalCosts(msgspec.Struct, frozen=True, kw_only=True):
@@ -166,10 +166,10 @@ class Usage:
 
         daily_totals = [stretch.totals[peer] * DAY_S / stretch.seconds[peer] for peer in peers]
         growth, written, traffic = (round(fmean(figure)) for figure in zip(*daily_totals, strict=True))
-        simulated = daily.Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic)
+        simulated = daily.DailyCosts(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic)
 
         link_bps = self.accounts[peers[0]].link.host.up_bps
-        estimate = daily.PeerInRun(charter=charter, company=mix, is_dialable=is_dialable, choices=PC, link_bps=link_bps)
+        estimate = daily.PeerInRun(charter=charter, company=mix, is_dialable=is_dialable, setup=PC, link_bps=link_bps)
         round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds
         return CostComparison(simulated, estimate.daily(round_s))
 

@@ -164,7 +164,7 @@ def score_all(
         model_factories["clear"] = partial(replay.train_together, contributors)
 
     scorers = {
-        language: reading.scorer_of(read_scored_text(held_out[language]), charter.training.sequence_length)
+        language: reading.text_scorer(read_scored_text(held_out[language]), charter.training.sequence_length)
         for language in sorted(held_out)
     }
 

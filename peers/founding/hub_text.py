@@ -27,7 +27,7 @@ from peers.data.gather import DataFile, Parts, parts_in
 from peers.data.shards.chat_files import ConversationsError, Row, has_conversations_in, rows_in
 from peers.data.shards.pieces import OnProgress, TextFile
 from peers.models.hub import MAIN, is_commit
-from peers.models.hub_download import ANSWER_S, HTTP_ERROR, silence_hub_warnings
+from peers.models.hub_download import HTTP_ERROR, LISTING_TIMEOUT_S, silence_hub_warnings
 from swarm.errors import DataError, UsageError
 from swarm.sovereignty.files.data_folder import (
     ABOUT_DATA,
@@ -336,7 +336,7 @@ def find_dataset(typed: str) -> HubText:
     """
     requested, path = _parse_address(typed)
     with requested.explain_errors():
-        info = HfApi().dataset_info(requested.repo, revision=requested.revision, timeout=ANSWER_S)
+        info = HfApi().dataset_info(requested.repo, revision=requested.revision, timeout=LISTING_TIMEOUT_S)
         card: dict[str, Any] = info.card_data.to_dict() if info.card_data else {}
         if not info.sha or not is_commit(info.sha):
             raise ValueError("another server has answered")

@@ -184,7 +184,7 @@ def _from_file(
     A file with buffers, such as running statistics or masks, always gets *named tensors*: the charter then identifies
     each tensor of the model. For other files the command decides later, and `charter new` treats them as one vector.
     """
-    from peers.models.model import state_of  # imports torch
+    from peers.models.model import initial_state_of_tensors  # imports torch
     from peers.models.state_dict import read_state_dict
 
     require_shareable(path)
@@ -195,7 +195,7 @@ def _from_file(
             raise UsageError(f"{path} has buffers, which have no gradients: take mode diloco, or leave them out")
         draft = replace(draft, model=state_dict.named_in(draft.model))
 
-    state = state_of(state_dict.vector, draft.outer, draft.reduce, allocate, report)
+    state = initial_state_of_tensors(state_dict.vector, draft.outer, draft.reduce, allocate, report)
     return _with_state(draft, state), InitialWeights(state.base, layout.files())
 
 

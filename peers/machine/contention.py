@@ -20,14 +20,14 @@ from peers.machine.nvml import Load, Nvml
 from peers.machine.trainer_memory import DRIVER_BYTES
 from swarm.clock import pause_s, process_s
 
-RESERVED = "reserved-"
+REPORT_PREFIX = "reserved-"
 """The prefix of each rank's report, a file with one byte for each KiB that torch holds.
 
 Only its size is read, which can neither block nor give a half-written value.
 """
-CALM_S = 60.0
+PAUSE_AFTER_GAME_S = 60.0
 """How long the peer stays paused after a game has ended."""
-HELD_S = 900.0
+MAX_IDLE_GAME_S = 900.0
 """How long it stays paused for a program that has become idle, but keeps its memory."""
 _POLL_INTERVAL_S = 1.0
 _POLLS_TO_DECIDE = 2
@@ -85,7 +85,7 @@ class Contention:
         self._last_wanted_s = -math.inf
         self._until_s = -math.inf
         """The time until which the peer stays paused."""
-        self._calm_s = CALM_S
+        self._calm_s = PAUSE_AFTER_GAME_S
         """How long the current pause lasts after the last sign of a game."""
 
     @property
@@ -143,7 +143,7 @@ class Contention:
         self._last_bytes = used_bytes
 
         holds_memory = used_bytes - self._idle_bytes > _GAME_SHARE * self._card_bytes
-        if holds_memory and process_s() < self._last_wanted_s + HELD_S:
+        if holds_memory and process_s() < self._last_wanted_s + MAX_IDLE_GAME_S:
             self._until_s = process_s() + self._calm_s
         elif not self._was_wanted:
             self._idle_bytes = used_bytes
@@ -193,12 +193,12 @@ class Contention:
         is_wanted = has_grown or any(card.busy_percent >= _BUSY_PERCENT for card in cards)
         if is_wanted and self._was_wanted:
             worked_s = process_s() - self._until_s
-            if worked_s >= HELD_S:
-                self._calm_s = CALM_S
+            if worked_s >= MAX_IDLE_GAME_S:
+                self._calm_s = PAUSE_AFTER_GAME_S
             elif worked_s > 0:
                 # Two users' peers mistake each other for a game. Without a random delay, they would leave and return
                 # together for ever.
-                self._calm_s = CALM_S * random.uniform(1, 3)
+                self._calm_s = PAUSE_AFTER_GAME_S * random.uniform(1, 3)
             self._last_wanted_s = process_s()
             self._until_s = process_s() + self._calm_s
         self._was_wanted = is_wanted
@@ -207,7 +207,7 @@ class Contention:
 def _read_reports(folder: Path) -> dict[Path, int]:
     """Return the bytes that each rank reports."""
     with suppress(OSError):  # a new trainer empties the folder
-        return {path: 1024 * path.lstat().st_size for path in folder.glob(f"{RESERVED}*")}
+        return {path: 1024 * path.lstat().st_size for path in folder.glob(f"{REPORT_PREFIX}*")}
     return {}
 
 

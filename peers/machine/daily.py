@@ -81,7 +81,7 @@ class RunPeers(msgspec.Struct, frozen=True, kw_only=True):
         """The number of all peers."""
         return self.trainers + self.auxiliary
 
-    def joined(self, *, trains: bool, is_dialable: bool) -> "RunPeers":
+    def with_new_peer(self, *, trains: bool, is_dialable: bool) -> "RunPeers":
         """Return the numbers after one more peer has joined."""
         trainers = self.trainers + 1 if trains else self.trainers
         auxiliary = self.auxiliary if trains else self.auxiliary + 1
@@ -95,7 +95,7 @@ class RunPeers(msgspec.Struct, frozen=True, kw_only=True):
         return RunPeers(trainers=trainers, auxiliary=auxiliary, dialable=max(min_dialable, dialable))
 
 
-class Daily(msgspec.Struct, frozen=True, kw_only=True):
+class DailyCosts(msgspec.Struct, frozen=True, kw_only=True):
     """What one day costs a peer, in bytes."""
 
     growth_bytes: int
@@ -118,40 +118,40 @@ class PeerInRun:
     """A model of one peer's costs in a run. The other trainers' links are assumed to be as fast as its own."""
 
     charter: Charter
-    company: RunPeers
+    run_peers: RunPeers
     """The run's peers, including this one."""
     is_dialable: bool
-    choices: TrainerSetup = field(default_factory=TrainerSetup)
+    setup: TrainerSetup = field(default_factory=TrainerSetup)
     link_bps: float = HOME_BPS
-    votes: bool = False
+    is_voter: bool = False
     """Whether long service has brought it into the committee."""
 
     @property
-    def owned(self) -> float:
+    def owned_share(self) -> float:
         """The share of the chunks that it owns, once it has served long enough to own any."""
         return self._owner_shares[0] if self.is_dialable else 0.0
 
     @property
     def peers_phrase(self) -> str:
         """A phrase that says for how many peers the figures are."""
-        return f"among {self.company.participants} peers, {self.company.dialable} of them dialable"
+        return f"among {self.run_peers.participants} peers, {self.run_peers.dialable} of them dialable"
 
     @property
     def first_day_note(self) -> str:
-        """The continuation of `Daily.sentence` if the peer has to download frozen weights, and otherwise ""."""
+        """The continuation of `DailyCosts.sentence` if the peer has to download frozen weights, and otherwise ""."""
         frozen_bytes = self.charter.model.adapter.frozen_bytes
-        if not self.choices.has_trainer or not frozen_bytes:
+        if not self.setup.has_trainer or not frozen_bytes:
             return ""
         return f"; on the first day the frozen weights add up to {format_size(frozen_bytes)} to each"
 
     @property
     def round_bytes(self) -> tuple[float, float]:
         """The bytes that it sends and receives in one all-reduce."""
-        return self._all_reduce_bytes(self.owned)
+        return self._all_reduce_bytes(self.owned_share)
 
-    def daily(self, round_s: float) -> Daily:
+    def daily(self, round_s: float) -> DailyCosts:
         """Return the costs of a day of rounds of this length."""
-        needs = needs_of(self.charter, self.choices)
+        needs = needs_of(self.charter, self.setup)
         chunks_sent, chunks_received = self._chunk_frames()
         small_frames = self._small_frames(round_s)
         exchanges = self._notary_exchanges()
@@ -172,7 +172,7 @@ class PeerInRun:
         traffic = sum(self.round_bytes) + small_frame_bytes + 2 * record_bytes + self._upkeep_bytes(round_s)
 
         rounds = write_budget.DAY_S / round_s
-        return Daily(
+        return DailyCosts(
             growth_bytes=round(rounds * growth),
             written_bytes=round(rounds * written),
             traffic_bytes=round(rounds * traffic),
@@ -184,18 +184,18 @@ class PeerInRun:
 
     @property
     def _other_dialable(self) -> int:
-        return self.company.dialable - 1 if self.is_dialable else self.company.dialable
+        return self.run_peers.dialable - 1 if self.is_dialable else self.run_peers.dialable
 
     @cached_property
     def _owner_shares(self) -> list[float]:
         """The dialable peers' shares of the chunks, as the plan of an all-reduce assigns them. This peer is first."""
-        participants = self.company.participants
-        dialable = max(1, self.company.dialable)
+        participants = self.run_peers.participants
+        dialable = max(1, self.run_peers.dialable)
         if not self.charter.training.round_seconds:  # only rounds of a fixed duration weight owners by their speed
             return [1 / max(dialable, participants // MAX_GROUP_PEERS)] * dialable
 
         other_owners = dialable - 1 if self.is_dialable else dialable
-        other_auxiliary = self.company.auxiliary if self.choices.has_trainer else self.company.auxiliary - 1
+        other_auxiliary = self.run_peers.auxiliary if self.setup.has_trainer else self.run_peers.auxiliary - 1
         servers = min(other_owners, other_auxiliary)
         rates_bps = [min(MAX_RATE_BPS, int(self.link_bps))] * (dialable - servers) + [MAX_RATE_BPS] * servers
 
@@ -212,30 +212,30 @@ class PeerInRun:
     def _all_reduce_bytes(self, owned: float) -> tuple[float, float]:
         return round_traffic(
             self.charter,
-            participants=self.company.participants,
-            trainers=self.company.trainers,
-            owned=owned,
-            trains=self.choices.has_trainer,
+            participants=self.run_peers.participants,
+            trainers=self.run_peers.trainers,
+            owned_share=owned,
+            trains=self.setup.has_trainer,
         )
 
     def _chunk_frames(self) -> tuple[float, float]:
         """Return the numbers of frames with chunks of updates or means that it sends and receives in a round."""
-        owned = self.owned
-        own_updates = 1 if self.choices.has_trainer else 0
+        owned = self.owned_share
+        own_updates = 1 if self.setup.has_trainer else 0
         # For a chunk that it owns, it receives the other trainers' updates and sends the mean to everybody else. For
         # any other chunk, it sends its own update and receives the mean.
-        sent_per_chunk = own_updates * (1 - owned) + owned * (self.company.participants - 1)
-        received_per_chunk = owned * (self.company.trainers - own_updates) + 1 - owned
+        sent_per_chunk = own_updates * (1 - owned) + owned * (self.run_peers.participants - 1)
+        received_per_chunk = owned * (self.run_peers.trainers - own_updates) + 1 - owned
         chunks = self._run.grid.chunks
         return chunks * sent_per_chunk, chunks * received_per_chunk
 
     def _small_frames(self, round_s: float) -> float:
         """Return the number of all other frames that it sends in a round."""
-        participants = self.company.participants
-        dialable = self.company.dialable
+        participants = self.run_peers.participants
+        dialable = self.run_peers.dialable
         polls = round_s / usual_pause_s(self._run, round_s) * 0.8
         owners = sum(1 for share in self._owner_shares if share) if participants <= MAX_GROUP_PEERS else 1
-        own_lane = 1 if self.owned else 0  # it opens no lane to itself
+        own_lane = 1 if self.owned_share else 0  # it opens no lane to itself
         notary_calls = min(MAX_NOTARIES_PER_ROUND, self._other_dialable)
         clock_checks = min(MAX_ASKED, participants - 1) * round_s / CHECK_EVERY_S
 
@@ -253,21 +253,21 @@ class PeerInRun:
 
     def _voters(self) -> int:
         """Return the size of the committee."""
-        is_large = self.charter.quorum.spread and self.company.participants >= LARGE_ROSTER
+        is_large = self.charter.quorum.spread and self.run_peers.participants >= LARGE_ROSTER
         return MAX_VOTERS if is_large else VOTERS
 
     def _leading_share(self) -> float:
         """Return the share of the rounds that it leads, given that it is dialable."""
-        company = self.company
+        run_peers = self.run_peers
         if self.charter.quorum.kind != "committee":
-            return 1 / company.dialable
+            return 1 / run_peers.dialable
 
         # A newcomer is in the committee only if that lacks peers, or lacks dialable ones.
         voters = self._voters()
-        is_needed = company.dialable <= voters // 2 + 1 or company.participants <= voters
-        has_free_place = company.auxiliary < VOTERS or not self.choices.has_trainer
-        if is_needed or (self.votes and has_free_place):
-            return 1 / min(voters, company.dialable)
+        is_needed = run_peers.dialable <= voters // 2 + 1 or run_peers.participants <= voters
+        has_free_place = run_peers.auxiliary < VOTERS or not self.setup.has_trainer
+        if is_needed or (self.is_voter and has_free_place):
+            return 1 / min(voters, run_peers.dialable)
         return 0.0
 
     def _notary_exchanges(self) -> float:
@@ -275,8 +275,8 @@ class PeerInRun:
         calls = min(MAX_NOTARIES_PER_ROUND, self._other_dialable)
         if not self.is_dialable:
             return calls
-        chance_of_call = min(1.0, MAX_NOTARIES_PER_ROUND / max(1, self.company.dialable))
-        return calls + (self.company.participants - 1) * chance_of_call
+        chance_of_call = min(1.0, MAX_NOTARIES_PER_ROUND / max(1, self.run_peers.dialable))
+        return calls + (self.run_peers.participants - 1) * chance_of_call
 
     def _announcements(self, round_s: float) -> float:
         """Return how often it announces itself in the DHT during a round."""
@@ -284,18 +284,18 @@ class PeerInRun:
 
     def _upkeep_bytes(self, round_s: float) -> float:
         """Return the traffic of the DHT and of libp2p itself during a round."""
-        entries = min(self.company.participants, MAX_GROUP_PEERS) + min(self.company.dialable, 20)
+        entries = min(self.run_peers.participants, MAX_GROUP_PEERS) + min(self.run_peers.dialable, 20)
         if self.is_dialable:
-            entries += self.company.participants
+            entries += self.run_peers.participants
         dht_bytes = self._announcements(round_s) * entries * _ANNOUNCEMENT_BYTES
         return dht_bytes + round_s * UPKEEP_BYTES_PER_S[self.is_dialable]
 
     def _record_bytes(self) -> float:
         """Return the size of a commit record."""
-        participants = self.company.participants
+        participants = self.run_peers.participants
         full_entries = participants
         if allows_compact_entries(self._run):
-            full_entries = min(participants, self._voters() + self.company.auxiliary)
+            full_entries = min(participants, self._voters() + self.run_peers.auxiliary)
         roster_bytes = full_entries * _JOIN_BYTES + (participants - full_entries) * COMPACT_ENTRY_BYTES
         return roster_bytes + self._run.grid.chunks * _CHUNK_DIGEST_BYTES
 
@@ -305,14 +305,14 @@ class PeerInRun:
         parameters = charter.model.parameters
         state_bytes = self._run.whole.state_bytes
         result_bytes = self._run.encoded_bytes_total
-        if not self.choices.has_trainer:
+        if not self.setup.has_trainer:
             return result_bytes + state_bytes / default_interval_rounds(self._run)
 
         budget_rounds = write_budget.checkpoint_rounds(charter, state_bytes, result_bytes)
         checkpoint_bytes = state_bytes / max(default_interval_rounds(self._run), budget_rounds)
         residual_bytes = parameters if write_budget.fits_every_round(charter, parameters) else 0
 
-        inner_bytes = inner_state_bytes(charter, self.choices, memory_mode) * parameters
+        inner_bytes = inner_state_bytes(charter, self.setup, memory_mode) * parameters
         inner_interval_s = max(write_budget.save_interval_s(charter, inner_bytes), inner_bytes / _INNER_BYTES_PER_S)
         inner_interval_rounds = max(1, math.ceil(inner_interval_s / round_s))
         return result_bytes + checkpoint_bytes + residual_bytes + inner_bytes / inner_interval_rounds

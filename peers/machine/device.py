@@ -23,7 +23,7 @@ import msgspec
 import torch
 
 from peers.machine.accelerator import Device, DeviceChoice, Precision, combine_devices, cpu
-from peers.machine.contention import RESERVED
+from peers.machine.contention import REPORT_PREFIX
 from swarm.clock import pause_s
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.spawn import write_cause
@@ -233,7 +233,7 @@ def release_memory() -> None:
         empty_cache()
 
 
-class Shortage:
+class MemoryShortage:
     """A note of how much memory other programs held when ours last ran out, to tell when a retry may succeed."""
 
     def __init__(self, device: Device) -> None:
@@ -268,7 +268,7 @@ def keep_within_free(device: Device) -> None:
 
 def report_reserved(index: int) -> None:
     """Keep reporting how much of a card torch holds, for the supervisor's `Contention`. Run this in a thread."""
-    with tempfile.NamedTemporaryFile(prefix=RESERVED) as file:
+    with tempfile.NamedTemporaryFile(prefix=REPORT_PREFIX) as file:
         while True:
             file.truncate(torch.accelerator.memory_reserved(index) // 1024)
             pause_s(_REPORT_EVERY_S)

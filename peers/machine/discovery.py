@@ -51,7 +51,7 @@ _started: dict[tuple[DeviceChoice, tuple[Path, ...]], StartAttempts] = {}
 
 def find(
     choice: DeviceChoice = "auto",
-    shown: Sequence[Path] = (),
+    visible_paths: Sequence[Path] = (),
     *,
     root: Path = Path("/"),
     built_for: Set[str] | None = None,
@@ -63,7 +63,7 @@ def find(
         shown: the folders that the trainer will see besides Python. Some weaken the sandbox so that drivers fail.
         root: where the system's files are looked for.
         built_for: the accelerators that torch is built for; by default those that `builds` returns.
-        attempt: starts the accelerator, in place of `start`.
+        attempt: starts the accelerator, in place of `try_start`.
 
     Raises:
         AcceleratorError: an accelerator is present, or was asked for, and cannot be used.
@@ -77,7 +77,7 @@ def find(
         return _cpu_by_default(root)
 
     hide_integrated(root)
-    result = attempt(choice) if attempt else start(choice, tuple(shown)).result
+    result = attempt(choice) if attempt else try_start(choice, tuple(visible_paths)).result
     if result.code == 0:
         return _parse_device(result)
     if choice == "auto" and accelerator is not None and accelerator.is_integrated:
@@ -92,24 +92,24 @@ def _cpu_by_default(root: Path, warning: str = "") -> Device:
     return replace(cpu(), warning=warning)
 
 
-def start(choice: DeviceChoice, shown: tuple[Path, ...]) -> StartAttempts:
+def try_start(choice: DeviceChoice, visible_paths: tuple[Path, ...]) -> StartAttempts:
     """Find the highest level of the sandbox at which the accelerator starts.
 
     An attempt takes seconds and a command asks several times, so the outcome is cached. That of `auto` is also cached
     under the kind of device that it has found.
     """
-    if (choice, shown) in _started:
-        return _started[choice, shown]
+    if (choice, visible_paths) in _started:
+        return _started[choice, visible_paths]
 
     notice = threading.Timer(_NOTICE_AFTER_S, _show_waiting)
     notice.start()
     try:
-        attempts = _try_levels(choice, shown)
+        attempts = _try_levels(choice, visible_paths)
     finally:
         notice.cancel()
-    _started[choice, shown] = attempts
+    _started[choice, visible_paths] = attempts
     if attempts.result.code == 0:
-        _started[_parse_device(attempts.result).kind, shown] = attempts
+        _started[_parse_device(attempts.result).kind, visible_paths] = attempts
     return attempts
 
 
@@ -121,12 +121,12 @@ def _parse_device(result: SandboxResult) -> Device:
     return msgspec.json.decode(result.output.splitlines()[-1], type=Device)
 
 
-def _try_levels(choice: DeviceChoice, shown: tuple[Path, ...]) -> StartAttempts:
+def _try_levels(choice: DeviceChoice, visible_paths: tuple[Path, ...]) -> StartAttempts:
     """Try to start the accelerator, from the highest level down. The attempts read no data, so any level is safe."""
 
     def attempt(highest: str) -> SandboxResult:
         programs = (str(Path(__file__).parents[1]),)
-        return run_inside((*PROBE, choice), LIMIT_S, programs, shown, highest=highest, has_driver=True)
+        return run_inside((*PROBE, choice), LIMIT_S, programs, visible_paths, highest=highest, has_driver=True)
 
     first = attempt(levels.CONFINED)
     if first.code == 0:

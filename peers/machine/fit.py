@@ -28,7 +28,7 @@ _MIN_SHARE = 0.85
 _COMFORTABLE_SHARE = 1.1
 """With less than this multiple of a need, other programs may take memory or disk space that the peer counts on."""
 LINK = "link speed"
-GRANTED = "memory"
+MEMORY_LIMIT = "memory"
 """The name of the comparison with `--memory-gb`."""
 REFERENCE_BPS = 100e6
 """The speed that is assumed for a link whose speed is unknown."""
@@ -46,7 +46,7 @@ class Fit(StrEnum):
 class Comparison:
     """One need of a run, beside what this machine has. Amounts are in bytes, or in bits per second for `LINK`."""
 
-    what: str
+    resource: str
     needed: float
     available: float
     remedy: str
@@ -65,11 +65,9 @@ class Comparison:
     @property
     def sentence(self) -> str:
         """The two amounts in words."""
-        format_amount = format_mbit_s if self.what == LINK else format_size
-        source = "--memory-gb allows" if self.what == GRANTED else "this machine has"
-        return (
-            f"the run needs {format_amount(self.needed)} of {self.what}, and {source} {format_amount(self.available)}"
-        )
+        format_amount = format_mbit_s if self.resource == LINK else format_size
+        source = "--memory-gb allows" if self.resource == MEMORY_LIMIT else "this machine has"
+        return f"the run needs {format_amount(self.needed)} of {self.resource}, and {source} {format_amount(self.available)}"
 
 
 def compare(needs: Needs, resources: Resources) -> tuple[Comparison, ...]:
@@ -89,10 +87,10 @@ def compare(needs: Needs, resources: Resources) -> tuple[Comparison, ...]:
 
 
 def _compare_memory(needs: Needs, resources: Resources, available_bytes: int) -> Comparison:
-    if resources.is_granted:  # we promise to stay within the user's limit, so it has no tolerance
-        return Comparison(GRANTED, needs.memory_bytes, available_bytes, "raise --memory-gb", min_share=1)
+    if resources.is_user_limit:  # we promise to stay within the user's limit, so it has no tolerance
+        return Comparison(MEMORY_LIMIT, needs.memory_bytes, available_bytes, "raise --memory-gb", min_share=1)
     remedy = "end other programs, or take a machine with more memory"
-    if resources.is_limited:
+    if resources.is_cgroup_limit:
         remedy = "raise the limit of this container or service (`docker run --memory`, MemoryMax=)"
     return Comparison("free memory", needs.memory_bytes, available_bytes, remedy)
 
@@ -116,9 +114,9 @@ def _compare_accelerator(needs: Needs, total_bytes: int, free_bytes: int | None)
 class PlannedPeer:
     """Everything about a peer that is about to start that decides whether a run fits its machine."""
 
-    room: Resources
+    resources: Resources
     """The machine's resources, measured before the peer's processes started."""
-    choices: TrainerSetup = field(default_factory=TrainerSetup)
+    setup: TrainerSetup = field(default_factory=TrainerSetup)
     """The user's options for the trainer, with the facts about its device and its data."""
     upload_bps: int = 0
     """The user's upload limit, or 0 for none."""
@@ -126,27 +124,27 @@ class PlannedPeer:
     """Whether to start even if the run is too large."""
     is_returning: bool = False
     """Whether this machine has joined the run before. A bad measurement of its link then only causes a warning."""
-    frozen_here: Callable[[Model], tuple[int, int]] = lambda _: (0, 0)
+    local_frozen_bytes: Callable[[Model], tuple[int, int]] = lambda _: (0, 0)
     """Returns the bytes of a model's frozen weights that need no download, and those that need no disk space either."""
 
     def needs(self, charter: Charter) -> Needs:
         """Return the run's needs, without disk space for the frozen weights that are already here."""
-        needs = needs_of(charter, self.choices)
-        if not (charter.model.is_adapter and self.choices.has_trainer):
+        needs = needs_of(charter, self.setup)
+        if not (charter.model.is_adapter and self.setup.has_trainer):
             return needs
-        _, stored_bytes = self.frozen_here(charter.model)
+        _, stored_bytes = self.local_frozen_bytes(charter.model)
         return replace(needs, disk_bytes=needs.disk_bytes - stored_bytes)
 
     def fit(self, charter: Charter) -> Fit:
         """Return the worst verdict of all comparisons."""
-        verdicts = {comparison.fit for comparison in compare(self.needs(charter), self.room)}
+        verdicts = {comparison.fit for comparison in compare(self.needs(charter), self.resources)}
         if Fit.TOO_SMALL in verdicts:
             return Fit.TOO_SMALL
         return Fit.TIGHT if Fit.TIGHT in verdicts else Fit.GOOD
 
     def with_memory_mode(self, memory_mode: MemoryModeChoice) -> "PlannedPeer":
         """Return the same peer with another `--memory-mode`."""
-        return replace(self, choices=replace(self.choices, memory_mode=memory_mode))
+        return replace(self, setup=replace(self.setup, memory_mode=memory_mode))
 
 
 def hypothetical_peer(gpu_gb: float, memory_gb: float) -> PlannedPeer:
@@ -154,8 +152,8 @@ def hypothetical_peer(gpu_gb: float, memory_gb: float) -> PlannedPeer:
     card_bytes = round(gpu_gb * 1e9)
     memory_bytes = round(memory_gb * 1e9)
     return PlannedPeer(
-        room=Resources(memory_bytes=memory_bytes, is_granted=True, accelerator_bytes=card_bytes or None),
-        choices=TrainerSetup(on_accelerator=card_bytes > 0, device_bytes=card_bytes, memory_bytes=memory_bytes),
+        resources=Resources(memory_bytes=memory_bytes, is_user_limit=True, accelerator_bytes=card_bytes or None),
+        setup=TrainerSetup(on_accelerator=card_bytes > 0, device_bytes=card_bytes, memory_bytes=memory_bytes),
     )
 
 
@@ -170,13 +168,13 @@ def check_fit(charter_path: Path, planned: PlannedPeer) -> list[str]:
         charter = files.read(charter_path).charter
     except CharterError:
         return []  # the node reports the error
-    _check_memory_mode(charter, planned.choices)
+    _check_memory_mode(charter, planned.setup)
     needs = planned.needs(charter)
     if 0 < planned.upload_bps < needs.min_link_bps:
         minimum = format_mbit_s(needs.min_link_bps)
         raise UsageError(f"--upload-limit: rounds do not wait for a peer that sends less than {minimum}")
 
-    comparisons = compare(needs, planned.room)
+    comparisons = compare(needs, planned.resources)
     if planned.is_returning:
         comparisons = tuple(map(_tolerate_slow_link, comparisons))
 
@@ -184,13 +182,13 @@ def check_fit(charter_path: Path, planned: PlannedPeer) -> list[str]:
     if shortfalls:
         shortfalls += _options_that_fit(charter, planned, needs)
         if not planned.anyway:
-            causes = filter(None, (*shortfalls, planned.room.accelerator_warning))
+            causes = filter(None, (*shortfalls, planned.resources.accelerator_warning))
             raise DeviceError(f"{'; '.join(causes)} (--anyway starts all the same)")
     return shortfalls + _warnings(charter, planned, comparisons)
 
 
 def _tolerate_slow_link(comparison: Comparison) -> Comparison:
-    if comparison.what != LINK or comparison.fit is not Fit.TOO_SMALL:
+    if comparison.resource != LINK or comparison.fit is not Fit.TOO_SMALL:
         return comparison
     remedy = "it has taken part before and starts all the same, but rounds may continue without it"
     return replace(comparison, min_share=0, remedy=remedy)
@@ -200,10 +198,10 @@ def _options_that_fit(charter: Charter, planned: PlannedPeer, needs: Needs) -> l
     """Return a hint for each change of options with which a run that is too large would fit."""
     hints: list[str] = []
     if needs.frozen == "bf16":
-        quantised = replace(planned, choices=replace(planned.choices, frozen="nf4"))
+        quantised = replace(planned, setup=replace(planned.setup, frozen="nf4"))
         if quantised.fit(charter) is not Fit.TOO_SMALL:
             hints.append("it fits with --frozen nf4")
-    if planned.choices.memory_mode != "auto":
+    if planned.setup.memory_mode != "auto":
         automatic = planned.with_memory_mode("auto")
         if automatic.fit(charter) is not Fit.TOO_SMALL:
             hints.append(f"it fits in {automatic.needs(charter).memory_mode} mode: leave out --memory-mode")
@@ -220,11 +218,11 @@ def _warnings(charter: Charter, planned: PlannedPeer, comparisons: Sequence[Comp
         else:  # a real shortfall, which is tolerated
             warnings.append(f"{comparison.sentence}: {comparison.remedy}")
 
-    if planned.room.accelerator_warning:
-        warnings.append(planned.room.accelerator_warning)
-    if charter.model.is_adapter and planned.choices.split == "parts":
+    if planned.resources.accelerator_warning:
+        warnings.append(planned.resources.accelerator_warning)
+    if charter.model.is_adapter and planned.setup.split == "parts":
         warnings.append("--split parts has no effect in an adapter run: each device holds all frozen weights")
-    if not charter.model.is_adapter and planned.choices.frozen != "auto":
+    if not charter.model.is_adapter and planned.setup.frozen != "auto":
         warnings.append("--frozen has no effect: this run trains all weights")
     return warnings
 
@@ -265,16 +263,18 @@ def describe_traffic(needs: Needs, link_bps: float | None) -> str:
 def largest_by_memory_mode(runs: Sequence[Charter], planned: PlannedPeer) -> dict[MemoryMode, Charter | None]:
     """Return, for each memory mode that the machine has, the largest of `runs` that fits. They are sorted by size."""
     return {
-        memory_mode: last_that_fits(runs, planned.with_memory_mode(memory_mode))
-        for memory_mode in available_memory_modes(runs[0], planned.choices)
+        memory_mode: largest_that_fits(runs, planned.with_memory_mode(memory_mode))
+        for memory_mode in available_memory_modes(runs[0], planned.setup)
     }
 
 
-def last_that_fits(runs: Sequence[Charter], planned: PlannedPeer) -> Charter | None:
+def largest_that_fits(runs: Sequence[Charter], planned: PlannedPeer) -> Charter | None:
     """Return the largest of `runs`, which are sorted by size, whose needs are met in full."""
 
     def is_too_large(run: Charter) -> bool:
-        return any(comparison.needed > comparison.available for comparison in compare(planned.needs(run), planned.room))
+        return any(
+            comparison.needed > comparison.available for comparison in compare(planned.needs(run), planned.resources)
+        )
 
     fitting_runs = bisect_left(runs, True, key=is_too_large)
     return runs[fitting_runs - 1] if fitting_runs else None

@@ -26,12 +26,12 @@ class RecurrentLayers:
 
     count: int = 0
     float32_values: int = 0
-    product_values: int = 0
+    matmul_values: int = 0
     """The values that are operands of matrix products, and so have the precision in which the model computes."""
 
-    def token_bytes(self, product_bytes: int) -> int:
-        """Return the memory of one layer's scan for one token, if each of `product_values` takes `product_bytes`."""
-        return 4 * self.float32_values + product_bytes * self.product_values
+    def token_bytes(self, matmul_element_bytes: int) -> int:
+        """Return the memory of one layer's scan for one token, if each of `matmul_values` takes `matmul_element_bytes`."""
+        return 4 * self.float32_values + matmul_element_bytes * self.matmul_values
 
 
 def recurrent_layers(config: Config, layers: int, width: int) -> RecurrentLayers:
@@ -84,8 +84,8 @@ def _mamba2(config: Config, count: int, inner_width: int) -> RecurrentLayers:
     #   head_width                   a vector of the head's inputs or outputs
     #   head_width * state // chunk  the token's share of a state, which is kept once for each chunk
     float32_values = chunk + state + 6 * head_width
-    product_values = 2 * chunk + 4 * state + 4 * head_width + 2 * head_width * state // chunk
-    return RecurrentLayers(count, heads * float32_values, heads * product_values)
+    matmul_values = 2 * chunk + 4 * state + 4 * head_width + 2 * head_width * state // chunk
+    return RecurrentLayers(count, heads * float32_values, heads * matmul_values)
 
 
 def _gated_delta_net(config: Config, count: int) -> RecurrentLayers:
@@ -96,8 +96,8 @@ def _gated_delta_net(config: Config, count: int) -> RecurrentLayers:
     # the size of a value, and the token's share of the [key, value] state, which is kept once for each chunk.
     state = key_width * value_width // _DELTA_CHUNK
     float32_values = 2 * _DELTA_CHUNK + 6 * key_width + 5 * value_width + state
-    product_values = 3 * _DELTA_CHUNK + 6 * key_width + 3 * value_width + state
-    return RecurrentLayers(count, heads * float32_values, heads * product_values)
+    matmul_values = 3 * _DELTA_CHUNK + 6 * key_width + 3 * value_width + state
+    return RecurrentLayers(count, heads * float32_values, heads * matmul_values)
 
 
 def _size(config: Config, *names: str, default: int) -> int:

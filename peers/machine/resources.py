@@ -24,9 +24,9 @@ class Resources:
     """The resources that are available to a peer. A figure is None if the system does not report it."""
 
     memory_bytes: int | None
-    is_limited: bool = False
+    is_cgroup_limit: bool = False
     """Whether `memory_bytes` comes from the limit of a container or a service."""
-    is_granted: bool = False
+    is_user_limit: bool = False
     """Whether `memory_bytes` comes from `--memory-gb`."""
     swap_bytes: int = 0
     """The part of `memory_bytes` that is swap space."""
@@ -67,13 +67,13 @@ def _measure_memory(granted_bytes: int | None) -> Resources:
         memory = cgroup.memory()
         free_bytes = memory.free_bytes(psutil.swap_memory().free)
     except OSError:
-        return Resources(memory_bytes=granted_bytes, is_granted=granted_bytes is not None)
+        return Resources(memory_bytes=granted_bytes, is_user_limit=granted_bytes is not None)
 
     usable_bytes = min(free_bytes, granted_bytes) if granted_bytes else free_bytes
     return Resources(
         memory_bytes=usable_bytes,
-        is_limited=usable_bytes == memory.left_bytes,
-        is_granted=usable_bytes == granted_bytes,
+        is_cgroup_limit=usable_bytes == memory.left_bytes,
+        is_user_limit=usable_bytes == granted_bytes,
         swap_bytes=max(0, usable_bytes - memory.free_bytes()),
     )
 

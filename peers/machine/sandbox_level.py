@@ -35,18 +35,18 @@ class AllowedLevels:
 
     is_open: bool
     """Whether all of the data is labelled open."""
-    required: str = NONE
+    policy_level: str = NONE
     """The policy's `isolation`."""
-    typed: str | None = None
+    user_level: str | None = None
     """The level given with `--sandbox`, which is then the only one allowed."""
 
     @property
     def lowest(self) -> str:
         """The lowest level at which the trainer may run."""
-        if self.typed:
-            return self.typed
+        if self.user_level:
+            return self.user_level
         needed_by_data = NONE if self.is_open else FILTERED
-        return max(self.required, needed_by_data, key=LEVELS.index)
+        return max(self.policy_level, needed_by_data, key=LEVELS.index)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,7 +93,7 @@ HIGHEST = SandboxChoice()
 
 
 def choose_level(
-    device: Device, ranks: int, allowed: AllowedLevels, shown: Sequence[Path], *, needs_all: bool = False
+    device: Device, ranks: int, allowed: AllowedLevels, visible_paths: Sequence[Path], *, needs_all: bool = False
 ) -> SandboxChoice:
     """Choose the sandbox for this many ranks on a device that `discovery.find` has returned.
 
@@ -106,44 +106,44 @@ def choose_level(
         UsageError: `--sandbox` is below the policy's level, or does not work here.
         DeviceError: the launcher fails.
     """
-    if not is_enough(allowed.lowest, allowed.required):
+    if not is_enough(allowed.lowest, allowed.policy_level):
         option = levels.format_option(allowed.lowest)
-        raise UsageError(f'--sandbox {option}: the policy demands isolation "{allowed.required}" or more')
+        raise UsageError(f'--sandbox {option}: the policy demands isolation "{allowed.policy_level}" or more')
 
     # Start from what the host provides. The accelerator and then the ranks may each lower that, as far as is allowed.
-    choice = _choose_for_host(allowed, shown)
+    choice = _choose_for_host(allowed, visible_paths)
     if device.kind != "cpu":
-        choice = _adapt_to_accelerator(replace(choice, has_driver=True), device, allowed, shown)
+        choice = _adapt_to_accelerator(replace(choice, has_driver=True), device, allowed, visible_paths)
     if ranks != 1:
-        choice = _adapt_to_ranks(choice, ranks, allowed, shown, needs_all=needs_all)
+        choice = _adapt_to_ranks(choice, ranks, allowed, visible_paths, needs_all=needs_all)
     return choice
 
 
-def probe_level(highest: str = CONFINED, shown: Sequence[Path] = ()) -> SandboxResult:
+def probe_level(highest: str = CONFINED, visible_paths: Sequence[Path] = ()) -> SandboxResult:
     """Run an empty program to see which level this host reaches, up to `highest`. Raises DeviceError if it fails."""
-    result = run_inside((sys.executable, "-I", "-S", "-c", "pass"), _LIMIT_S, data=shown, highest=highest)
+    result = run_inside((sys.executable, "-I", "-S", "-c", "pass"), _LIMIT_S, data=visible_paths, highest=highest)
     if result.code != 0:
         raise DeviceError(f"no program starts in the trainer's sandbox: {result.cause}")
     return result
 
 
-def ranks_can_connect(highest: str, shown: Sequence[Path], *, has_driver: bool) -> bool:
+def ranks_can_connect(highest: str, visible_paths: Sequence[Path], *, has_driver: bool) -> bool:
     """Return whether several ranks can connect to each other in such a sandbox."""
     command = (sys.executable, "-I", "-S", "-c", _CONNECT_TEST)
-    return run_inside(command, _LIMIT_S, data=shown, highest=highest, has_driver=has_driver).code == 0
+    return run_inside(command, _LIMIT_S, data=visible_paths, highest=highest, has_driver=has_driver).code == 0
 
 
-def _choose_for_host(allowed: AllowedLevels, shown: Sequence[Path]) -> SandboxChoice:
-    highest = allowed.typed or CONFINED
+def _choose_for_host(allowed: AllowedLevels, visible_paths: Sequence[Path]) -> SandboxChoice:
+    highest = allowed.user_level or CONFINED
     try:
-        result = probe_level(highest, shown)
+        result = probe_level(highest, visible_paths)
         level = result.isolation
-        reason = "--sandbox says so" if allowed.typed else result.detail
+        reason = "--sandbox says so" if allowed.user_level else result.detail
         obstacle = ""
         if level != CONFINED:
             obstacle = f'this machine reaches "{level}": {levels.with_remedy(level, result.detail)}'
     except DeviceError as error:  # this Python may need files that no sandbox shows
-        level = probe_level(NONE, shown).isolation
+        level = probe_level(NONE, visible_paths).isolation
         highest = level
         reason = str(error)
         obstacle = reason
@@ -156,10 +156,10 @@ def _choose_for_host(allowed: AllowedLevels, shown: Sequence[Path]) -> SandboxCh
 
 
 def _adapt_to_accelerator(
-    choice: SandboxChoice, device: Device, allowed: AllowedLevels, shown: Sequence[Path]
+    choice: SandboxChoice, device: Device, allowed: AllowedLevels, visible_paths: Sequence[Path]
 ) -> SandboxChoice:
     """Lower the level to one at which the accelerator starts, or raise an error if that is not allowed."""
-    attempts = discovery.start(device.kind, tuple(shown))
+    attempts = discovery.try_start(device.kind, tuple(visible_paths))
     refused = attempts.refused
     level = attempts.result.isolation
     if refused is None or (level != NONE and is_enough(level, choice.level)):
@@ -172,13 +172,13 @@ def _adapt_to_accelerator(
 
 
 def _adapt_to_ranks(
-    choice: SandboxChoice, ranks: int, allowed: AllowedLevels, shown: Sequence[Path], *, needs_all: bool
+    choice: SandboxChoice, ranks: int, allowed: AllowedLevels, visible_paths: Sequence[Path], *, needs_all: bool
 ) -> SandboxChoice:
     """If the ranks cannot connect, give up the sandbox where that is allowed, and otherwise all ranks but one."""
-    if ranks_can_connect(choice.highest, shown, has_driver=choice.has_driver):
+    if ranks_can_connect(choice.highest, visible_paths, has_driver=choice.has_driver):
         return replace(choice, ranks=ranks)
     # No level between the chosen one and `none` allows more sockets, so only `none` is worth trying.
-    if not ranks_can_connect(NONE, shown, has_driver=choice.has_driver):
+    if not ranks_can_connect(NONE, visible_paths, has_driver=choice.has_driver):
         raise DeviceError(f"{ranks} ranks need 127.0.0.1, which does not answer here: --devices 1 trains on one device")
 
     obstacle = f'{ranks} ranks cannot meet at the level "{choice.level}"'
@@ -193,15 +193,15 @@ def _adapt_to_ranks(
 
 def _level_error(allowed: AllowedLevels, obstacle: str, working_level: str, *remedies: str) -> PolicyError | UsageError:
     """Return the error for a trainer that works only at a level below the allowed ones."""
-    if not is_enough(working_level, allowed.required):
+    if not is_enough(working_level, allowed.policy_level):
         # `--sandbox` cannot override the policy, so it is not suggested.
-        problem = f'the policy demands isolation "{allowed.required}", and {obstacle}'
+        problem = f'the policy demands isolation "{allowed.policy_level}", and {obstacle}'
         return PolicyError("; ".join((problem, *remedies)), Reason.ISOLATION_TOO_LOW)
 
     effect = "lets the trainer use the network" if working_level == NONE else "works here"
     remedies = (*remedies, f"--sandbox {levels.format_option(working_level)} {effect}")
-    if allowed.typed:
-        problem = f"--sandbox {levels.format_option(allowed.typed)} was given, and {obstacle}"
+    if allowed.user_level:
+        problem = f"--sandbox {levels.format_option(allowed.user_level)} was given, and {obstacle}"
         return UsageError("; ".join((problem, *remedies)))
     problem = f"this text needs a trainer without network, and {obstacle}"
     return PolicyError("; ".join((problem, *remedies)), Reason.ISOLATION_TOO_LOW)

@@ -59,9 +59,9 @@ _EXTRA_INPUT_KEYS = ("hidden_size_per_layer_input", "num_kv_shared_layers")
 NF4_BLOCK = 64
 """The number of weights that share one float32 scale in NF4, a 4-bit format for frozen weights."""
 # The code that loads and multiplies frozen weights imports the next two limits.
-MOVED_AT_ONCE = 2**21
+MOVE_PIECE_ELEMENTS = 2**21
 """The number of weights that are moved from the files to a device in one piece."""
-CONVERTED_AT_ONCE = 2**26
+CONVERSION_PIECE_ELEMENTS = 2**26
 """The number of 16-bit weights that a matrix product converts in one piece."""
 _NF4_BYTES = 0.5 + FLOAT_BYTES / NF4_BLOCK
 
@@ -83,7 +83,7 @@ class DecoderShape:
     dense_layers: int = 0
     is_tied: bool = True
     """Whether the output head shares its weights with the embedding."""
-    is_chain: bool = True
+    is_streamable: bool = True
     """Whether each layer takes only the hidden states of the one before, which streaming needs."""
     recurrent: RecurrentLayers = field(default_factory=RecurrentLayers)
 
@@ -93,7 +93,7 @@ class DecoderShape:
         return self.vocabulary * self.width
 
     @property
-    def outside_layers(self) -> int:
+    def non_layer_parameters(self) -> int:
         """The number of parameters in the embedding and the head together."""
         return min(self.parameters, self.embedding_parameters * (1 if self.is_tied else 2))
 
@@ -102,7 +102,7 @@ class DecoderShape:
         """The number of parameters in all experts, each of which has three matrices."""
         expert_layers = max(0, self.layers - self.dense_layers)
         parameters = 3 * self.width * self.expert_width * self.experts * expert_layers
-        return min(parameters, self.parameters - self.outside_layers)
+        return min(parameters, self.parameters - self.non_layer_parameters)
 
     @property
     def largest_tensor_elements(self) -> int:
@@ -112,7 +112,7 @@ class DecoderShape:
     @property
     def layer_parameters(self) -> int:
         """The average number of parameters in a layer."""
-        return (self.parameters - self.outside_layers) // max(1, self.layers)
+        return (self.parameters - self.non_layer_parameters) // max(1, self.layers)
 
     @property
     def layer_activations(self) -> int:
@@ -142,7 +142,7 @@ def shape_of(model: Model) -> DecoderShape:
     return DecoderShape(
         parameters=model.all_parameters,
         is_tied=config.get("tie_word_embeddings") is not False,
-        is_chain=not any(config.get(key) for key in _EXTRA_INPUT_KEYS),
+        is_streamable=not any(config.get(key) for key in _EXTRA_INPUT_KEYS),
         recurrent=recurrent_layers(config, sizes["layers"], sizes["width"]),
         **sizes,
     )
@@ -162,7 +162,7 @@ def on_cpu_bytes(shape: DecoderShape, tokens: int) -> int:
     return FLOAT_BYTES * tokens * floats_per_token + scan_bytes
 
 
-def min_whole_bytes(shape: DecoderShape, length: int) -> int:
+def min_unsharded_bytes(shape: DecoderShape, length: int) -> int:
     """Return the memory for one sequence on a device that has the whole model in float32.
 
     This assumes activation checkpointing, and a loss that is computed in pieces.
@@ -173,8 +173,8 @@ def min_whole_bytes(shape: DecoderShape, length: int) -> int:
     return _backward_peak_bytes(shape, length, FLOAT_BYTES, layer_bytes)
 
 
-def kept_bytes(shape: DecoderShape, length: int) -> int:
-    """Return what one sequence needs on top of `min_whole_bytes` if activation checkpointing is turned off.
+def uncheckpointed_extra_bytes(shape: DecoderShape, length: int) -> int:
+    """Return what one sequence needs on top of `min_unsharded_bytes` if activation checkpointing is turned off.
 
     Every layer then keeps its activations and a half-precision copy of its weights until the backward pass.
     """
@@ -257,19 +257,19 @@ def _layer_inputs_bytes(shape: DecoderShape, length: int) -> int:
 
 def _lean_layer_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
     """Return the memory for computing one layer whose weights are stored in bf16."""
-    product_bytes = FLOAT_BYTES if precision == "fp32" else HALF_BYTES
+    matmul_element_bytes = FLOAT_BYTES if precision == "fp32" else HALF_BYTES
     values = length * shape.layer_activations
     if precision != "bf16":
         values += 2 * shape.layer_parameters  # converted copies of its weights and their gradients
-    return product_bytes * values + _scan_bytes(shape, length, product_bytes)
+    return matmul_element_bytes * values + _scan_bytes(shape, length, matmul_element_bytes)
 
 
-def _scan_bytes(shape: DecoderShape, tokens: int, product_bytes: int) -> int:
+def _scan_bytes(shape: DecoderShape, tokens: int, matmul_element_bytes: int) -> int:
     """Return what one recurrent layer keeps beyond an ordinary layer's activations, or 0 if the model has none.
 
-    `product_bytes` is the size of one element in the precision of matrix products, which is 2 or 4.
+    `matmul_element_bytes` is the size of one element in the precision of matrix products, which is 2 or 4.
     """
-    return tokens * shape.recurrent.token_bytes(product_bytes)
+    return tokens * shape.recurrent.token_bytes(matmul_element_bytes)
 
 
 def muon_bytes(largest: int, total: int) -> int:
@@ -286,28 +286,32 @@ def frozen_bytes(shape: DecoderShape, frozen_format: FrozenFormat) -> int:
     """Return the size of an adapter run's frozen weights. Embedding, head and experts have 16 bits in both formats."""
     quantised = 0
     if frozen_format == "nf4" and shape.layers:
-        quantised = max(0, shape.parameters - shape.outside_layers - shape.expert_parameters)
+        quantised = max(0, shape.parameters - shape.non_layer_parameters - shape.expert_parameters)
     return round(_NF4_BYTES * quantised + HALF_BYTES * (shape.parameters - quantised))
 
 
-def adapter_passes_bytes(shape: DecoderShape, tokens: int, product_bytes: int, *, computes_twice: bool) -> int:
+def adapter_passes_bytes(
+    shape: DecoderShape, tokens: int, matmul_element_bytes: int, *, uses_checkpointing: bool
+) -> int:
     """Return the memory of an adapter run's forward and backward pass, with the loss computed in pieces.
 
     Args:
         product_bytes: the size of one element in the precision of matrix products, which is 2 or 4.
         computes_twice: whether activation checkpointing is used.
     """
-    layer_bytes = product_bytes * tokens * shape.layer_activations
-    if product_bytes < FLOAT_BYTES:  # norms compute in float32, and peft casts the LoRA matrices' inputs to float32
+    layer_bytes = matmul_element_bytes * tokens * shape.layer_activations
+    if (
+        matmul_element_bytes < FLOAT_BYTES
+    ):  # norms compute in float32, and peft casts the LoRA matrices' inputs to float32
         layer_bytes += FLOAT_BYTES * tokens * (2 * shape.width + shape.inner_width)
-    scan_bytes = _scan_bytes(shape, tokens, product_bytes)
+    scan_bytes = _scan_bytes(shape, tokens, matmul_element_bytes)
 
-    if computes_twice:
+    if uses_checkpointing:
         saved_bytes = _layer_inputs_bytes(shape, tokens)
     else:
         saved_bytes = shape.layers * layer_bytes + shape.recurrent.count * scan_bytes
 
     # A frozen matrix is converted to the precision of the passes while it is used.
     largest_matrix = max(shape.width * shape.inner_width, shape.expert_parameters // max(1, shape.layers))
-    current_layer_bytes = layer_bytes + scan_bytes + product_bytes * largest_matrix
+    current_layer_bytes = layer_bytes + scan_bytes + matmul_element_bytes * largest_matrix
     return saved_bytes + max(current_layer_bytes, loss_piece_bytes(shape, tokens))

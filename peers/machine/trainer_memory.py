@@ -103,7 +103,7 @@ class AdapterLayout:
     """The format of the frozen weights."""
     precision: Precision
     """The precision of matrix products. It is never fp16, which weights that were trained in bf16 may overflow."""
-    computes_twice: bool
+    uses_checkpointing: bool
     """Whether activation checkpointing is planned. On an accelerator, the trainer finds out if it can do without."""
 
 
@@ -116,7 +116,7 @@ class PeakMemory(NamedTuple):
     """The memory on each accelerator, or 0 if the CPU trains."""
 
 
-def shared_sequences(training: Training) -> int:
+def divisible_sequences(training: Training) -> int:
     """Return the number of sequences that ranks can divide among them. Mode `gradient` works on a single device."""
     return 1 if training.mode == "gradient" else training.batch_size
 
@@ -125,7 +125,7 @@ def ranks_of(charter: Charter, setup: TrainerSetup) -> int:
     """Return the number of ranks that are not idle."""
     if setup.own_trainer:
         return setup.ranks
-    return devices_for(shared_sequences(charter.training), setup.ranks)
+    return devices_for(divisible_sequences(charter.training), setup.ranks)
 
 
 def cpu_micro_batch(training: Training, *, is_adapter: bool = False) -> int:
@@ -164,7 +164,7 @@ def float32_peak(charter: Charter, setup: TrainerSetup, *, is_sharded: bool) -> 
     if is_sharded:
         step_bytes = step_memory.min_sharded_bytes(shape, training.sequence_length, ranks)
     else:
-        step_bytes = step_memory.min_whole_bytes(shape, training.sequence_length)
+        step_bytes = step_memory.min_unsharded_bytes(shape, training.sequence_length)
     has_unfused_adamw = training.mode == "diloco" and training.recipe == Recipe() and setup.inner_state == "full"
     if has_unfused_adamw:  # its step makes a temporary float32 copy of one of its two moments
         step_bytes = max(step_bytes, round(rank_share * FLOAT_BYTES * parameters))
@@ -241,10 +241,12 @@ def adapter_peak(charter: Charter, setup: TrainerSetup, layout: AdapterLayout) -
     copy_bytes = round(_host_copy_bytes(charter, FLOAT_BYTES, FLOAT_BYTES) * parameters)
     host_bytes = _TRAINER_BYTES + _PEFT_BYTES + copy_bytes
 
-    sequences = 1 if layout.computes_twice else cpu_micro_batch(training, is_adapter=True)
+    sequences = 1 if layout.uses_checkpointing else cpu_micro_batch(training, is_adapter=True)
     tokens = sequences * training.sequence_length
-    product_bytes = FLOAT_BYTES if layout.precision == "fp32" else HALF_BYTES
-    step_bytes = step_memory.adapter_passes_bytes(shape, tokens, product_bytes, computes_twice=layout.computes_twice)
+    matmul_element_bytes = FLOAT_BYTES if layout.precision == "fp32" else HALF_BYTES
+    step_bytes = step_memory.adapter_passes_bytes(
+        shape, tokens, matmul_element_bytes, uses_checkpointing=layout.uses_checkpointing
+    )
 
     if not setup.on_accelerator:
         return PeakMemory(ranks * (host_bytes + resident_bytes + round(_HEAP_OVERHEAD * step_bytes)), 0)
@@ -289,7 +291,7 @@ def inner_state_bytes(charter: Charter, setup: TrainerSetup, memory_mode: Memory
     shape = shape_of(charter.model)
     if memory_mode != "float32":
         layer_bytes = _STATE_8BIT_BYTES * (1 if is_muon else 2)
-        extra_bytes = (2 * _STATE_8BIT_BYTES - layer_bytes) * shape.outside_layers
+        extra_bytes = (2 * _STATE_8BIT_BYTES - layer_bytes) * shape.non_layer_parameters
         return layer_bytes + extra_bytes / max(1, shape.parameters)
 
     if is_muon:
@@ -304,5 +306,5 @@ def inner_state_bytes(charter: Charter, setup: TrainerSetup, memory_mode: Memory
     # Embeddings always have AdamW's 32-bit states. With Muon the head has them too, unless states are 8-bit.
     full_state_parameters = min(shape.embedding_parameters, shape.parameters)
     if setup.inner_state == "full":
-        full_state_parameters = shape.outside_layers
+        full_state_parameters = shape.non_layer_parameters
     return layer_bytes + (adamw_bytes - layer_bytes) * full_state_parameters / max(1, shape.parameters)

@@ -40,16 +40,16 @@ from peers.models.model import (
     AllocateBase,
     InitialState,
     Notify,
-    new_base,
-    quiet,
-    state_from,
-    state_of,
+    allocate_base_for,
+    initial_state_of_base,
+    initial_state_of_tensors,
+    report_nothing,
     vector_parameters,
 )
 from peers.models.original_layout import layout_of
 from peers.models.pretrained import head_settings, lacks_causal_lm
 from peers.models.shard_writer import saved_tensors
-from peers.models.weights import buffers_of, generation_settings, load_each, outline_of, stored_tensors
+from peers.models.weights import buffers_of, generation_settings, load_one_by_one, outline_of, stored_tensors
 from swarm.charter.manifest import Outer, Reduce
 from swarm.charter.model import SHARES_BIAS, Adapter, Dtype, text_config
 from swarm.charter.rules import MAX_CONFIG_BYTES
@@ -93,7 +93,7 @@ def adopt(
     reduce: Reduce,
     lora: Lora | None = None,
     allocate: AllocateBase = IN_MEMORY,
-    notify: Notify = quiet,
+    notify: Notify = report_nothing,
     *,
     shares_bias: bool = False,
 ) -> Checkpoint:
@@ -125,14 +125,14 @@ def adopt(
         outline = outline_of(folder, shares_bias=shares_bias)
         if shares_bias:
             config[SHARES_BIAS] = True
-        base_N, take = new_base(outline.parameters, allocate, notify)
-        model = load_each(folder, outline, take)
+        base_N, relocate = allocate_base_for(outline.parameters, allocate, notify)
+        model = load_one_by_one(folder, outline, relocate)
         adapter = Adapter()
-        state = state_from(base_N, outline.parameters, outer, reduce, notify)
+        state = initial_state_of_base(base_N, outline.parameters, outer, reduce, notify)
         files |= _buffer_and_precision_files(model, dtype)
     else:
         model, adapter, frozen_files = _load_with_new_adapter(folder, lora)
-        state = state_of(vector_parameters(model), outer, reduce, allocate)
+        state = initial_state_of_tensors(vector_parameters(model), outer, reduce, allocate)
         files |= frozen_files
     require_size(sum(map(len, files.values())), folder)
 

@@ -32,7 +32,7 @@ class LogitTransform:
     scale: float
     cap: float
 
-    def of(self, products: Tensor) -> Tensor:
+    def apply_in_place(self, products: Tensor) -> Tensor:
         """Turn the head's products into logits, in place."""
         if self.cap:
             return products.mul_(self.scale / self.cap).tanh_().mul_(self.cap)
@@ -69,11 +69,11 @@ def has_plain_head(model: Any) -> bool:
     return head.logits is not None
 
 
-Finish = Callable[[Any, Tensor, nn.Linear, LogitTransform], Tensor]
+ComputeLoss = Callable[[Any, Tensor, nn.Linear, LogitTransform], Tensor]
 """A function that computes a loss from the model's output, the head's input [B, L, D], the head, and its transform."""
 
 
-def call_without_head(model: Any, arguments: dict[str, Any], finish: Finish) -> Tensor:
+def call_without_head(model: Any, arguments: dict[str, Any], finish: ComputeLoss) -> Tensor:
     """Call a model that `has_plain_head`, skip its head, and return the result of `finish`."""
     head = model.get_output_embeddings()
     if getattr(head, "logits", None) is None and not has_plain_head(model):
@@ -112,7 +112,9 @@ def _measure_transform(model: Any, head: nn.Linear) -> LogitTransform | None:
     huge_logit = float(logits_BLV[0, 1, 0])
     is_capped = huge_logit < scale * _HUGE / 2
     fitted = LogitTransform(scale, cap=huge_logit if is_capped else 0.0)
-    is_right = logits_BLV.shape == products_BLV.shape and torch.allclose(fitted.of(products_BLV), logits_BLV.float())
+    is_right = logits_BLV.shape == products_BLV.shape and torch.allclose(
+        fitted.apply_in_place(products_BLV), logits_BLV.float()
+    )
     return fitted if is_right else None
 
 

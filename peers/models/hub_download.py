@@ -26,7 +26,7 @@ from peers.terminal.figures import format_size
 from swarm.errors import ModelError, StateError, TapestryError, UsageError
 from swarm.storage.disk import replace_file
 
-ANSWER_S = 10.0
+LISTING_TIMEOUT_S = 10.0
 """The timeout of the request that lists a model's files."""
 _TOKENIZER_NAME = "tokenizer.json"
 # Matches the small files that go with the weights. Line by line: configs, the tokenizer's JSON files, its other files,
@@ -114,7 +114,7 @@ def _list_files(hub_id: HubId, retries: int) -> tuple[str, dict[str, RepoSibling
     request = partial(http_backoff, max_retries=retries, retry_on_exceptions=(), retry_on_status_codes=429)
     try:
         # This is not silenced, so that the library says how long it waits.
-        response = request("GET", url, headers=build_hf_headers(), timeout=ANSWER_S)
+        response = request("GET", url, headers=build_hf_headers(), timeout=LISTING_TIMEOUT_S)
         with silence_hub_warnings():
             hf_raise_for_status(response)
             info = ModelInfo(**response.json())

@@ -230,7 +230,9 @@ class _Piece(NamedTuple):
 
     def _compute_logits(self) -> tuple[Tensor, Tensor, Tensor]:
         """Return the float32 logits [T, v], each token's target clamped to the piece, and whether it is really here."""
-        logits_Tv = self.transform.of(functional.linear(self.hidden_TD, self.weight_vD, self.bias_v).float())
+        logits_Tv = self.transform.apply_in_place(
+            functional.linear(self.hidden_TD, self.weight_vD, self.bias_v).float()
+        )
         index_T1 = self.targets_T1.clamp(0, len(self.weight_vD) - 1)
         return logits_Tv, index_T1, index_T1 == self.targets_T1
 

@@ -24,7 +24,7 @@ from transformers.utils import logging as transformers_logging
 
 from peers.data.shards.encoding import BYTE_VALUES
 from peers.models.attention import attend_without_mask
-from peers.models.outline import Outline, Take, weightless
+from peers.models.outline import Outline, Relocate, weightless
 from peers.models.pretrained import new_causal_lm
 from peers.models.torch_modes import product_dtype
 from swarm.chain.run import outer_rule
@@ -61,7 +61,7 @@ _ROW_ALIGNMENT_BYTES = 16
 """`grouped_mm` takes only rows whose size is a multiple of this."""
 
 
-def quiet(text: str) -> None:
+def report_nothing(text: str) -> None:
     """Report nothing. This is the default `Notify`."""
 
 
@@ -129,31 +129,33 @@ def initial_state(
     outer: Outer,
     reduce: Reduce,
     allocate: AllocateBase = IN_MEMORY,
-    notify: Notify = quiet,
+    notify: Notify = report_nothing,
 ) -> InitialState:
     """Return the initial state with the random weights of `build`. Raises ModelError, or what `allocate` raises."""
     with weightless():
         outline = Outline(partial(build, config_json))
-    base_N, take = new_base(outline.parameters, allocate, notify)
-    outline.fill(partial(build, config_json, seed), take)
-    return state_from(base_N, outline.parameters, outer, reduce, notify)
+    base_N, relocate = allocate_base_for(outline.parameters, allocate, notify)
+    outline.fill(partial(build, config_json, seed), relocate)
+    return initial_state_of_base(base_N, outline.parameters, outer, reduce, notify)
 
 
-def state_of(
+def initial_state_of_tensors(
     named: Mapping[str, torch.Tensor],
     outer: Outer,
     reduce: Reduce,
     allocate: AllocateBase = IN_MEMORY,
-    notify: Notify = quiet,
+    notify: Notify = report_nothing,
 ) -> InitialState:
     """Return the initial state with a copy of these tensors. Raises ModelError, or what `allocate` raises."""
-    base_N, take = new_base(named, allocate, notify)
+    base_N, relocate = allocate_base_for(named, allocate, notify)
     for name, tensor in named.items():
-        take(name, tensor.detach())
-    return state_from(base_N, named, outer, reduce, notify)
+        relocate(name, tensor.detach())
+    return initial_state_of_base(base_N, named, outer, reduce, notify)
 
 
-def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, notify: Notify) -> tuple[Vector, Take]:
+def allocate_base_for(
+    named: Mapping[str, torch.Tensor], allocate: AllocateBase, notify: Notify
+) -> tuple[Vector, Relocate]:
     """Allocate a base for tensors of these names and shapes.
 
     Returns:
@@ -163,16 +165,16 @@ def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, notify: 
     slices = {span.name: slice(span.start, span.stop) for span in tensor_spans(named)}
     count_done = progress_reporter(notify, "making the first weights", base_N.size)
 
-    def take(name: str, tensor: torch.Tensor) -> torch.Tensor:
+    def relocate(name: str, tensor: torch.Tensor) -> torch.Tensor:
         count_done(tensor.numel())
         if name not in slices:
             return tensor
         return torch.from_numpy(base_N[slices[name]]).view(tensor.shape).copy_(tensor)
 
-    return base_N, take
+    return base_N, relocate
 
 
-def state_from(
+def initial_state_of_base(
     base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, notify: Notify
 ) -> InitialState:
     """Return the initial state for a base that already holds these tensors. Raises ModelError."""
@@ -207,7 +209,7 @@ def progress_reporter(notify: Notify, work: str, total_elements: int) -> Callabl
     return count_done
 
 
-def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, notify: Notify = quiet) -> str:
+def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, notify: Notify = report_nothing) -> str:
     """Return the digest, in hex, of a base together with an outer optimizer that has made no step.
 
     Raises:

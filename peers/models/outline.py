@@ -17,7 +17,7 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from swarm.node.lifecycle.heap import return_freed
 from swarm.vector.flatten import named_parameters, schema
 
-Take = Callable[[str, Tensor], Tensor]
+Relocate = Callable[[str, Tensor], Tensor]
 """A function that gets a parameter's name and data, and returns its new data. It may get the same name again."""
 
 
@@ -69,7 +69,7 @@ class Outline:
             module_number = order.get(self.model.get_submodule(path), -1)
             self._names[module_number, attribute] = name
 
-    def fill(self, make: Callable[[], Any], take: Take) -> Any:
+    def fill(self, make: Callable[[], Any], relocate: Relocate) -> Any:
         """Build a model with `make`, pass each of its parameters through `take`, and return it.
 
         Raises:
@@ -80,7 +80,7 @@ class Outline:
 
         def hand_over(name: str, parameter: Tensor) -> None:
             if addresses.get(name) != parameter.data_ptr():
-                parameter.data = take(name, parameter.data)
+                parameter.data = relocate(name, parameter.data)
                 addresses[name] = parameter.data_ptr()
                 return_freed(parameter.nbytes)
 

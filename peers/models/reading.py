@@ -50,20 +50,22 @@ class Reading:
         for path in paths:
             with path.open("rb") as file:
                 beginnings.append(file.read(MAX_SCORED_BYTES // len(paths)))
-        return self.scorer_of(b"\n".join(beginnings), window)
+        return self.text_scorer(b"\n".join(beginnings), window)
 
-    def piecewise(self, text: bytes, window: int, at_once: int = WINDOWS_AT_ONCE) -> Callable[[Any], Sequence[float]]:
+    def piecewise_scorer(
+        self, text: bytes, window: int, max_windows: int = WINDOWS_AT_ONCE
+    ) -> Callable[[Any], Sequence[float]]:
         """Return a function that scores a model in bits per byte on each piece of a text's beginning."""
-        scorers = [self.scorer_of(piece, window, at_once) for piece in pieces_of(text, window)]
+        scorers = [self.text_scorer(piece, window, max_windows) for piece in pieces_of(text, window)]
         return lambda model: [score(model) for score in scorers]
 
-    def scorer_of(self, text: bytes, window: int, at_once: int = WINDOWS_AT_ONCE) -> Callable[[Any], float]:
-        """Return a function that scores a model in bits per byte on a text, with `at_once` windows a pass at most."""
+    def text_scorer(self, text: bytes, window: int, max_windows: int = WINDOWS_AT_ONCE) -> Callable[[Any], float]:
+        """Return a function that scores a model in bits per byte on a text, with `max_windows` windows a pass at most."""
         tokenizer = self.tokenizer
         if tokenizer is None:
-            return lambda model: bits_per_byte(model, text, window, MAX_SCORED_BYTES, at_once)
+            return lambda model: bits_per_byte(model, text, window, MAX_SCORED_BYTES, max_windows)
         first_token = self.boundary if self.bos is None else self.bos
-        return lambda model: bits_per_byte_of_tokens(model, tokenizer, first_token, text, window, at_once)
+        return lambda model: bits_per_byte_of_tokens(model, tokenizer, first_token, text, window, max_windows)
 
 
 def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = False) -> Reading:
@@ -94,7 +96,7 @@ def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = Fals
     return Reading(folder, tokenizer, boundary_of(config), tokenizer.bos if bos else None)
 
 
-def write_tokenizer(folder: Path, longest: int) -> None:
+def write_tokenizer(folder: Path, context_length: int) -> None:
     """Write the tokenizer files for a model of bytes. `longest` is the model's context length in tokens."""
     from transformers import PreTrainedTokenizerFast
 
@@ -103,7 +105,7 @@ def write_tokenizer(folder: Path, longest: int) -> None:
         eos_token=END,
         pad_token=PAD,
         clean_up_tokenization_spaces=False,
-        model_max_length=longest,
+        model_max_length=context_length,
         chat_template=CHAT_TEMPLATE,
     )
     wrapped.save_pretrained(folder)

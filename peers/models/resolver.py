@@ -34,10 +34,10 @@ _FICLONE = 0x40049409
 """The ioctl that makes a reflink. Python names it from 3.12 on."""
 # The hub must keep up `MIN_BPS` over one of these windows: the short one while peers may be faster, and the long one
 # when they have given nothing.
-QUICK_S = 15.0
-PATIENT_S = 600.0
+SHORT_WINDOW_S = 15.0
+LONG_WINDOW_S = 600.0
 MIN_BPS = 8e6
-SILENT_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 """The timeout of a request to the hub."""
 _MIN_PROGRESS_BYTES = 2**20
 """A download that breaks off after at least this many bytes is resumed at once."""
@@ -69,7 +69,7 @@ def find(
 def require_whole(folder: CorpusFolder, location: Path) -> Path:
     """Return `location` if it has all files that `folder` lists. This is a check for `find`, and raises ModelError."""
     for file in folder.files:
-        fault = fault_of(location / file.name, file)
+        fault = find_fault(location / file.name, file)
         if fault:
             raise ModelError(fault)
     return location
@@ -89,7 +89,7 @@ def fill(folder: CorpusFolder, sources: Iterable[Source], report: Callable[[str]
     return not folder.lacking()
 
 
-def fault_of(path: Path, file: File, count: Count = ignore_count) -> str:
+def find_fault(path: Path, file: File, count: Count = ignore_count) -> str:
     """Return a sentence on how a file differs from the charter's, or "" if it does not."""
     try:
         size_bytes = path.stat().st_size
@@ -123,7 +123,7 @@ def clean(folder: CorpusFolder, count: Count) -> list[str]:
             if path.name not in files or path.is_symlink():
                 path.unlink()
                 continue
-            fault = fault_of(path, files[path.name], count)
+            fault = find_fault(path, files[path.name], count)
             if fault:
                 faults.append(fault)
                 path.unlink()
@@ -177,7 +177,7 @@ def _take_files(
     faults: list[str] = []
     for number in numbers:
         file = folder.files[number]
-        fault = fault_of(source / file.name, file, count)
+        fault = find_fault(source / file.name, file, count)
         if fault:
             faults.append(fault)
             continue
@@ -219,7 +219,7 @@ class _OtherWeightsError(ModelError):
     """The hub has other files than the charter's."""
 
 
-class Hub:
+class HubSource:
     """Hugging Face as a source of frozen weights, at the charter's commit.
 
     The charter may be a stranger's, so only the files in its list of contents are requested, and none beyond its listed
@@ -235,7 +235,7 @@ class Hub:
             if constants.HF_HUB_OFFLINE:
                 self.hub_id = None
 
-    def fetch(self, patience_s: float, report: Count, folder: CorpusFolder, count: Count = ignore_count) -> list[str]:
+    def fetch(self, window_s: float, report: Count, folder: CorpusFolder, count: Count = ignore_count) -> list[str]:
         """Download the missing files, and return any fault. Unfinished files stay, for peers or for the next try.
 
         Args:
@@ -248,7 +248,7 @@ class Hub:
             return []
 
         frozen.check_free_space(folder)
-        download = _Download(hub_id, folder, report, count, patience_s, process_s())
+        download = _Download(hub_id, folder, report, count, window_s, process_s())
         try:
             for number in folder.lacking():
                 download.fetch(number)
@@ -302,14 +302,16 @@ class _Download:
         url = hf_hub_url(self.hub_id.repo, file.name, revision=self.hub_id.revision)
         headers = build_hf_headers() | {"Accept-Encoding": "identity", "Range": f"bytes={offset}-"}
         finished_bytes = self.folder.complete_bytes()
-        retried_codes = (429,) if self.window_s > QUICK_S else ()  # a rate limit is waited out once peers have failed
+        retried_codes = (
+            (429,) if self.window_s > SHORT_WINDOW_S else ()
+        )  # a rate limit is waited out once peers have failed
         has_answered = False
         try:
             with http_stream_backoff(
                 "GET",
                 url,
                 headers=headers,
-                timeout=SILENT_S,
+                timeout=REQUEST_TIMEOUT_S,
                 retry_on_exceptions=(),
                 retry_on_status_codes=retried_codes,
             ) as response:

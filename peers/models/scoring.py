@@ -42,7 +42,7 @@ def pieces_of(text: bytes, window: int) -> list[bytes]:
 
 
 def bits_per_byte(
-    model: nn.Module, text: bytes, window: int, limit_bytes: int, at_once: int = WINDOWS_AT_ONCE
+    model: nn.Module, text: bytes, window: int, limit_bytes: int, max_windows: int = WINDOWS_AT_ONCE
 ) -> float:
     """Return the bits that the model needs per byte of `text`. Lower is better, and a model that knows nothing needs 8.
 
@@ -67,17 +67,17 @@ def bits_per_byte(
     nats = 0.0
     predicted = 0
     with evaluating(model) as device:
-        for ids_BL in _batches(data, window, at_once, min_length=2):
+        for ids_BL in _batches(data, window, max_windows, min_length=2):
             nats += _nats_within_memory(model, ids_BL.to(device=device, dtype=torch.int64))
             predicted += ids_BL[:, 1:].numel()
     return nats / math.log(2) / predicted
 
 
-def _batches(data: Tensor, window: int, at_once: int, *, min_length: int) -> Iterator[Tensor]:
+def _batches(data: Tensor, window: int, max_windows: int, *, min_length: int) -> Iterator[Tensor]:
     """Yield whole windows as [B, L], a few at a time, and then the rest as one row if it has `min_length` tokens."""
     whole_length = len(data) // window * window
     if whole_length:
-        yield from data[:whole_length].view(-1, window).split(at_once)
+        yield from data[:whole_length].view(-1, window).split(max_windows)
     if len(data) - whole_length >= min_length:
         yield data[whole_length:].view(1, -1)
 
@@ -102,7 +102,7 @@ def _nats(logits_BLV: Tensor, targets_BL: Tensor) -> float:
 
 
 def bits_per_byte_of_tokens(
-    model: Any, tokenizer: TextTokenizer, boundary: int, text: bytes, window: int, at_once: int = _MAX_LOGITS
+    model: Any, tokenizer: TextTokenizer, boundary: int, text: bytes, window: int, max_windows: int = _MAX_LOGITS
 ) -> float:
     """Return the bits that a model with a tokenizer needs per byte of UTF-8 text.
 
@@ -119,7 +119,7 @@ def bits_per_byte_of_tokens(
         raise ValueError("the text is too short: it has no token")
 
     logits_per_window = window * max(1, tokenizer.size)
-    rows = max(1, min(at_once, _MAX_LOGITS // logits_per_window))
+    rows = max(1, min(max_windows, _MAX_LOGITS // logits_per_window))
     nats = 0.0
     with evaluating(model) as device:
         for targets_BL in _batches(torch.tensor(ids), window, rows, min_length=1):

@@ -28,9 +28,9 @@ from transformers.utils import logging as transformers_logging
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files, put_stop_tokens
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
-from peers.models.model import Notify, build, quiet, with_shared_bias
+from peers.models.model import Notify, build, report_nothing, with_shared_bias
 from peers.models.original_layout import read_layout
-from peers.models.outline import Outline, Take, weightless
+from peers.models.outline import Outline, Relocate, weightless
 from peers.models.pretrained import load_causal_lm, load_config, new_causal_lm
 from peers.models.shard_writer import save_weights
 from swarm.charter.model import SHARES_BIAS, Dtype, Model
@@ -66,7 +66,7 @@ def outline_of(folder: Path, *, shares_bias: bool | None = None) -> Outline:
             return Outline(lambda: with_shared_bias(new_causal_lm(config)))
 
 
-def load_each(folder: Path, outline: Outline, take: Take) -> Any:
+def load_one_by_one(folder: Path, outline: Outline, relocate: Relocate) -> Any:
     """Load a model like `load_model`, but pass each parameter to `take` before the next is read. Raises ModelError."""
 
     def load() -> Any:
@@ -75,7 +75,7 @@ def load_each(folder: Path, outline: Outline, take: Take) -> Any:
     earlier_value = os.environ.get(_SEQUENTIAL_LOAD_VARIABLE)
     os.environ[_SEQUENTIAL_LOAD_VARIABLE] = "1"
     try:
-        return outline.fill(load, take)
+        return outline.fill(load, relocate)
     except ValueError as error:
         raise ModelError(f"the config in {folder} does not give its weights' shapes ({error}): mend it") from None
     finally:
@@ -97,7 +97,7 @@ def buffers_in(folder: Path) -> dict[str, Tensor]:
     def drop_unless_tied(name: str, tensor: Tensor) -> Tensor:
         return tensor if name in outline.tied else without_memory(tensor)
 
-    return buffers_of(load_each(folder, outline, drop_unless_tied))
+    return buffers_of(load_one_by_one(folder, outline, drop_unless_tied))
 
 
 def stored_tensors(folder: Path) -> dict[str, Tensor]:
@@ -218,7 +218,12 @@ def generation_settings(folder: Path) -> GenerationConfig | None:
 
 
 def save_model(
-    model: Model, base_N: Readable, files: Path | None, folder: Path, dtype: Dtype = "float32", notify: Notify = quiet
+    model: Model,
+    base_N: Readable,
+    files: Path | None,
+    folder: Path,
+    dtype: Dtype = "float32",
+    notify: Notify = report_nothing,
 ) -> None:
     """Write a base as a folder that `transformers` loads, with all of the model's files. Raises OSError."""
     transformers_logging.disable_progress_bar()

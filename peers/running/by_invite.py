@@ -23,7 +23,7 @@ from peers.machine.fit import PlannedPeer, check_fit, describe_frozen
 from peers.machine.wear import HOME_BPS
 from peers.models.hub import find_cached_snapshot
 from peers.models.initial_state_file import write_initial_state_from_weights
-from peers.models.resolver import Hub
+from peers.models.resolver import HubSource
 from peers.running import cluster, consent, jurisdiction, messages
 from peers.running.messages import describe_event
 from peers.running.options import PeerOptions, monthly_bytes
@@ -96,7 +96,7 @@ def enter(
 
     known_rates_bps = [rate for rate in (findings.up_bps, findings.down_bps, node.upload_bps) if rate]
     if known_rates_bps:
-        plan = replace(plan, room=replace(plan.room, link_bps=min(known_rates_bps)))
+        plan = replace(plan, resources=replace(plan.resources, link_bps=min(known_rates_bps)))
     plan = replace(plan, is_returning=(state / INVITE_NAME).exists() or bool(snapshot_rounds(state)))
     screen.warn(check_fit(state / CHARTER_NAME, plan))
     screen.warn(findings.notes)
@@ -164,13 +164,13 @@ def summarise_run(
     verb = "adapts" if model.is_adapter else "trains"
     activity = f" {verb} a model of {format_large_number(model.all_parameters)} parameters"
     if download_bytes:
-        activity += f" from {'Hugging Face' if Hub(model.origin).hub_id else 'other peers'}"
+        activity += f" from {'Hugging Face' if HubSource(model.origin).hub_id else 'other peers'}"
     elif findings.peers:
         activity += f", on {format_count(findings.peers, 'machine')}"
     run_line = f'"{clip_to_width(charter.run.name, 76 - len(activity))}"{activity}.'
 
     verdict, is_fast_enough = _judge_speed(charter, findings, planned)
-    role = f"Your {'GPU' if planned.choices.on_accelerator else 'CPU'} {verdict}"
+    role = f"Your {'GPU' if planned.setup.on_accelerator else 'CPU'} {verdict}"
     text_line = "Your text stays here. Updates leave, and can reveal something about it."
     if options.takes_corpora:
         text_line = "It trains on text that the run brings, and on none of yours."
@@ -221,9 +221,9 @@ def _judge_speed(charter: Charter, findings: Found, planned: PlannedPeer) -> tup
     The machine has not trained yet, so it is assumed to have the speeds with which `tapestry found` plans.
     """
     training = charter.training
-    choices = planned.choices
-    rank_tflops = GPU_TFLOPS if choices.on_accelerator else CPU_TFLOPS * choices.threads_of_rank
-    tflops = choices.ranks * rank_tflops
+    setup = planned.setup
+    rank_tflops = GPU_TFLOPS if setup.on_accelerator else CPU_TFLOPS * setup.threads_of_rank
+    tflops = setup.ranks * rank_tflops
     step_tokens = training.batch_size * training.sequence_length
     # Training takes about six operations for each parameter and token.
     step_s = 6 * charter.model.all_parameters * step_tokens / (tflops * 1e12)
@@ -232,7 +232,7 @@ def _judge_speed(charter: Charter, findings: Found, planned: PlannedPeer) -> tup
     max_step_s = (max_missed_rounds(Run(charter)) - 1) * training.round_seconds
     if 0 < max_step_s < step_s:
         return "is probably too slow for this run", False
-    if choices.on_accelerator:
+    if setup.on_accelerator:
         return "can help", True
 
     # A CPU adds little if its steps for one round take over two rounds, or if the others are over ten times as fast.
@@ -247,7 +247,7 @@ def estimate_lines(
 ) -> Sequence[str]:
     """Return the details behind the summary, which `--verbose` shows."""
     needs = planned.needs(charter)
-    count = "" if planned.choices.ranks == 1 else f"{planned.choices.ranks} x "
+    count = "" if planned.setup.ranks == 1 else f"{planned.setup.ranks} x "
     gpu = f", {format_size(needs.accelerator_bytes)} of a GPU's memory" if needs.accelerator_bytes else ""
     lines = [
         f"{charter.run.name}: {format_large_number(needs.parameters)} shared parameters; {_describe_peers(findings)}",
@@ -268,9 +268,9 @@ def estimate_lines(
 
 def _frozen_download_bytes(model: Model, planned: PlannedPeer) -> int:
     """Return how much of an adapter run's frozen weights this peer still has to download."""
-    if not (model.is_adapter and planned.choices.has_trainer):
+    if not (model.is_adapter and planned.setup.has_trainer):
         return 0
-    local_bytes = planned.frozen_here(model)[0]
+    local_bytes = planned.local_frozen_bytes(model)[0]
     return model.adapter.frozen_bytes - local_bytes
 
 
@@ -281,7 +281,7 @@ def _describe_frozen_download(model: Model, findings: Found, planned: PlannedPee
         return []
 
     source = "other peers"
-    if Hub(model.origin).hub_id:
+    if HubSource(model.origin).hub_id:
         source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
     minutes = 8 * size_bytes / max(findings.down_bps, _MIN_BPS) / 60 if findings.down_bps else 0.0
     duration = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""
@@ -305,14 +305,14 @@ def _predict_peer(charter: Charter, findings: Found, planned: PlannedPeer) -> tu
     """
     is_dialable = findings.reachable is None or findings.reachable.how not in ("behind NAT", "through a proxy")
     others = RunPeers(trainers=findings.peers, auxiliary=findings.auxiliary, dialable=findings.dialable)
-    all_peers = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
-    link_bps = max(planned.room.link_bps or HOME_BPS, _MIN_BPS)
+    all_peers = others.with_new_peer(trains=planned.setup.has_trainer, is_dialable=is_dialable)
+    link_bps = max(planned.resources.link_bps or HOME_BPS, _MIN_BPS)
     peer = PeerInRun(
-        charter=charter, company=all_peers, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps
+        charter=charter, run_peers=all_peers, is_dialable=is_dialable, setup=planned.setup, link_bps=link_bps
     )
 
     training = charter.training
-    transfer_s = 8 * max(peer.round_bytes) / link_bps if planned.room.link_bps else 0.0
+    transfer_s = 8 * max(peer.round_bytes) / link_bps if planned.resources.link_bps else 0.0
     if training.round_seconds:
         return peer, max(training.round_seconds, transfer_s)
     if not findings.tokens_per_s:
@@ -332,7 +332,7 @@ def _describe_traffic(peer: PeerInRun, round_s: float) -> list[str]:
 
     if round_s:
         day = peer.daily(round_s)
-        voting_day = replace(peer, votes=True).daily(round_s)
+        voting_day = replace(peer, is_voter=True).daily(round_s)
         line = day.sentence + peer.first_day_note
         if voting_day != day:
             line += f"; if it comes to vote, the disk grows by {format_size(voting_day.growth_bytes)}"
@@ -340,8 +340,8 @@ def _describe_traffic(peer: PeerInRun, round_s: float) -> list[str]:
 
     if not peer.is_dialable:
         return [*lines, "it owns no chunks of the all-reduce, since nobody can dial it"]
-    percent = max(1, round(100 * peer.owned))
-    share = f"these figures are for {percent} % of them" if peer.owned else "faster peers own them today"
+    percent = max(1, round(100 * peer.owned_share))
+    share = f"these figures are for {percent} % of them" if peer.owned_share else "faster peers own them today"
     return [*lines, f"it may own chunks of the all-reduce: {share}, and it carries more as peers behind NAT join"]
 
 

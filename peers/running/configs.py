@@ -165,7 +165,7 @@ def trainer_config(
     sandbox = HIGHEST
     if not options.no_trainer:
         allowed = text.allowed if text else AllowedLevels(is_open=True)
-        allowed = replace(allowed, typed=parse_sandbox_level(options.sandbox))
+        allowed = replace(allowed, user_level=parse_sandbox_level(options.sandbox))
         sandbox = choose_level(device, 1 if is_private else ranks, allowed, visible, needs_all=bool(options.devices))
     if is_private and ranks > 1:
         sandbox = replace(sandbox, rank_warning=f"differential privacy trains on one device, not on {ranks}")
@@ -175,7 +175,7 @@ def trainer_config(
     if not threads:
         threads = spare_cores() if options.is_shared and device.kind == "cpu" else 1
     resolved = replace(options, seed=own_seed(options.seed, peer_id), devices=sandbox.ranks, threads=threads)
-    choices = TrainerSetup(
+    setup = TrainerSetup(
         **{field.name: getattr(resolved, field.name) for field in fields(TrainerOptions)},
         found_kind=device.kind,
         on_accelerator=device.kind != "cpu",
@@ -193,18 +193,18 @@ def trainer_config(
     training = TrainerLaunch(
         given=TrainerData(trained=()),
         data=None if options.data is None else options.data.absolute(),
-        options=choices,
+        options=setup,
         adopted=adopted,
         command=command,
         sandbox=sandbox,
         cluster=None if options.cluster is None else options.cluster.resolve(),
     )
     planned = PlannedPeer(
-        room=resources,
-        choices=choices,
+        resources=resources,
+        setup=setup,
         upload_bps=options.upload_bps,
         anyway=options.anyway,
-        frozen_here=partial(estimate_local_bytes, options.folder, adopted),
+        local_frozen_bytes=partial(estimate_local_bytes, options.folder, adopted),
     )
     return training, device, planned
 
@@ -245,7 +245,7 @@ def _allowed_sandboxes(policy: Policy, restrictions: Restrictions) -> AllowedLev
 
     # Every data set counts, whatever its use, because the trainer can read the whole folder.
     is_open = all(dataset.label is Label.OPEN for dataset in policy.datasets) and not restrictions.privacy
-    return AllowedLevels(is_open=is_open, required=policy.isolation)
+    return AllowedLevels(is_open=is_open, policy_level=policy.isolation)
 
 
 class JobText:
@@ -282,7 +282,7 @@ class JobText:
             services=self._services,
             figures_to=policy.figures_to,
         )
-        return node, replace(training, required=policy.isolation)
+        return node, replace(training, policy_level=policy.isolation)
 
 
 class OwnText:
@@ -335,4 +335,4 @@ class OwnText:
         )
         needs_packed_copy = self.dp is None and not training.command
         packed = create_copy_folder(self._state, self._data) if needs_packed_copy else None
-        return node, replace(training, given=trainer_data, packed=packed, required=policy.isolation)
+        return node, replace(training, given=trainer_data, packed=packed, policy_level=policy.isolation)

@@ -25,7 +25,7 @@ def report_disk_wear(charter: Charter, planned: PlannedPeer, screen: Screen) -> 
     """Show how much the run will write to this disk, and tell the screen how the trainer will hold the model."""
     needs = planned.needs(charter)
     screen.memory_mode = needs.memory_mode or ""
-    for text, style in wear.lines(needs, wear.min_round_s(charter, needs, planned.room.link_bps)):
+    for text, style in wear.lines(needs, wear.min_round_s(charter, needs, planned.resources.link_bps)):
         if style:  # Only warnings have a style.
             screen.print(text, style)
         else:
@@ -50,7 +50,7 @@ def ask_for_consent(
     A start without an invite asks only if the run would write heavily to the disk.
     """
     needs = planned.needs(charter)
-    round_s = wear.min_round_s(charter, needs, planned.room.link_bps)
+    round_s = wear.min_round_s(charter, needs, planned.resources.link_bps)
     wears_disk = wear.is_heavy(needs, round_s)
 
     agreements: list[Path] = []

@@ -164,9 +164,9 @@ class _Session:
 
     def _watch_for_contention(self) -> None:
         """Start the thread that notices when the owner needs the machine, for example for a game."""
-        choices = self._training.options
-        card_bytes = choices.device_bytes if choices.on_accelerator else 0
-        contention = Contention(card_bytes, self._device.uuids[: choices.ranks], self._schedule.is_off_duty)
+        setup = self._training.options
+        card_bytes = setup.device_bytes if setup.on_accelerator else 0
+        contention = Contention(card_bytes, self._device.uuids[: setup.ranks], self._schedule.is_off_duty)
         self._schedule.contention = contention
         trainer_files = (self._state / TEMPORARY, self._state / pausing.IDLE_FILE)
         threading.Thread(target=contention.watch, args=trainer_files, daemon=True).start()

@@ -21,7 +21,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 
 from peers.data.masks import count_targets
 from peers.machine.accelerator import Device, Precision
-from peers.machine.device import DTYPES, NoMemoryError, Shortage, is_out_of_memory, keep_within_free
+from peers.machine.device import DTYPES, MemoryShortage, NoMemoryError, is_out_of_memory, keep_within_free
 from peers.training.attempts import Failed, attempt, clean_up
 from peers.training.lean.stepping import GradientSums
 from peers.training.sharding import is_sharded
@@ -80,7 +80,7 @@ class Accumulator:
         self._compiled: tuple[Loss, Setting] | None = None
         self._fitted: Setting | None = None
         """The setting in which the last batch fitted."""
-        self._shortage = Shortage(device)
+        self._shortage = MemoryShortage(device)
         self._last_growth_s = -math.inf
         self._unreported_reason = ""
         """The reason for the latest change. It is reported only once a batch fits, to keep messages to the node few."""

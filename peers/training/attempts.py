@@ -15,7 +15,14 @@ from typing import Any, TypeVar
 import torch
 
 from peers.machine.accelerator import Device
-from peers.machine.device import NoMemoryError, Shortage, cause_of, is_out_of_memory, keep_within_free, release_memory
+from peers.machine.device import (
+    MemoryShortage,
+    NoMemoryError,
+    cause_of,
+    is_out_of_memory,
+    keep_within_free,
+    release_memory,
+)
 from peers.terminal.figures import format_size
 from swarm.clock import process_s
 from swarm.diloco.ranks import Ranks
@@ -103,7 +110,7 @@ def clean_up(model: Any) -> None:
     release_memory()
 
 
-def max_bytes_held_by_others(shortage: Shortage, ranks: Ranks) -> int:
+def max_bytes_held_by_others(shortage: MemoryShortage, ranks: Ranks) -> int:
     """Note a shortage, and return the most memory that other programs hold on any rank's device."""
     own_bytes = shortage.note()
     return max(int(text) for text in ranks.gather(str(own_bytes).encode()))
@@ -116,7 +123,7 @@ class MemoryWaiter:
         self._device = device
         self._ranks = ranks
         self._warn = warn
-        self._shortage = Shortage(device)
+        self._shortage = MemoryShortage(device)
         self._limit_updated_s = -POLL_INTERVAL_S
         self.has_stepped = False
         """Whether a step has fitted before, which means that waiting will make it fit again."""

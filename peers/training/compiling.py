@@ -31,7 +31,7 @@ from peers.training.attempts import Failed, clean_up
 from peers.training.summing import bf16_embeddings, summing_forward
 from swarm.clock import process_s, thread_cpu_s
 
-WORTH_AFTER_S = 1800.0
+COMPILE_INTERVAL_S = 1800.0
 """The seconds of work before a CPU compiles, and before any device compiles for another micro-batch."""
 # Each way is timed at least `_MIN_TIMINGS` times. Short passes vary more, so they are repeated within a budget.
 _MIN_TIMINGS = 3
@@ -56,13 +56,13 @@ class StepCompiler:
             shape: The shape of this rank's tokens in a step.
         """
         self._accumulator = accumulator
-        self._make = make
+        self._make_compiled_loss = make
         self._model = model
         self._device = device
         self._shape = shape
         self._tried_setting: Setting | None = None
         self._tried_at_s = process_s()
-        self.unused: set[torch.Tensor] = set()
+        self.unused_parameters: set[torch.Tensor] = set()
         """The parameters that get no gradient in a plain pass.
 
         They must not be given a gradient of zeros, because weight decay would then shrink them.
@@ -71,9 +71,9 @@ class StepCompiler:
     @property
     def is_due(self) -> bool:
         """Whether the current setting is untried, and the last try was long enough ago for another to be worth it."""
-        return self._tried_setting != self._accumulator.setting and process_s() - self._tried_at_s > WORTH_AFTER_S
+        return self._tried_setting != self._accumulator.setting and process_s() - self._tried_at_s > COMPILE_INTERVAL_S
 
-    def attempt(self) -> str:
+    def compile_if_faster(self) -> str:
         """Compile the loss, keep it if that pays, and return a sentence on the outcome. The weights do not change.
 
         Raises:
@@ -89,7 +89,7 @@ class StepCompiler:
         initial_setting = accumulator.setting
         accumulator.backward(tokens_BL[: 2 * accumulator.micro_batch])
         plain_setting = accumulator.setting
-        self.unused = {parameter for parameter in self._model.parameters() if parameter.grad is None}
+        self.unused_parameters = {parameter for parameter in self._model.parameters() if parameter.grad is None}
 
         if self._device.kind == "cpu":
             torch._inductor.config.compile_threads = torch.get_num_threads()  # pyright: ignore
@@ -118,7 +118,7 @@ class StepCompiler:
         accumulator = self._accumulator
         while True:
             torch.compiler.reset()  # after eight variants of a function, torch would silently stop compiling it
-            compiled = self._make()
+            compiled = self._make_compiled_loss()
             accumulator.compiled = compiled
             rows = 2 * accumulator.micro_batch
 

@@ -58,7 +58,7 @@ class Prefetcher:
 class DeviceCopier:
     """Uploads tensors to one device and downloads them, asynchronously where the device allows that."""
 
-    def __init__(self, kind: str, usual_bytes: int) -> None:
+    def __init__(self, kind: str, typical_bytes: int) -> None:
         """Allocate the pinned rings for a kind of device.
 
         Args:
@@ -76,7 +76,7 @@ class DeviceCopier:
         if kind == "cpu" or not hasattr(device_module, "Stream"):
             return
 
-        next_power_of_two = 1 << (usual_bytes // _BLOCKS).bit_length()
+        next_power_of_two = 1 << (typical_bytes // _BLOCKS).bit_length()
         block_bytes = min(max(next_power_of_two, _MIN_BLOCK_BYTES), _MAX_BLOCK_BYTES)
         try:
             upload_ring = _Ring(device_module, block_bytes)

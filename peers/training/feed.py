@@ -32,7 +32,7 @@ class Feed:
         batches: Iterator[NDArray[Any]],
         device: Device,
         taken: int = 0,
-        starved: Callable[[], None] = lambda: None,
+        on_starved: Callable[[], None] = lambda: None,
     ) -> None:
         """Start the thread that draws batches.
 
@@ -41,7 +41,7 @@ class Feed:
             taken: The number of sequences that earlier feeds gave to steps.
             starved: Called in the step's thread when it has waited some seconds for a batch.
         """
-        self._on_starved = starved
+        self._on_starved = on_starved
         self.taken = taken
         """The number of sequences given to steps, by earlier feeds too."""
         self.waited_s = 0.0

@@ -23,7 +23,7 @@ class FrozenWeights:
     """Places an adapter run's model on the device, and falls back to NF4. All ranks make the same calls."""
 
     def __init__(
-        self, model: Any, holding: AdapterLayout, device: Device, ranks: Ranks = ALONE, *, is_auto: bool = False
+        self, model: Any, layout: AdapterLayout, device: Device, ranks: Ranks = ALONE, *, is_auto: bool = False
     ) -> None:
         """Remember the model, without moving it yet.
 
@@ -32,9 +32,9 @@ class FrozenWeights:
             holding: The form and the precision to begin with.
             is_auto: Whether the form was predicted, and not chosen by the user. Only then may it change.
         """
-        self.form: FrozenFormat = holding.form
-        self.precision: Precision = holding.precision
-        self.computes_twice = holding.computes_twice
+        self.form: FrozenFormat = layout.form
+        self.precision: Precision = layout.precision
+        self.uses_checkpointing = layout.uses_checkpointing
         """Whether activation checkpointing is planned."""
         self._model = model
         self._device = device

@@ -98,7 +98,7 @@ def make_vote_scorer(
     scorer = _ShrinkingScorer("this peer casts no quality votes", ranks, warn)
 
     def score_pieces(model: Any, pass_size: int) -> list[float]:
-        text_scores = reading.piecewise(text, window, pass_size)(model) if text else ()
+        text_scores = reading.piecewise_scorer(text, window, pass_size)(model) if text else ()
         answer_scores = [bits_per_answer_byte(model, group) for group in answers]
         return [*text_scores, *answer_scores]
 

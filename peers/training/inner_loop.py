@@ -111,7 +111,7 @@ def run_inner_loop(
     waiter = MemoryWaiter(step.device, step.options.ranks, lambda text: end.send(Warned(text, holds_up=True)))
 
     def count_skipped_steps() -> None:
-        for was_made in step.updater.were_made():
+        for was_made in step.updater.pop_step_outcomes():
             skipped.observe(was_made=was_made)
 
     def save_state() -> None:
@@ -376,9 +376,13 @@ def _load_optimizer_state(run: TrainerContext, step: InnerStep) -> StateKeeper:
     bytes_per_parameter = inner_state_bytes(run.charter, run.options, step.memory_mode)
     pause_s = write_budget.save_interval_s(run.charter, bytes_per_parameter * run.charter.model.parameters)
     if not run.is_sharded:
-        return InnerState(run.scratch, run.model, step.inner, digest, run.ranks, pause_s, alike=convertible)
+        return InnerState(
+            run.scratch, run.model, step.inner, digest, run.ranks, pause_s, convertible_digests=convertible
+        )
 
     # Torch's distributed checkpoints take a second to import.
     from peers.training.state.sharded import ShardedInnerState
 
-    return ShardedInnerState(run.scratch, run.model, step.inner, digest, run.ranks, pause_s, alike=convertible)
+    return ShardedInnerState(
+        run.scratch, run.model, step.inner, digest, run.ranks, pause_s, convertible_digests=convertible
+    )

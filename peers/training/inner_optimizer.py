@@ -329,7 +329,7 @@ class Updater:
         self._were_made.append(self._is_finite)
         return True
 
-    def were_made(self) -> list[bool]:
+    def pop_step_outcomes(self) -> list[bool]:
         """Return, for each step since the last call, whether it was made or skipped. This waits for the device."""
         outcomes = self._were_made
         self._were_made = []

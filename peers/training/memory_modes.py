@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from peers.machine import needs
 from peers.machine.accelerator import Device, MemoryMode
-from peers.machine.device import Shortage, memory_info, release_memory
+from peers.machine.device import MemoryShortage, memory_info, release_memory
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.training.attempts import DRIVER_AND_DESKTOP_SHARE, max_bytes_held_by_others
 from swarm.charter.manifest import Charter
@@ -25,23 +25,23 @@ _LAYER_INPUTS_SHARE = 1 / 2
 class MemoryModeSelector:
     """Holds a trainer's current memory mode and the lower ones that are left. All ranks make the same calls."""
 
-    def __init__(self, charter: Charter, choices: TrainerSetup, device: Device, ranks: Ranks = ALONE) -> None:
+    def __init__(self, charter: Charter, setup: TrainerSetup, device: Device, ranks: Ranks = ALONE) -> None:
         self._charter = charter
-        self._choices = choices
+        self._setup = setup
         self._device = device
         self._ranks = ranks
-        self.memory_mode: MemoryMode = needs.choose_memory_mode(charter, choices)
-        self._fallbacks: list[MemoryMode] = list(needs.fallback_memory_modes(charter, choices))
+        self.memory_mode: MemoryMode = needs.choose_memory_mode(charter, setup)
+        self._fallbacks: list[MemoryMode] = list(needs.fallback_memory_modes(charter, setup))
 
         self.host_bytes = 0
         """The host memory that streamed mode may use for the layers' inputs."""
         if "streamed" in (self.memory_mode, *self._fallbacks):
-            spare_bytes = needs.spare_memory_bytes(charter, choices, "streamed")
+            spare_bytes = needs.spare_memory_bytes(charter, setup, "streamed")
             self.host_bytes = max(0, int(_LAYER_INPUTS_SHARE * spare_bytes))
 
-        if choices.memory_mode == self.memory_mode:
+        if setup.memory_mode == self.memory_mode:
             self._reason = "as asked"
-        elif len(needs.available_memory_modes(charter, choices)) == 1:
+        elif len(needs.available_memory_modes(charter, setup)) == 1:
             self._reason = "the only one for this kind of training"
         else:
             self._reason = "the fastest that fits"
@@ -51,13 +51,13 @@ class MemoryModeSelector:
         """The current mode and the reason for it, as a phrase for the screen."""
         return f"in {self.memory_mode} mode, {self._reason}"
 
-    def lower(self) -> MemoryMode | None:
+    def choose_fallback(self) -> MemoryMode | None:
         """Return the mode to fall back to now that memory has run out, or None if the trainer should wait or end."""
         if not self._fallbacks:
             return None
 
         release_memory()
-        held_bytes = max_bytes_held_by_others(Shortage(self._device), self._ranks)
+        held_bytes = max_bytes_held_by_others(MemoryShortage(self._device), self._ranks)
         if held_bytes <= DRIVER_AND_DESKTOP_SHARE * self._device.memory_bytes:
             return self._fallbacks[0]  # waiting would gain nothing
         free_bytes = memory_info(self._device.kind)[0]
@@ -83,5 +83,5 @@ class MemoryModeSelector:
 
     def _predict_bytes(self, memory_mode: MemoryMode) -> int:
         """Return the device memory that a mode needs. The driver's is left out, as it counts as held by others."""
-        predicted = needs.needs_of(self._charter, replace(self._choices, memory_mode=memory_mode))
+        predicted = needs.needs_of(self._charter, replace(self._setup, memory_mode=memory_mode))
         return predicted.accelerator_bytes - DRIVER_BYTES

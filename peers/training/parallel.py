@@ -44,7 +44,7 @@ def rank_and_world_size() -> tuple[int, int]:
     return int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
 
-def meet(
+def rendezvous(
     kind: str, receive: Callable[[], StartupData], batch_size: Callable[[StartupData], int]
 ) -> tuple[StartupData, Ranks]:
     """Connect this rank with the others, and share the startup data. A rank that a batch has no work for exits here.

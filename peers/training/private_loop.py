@@ -28,7 +28,7 @@ import torch
 from peers.data.handover import ReadProgress, leave_remarks
 from peers.data.shards.encoding import TokenizerEncoding
 from peers.machine.accelerator import Device, cpu
-from peers.machine.device import NoMemoryError, Shortage, keep_within_free
+from peers.machine.device import MemoryShortage, NoMemoryError, keep_within_free
 from peers.models.loss import single_sequence_loss
 from peers.privacy.account import ACCOUNT, Account, Charge, accountant_name, epsilon_of, require_opacus
 from peers.privacy.examples import ExampleReader, Examples, PoissonSampler, sample_rate
@@ -109,18 +109,18 @@ class PrivateSteps:
         self._accountant = accountant_name()
         self._stream = Keystream()
         self._rate = sample_rate(len(examples), training.batch_size)
-        self.drawn = self._rate * len(examples)
+        self.mean_batch_size = self._rate * len(examples)
         """The average number of examples in a step. It is private, because it can reveal how many there are."""
         self._sampler = PoissonSampler(examples, self._rate, self._stream)
         self._device = device or cpu()
         autocast = torch.autocast(self._device.kind, torch.bfloat16, enabled=in_bf16, cache_enabled=False)
         self._per_sample = PerSample(model, autocast(single_sequence_loss(model)))
-        self._shortage = Shortage(self._device)
+        self._shortage = MemoryShortage(self._device)
         self._fits = False
         """Whether the last pass has fitted into memory."""
 
     @property
-    def computes_twice(self) -> bool:
+    def uses_checkpointing(self) -> bool:
         """Whether activation checkpointing is on."""
         return getattr(self._model, "is_activation_checkpointing", False)
 
@@ -186,7 +186,7 @@ class PrivateSteps:
         while attempt(work, ALONE) is not None:
             clean_up(self._model)
             self._shortage.note()
-            if self.computes_twice or not enable_activation_checkpointing(self._model):
+            if self.uses_checkpointing or not enable_activation_checkpointing(self._model):
                 # Torch's own message is left out, because its sizes reveal something about the drawn examples.
                 raise NoMemoryError("a private step", self._device, "even with one example at a time")
         self._fits = True
@@ -225,7 +225,7 @@ def train_privately(
         steps.gradient()
         set_rate(optimizer, training)
         updater.step()
-        updater.were_made()  # only empties the list, since a noisy gradient is always finite
+        updater.pop_step_outcomes()  # only empties the list, since a noisy gradient is always finite
         return True
 
     optimizer.receipt = steps.receipt
@@ -238,53 +238,53 @@ def train_privately(
             optimizer.sit_out()
 
 
-def train_on_examples(run: TrainerContext, rules: DpRules) -> Readable:
+def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
     """Train under differential privacy until the node stops, and return the Shared Base.
 
     Raises:
         PolicyError: The privacy unit does not fit the data or the account.
     """
-    model = run.model
-    frozen = run.frozen
-    device = run.device
+    model = context.model
+    frozen = context.frozen
+    device = context.device
 
-    run.end.send(Busy("the trainer reads your examples"))
-    encoding = run.reading.encoding
+    context.end.send(Busy("the trainer reads your examples"))
+    encoding = context.reading.encoding
     reader = ExampleReader(
-        sequence_length=run.charter.training.sequence_length,
-        tokenizer=run.reading.folder,
+        sequence_length=context.charter.training.sequence_length,
+        tokenizer=context.reading.folder,
         encoding=encoding if isinstance(encoding, TokenizerEncoding) else None,
-        scratch=run.scratch,
-        progress=ReadProgress(run.scratch).report,
+        scratch=context.scratch,
+        progress=ReadProgress(context.scratch).report,
     )
-    examples = reader.read(run.data.trained, rules.unit, run.data.held_out)
-    remove_saved_state(run.scratch)  # the states of plain training may reveal examples that are private now
-    training, description = private_hyperparameters(run.charter.training, rules.batch_size)
+    examples = reader.read(context.data.trained, rules.unit, context.data.held_out)
+    remove_saved_state(context.scratch)  # the states of plain training may reveal examples that are private now
+    training, description = private_hyperparameters(context.charter.training, rules.batch_size)
     precision = "fp32" if frozen is None else frozen.precision
 
     def place_model() -> None:
         if frozen is None:
-            require("the model", lambda: model.to(device.kind), device, run.ranks)
+            require("the model", lambda: model.to(device.kind), device, context.ranks)
         else:
             frozen.place()
 
     keep_within_free(device)
-    run.run_when_memory_allows(place_model)
-    if frozen is not None and frozen.computes_twice:
+    context.run_when_memory_allows(place_model)
+    if frozen is not None and frozen.uses_checkpointing:
         enable_activation_checkpointing(model)
         if device.kind == "cpu":
             return_freed_between_layers(model)
 
-    inner = inner_optimizer(model.train(), training, run.options.inner_state)
+    inner = inner_optimizer(model.train(), training, context.options.inner_state)
     updater = Updater(model, inner, training, device)
-    budget = budget_of(rules, run.charter.privacy.delta)
-    account = Account(run.scratch / ACCOUNT)
+    budget = budget_of(rules, context.charter.privacy.delta)
+    account = Account(context.scratch / ACCOUNT)
     steps = PrivateSteps(model, examples, training, budget, account, device, in_bf16=precision == "bf16")
     plan = (
-        f"differential privacy: a step draws about {steps.drawn:,.0f} of {len(examples):,} "
+        f"differential privacy: a step draws about {steps.mean_batch_size:,.0f} of {len(examples):,} "
         f"{rules.unit}s, and epsilon {rules.epsilon:g} allows {steps.steps_left:,} more steps"
     )
-    leave_remarks(run.scratch, [*reader.remarks.lines, *reader.tally.lines, plan])
+    leave_remarks(context.scratch, [*reader.remarks.lines, *reader.tally.lines, plan])
 
     def rehearse() -> None:
         # Only made-up tokens may decide the form of the frozen weights, since it changes every example's gradient.
@@ -298,12 +298,12 @@ def train_on_examples(run: TrainerContext, rules: DpRules) -> Readable:
                 if frozen is None or not frozen.step_down():
                     raise
 
-    run.run_when_memory_allows(rehearse)
-    if steps.computes_twice:
+    context.run_when_memory_allows(rehearse)
+    if steps.uses_checkpointing:
         description += ", and activations are computed twice"
-    run.report_set_up(precision, 1, description)
+    context.report_set_up(precision, 1, description)
 
-    optimizer = run.join(inner, run.charter.training)
-    waiter = MemoryWaiter(device, run.ranks, run.warn_of_wait)
-    train_privately(optimizer, steps, updater, waiter, run.charter.training)
+    optimizer = context.join(inner, context.charter.training)
+    waiter = MemoryWaiter(device, context.ranks, context.warn_of_wait)
+    train_privately(optimizer, steps, updater, waiter, context.charter.training)
     return optimizer.stored_base_N

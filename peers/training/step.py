@@ -49,7 +49,7 @@ from peers.training.compiling import TINY_PARAMETERS, StepCompiler, compile_as_o
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.inner_optimizer import Updater, inner_optimizer, trained_parameters
 from peers.training.lean.optimizer import step_down
-from peers.training.lean.stepping import PLAIN_TERMS
+from peers.training.lean.stepping import MAX_UNROUNDED_TERMS
 from peers.training.lean.weights import make_lean
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.sharding import shard
@@ -219,7 +219,7 @@ class InnerStep:
         selector = self.options.mode_selector
         if selector is None:
             return False
-        lower_mode = selector.lower()
+        lower_mode = selector.choose_fallback()
         if lower_mode is None:
             return False
 
@@ -327,7 +327,7 @@ class InnerStep:
         is_on_cpu = self.device.kind == "cpu"
         is_lean = self.memory_mode == "lean"
         # In these two cases, only activation checkpointing makes the passes fit.
-        is_adapter_short_of_memory = options.frozen is not None and options.frozen.computes_twice and is_on_cpu
+        is_adapter_short_of_memory = options.frozen is not None and options.frozen.uses_checkpointing and is_on_cpu
         is_widened = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
 
         # Under FSDP each micro-batch gathers the model, so a few large ones with checkpointing are faster.
@@ -376,12 +376,12 @@ class InnerStep:
         linear_layers = [
             module
             for module in modules
-            if type(module) in (torch.nn.Linear, Bf16Head) and module.weight not in self.compiler.unused
+            if type(module) in (torch.nn.Linear, Bf16Head) and module.weight not in self.compiler.unused_parameters
         ]
         has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
         # The linear layers of `summing.py` add straight into their gradients. They cannot round stochastically, which
-        # bf16 gradients need in a sum of more than `PLAIN_TERMS` micro-batches.
-        adds_plainly = self.memory_mode == "float32" or self.rows <= PLAIN_TERMS * micro_batch
+        # bf16 gradients need in a sum of more than `MAX_UNROUNDED_TERMS` micro-batches.
+        adds_plainly = self.memory_mode == "float32" or self.rows <= MAX_UNROUNDED_TERMS * micro_batch
         may_sum_in_place = has_spare_memory and has_cublas and adds_plainly
         return compile_by_layer(loss, self.model, linear_layers if may_sum_in_place else ())
 

@@ -67,13 +67,13 @@ class _SummingLinear(torch.autograd.Function):
 
 
 @torch.library.custom_op("tapestry::summing_backward", mutates_args=["sum_OI"])
-def _backward(inputs: Tensor, weight_OI: Tensor, sum_OI: Tensor, of_outputs: Tensor) -> Tensor:
-    """Add the weight's gradient to `sum_OI`, and return the inputs' gradient. `of_outputs` is the outputs' gradient.
+def _backward(inputs: Tensor, weight_OI: Tensor, sum_OI: Tensor, grad_outputs: Tensor) -> Tensor:
+    """Add the weight's gradient to `sum_OI`, and return the inputs' gradient. `grad_outputs` is the outputs' gradient.
 
     Both products form one operator, because Inductor would otherwise write the outputs' gradient once for each.
     """
-    torch.addmm(sum_OI, of_outputs.flatten(0, -2).T, inputs.flatten(0, -2), out_dtype=sum_OI.dtype, out=sum_OI)
-    return of_outputs @ weight_OI
+    torch.addmm(sum_OI, grad_outputs.flatten(0, -2).T, inputs.flatten(0, -2), out_dtype=sum_OI.dtype, out=sum_OI)
+    return grad_outputs @ weight_OI
 
 
 @_backward.register_fake

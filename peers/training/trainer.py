@@ -26,7 +26,7 @@ import msgspec
 
 from peers.machine.accelerator import DeviceChoice
 from peers.machine.drivers import allocator_settings
-from peers.machine.trainer_memory import shared_sequences
+from peers.machine.trainer_memory import divisible_sequences
 from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE
 from swarm.clock import process_began_s, process_s
@@ -112,8 +112,8 @@ def train(config: TrainerConfig) -> None:
 
     # Start the device, and build the model in a form that fits it.
     device = _start_device(options.found_kind, ranks, end)
-    device, choices = _adapt_to_device(charter, options, device, ranks)
-    is_sharded = needs.is_sharded(charter, choices)
+    device, setup = _adapt_to_device(charter, options, device, ranks)
+    is_sharded = needs.is_sharded(charter, setup)
     if is_sharded and options.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")
 
@@ -124,10 +124,10 @@ def train(config: TrainerConfig) -> None:
         frozen_folder = broadcast_path(ranks, lambda: await_frozen(link, Path(config.state), charter.model))
         end.send(Busy("the trainer loads the frozen weights"))
         model = map_adapted(frozen_folder, charter.model.adapter)
-        adapter_layout = needs.choose_adapter_layout(charter, choices)
+        adapter_layout = needs.choose_adapter_layout(charter, setup)
         frozen = FrozenWeights(model, adapter_layout, device, ranks, is_auto=options.frozen == "auto")
     else:
-        mode_selector = MemoryModeSelector(charter, choices, device, ranks)
+        mode_selector = MemoryModeSelector(charter, setup, device, ranks)
         end.send(Busy("the trainer builds the model"))
         model = model_for(charter.model.config_json, is_sharded=is_sharded, memory_mode=mode_selector.memory_mode)
     gc.freeze()
@@ -200,7 +200,7 @@ def train(config: TrainerConfig) -> None:
 def _connect(config: TrainerConfig) -> "tuple[TrainerEnd | None, StartupData, Ranks]":
     """Return the link to the node (None except on the first rank), the startup data, and the connected ranks."""
     from peers.data.handover import take_over
-    from peers.training.parallel import StartupData, meet, rank_and_world_size
+    from peers.training.parallel import StartupData, rank_and_world_size, rendezvous
     from swarm.charter import files
     from swarm.node.training.link import TrainerEnd
     from swarm.node.training.messages import Imported
@@ -216,9 +216,9 @@ def _connect(config: TrainerConfig) -> "tuple[TrainerEnd | None, StartupData, Ra
         return StartupData(data=take_over(Path(config.data)), charter=node.await_charter())
 
     def batch_size(startup: StartupData) -> int:
-        return shared_sequences(files.decode_toml(startup.charter).charter.training)
+        return divisible_sequences(files.decode_toml(startup.charter).charter.training)
 
-    startup, ranks = meet(config.options.found_kind, receive, batch_size)
+    startup, ranks = rendezvous(config.options.found_kind, receive, batch_size)
     return node, startup, ranks
 
 
@@ -252,7 +252,7 @@ def _adapt_to_device(
 
     # 8-bit states exist only for whole models, so such a trainer waits for other programs instead of sharding.
     free_bytes = device.free_bytes if options.inner_state == "full" else None
-    choices = replace(
+    setup = replace(
         options,
         devices=ranks.count,
         on_accelerator=device.kind != "cpu",
@@ -262,12 +262,12 @@ def _adapt_to_device(
         has_bf16="bf16" in device.precisions,
         memory_bytes=options.memory_bytes or device.memory_bytes,
     )
-    if choices.on_accelerator:
-        beside_others = replace(choices, device_free_bytes=device.free_bytes or 0)
+    if setup.on_accelerator:
+        beside_others = replace(setup, device_free_bytes=device.free_bytes or 0)
         device = replace(device, headroom_bytes=needs.headroom_bytes(charter, beside_others))
-    if choices.is_shared and device.kind not in ("cpu", "mps"):
+    if setup.is_shared and device.kind not in ("cpu", "mps"):
         threading.Thread(target=report_reserved, args=[torch.accelerator.current_device_index()], daemon=True).start()
-    return device, choices
+    return device, setup
 
 
 def _differs_in_bos(packed: "PackedText", reading: "Reading", charter: "Charter") -> bool:

@@ -128,7 +128,7 @@ def bootstrap(
     from peers.cli.bootstrap.hook import Hook, parse_hook
     from peers.cli.bootstrap.notices import Notices
     from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary
-    from peers.models.lora.frozen_sources import point_to_frozen
+    from peers.models.lora.frozen_sources import link_frozen
     from peers.running.visiting import run_until_signal
     from swarm.chain.run import Run
     from swarm.corpora.uploading import HOSTED_NAME
@@ -234,7 +234,7 @@ def bootstrap(
     corpora: dict[Path, CorpusFolder] = {}
     if corpus or not passport:  # A second server copies the corpora from the run.
         corpora = _open_corpora(run_corpora, charter, corpus or [], folder / HOSTED_NAME)
-    has_frozen = point_to_frozen(charter, run.charter.model, adopt, folder, _print_line)
+    has_frozen = link_frozen(charter, run.charter.model, adopt, folder, _print_line)
 
     announcer = _InviteAnnouncer(
         state=folder,

@@ -124,7 +124,7 @@ def _check_machine(start: StartingNode, warn: Callable[[str], None], *, may_be_p
     shortages = "; ".join(comparison.sentence for comparison in comparisons if comparison.fit is Fit.TOO_SMALL)
     if shortages and not start.anyway:
         folders = " and ".join(map(str, dict.fromkeys((start.path.parent, start.state))))
-        raise_limit = "raise --memory-gb, " if start.resources.is_granted else ""
+        raise_limit = "raise --memory-gb, " if start.resources.is_user_limit else ""
         cause = f"{shortages}: {raise_limit}move {folders} to a larger machine, or try --anyway"
         if not may_be_plain:
             raise DeviceError(cause if start.passport else f"{cause}; {_VOTER_WARNING}")

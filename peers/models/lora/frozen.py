@@ -20,10 +20,10 @@ import torch
 from torch import Tensor, nn
 
 from peers.machine.accelerator import FrozenFormat, Kind
-from peers.machine.step_memory import MOVED_AT_ONCE, NF4_BLOCK
+from peers.machine.step_memory import MOVE_PIECE_ELEMENTS, NF4_BLOCK
 from peers.models.attention import attend_without_mask
 from peers.models.lora.adapter import ROUTERS, add_adapter
-from peers.models.lora.frozen_layers import FrozenConv1D, FrozenLinear, convert_by_layer, has_large_weights
+from peers.models.lora.frozen_layers import FrozenConv1D, FrozenLinear, has_large_weights, install_converting_layers
 from peers.models.lora.nf4 import quantise_nf4
 from peers.models.mapped import forget_pages
 from peers.models.model import cast_experts
@@ -73,7 +73,7 @@ def forget_after_use(model: Any) -> None:
 def freeze(model: Any) -> None:
     """Freeze a model's weights. Its layers then convert large ones for each product, and all others become float32."""
     model.requires_grad_(requires_grad=False)
-    convert_by_layer(model)
+    install_converting_layers(model)
     for tensor, owners in _frozen_parameters(model):
         if not _is_large(tensor, owners):
             _replace(owners, tensor.float())
@@ -130,8 +130,8 @@ def _replace(owners: Owners, tensor: Tensor) -> None:
 def _pieces(tensor: Tensor) -> Generator[tuple[slice, Tensor]]:
     """Yield the pieces of a flattened tensor, and drop each one's mapped pages after its use."""
     flat_N = tensor.flatten()
-    for first in range(0, len(flat_N), MOVED_AT_ONCE):
-        part = slice(first, first + MOVED_AT_ONCE)
+    for first in range(0, len(flat_N), MOVE_PIECE_ELEMENTS):
+        part = slice(first, first + MOVE_PIECE_ELEMENTS)
         yield part, flat_N[part]
         forget_pages(flat_N[part])
 

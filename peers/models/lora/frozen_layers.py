@@ -18,7 +18,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 from transformers.pytorch_utils import Conv1D
 
-from peers.machine.step_memory import CONVERTED_AT_ONCE
+from peers.machine.step_memory import CONVERSION_PIECE_ELEMENTS
 from peers.models.lora.nf4 import dequantise_nf4
 from peers.models.torch_modes import float32_output, wide_product_dtype
 
@@ -44,7 +44,7 @@ class FrozenConv1D(Conv1D):
 _FROZEN_CLASSES: dict[type, Any] = {nn.Linear: FrozenLinear, Conv1D: FrozenConv1D}
 
 
-def convert_by_layer(model: nn.Module) -> None:
+def install_converting_layers(model: nn.Module) -> None:
     """Make each of a model's layers convert its weights as it computes. Their names and weights stay."""
     for module in model.modules():
         layer_class = nn.Linear if type(module).__name__ == "FalconLinear" else type(module)  # it computes the same
@@ -92,7 +92,7 @@ def _product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transpose
     dtype = inputs.dtype
     if scales is not None:
         weight_OI = dequantise_nf4(stored, scales, dtype).view(len(stored), -1)
-    elif stored.dtype == dtype or stored.numel() <= CONVERTED_AT_ONCE:
+    elif stored.dtype == dtype or stored.numel() <= CONVERSION_PIECE_ELEMENTS:
         weight_OI = stored.to(dtype)
     else:  # converted as a whole, a large vocabulary's head would take gigabytes
         return _product_in_pieces(inputs, stored, is_transposed)
@@ -101,7 +101,7 @@ def _product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transpose
 
 def _product_in_pieces(inputs: Tensor, stored: Tensor, is_transposed: bool) -> Tensor:
     dtype = inputs.dtype
-    rows = max(1, CONVERTED_AT_ONCE // stored.shape[1])
+    rows = max(1, CONVERSION_PIECE_ELEMENTS // stored.shape[1])
     if is_transposed:
         return torch.cat([functional.linear(inputs, piece.to(dtype)) for piece in stored.split(rows)], -1)
 

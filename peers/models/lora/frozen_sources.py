@@ -27,7 +27,7 @@ from peers.data.locations import find_location
 from peers.data.progress import show_reading
 from peers.models import hub, resolver
 from peers.models.locate import resolve
-from peers.models.resolver import MISSING, Hub, Source, fill, find, from_folder
+from peers.models.resolver import MISSING, HubSource, Source, fill, find, from_folder
 from swarm import events
 from swarm.charter.model import Model
 from swarm.clock import process_s
@@ -144,7 +144,7 @@ def provide(
     if any(not candidate.lacking() for candidate in folders):
         return
     folder = folders[-1]
-    hub_source = Hub(model.origin)
+    hub_source = HubSource(model.origin)
 
     def progress_from(source: str) -> frozen.Progress:
         doing = f"come from {source} into {folder.path.parent}"
@@ -159,7 +159,7 @@ def provide(
 
     local_paths = (*paths[:-1], *(other / frozen.FOLDER_NAME for other in others))
     local_sources = [partial(from_folder, path, ignore_count) for path in local_paths]
-    ask_hub_briefly = partial(hub_source.fetch, resolver.QUICK_S, progress_from("Hugging Face"))
+    ask_hub_briefly = partial(hub_source.fetch, resolver.SHORT_WINDOW_S, progress_from("Hugging Face"))
     ask_hub_patiently = partial(hub_source.fetch, math.inf, progress_from("Hugging Face"))
 
     with disk_errors(folder.path):
@@ -176,9 +176,7 @@ def provide(
             raise NetworkError(f"the frozen weights are not on this machine: {'; '.join(dict.fromkeys(faults))}")
 
 
-def point_to_frozen(
-    charter: Path, model: Model, adopt: Path | None, state: Path, notify: Callable[[str], None]
-) -> bool:
+def link_frozen(charter: Path, model: Model, adopt: Path | None, state: Path, notify: Callable[[str], None]) -> bool:
     """Link the weights into a bootstrap node's folder, without copying or loading them. Return whether it has all.
 
     Args:
@@ -282,13 +280,13 @@ class FrozenSearch:
 
     def _sources(self) -> Iterator[Source]:
         """Yield the cache, and then the hub and the node in turn forever. The node's turn ends if peers have failed."""
-        hub_source = Hub(self._model.origin)
-        patience_s = resolver.QUICK_S
+        hub_source = HubSource(self._model.origin)
+        window_s = resolver.SHORT_WINDOW_S
         pause_s = 0.0
         next_try_s = 0.0
 
         def from_hub(folder: CorpusFolder) -> list[str]:
-            nonlocal patience_s, pause_s, next_try_s
+            nonlocal window_s, pause_s, next_try_s
             if hub_source.hub_id is None or process_s() < next_try_s:
                 return []
 
@@ -297,12 +295,12 @@ class FrozenSearch:
             note = events.Note(text=f"asking Hugging Face for the frozen weights of {repo}", holds_up="files")
             self._report_once(note)
             with self._cap.counting() as count:
-                faults = hub_source.fetch(patience_s, self._progress("come from Hugging Face"), folder, count)
+                faults = hub_source.fetch(window_s, self._progress("come from Hugging Face"), folder, count)
 
             has_progressed = folder.missing_bytes() < missing_before
             pause_s = 0.0 if has_progressed else min(max(2 * pause_s, _MIN_PAUSE_S), _MAX_PAUSE_S)
             next_try_s = process_s() + pause_s
-            patience_s = resolver.PATIENT_S
+            window_s = resolver.LONG_WINDOW_S
             return [f"{fault}: this peer asks other peers" for fault in faults]
 
         yield self._from_cache

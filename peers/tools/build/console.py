@@ -203,7 +203,7 @@ def choose_machine(
         # Otherwise the worker's checkpoints would start the CUDA or ROCm driver.
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     policy = read_policy(Path(read_manifest(build).policy))
-    allowed = AllowedLevels(is_open=False, required=policy.isolation, typed=parse_sandbox_level(sandbox))
+    allowed = AllowedLevels(is_open=False, policy_level=policy.isolation, user_level=parse_sandbox_level(sandbox))
     hardware = find(device, [build])
     choice = choose_level(hardware, devices_to_use(hardware, devices), allowed, [build], needs_all=bool(devices))
     if choice.rank_warning:

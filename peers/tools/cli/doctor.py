@@ -118,7 +118,7 @@ def doctor(
             gateway_needs = gateway.predict_needs(run, link_bps, checkpoints, is_here=is_here)
             predictions.insert(0, good("model", needs.describe_run(run)))
         if not joins:  # otherwise the network check predicts the day, from the run's real peers
-            predictions += needs.daily_findings(run, needs.USUAL_OTHERS, planned.choices, link_bps)
+            predictions += needs.daily_findings(run, needs.USUAL_OTHERS, planned.setup, link_bps)
         if gateway_needs is not None:
             predictions += gateway_needs.findings()
 
@@ -136,7 +136,7 @@ def doctor(
         ports = machine.check_ports(listens)
         report(ports)
         if ports.verdict is not Verdict.WRONG:
-            predict_day = partial(needs.daily_findings, choices=planned.choices, link_bps=link_bps)
+            predict_day = partial(needs.daily_findings, setup=planned.setup, link_bps=link_bps)
             network.check_network(listens, joins, report, predict_day)
     else:
         report(*predictions)

@@ -42,7 +42,7 @@ def plan_here(state: Path, choice: DeviceChoice = "auto", granted_bytes: int | N
     except AcceleratorError:  # the accelerator's own check reports this
         device = cpu()
     resources = measure_resources(state, device, granted_bytes)
-    choices = TrainerSetup(
+    setup = TrainerSetup(
         devices=device.count,
         found_kind=device.kind,
         on_accelerator=device.kind != "cpu",
@@ -50,19 +50,19 @@ def plan_here(state: Path, choice: DeviceChoice = "auto", granted_bytes: int | N
         has_bf16="bf16" in device.precisions,
         memory_bytes=resources.planned_bytes or cpu().memory_bytes,
     )
-    return PlannedPeer(room=resources, choices=choices)
+    return PlannedPeer(resources=resources, setup=setup)
 
 
 def with_options(planned: PlannedPeer, link_bps: float | None, checkpoints: int) -> PlannedPeer:
     """Apply the command line's link speed, if any, and its number of checkpoints."""
-    resources = replace(planned.room, link_bps=link_bps or planned.room.link_bps)
-    return replace(planned, room=resources, choices=replace(planned.choices, checkpoints=checkpoints))
+    resources = replace(planned.resources, link_bps=link_bps or planned.resources.link_bps)
+    return replace(planned, resources=resources, setup=replace(planned.setup, checkpoints=checkpoints))
 
 
 def run_findings(charter: Charter, planned: PlannedPeer) -> list[Finding]:
     """Report how a run would use the machine, and whether each resource is sufficient."""
     needs = planned.needs(charter)
-    resources = planned.room
+    resources = planned.resources
     findings: list[Finding] = []
     if needs.frozen is not None:
         findings.append(good("frozen weights", describe_frozen(needs.frozen)))
@@ -88,7 +88,7 @@ def run_findings(charter: Charter, planned: PlannedPeer) -> list[Finding]:
 
 def _resource_findings(needs: Needs, resources: Resources) -> Iterator[Finding]:
     for comparison in compare(needs, resources):
-        check = f"{comparison.what} for the run"
+        check = f"{comparison.resource} for the run"
         match comparison.fit:
             case Fit.GOOD:
                 yield good(check, comparison.sentence)
@@ -99,7 +99,7 @@ def _resource_findings(needs: Needs, resources: Resources) -> Iterator[Finding]:
 
 
 def daily_findings(
-    charter: Charter, others: RunPeers, choices: TrainerSetup, link_bps: float | None = None
+    charter: Charter, others: RunPeers, setup: TrainerSetup, link_bps: float | None = None
 ) -> list[Finding]:
     """Report what a day costs a trainer among these peers. That is known only if rounds are due by time."""
     round_s = charter.training.round_seconds
@@ -107,9 +107,9 @@ def daily_findings(
         return []
     findings: list[Finding] = []
     for check, is_dialable in (("a day behind NAT", False), ("a day if dialable", True)):
-        all_peers = others.joined(trains=True, is_dialable=is_dialable)
+        all_peers = others.with_new_peer(trains=True, is_dialable=is_dialable)
         peer = PeerInRun(
-            charter=charter, company=all_peers, is_dialable=is_dialable, choices=choices, link_bps=link_bps or HOME_BPS
+            charter=charter, run_peers=all_peers, is_dialable=is_dialable, setup=setup, link_bps=link_bps or HOME_BPS
         )
         findings.append(good(check, f"{peer.peers_phrase}, {peer.daily(round_s).sentence}{peer.first_day_note}"))
     return findings
@@ -117,16 +117,16 @@ def daily_findings(
 
 def written_bytes_a_day(charter: Charter, planned: PlannedPeer) -> int:
     """Predict the daily disk writes of a trainer behind NAT, among the usual peers."""
-    all_peers = USUAL_OTHERS.joined(trains=True, is_dialable=False)
-    peer = PeerInRun(charter=charter, company=all_peers, is_dialable=False, choices=planned.choices)
-    round_s = min_round_s(charter, planned.needs(charter), planned.room.link_bps)
+    all_peers = USUAL_OTHERS.with_new_peer(trains=True, is_dialable=False)
+    peer = PeerInRun(charter=charter, run_peers=all_peers, is_dialable=False, setup=planned.setup)
+    round_s = min_round_s(charter, planned.needs(charter), planned.resources.link_bps)
     return peer.daily(round_s).written_bytes
 
 
 def memory_modes(runs: Sequence[Charter], planned: PlannedPeer) -> list[Finding]:
     """Report the largest of `runs`, which are sorted by size, that fits the machine in each memory mode."""
     # The link does not count here, because a run's founder plans the rounds to suit the links.
-    planned = replace(planned, room=replace(planned.room, link_bps=None))
+    planned = replace(planned, resources=replace(planned.resources, link_bps=None))
     findings: list[Finding] = []
     for memory_mode, run in largest_by_memory_mode(runs, planned).items():
         check = f"{memory_mode} mode"

@@ -7,7 +7,7 @@ trainer's level is found by a trial, in which the sandbox's launcher starts a pr
 from collections.abc import Iterator
 
 from peers.machine.accelerator import DeviceChoice
-from peers.machine.discovery import find, start
+from peers.machine.discovery import find, try_start
 from peers.machine.sandbox_level import probe_level, ranks_can_connect
 from peers.tools.doctor.finding import Finding, good, note
 from swarm.errors import DeviceError
@@ -41,7 +41,7 @@ def check_accelerator_isolation(choice: DeviceChoice) -> Iterator[Finding]:
     if device.kind == "cpu":
         return
 
-    started = start(device.kind, ())
+    started = try_start(device.kind, ())
     level = started.result.isolation
     remedy = "open text goes down to that by itself; other text needs `tapestry join --sandbox none`"
     if started.refused is not None:

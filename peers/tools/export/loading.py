@@ -29,9 +29,16 @@ from peers.models.locate import resolve
 from peers.models.lora.adapter_folder import frozen_named_in, load_adapted_base, read_adapter
 from peers.models.lora.frozen import load_frozen
 from peers.models.lora.frozen_sources import frozen_of, require_frozen
-from peers.models.model import initial_state, load_vector, new_base
+from peers.models.model import allocate_base_for, initial_state, load_vector
 from peers.models.reading import write_tokenizer
-from peers.models.weights import adopted_buffers, load_each, load_model, model_from_base, outline_of, with_settings
+from peers.models.weights import (
+    adopted_buffers,
+    load_model,
+    load_one_by_one,
+    model_from_base,
+    outline_of,
+    with_settings,
+)
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, read_run_from_charter
 from swarm.chain.run import Run
@@ -313,8 +320,8 @@ def _read_adopted_weights(run: Run, folder: Path, fetcher: BaseFetcher) -> Reada
     """Flatten a pretrained model into one vector, which also goes into a temporary file."""
     outline = outline_of(folder, shares_bias=run.charter.model.shares_bias)
     with create_initial_state_file(fetcher.scratch / _INITIAL_WEIGHTS_NAME) as file:
-        base_N, store_tensor = new_base(outline.parameters, file.allocate_base, fetcher.report)
-        load_each(folder, outline, store_tensor)
+        base_N, store_tensor = allocate_base_for(outline.parameters, file.allocate_base, fetcher.report)
+        load_one_by_one(folder, outline, store_tensor)
     return base_N
 
 

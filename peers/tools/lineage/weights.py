@@ -88,7 +88,7 @@ def is_base(folder: Path, base_N: Readable) -> bool:
 
 def _is_base_when_loaded(folder: Path, base_N: Readable, dtypes: set["torch.dtype"]) -> bool:
     """Compare the parameters with the base one at a time, in the form in which `transformers` loads them."""
-    from peers.models.weights import load_each, outline_of, without_memory
+    from peers.models.weights import load_one_by_one, outline_of, without_memory
     from swarm.vector.flatten import tensor_spans
 
     matches: dict[str, bool] = {}
@@ -104,7 +104,7 @@ def _is_base_when_loaded(folder: Path, base_N: Readable, dtypes: set["torch.dtyp
         if sum(tensor.numel() for tensor in outline.parameters.values()) != base_N.size:
             return False
         starts = {slot.name: slot.start for slot in tensor_spans(outline.parameters)}
-        load_each(folder, outline, compare)
+        load_one_by_one(folder, outline, compare)
     except ModelError:
         return False
     return all(matches.get(name) for name in starts)

@@ -69,7 +69,7 @@ class LeanMuon(MuonSteps[_Matrix]):
 
         def pieces() -> Iterator[TensorWork]:
             for matrix, lookahead in zip(stack, lookaheads, strict=True):
-                for part in self._stepper.parts(matrix.gradient_BK):
+                for part in self._stepper.piece_slices(matrix.gradient_BK):
                     lookahead_BK = None if lookahead is None else lookahead.view(matrix.gradient_BK.shape)[part]
                     work = partial(self._update_momentum, momentum, lookahead_BK, (*matrix.seed, part.start, 1))
                     yield TensorWork(work, [matrix.gradient_BK[part]], matrix.momentum.part(part))
@@ -99,7 +99,7 @@ class LeanMuon(MuonSteps[_Matrix]):
         def pieces() -> Iterator[TensorWork]:
             for matrix, step_RC in zip(stack, steps_SRC, strict=True):
                 step_BK = transpose_if_tall(step_RC, matrix.weights).reshape(matrix.rounded_BK.shape)
-                for part in self._stepper.parts(step_BK):
+                for part in self._stepper.piece_slices(step_BK):
                     work = partial(update_piece, step_BK[part], (*matrix.seed, part.start))
                     yield TensorWork(work, [], [matrix.rounded_BK[part], matrix.correction_BK[part]])
 

@@ -54,7 +54,7 @@ class LeanAdamW(torch.optim.Optimizer):
 
             gradient_BK, rounded_BK, correction_BK = block_views(parameter)
             changed = (rounded_BK, correction_BK, *Moment.of(state, "ratio"), *Moment.of(state, "root"))
-            for part in self._stepper.parts(gradient_BK):
+            for part in self._stepper.piece_slices(gradient_BK):
                 seed = (state["step"], number, part.start)
                 work = partial(self._step_piece, group, state["step"], seed)
                 yield TensorWork(work, [gradient_BK[part]], [tensor[part] for tensor in changed])

@@ -34,7 +34,7 @@ _STAGED_BYTES = 4
 
 An element needs 7: two for its gradient, three for its weight, and two for AdamW's moments.
 """
-PLAIN_TERMS = 64
+MAX_UNROUNDED_TERMS = 64
 """The number of micro-batches whose bfloat16 gradients are summed without stochastic rounding."""
 
 
@@ -93,7 +93,7 @@ class PieceStepper:
         self.factor: Tensor | None = None
         """A factor [] for all gradients. It is applied as they are read, since bfloat16 would round them again."""
 
-    def parts(self, blocks_BK: Tensor) -> Iterator[slice]:
+    def piece_slices(self, blocks_BK: Tensor) -> Iterator[slice]:
         """Yield slices of as many blocks as fit into a piece, but at least one."""
         count = max(1, piece_elements(self.device) // blocks_BK.shape[1])
         return (slice(first, first + count) for first in range(0, len(blocks_BK), count))
@@ -131,7 +131,7 @@ class GradientSums:
     """Adds up the bfloat16 gradients of many micro-batches on one device.
 
     A sum that is rounded to nearest loses terms below 1/512 of itself, so in a long batch it stops growing. Stochastic
-    rounding loses nothing on average, but takes six operations instead of one, so it begins only after `PLAIN_TERMS`.
+    rounding loses nothing on average, but takes six operations instead of one, so it begins only after `MAX_UNROUNDED_TERMS`.
     """
 
     def __init__(self, device: Device) -> None:
@@ -151,10 +151,10 @@ class GradientSums:
     def adding(self, parameters: Iterable[Tensor], terms: int) -> Generator[None]:
         """Wrap a backward pass that adds to gradients which are already sums of `terms` terms.
 
-        From `PLAIN_TERMS` on, the bfloat16 sums are hidden from autograd, and a hook adds each new gradient to them.
+        From `MAX_UNROUNDED_TERMS` on, the bfloat16 sums are hidden from autograd, and a hook adds each new gradient to them.
         """
         totals: dict[Tensor, Tensor] = {}
-        if terms >= PLAIN_TERMS:
+        if terms >= MAX_UNROUNDED_TERMS:
             for parameter in parameters:
                 if parameter.grad is not None and parameter.dtype == torch.bfloat16:
                     totals[parameter] = parameter.grad

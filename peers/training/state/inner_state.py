@@ -63,7 +63,7 @@ class InnerState(StateKeeper):
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer resumes from round {round_number}"
 
-    def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
+    def save_if_due(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
         began_s = process_s()
         if not (self._ranks.is_first and self._schedule.is_due(began_s, is_last=is_last)):
             return ""

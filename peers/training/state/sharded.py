@@ -111,7 +111,7 @@ class ShardedInnerState(StateKeeper):
             raise UnusableError(cause.decode())
         return round_number
 
-    def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
+    def save_if_due(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
         began_s = process_s()
         if self._ranks.broadcast(not self._schedule.is_due(began_s, is_last=is_last)):
             return ""

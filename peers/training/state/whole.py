@@ -119,7 +119,7 @@ class StateKeeper(ABC):
         digest: str,
         ranks: Ranks = ALONE,
         pause_s: float = 0.0,
-        alike: Sequence[str] = (),
+        convertible_digests: Sequence[str] = (),
     ) -> None:
         """Load the state that an earlier trainer left, if it fits.
 
@@ -138,7 +138,7 @@ class StateKeeper(ABC):
         self._named = dict(model.named_parameters())
         self._inner = inner
         self._digest = digest
-        self._usable_digests = (digest, *alike)
+        self._usable_digests = (digest, *convertible_digests)
         self._ranks = ranks
         self.start_message = self._restore()
         """A sentence on what became of the saved state. It is empty if there was none."""
@@ -157,5 +157,5 @@ class StateKeeper(ABC):
         """Load the saved state or remove an unusable one, and return the `start_message`."""
 
     @abstractmethod
-    def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
+    def save_if_due(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
         """Save the state if that is due. Return a sentence on the failure if it failed, and "" otherwise."""

@@ -29,7 +29,7 @@ from peers.training.streamed.parts import Parts, check_chain, split_model
 from peers.training.streamed.passage import Gradients, MicroBatch, Passage
 from swarm.diloco.ranks import ALONE
 
-IN_USE = 3
+ACTIVE_HIDDEN_STATES = 3
 """The hidden states that each sequence has on the device in any case: a layer's input, its output, and a gradient."""
 _INPUTS_SHARE = 2 / 3
 """The layer inputs' share of the device memory beside weights and gradients. The rest is for activations."""
@@ -107,13 +107,15 @@ class FetchHooks:
 class StreamingPlan:
     """How a batch is divided into passages, and where the layers' inputs wait for the backward pass."""
 
-    at_once: int
+    micro_batches: int
     """The number of micro-batches in one passage."""
-    on_host: int
+    host_layers: int
     """The number of layers whose inputs wait in host memory. These are the first ones, which wait longest."""
 
 
-def plan(micro_batches: int, layers: int, input_bytes: int, device_bytes: int, host_bytes: int) -> StreamingPlan:
+def plan_passages(
+    micro_batches: int, layers: int, input_bytes: int, device_bytes: int, host_bytes: int
+) -> StreamingPlan:
     """Plan the fewest passages that fit, of about equal size. One micro-batch is planned even if it does not fit.
 
     Args:
@@ -123,7 +125,7 @@ def plan(micro_batches: int, layers: int, input_bytes: int, device_bytes: int, h
     """
 
     def layers_beyond_device(at_once: int) -> int:
-        return max(0, layers + IN_USE - device_bytes // (at_once * input_bytes))
+        return max(0, layers + ACTIVE_HIDDEN_STATES - device_bytes // (at_once * input_bytes))
 
     def max_layers_on_host(at_once: int) -> int:
         return min(layers, host_bytes // (at_once * input_bytes))
@@ -188,10 +190,10 @@ class StreamedAccumulator(Accumulator):
 
     def report(self, reason: str) -> None:
         planned = self._plan(self._rows)
-        sequences = min(self._rows, planned.at_once * self.micro_batch)
+        sequences = min(self._rows, planned.micro_batches * self.micro_batch)
         text = f"each layer takes {sequences} of {self._rows} sequences in one passage"
-        if planned.on_host:
-            text += f", and the inputs of {planned.on_host} layers wait in the machine's memory"
+        if planned.host_layers:
+            text += f", and the inputs of {planned.host_layers} layers wait in the machine's memory"
         if self.copies.refusal:
             text += f"; copies are slower, since pinned memory was refused ({self.copies.refusal})"
         super().report(f"{text}; {reason}")
@@ -218,7 +220,7 @@ class StreamedAccumulator(Accumulator):
     def _plan(self, rows: int) -> StreamingPlan:
         input_bytes = min(rows, self.micro_batch) * self._length * self._chain.token_bytes
         micro_batches = math.ceil(rows / self.micro_batch)
-        return plan(micro_batches, len(self._parts.layers), input_bytes, self._budget_bytes, self._host_bytes)
+        return plan_passages(micro_batches, len(self._parts.layers), input_bytes, self._budget_bytes, self._host_bytes)
 
     def _accumulate(self, tokens_BL: Tensor, shares: list[Tensor]) -> None:
         self._total = torch.zeros((), device=self._device.kind)
@@ -231,7 +233,7 @@ class StreamedAccumulator(Accumulator):
             gradients=gradients,
             loss_of=self._loss_of,
             autocast=self.autocast,
-            on_host=planned.on_host,
+            host_layers=planned.host_layers,
         )
 
         pieces = tokens_BL.to(self._device.kind, non_blocking=True).split(self.micro_batch)
@@ -239,8 +241,8 @@ class StreamedAccumulator(Accumulator):
         try:
             with self._fetch_hooks.paused():
                 while pending:
-                    batches = pending[: planned.at_once]
-                    pending = pending[planned.at_once :]
+                    batches = pending[: planned.micro_batches]
+                    pending = pending[planned.micro_batches :]
                     passage.run(batches)
         finally:
             self.copies.finish()
@@ -259,5 +261,5 @@ class StreamedAccumulator(Accumulator):
         failed_plan = self._plan(rows)
         while self._budget_bytes and self._plan(rows) == failed_plan:
             self._budget_bytes //= 2
-        self._unreported_reason = f"out of memory with a passage of {failed_plan.at_once}: {cause}"
+        self._unreported_reason = f"out of memory with a passage of {failed_plan.micro_batches}: {cause}"
         return self._plan(rows) != failed_plan

@@ -155,9 +155,9 @@ def hidden_states_of(output: Any) -> Tensor:
     return output if isinstance(output, Tensor) else output[0]
 
 
-def as_output(hidden_BLD: Tensor, others: int | None) -> Any:
+def as_output(hidden_BLD: Tensor, extra_outputs: int | None) -> Any:
     """Return hidden states as a layer would: alone if `others` is None, or else in a tuple with that many Nones."""
-    return hidden_BLD if others is None else (hidden_BLD, *[None] * others)
+    return hidden_BLD if extra_outputs is None else (hidden_BLD, *[None] * extra_outputs)
 
 
 @contextmanager
@@ -181,7 +181,7 @@ def supply_router_logits(logits: Sequence[Tensor]) -> None:
 class Chain:
     """What `check_chain` has learned about a model's layers."""
 
-    others: list[int | None]
+    extra_outputs: list[int | None]
     """For each layer, the number of items in its output besides the hidden states, or None if that is no tuple."""
     token_bytes: int
     """The size of one token's hidden states between two layers."""
@@ -242,7 +242,7 @@ def check_chain(parts: Parts, loss_of: Callable[[Tensor], Tensor], kind: str, se
 
     max_hidden_bytes = max(hidden_states_of(output).nbytes for output in outputs)
     return Chain(
-        others=[None if isinstance(output, Tensor) else len(output) - 1 for output in outputs],
+        extra_outputs=[None if isinstance(output, Tensor) else len(output) - 1 for output in outputs],
         token_bytes=math.ceil(max_hidden_bytes / length),
     )
 

@@ -134,7 +134,7 @@ class Passage:
     gradients: Gradients
     loss_of: Callable[[Tensor], Tensor]
     autocast: Callable[[], AbstractContextManager[object]]
-    on_host: int
+    host_layers: int
     """The number of first layers whose inputs wait in host memory."""
 
     def run(self, batches: Sequence[MicroBatch]) -> None:
@@ -182,7 +182,7 @@ class Passage:
                 batch.calls.append(call)
             if index == len(modules) - 1:
                 raise StopForwardError
-            return as_output(batch.carried_bLD, self.chain.others[index])
+            return as_output(batch.carried_bLD, self.chain.extra_outputs[index])
 
         batch.rng_states.append(_get_rng_states(self.copies.kind))
         forwards = {module: partial(layer, index) for index, module in enumerate(modules)}
@@ -204,7 +204,7 @@ class Passage:
 
     def _store_input(self, hidden_bLD: Tensor, index: int) -> Tensor:
         """Return a layer's input where it waits for the backward pass, which is on the host for the first layers."""
-        if index >= self.on_host:
+        if index >= self.host_layers:
             return hidden_bLD
         on_host_bLD = torch.empty(hidden_bLD.shape, dtype=hidden_bLD.dtype, device="cpu")
         self.copies.download(hidden_bLD, on_host_bLD)
@@ -228,7 +228,7 @@ class Passage:
 
         def layer(index: int, *_: Any, **__: Any) -> Any:
             supply_router_logits(batch.routed[index])
-            return as_output(output_bLD, self.chain.others[index])
+            return as_output(output_bLD, self.chain.extra_outputs[index])
 
         forwards = {module: partial(layer, index) for index, module in enumerate(self.parts.layer_modules)}
         with replaced_forwards(forwards | {self.parts.model.get_input_embeddings(): embedding}):
@@ -238,7 +238,7 @@ class Passage:
 
     def _upload_inputs(self, batches: Sequence[MicroBatch], index: int) -> Upload:
         inputs = [batch.inputs.pop() for batch in batches]
-        return self.copies.upload(inputs) if index < self.on_host else Upload(inputs)
+        return self.copies.upload(inputs) if index < self.host_layers else Upload(inputs)
 
     def _backward_layer(
         self, batches: Sequence[MicroBatch], index: int, on_device: DevicePart, inputs: list[Tensor]

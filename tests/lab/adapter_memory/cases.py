@@ -38,11 +38,11 @@ class Case:
     @property
     def holding(self) -> AdapterLayout:
         """The way that needs least."""
-        return AdapterLayout(self.form, self.precision, computes_twice=True)
+        return AdapterLayout(self.form, self.precision, uses_checkpointing=True)
 
     def needs(self, *, on_accelerator: bool = True) -> Needs:
-        choices = TrainerSetup(on_accelerator=on_accelerator, frozen=self.form, has_bf16=self.precision == "bf16")
-        return needs_of(self.charter, choices)
+        setup = TrainerSetup(on_accelerator=on_accelerator, frozen=self.form, has_bf16=self.precision == "bf16")
+        return needs_of(self.charter, setup)
 
     @property
     def tensor_bytes(self) -> int:

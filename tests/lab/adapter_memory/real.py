@@ -98,7 +98,7 @@ def _train(checkpoint: Path, case: Case) -> None:
     step = InnerStep(model, charter.training, device, options)
     (checkpoint / _LOADED).touch()
     assert step(random_documents(model, 1, case.length)).isfinite()
-    assert step.updater.were_made() == [True]
+    assert step.updater.pop_step_outcomes() == [True]
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from typing import Any
 
 from benchmarks.harness import current_commit, fingerprint, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
-from peers.machine.daily import Daily
+from peers.machine.daily import DailyCosts
 from peers.training.state.files import STATE_FILE
 from swarm import events
 from swarm.charter import files
@@ -39,9 +39,9 @@ def sizes_in(pattern: re.Pattern[str], peer: Peer) -> list[int]:
     return [round(float(number.replace(",", "")) * 1000 ** " kMGT".index(unit)) for number, unit in pairs]
 
 
-def a_day(before: Reading, after: Reading) -> Daily:
+def a_day(before: Reading, after: Reading) -> DailyCosts:
     times = DAY_S / (after.at_s - before.at_s)
-    return Daily(
+    return DailyCosts(
         growth_bytes=round(times * sum(after.sizes[name] - before.sizes[name] for name in KEPT)),
         written_bytes=round(times * (after.written_bytes - before.written_bytes)),
         traffic_bytes=round(times * (after.traffic_bytes - before.traffic_bytes)),
@@ -78,7 +78,7 @@ def measure(swarm: Swarm) -> dict[str, dict[str, Any]]:
             "has_built_in_trainer": host == OTHER,
             "mean_round_s": round((after[host].at_s - before[host].at_s) / ROUNDS, 2),
             "measured": a_day(before[host], after[host]),
-            "stated": Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic),
+            "stated": DailyCosts(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic),
             "grown_bytes": dict(sorted(grown.items())),
             "bounded_bytes": sum(size for name, size in after[host].sizes.items() if name not in KEPT),
             "stated_bounded_bytes": sizes_in(_ROOM, peer)[0],

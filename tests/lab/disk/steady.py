@@ -6,7 +6,7 @@ from dataclasses import replace
 from benchmarks.home import day
 from benchmarks.home.play import play
 from benchmarks.home.usage import TypicalCosts
-from peers.machine.daily import Daily
+from peers.machine.daily import DailyCosts
 from swarm.charter.manifest import Charter
 
 TOLERANCE = 0.2
@@ -24,5 +24,5 @@ def usual(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> Typic
     return played.usual
 
 
-def ratios(predicted: Daily, found: Daily) -> dict[str, float]:
-    return {name: round(getattr(predicted, name) / getattr(found, name), 3) for name in Daily.__struct_fields__}
+def ratios(predicted: DailyCosts, found: DailyCosts) -> dict[str, float]:
+    return {name: round(getattr(predicted, name) / getattr(found, name), 3) for name in DailyCosts.__struct_fields__}

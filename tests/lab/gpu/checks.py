@@ -196,7 +196,7 @@ def adapter(found: Device) -> dict[str, Any]:
             loss = float(step(random_documents(model, 2, length)))
             peak = peak_bytes(found)
             results[form] = {"loss": loss, "peak_bytes": peak, "predicted_bytes": case.tensor_bytes}
-            assert step.updater.were_made() == [True], results
+            assert step.updater.pop_step_outcomes() == [True], results
             assert is_slow or peak is None or peak < (1 + TOLERANCE) * case.tensor_bytes, results
             del model, options, step
             release_memory()
@@ -248,7 +248,7 @@ def out_of_memory(found: Device) -> dict[str, Any]:
     model.get_input_embeddings().register_forward_pre_hook(take_too_much)
     step(random_documents(model, most, training.sequence_length))
     micro_batch = step.accumulator.micro_batch
-    assert (micro_batch, max(tried), step.updater.were_made()) == (2, most, [True]), (micro_batch, tried)
+    assert (micro_batch, max(tried), step.updater.pop_step_outcomes()) == (2, most, [True]), (micro_batch, tried)
     return {"asked_for": most, "micro_batch": micro_batch}
 
 

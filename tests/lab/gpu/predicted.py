@@ -23,16 +23,16 @@ class Step:
     seconds: float
 
 
-def resident(row: Row, *, computes_twice: bool) -> Step:
+def resident(row: Row, *, uses_checkpointing: bool) -> Step:
     """A step on the float32 or the lean mode, which both multiply in bf16."""
     of_forward = 2 * row.parameters + 2 * row.layers * LENGTH * row.heads * row.head_width  # attention is causal
-    operations = (3 + computes_twice) * of_forward * SEQUENCES * LENGTH
+    operations = (3 + uses_checkpointing) * of_forward * SEQUENCES * LENGTH
     return Step(operations, 0, operations / OPERATIONS_PER_S)
 
 
 def streamed(row: Row) -> Step:
     """Copies of the passes run beside the computing. The optimizer has too little to compute to hide its copies."""
-    computing = resident(row, computes_twice=True)
+    computing = resident(row, uses_checkpointing=True)
     of_passes = _PASSAGE_BYTES * SEQUENCES / IN_A_PASSAGE
     of_optimizer = _OPTIMIZER_BYTES
     passes_s = max(computing.seconds, of_passes * row.parameters / COPIED_BYTES_PER_S)

@@ -94,7 +94,7 @@ def _train(case: Case, way: Way, play: Callable[[FakeNode], object]) -> None:
                 group["lr"] = share * case.training.inner_lr
             step(next(batches))
             optimizer.count_step()
-    assert all(step.updater.were_made()), "a step was skipped"
+    assert all(step.updater.pop_step_outcomes()), "a step was skipped"
     assert step.accumulator.micro_batch == case.micro_batch
 
 

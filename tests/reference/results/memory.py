@@ -50,13 +50,13 @@ def servers() -> Rows:
     everything in memory, and the second saves memory at the cost of more disk writes.
     """
     yield "parameters", "memory", "disk", "writes a day"
-    company = USUAL_OTHERS.joined(trains=False, is_dialable=True)
+    run_peers = USUAL_OTHERS.with_new_peer(trains=False, is_dialable=True)
     for like in ("a plain 1.0 B", "Llama-2-7B"):
         run = Case(like, 0, 0, "lean").charter
         for memory_bytes in (needs_of(run, TrainerSetup(has_trainer=False)).without_files_bytes, _SMALL_SERVER_BYTES):
-            choices = TrainerSetup(has_trainer=False, memory_bytes=memory_bytes)
-            needs = needs_of(run, choices)
-            place = PeerInRun(charter=run, company=company, is_dialable=True, choices=choices)
+            setup = TrainerSetup(has_trainer=False, memory_bytes=memory_bytes)
+            needs = needs_of(run, setup)
+            place = PeerInRun(charter=run, run_peers=run_peers, is_dialable=True, setup=setup)
             written_gb = round(place.daily(run.training.round_seconds).written_bytes, -10) // 10**9
             files = "" if needs.placement == IN_MEMORY else " with files"
             sizes = (f"{-(-size // 10**9)} GB" for size in (memory_bytes, needs.disk_bytes))

@@ -71,8 +71,8 @@ def rung_speeds() -> Rows:
     yield "model", "memory mode", "operations a step", "GB over PCIe", "predicted seconds", "predicted tokens/s"
     for row in (MODELS[name] for name in ("Llama-3.2-1B", "Llama-3.2-3B", "Llama-2-7B")):
         for memory_mode, step in (
-            ("float32 or lean", speeds.resident(row, computes_twice=False)),
-            ("the same with activation checkpointing", speeds.resident(row, computes_twice=True)),
+            ("float32 or lean", speeds.resident(row, uses_checkpointing=False)),
+            ("the same with activation checkpointing", speeds.resident(row, uses_checkpointing=True)),
             ("streamed", speeds.streamed(row)),
         ):
             work = f"{step.operations / 1e15:.2f} x 10¹⁵", f"{step.copied_bytes / 1e9:.0f}", f"{step.seconds:.0f}"

@@ -63,7 +63,7 @@ def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path:
     for region in pilot_data.regions:
         (language,), size = region.jurisdictions, consortium.bytes_per_token[region.name]
         assert 1.2 < size < 3, "pairs of letters have become tokens"
-        bits = reading.scorer_of(read_scored_text(pilot_data.corpus.held_out[language]), 64)(model)
+        bits = reading.text_scorer(read_scored_text(pilot_data.corpus.held_out[language]), 64)(model)
         # A model that knows nothing needs as many bits for a token as its vocabulary has.
         assert bits == pytest.approx(np.log2(300) / size, rel=0.05)
 

@@ -106,7 +106,7 @@ def test_a_peer_warns_if_only_the_pci_bus_shows_a_card(tmp_path: Path) -> None:
     device = find(root=root, built_for=CUDA, attempt=never)
     assert device.kind == "cpu"
     assert "NVIDIA card has no device file: install NVIDIA's driver" in device.warning
-    planned = PlannedPeer(room=measure_resources(tmp_path, device), anyway=True)
+    planned = PlannedPeer(resources=measure_resources(tmp_path, device), anyway=True)
     assert device.warning in check_fit(Credentials(tmp_path / "papers").charter_path, planned)
     assert not find("cpu", root=root, built_for=CUDA, attempt=never).warning
 
@@ -159,7 +159,7 @@ def test_probe_uses_this_machines_torch(tmp_path: Path) -> None:
         pytest.skip("a machine without an accelerator shows what a refusal looks like")
     with pytest.raises(AcceleratorError, match=r"torch is built for the CPU only|NVIDIA|CUDA"):
         find("cuda", [tmp_path])
-    came = discovery.start("cuda", (tmp_path,)).result
+    came = discovery.try_start("cuda", (tmp_path,)).result
     assert (came.isolation, came.code) == (levels.NONE, 1), "the last attempt has no sandbox"
 
 

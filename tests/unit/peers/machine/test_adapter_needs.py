@@ -61,19 +61,19 @@ def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("choices", "wanted"),
+    ("setup", "wanted"),
     [
-        (card(24), AdapterLayout("bf16", "bf16", computes_twice=True)),
-        (replace(card(24), frozen="nf4", has_bf16=False), AdapterLayout("nf4", "fp32", computes_twice=True)),
-        (replace(card(16), devices=4, split="parts"), AdapterLayout("nf4", "bf16", computes_twice=True)),
-        (TrainerSetup(memory_bytes=128 * GB), AdapterLayout("bf16", "bf16", computes_twice=False)),
-        (TrainerSetup(memory_bytes=28 * GB, has_bf16=False), AdapterLayout("bf16", "fp32", computes_twice=True)),
-        (TrainerSetup(memory_bytes=16 * GB), AdapterLayout("nf4", "bf16", computes_twice=True)),
+        (card(24), AdapterLayout("bf16", "bf16", uses_checkpointing=True)),
+        (replace(card(24), frozen="nf4", has_bf16=False), AdapterLayout("nf4", "fp32", uses_checkpointing=True)),
+        (replace(card(16), devices=4, split="parts"), AdapterLayout("nf4", "bf16", uses_checkpointing=True)),
+        (TrainerSetup(memory_bytes=128 * GB), AdapterLayout("bf16", "bf16", uses_checkpointing=False)),
+        (TrainerSetup(memory_bytes=28 * GB, has_bf16=False), AdapterLayout("bf16", "fp32", uses_checkpointing=True)),
+        (TrainerSetup(memory_bytes=16 * GB), AdapterLayout("nf4", "bf16", uses_checkpointing=True)),
     ],
 )
-def test_peer_chooses_the_best_adapter_layout_that_fits(choices: TrainerSetup, wanted: AdapterLayout) -> None:
-    assert choose_adapter_layout(CHARTER, choices) == wanted
-    assert not is_sharded(CHARTER, choices)
+def test_peer_chooses_the_best_adapter_layout_that_fits(setup: TrainerSetup, wanted: AdapterLayout) -> None:
+    assert choose_adapter_layout(CHARTER, setup) == wanted
+    assert not is_sharded(CHARTER, setup)
 
 
 def test_a_cpu_multiplies_other_checkpoints_in_float32() -> None:
@@ -82,9 +82,9 @@ def test_a_cpu_multiplies_other_checkpoints_in_float32() -> None:
 
 
 def test_a_refusal_names_what_would_fit(checked: Path) -> None:
-    def check(size_gb: int, choices: TrainerSetup) -> list[str]:
+    def check(size_gb: int, setup: TrainerSetup) -> list[str]:
         return check_fit(
-            checked, PlannedPeer(room=Resources(memory_bytes=16 * GB, accelerator_bytes=size_gb * GB), choices=choices)
+            checked, PlannedPeer(resources=Resources(memory_bytes=16 * GB, accelerator_bytes=size_gb * GB), setup=setup)
         )
 
     assert check(12, card(12)) == []

@@ -76,7 +76,7 @@ def test_a_timeout_is_followed_by_another_attempt_only_if_the_driver_answers(
         patch("peers.machine.nvml.TIMEOUT_S", 0.1 if fault == "hang" else 60),
         patch.object(discovery, "run_inside", return_value=TIMED_OUT) as run_inside,
     ):
-        assert discovery.start("cuda", (tmp_path,)).result.timed_out
+        assert discovery.try_start("cuda", (tmp_path,)).result.timed_out
     assert [call.kwargs["highest"] for call in run_inside.call_args_list] == levels
 
 

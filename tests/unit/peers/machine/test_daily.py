@@ -42,10 +42,13 @@ def test_daily_disk_growth_and_writes_in_the_public_run_stay_within_limits(
     is_dialable: bool, growth_bytes: float
 ) -> None:
     place = PeerInRun(
-        charter=PUBLIC, company=RunPeers(trainers=50, auxiliary=1, dialable=11), is_dialable=is_dialable, votes=True
+        charter=PUBLIC,
+        run_peers=RunPeers(trainers=50, auxiliary=1, dialable=11),
+        is_dialable=is_dialable,
+        is_voter=True,
     )
     stated = place.daily(PUBLIC.training.round_seconds)
-    assert place.owned == pytest.approx(0.05 * is_dialable)
+    assert place.owned_share == pytest.approx(0.05 * is_dialable)
     assert stated.growth_bytes < growth_bytes
     assert stated.written_bytes < 100e9
 
@@ -54,9 +57,11 @@ def test_daily_disk_growth_and_writes_in_the_public_run_stay_within_limits(
 def test_pc_in_a_large_swarm_owns_only_chunks_that_servers_leave_and_its_link_carries(
     auxiliary: int, owns: bool
 ) -> None:
-    company = RunPeers(trainers=999, auxiliary=auxiliary, dialable=auxiliary + 6).joined(trains=True, is_dialable=True)
-    place = PeerInRun(charter=PUBLIC, company=company, is_dialable=True)
-    assert bool(place.owned) == owns
+    run_peers = RunPeers(trainers=999, auxiliary=auxiliary, dialable=auxiliary + 6).with_new_peer(
+        trains=True, is_dialable=True
+    )
+    place = PeerInRun(charter=PUBLIC, run_peers=run_peers, is_dialable=True)
+    assert bool(place.owned_share) == owns
     assert 8 * max(place.round_bytes) < 300 * 20e6
 
 

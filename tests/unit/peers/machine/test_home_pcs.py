@@ -33,7 +33,7 @@ RADEON_780M = (24, 110003)
 )
 def test_float32_is_taken_only_without_checkpointing(gpu_gb: float, free_gb: int, memory_mode: str) -> None:
     assert (
-        choose_memory_mode(RUN, replace(hypothetical_peer(gpu_gb, 32).choices, device_free_bytes=free_gb * GB))
+        choose_memory_mode(RUN, replace(hypothetical_peer(gpu_gb, 32).setup, device_free_bytes=free_gb * GB))
         == memory_mode
     )
 
@@ -41,22 +41,22 @@ def test_float32_is_taken_only_without_checkpointing(gpu_gb: float, free_gb: int
 def test_headroom_applies_to_shared_cards_and_never_prevents_a_step() -> None:
     large = hypothetical_peer(24, 32)
     small = hypothetical_peer(5, 32)
-    assert headroom_bytes(RUN, large.choices) == 0
-    assert headroom_bytes(RUN, replace(large.choices, is_shared=True)) == 2.4 * GB
-    assert headroom_bytes(RUN, replace(small.choices, is_shared=True)) < 5 * GB - small.needs(RUN).accelerator_bytes
+    assert headroom_bytes(RUN, large.setup) == 0
+    assert headroom_bytes(RUN, replace(large.setup, is_shared=True)) == 2.4 * GB
+    assert headroom_bytes(RUN, replace(small.setup, is_shared=True)) < 5 * GB - small.needs(RUN).accelerator_bytes
 
 
 def test_unified_memory_of_a_mac_counts_once() -> None:
     pc = hypothetical_peer(12.7, 12.9)
-    mac = replace(pc, choices=replace(pc.choices, found_kind="mps"))
+    mac = replace(pc, setup=replace(pc.setup, found_kind="mps"))
     assert pc.with_memory_mode("float32").fit(RUN) is Fit.GOOD
     assert mac.with_memory_mode("float32").fit(RUN) is not Fit.GOOD
     needs = mac.needs(RUN)
     assert needs.memory_mode == "lean"
-    assert "streamed" not in available_memory_modes(RUN, mac.choices)
+    assert "streamed" not in available_memory_modes(RUN, mac.setup)
     assert needs.accelerator_bytes > pc.needs(RUN).accelerator_bytes, "attention keeps its scores"
     host_bytes = needs.memory_bytes - (needs.accelerator_bytes - DRIVER_BYTES)
-    torch_bytes = 12.7 * GB - headroom_bytes(RUN, mac.choices)
+    torch_bytes = 12.7 * GB - headroom_bytes(RUN, mac.setup)
     assert needs.accelerator_bytes <= torch_bytes <= 12.9 * GB - host_bytes + DRIVER_BYTES
 
 

@@ -33,7 +33,7 @@ BILLION, THREE, SEVEN = (Case(like, 0, 0, "lean").charter for like in ("a plain 
 @pytest.mark.parametrize("case", [each for each in CASES if each.like != "Llama-3.1-8B"], ids=str)
 def test_open_models_fit_on_gaming_pcs(case: Case) -> None:
     assert case.planned.fit(case.charter) is not Fit.TOO_SMALL
-    assert choose_memory_mode(case.charter, case.planned.choices) == case.memory_mode
+    assert choose_memory_mode(case.charter, case.planned.setup) == case.memory_mode
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_fastest_memory_mode_that_fits_is_chosen(
 
 def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
     def way(gpu_gb: float) -> tuple[str, bool]:
-        cards = replace(hypothetical_peer(gpu_gb, 128).choices, devices=2)
+        cards = replace(hypothetical_peer(gpu_gb, 128).setup, devices=2)
         return choose_memory_mode(BILLION, cards), is_sharded(BILLION, cards)
 
     ways = [way(gpu_gb) for gpu_gb in (32, 12, 9.5, 6)]
@@ -89,9 +89,9 @@ def test_a_small_server_keeps_a_large_model() -> None:
 
 def test_daily_writes_include_file_backed_vectors() -> None:
     def a_day(memory_gb: int) -> int:
-        choices = hypothetical_peer(16, memory_gb).choices
-        company = RunPeers(trainers=8, auxiliary=1, dialable=2)
-        place = PeerInRun(charter=SEVEN, company=company, is_dialable=False, choices=choices)
+        setup = hypothetical_peer(16, memory_gb).setup
+        run_peers = RunPeers(trainers=8, auxiliary=1, dialable=2)
+        place = PeerInRun(charter=SEVEN, run_peers=run_peers, is_dialable=False, setup=setup)
         return place.daily(SEVEN.training.round_seconds).written_bytes
 
     needs = hypothetical_peer(16, 64).needs(SEVEN)
@@ -102,15 +102,15 @@ def test_daily_writes_include_file_backed_vectors() -> None:
 
 
 def test_fallback_memory_modes_need_enough_host_memory() -> None:
-    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 32).choices) == ("lean", "streamed")
-    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 20.3).choices) == ("lean",), (
+    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 32).setup) == ("lean", "streamed")
+    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 20.3).setup) == ("lean",), (
         "the node's vectors stay in memory"
     )
-    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 32).with_memory_mode("float32").choices) == ()
+    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 32).with_memory_mode("float32").setup) == ()
 
 
 def test_other_trainers_stay_in_float32() -> None:
-    small = hypothetical_peer(8, 64).choices
+    small = hypothetical_peer(8, 64).setup
     summed = msgspec.structs.replace(BILLION, training=msgspec.structs.replace(BILLION.training, mode="gradient"))
     assert (
         choose_memory_mode(summed, small) == choose_memory_mode(BILLION, replace(small, is_private=True)) == "float32"
@@ -126,7 +126,7 @@ def test_impossible_memory_mode_or_limit_is_refused_with_a_remedy(tmp_path: Path
         check_fit(path, hypothetical_peer(0, 64).with_memory_mode("streamed"))
     pc = hypothetical_peer(0, 64).with_memory_mode("lean")
     with pytest.raises(UsageError, match="differential privacy"):
-        check_fit(path, replace(pc, choices=replace(pc.choices, is_private=True)))
+        check_fit(path, replace(pc, setup=replace(pc.setup, is_private=True)))
     with pytest.raises(DeviceError, match=r"--memory-gb allows 7\.0 GB: raise --memory-gb"):
         check_fit(path, hypothetical_peer(0, 7))
 
@@ -135,7 +135,7 @@ def test_the_tightest_limit_decides_and_swap_holds_no_vectors(tmp_path: Path, mo
     def room(left_bytes: int | None, granted_bytes: int | None) -> tuple[int | None, int, bool, bool]:
         monkeypatch.setattr(cgroup, "memory", lambda: cgroup.Memory(8 * GB, 16 * GB, left_bytes))
         found = measure_resources(tmp_path, cpu(), granted_bytes)
-        return found.memory_bytes, found.planned_bytes, found.is_limited, found.is_granted
+        return found.memory_bytes, found.planned_bytes, found.is_cgroup_limit, found.is_user_limit
 
     monkeypatch.setattr("psutil.swap_memory", lambda: type("Swap", (), {"free": 4 * GB}))
     assert room(None, None) == room(None, 99 * GB) == (12 * GB, 8 * GB, False, False)
@@ -190,7 +190,7 @@ def test_model_with_non_sequential_layers_cannot_be_streamed(field: str, tmp_pat
     small = hypothetical_peer(6, 32)
     assert small.fit(gemma(0)) is Fit.GOOD
     assert small.fit(gemma(8)) is Fit.TOO_SMALL
-    assert fallback_memory_modes(gemma(8), hypothetical_peer(32, 32).choices) == ("lean",)
+    assert fallback_memory_modes(gemma(8), hypothetical_peer(32, 32).setup) == ("lean",)
     with pytest.raises(UsageError, match="layers of this model take more"):
         check_fit(
             written(tmp_path, msgspec.structs.replace(large(), model=gemma(8).model)),

@@ -106,7 +106,7 @@ def test_too_small_card_is_refused_and_a_busy_one_is_waited_for(tmp_path: Path) 
 
     def check(total: float, free: float) -> list[str]:
         room = Resources(memory_bytes=None, accelerator_bytes=round(total), accelerator_free_bytes=round(free))
-        return check_fit(charter, PlannedPeer(room=room, choices=card))
+        return check_fit(charter, PlannedPeer(resources=room, setup=card))
 
     with pytest.raises(DeviceError, match="take a larger accelerator"):
         check(0.95 * needed, 0.9 * needed)
@@ -163,10 +163,10 @@ def test_run_that_does_not_fit_is_refused_with_a_remedy(tmp_path: Path) -> None:
     with pytest.raises(
         DeviceError, match=r"needs 3\d\.\d GB of free memory, and this machine has 8\.0 GB: .*more memo"
     ):
-        check_fit(charter, PlannedPeer(room=small))
-    (told,) = check_fit(charter, PlannedPeer(room=small, anyway=True))
+        check_fit(charter, PlannedPeer(resources=small))
+    (told,) = check_fit(charter, PlannedPeer(resources=small, anyway=True))
     assert "8.0 GB" in told
-    assert check_fit(charter, PlannedPeer(room=Resources(memory_bytes=10**11, disk_bytes=10**12))) == []
+    assert check_fit(charter, PlannedPeer(resources=Resources(memory_bytes=10**11, disk_bytes=10**12))) == []
 
 
 def test_a_peer_that_knows_its_run_is_refused_before_torch_is_imported(

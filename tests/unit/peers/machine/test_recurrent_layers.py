@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from peers.machine.recurrent_layers import recurrent_layers
-from peers.machine.step_memory import kept_bytes, on_cpu_bytes, shape_of
+from peers.machine.step_memory import on_cpu_bytes, shape_of, uncheckpointed_extra_bytes
 from peers.models.model import build
 from swarm.charter.model import Model
 
@@ -44,7 +44,9 @@ def test_predictions_are_close_to_what_autograd_keeps(kind: str) -> None:
     model = build(config_json)
     parameters = sum(each.numel() for each in model.parameters())
     shape = shape_of(Model(config_json=config_json, parameters=parameters, schema_digest="", state_digest=""))
-    in_bf16 = 2 * kept_bytes(shape, LENGTH) / saved_bytes(model, in_bf16=True)  # it counts all layers but one
+    in_bf16 = (
+        2 * uncheckpointed_extra_bytes(shape, LENGTH) / saved_bytes(model, in_bf16=True)
+    )  # it counts all layers but one
     in_float32 = on_cpu_bytes(shape, LENGTH) / saved_bytes(model, in_bf16=False)
     assert (in_bf16, in_float32) == pytest.approx((1, 1), abs=0.25)
 

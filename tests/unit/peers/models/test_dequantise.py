@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig, FineGrainedFP
 from peers.models.checkpoint import adopt
 from peers.models.dequantise import dequantise
 from peers.models.lora.nf4 import import_bitsandbytes
-from peers.models.model import quiet
+from peers.models.model import report_nothing
 from peers.models.weights import load_model
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.errors import ModelError, UsageError
@@ -64,7 +64,7 @@ def assert_same_weights(copy: Path, wanted: Any) -> None:
 @pytest.mark.parametrize(("make", "settings"), [(mxfp4_model, Mxfp4Config), (fp8_model, FineGrainedFP8Config)])
 def test_floats_match_transformers(make: Callable[[Path], Path], settings: Any, tmp_path: Path) -> None:
     quantised = make(tmp_path / "quantised")
-    dequantise(quantised, tmp_path / "copy", quiet)
+    dequantise(quantised, tmp_path / "copy", report_nothing)
     wanted = AutoModelForCausalLM.from_pretrained(quantised, quantization_config=settings(dequantize=True))
     assert_same_weights(tmp_path / "copy", wanted)
 
@@ -83,7 +83,7 @@ def test_bitsandbytes_matches_transformers(settings: dict[str, Any], tmp_path: P
     original = make_model("qwen3", tmp_path / "original")
     model = AutoModelForCausalLM.from_pretrained(original, quantization_config=BitsAndBytesConfig(**settings))
     model.save_pretrained(tmp_path / "quantised")
-    dequantise(tmp_path / "quantised", tmp_path / "copy", quiet)
+    dequantise(tmp_path / "quantised", tmp_path / "copy", report_nothing)
     model.dequantize(torch.bfloat16)
     assert_same_weights(tmp_path / "copy", model)
 
@@ -117,7 +117,7 @@ def test_packed_integers_are_restored(method: str, bits: int, tmp_path: Path) ->
         parts = {"qweight": packed(codes_IO.T, bits).T, "qzeros": packed(stored_zeros_GO, bits), "g_idx": groups_I}
     del tensors[f"{LAYER}.weight"]
     quantised = {f"{LAYER}.{name}": part for name, part in (parts | {"scales": scales_GO}).items()}
-    dequantise(rewrite(folder, settings, tensors | quantised), tmp_path / "copy", quiet)
+    dequantise(rewrite(folder, settings, tensors | quantised), tmp_path / "copy", report_nothing)
     wanted_IO = (codes_IO - zeros_GO[groups_I]) * scales_GO[groups_I].float()
     wanted = tensors | {f"{LAYER}.weight": wanted_IO.T.bfloat16()}
     torch.testing.assert_close(load_file(tmp_path / "copy" / WEIGHTS), wanted, rtol=0, atol=0)
@@ -133,7 +133,7 @@ def test_fp8_scales_cover_a_tensor_a_row_or_an_incomplete_block(
     parts = {f"{LAYER}.weight": codes_OI, f"{LAYER}.weight{suffix}": scales, f"{LAYER}.input_scale": torch.ones(())}
     has_blocks = shape == (2, 1)
     settings = {"quant_method": "fp8", "weight_block_size": [32, 32] if has_blocks else None}
-    dequantise(rewrite(folder, settings, load_file(folder / WEIGHTS) | parts), tmp_path / "copy", quiet)
+    dequantise(rewrite(folder, settings, load_file(folder / WEIGHTS) | parts), tmp_path / "copy", report_nothing)
     wanted_OI = codes_OI.float() * (scales[torch.arange(48) // 32] if has_blocks else scales)
     copied = load_file(tmp_path / "copy" / WEIGHTS)
     assert copied[f"{LAYER}.weight"].equal(wanted_OI.bfloat16())
@@ -143,12 +143,12 @@ def test_fp8_scales_cover_a_tensor_a_row_or_an_incomplete_block(
 def test_a_failure_leaves_nothing_behind(tmp_path: Path) -> None:
     folder = fp8_model(tmp_path / "quantised")
     with pytest.raises(UsageError, match="exists"):
-        dequantise(folder, folder, quiet)
+        dequantise(folder, folder, report_nothing)
     tensors = load_file(folder / WEIGHTS)
     del tensors[f"{LAYER}.weight_scale_inv"]
     save_file(tensors, folder / WEIGHTS)
     with pytest.raises(ModelError, match=f"no scales for {LAYER}"):
-        dequantise(folder, tmp_path / "copy", quiet)
+        dequantise(folder, tmp_path / "copy", report_nothing)
     assert [path for path in tmp_path.iterdir() if path.is_dir()] == [folder]
 
 

@@ -159,7 +159,7 @@ def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.
     )
     with pytest.raises(DeviceError, match=r"\(no kernel\): give --frozen bf16"):
         FrozenWeights(
-            load_frozen(make_checkpoint(tmp_path)), AdapterLayout("nf4", "fp32", computes_twice=False), cpu()
+            load_frozen(make_checkpoint(tmp_path)), AdapterLayout("nf4", "fp32", uses_checkpointing=False), cpu()
         ).place()
 
 
@@ -168,7 +168,7 @@ def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.
 def test_adapter_trains_after_compiling(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
     model = frozen.map_adapted(tmp_path, adapter_for(make_model(name, tmp_path)))
-    weights = FrozenWeights(model, AdapterLayout("nf4", "fp32", computes_twice=False), cpu())
+    weights = FrozenWeights(model, AdapterLayout("nf4", "fp32", uses_checkpointing=False), cpu())
     step = InnerStep(model, Training(batch_size=2, sequence_length=12), cpu(), StepOptions(frozen=weights))
     outcome = step.compile()
     assert name != "llama" or "cannot" not in outcome, outcome
@@ -183,15 +183,15 @@ def test_bitsandbytes_prints_nothing_and_fetches_no_kernel(tmp_path: Path) -> No
     assert done.stdout + done.stderr == ""
 
 
-@pytest.mark.parametrize("computes_twice", [True, False])
+@pytest.mark.parametrize("uses_checkpointing", [True, False])
 def test_a_cpu_that_is_short_of_memory_returns_what_layers_free(
-    computes_twice: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    uses_checkpointing: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peers.training.accumulation.return_freed", returned := Mock(return_value=None))
     model = frozen.map_adapted(tmp_path, adapter_for(make_model("llama", tmp_path)))
-    weights = FrozenWeights(model, AdapterLayout("bf16", "fp32", computes_twice), cpu())
+    weights = FrozenWeights(model, AdapterLayout("bf16", "fp32", uses_checkpointing), cpu())
     step = InnerStep(model, Training(batch_size=1, sequence_length=12), cpu(), StepOptions(frozen=weights))
     returned.reset_mock()
     assert step(TOKENS_BL[:1]).isfinite()
     # Before a layer's forward pass and after its backward pass. No gradient flows into the first layer's input.
-    assert returned.call_count == computes_twice * 2 * (model.config.num_hidden_layers - 1)
+    assert returned.call_count == uses_checkpointing * 2 * (model.config.num_hidden_layers - 1)

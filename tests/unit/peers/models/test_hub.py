@@ -96,7 +96,7 @@ def test_rate_limit_is_waited_out_unless_the_model_is_cached(hub: Hub, monkeypat
 
 def test_cached_model_is_used_without_a_network(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     found = resolve(REPO)
-    monkeypatch.setattr(hub_download, "ANSWER_S", 0.05)
+    monkeypatch.setattr(hub_download, "LISTING_TIMEOUT_S", 0.05)
     hub.shutdown()  # its port stays open, and silent
     assert resolve(REPO) == resolve(ORIGIN) == found
     (found.folder / WEIGHTS_NAME).unlink()

@@ -115,7 +115,7 @@ def test_weights_that_a_model_replaces_or_swaps_reach_the_right_offset() -> None
         return made
 
     outline = Outline(weightless()(make))
-    base_N, take = model.new_base(outline.parameters, model.IN_MEMORY, model.quiet)
+    base_N, take = model.allocate_base_for(outline.parameters, model.IN_MEMORY, model.report_nothing)
     outline.fill(make, take)
     assert np.array_equal(base_N, flatten_parameters(make()))
 

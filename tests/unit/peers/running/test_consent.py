@@ -77,7 +77,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         return made
 
     def room(_: Path, device: Device, granted_bytes: int) -> Resources:
-        return Resources(memory_bytes=granted_bytes, is_granted=True, accelerator_bytes=device.memory_bytes)
+        return Resources(memory_bytes=granted_bytes, is_user_limit=True, accelerator_bytes=device.memory_bytes)
 
     for name, stand_in in {
         "by_invite.PreflightProcess": scout,

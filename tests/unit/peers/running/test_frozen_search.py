@@ -12,7 +12,7 @@ import pytest
 from huggingface_hub import constants
 
 from peers.models import resolver
-from peers.models.lora.frozen_sources import FrozenSearch, estimate_local_bytes, frozen_of, point_to_frozen, provide
+from peers.models.lora.frozen_sources import FrozenSearch, estimate_local_bytes, frozen_of, link_frozen, provide
 from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
@@ -176,7 +176,7 @@ def test_only_the_bytes_that_the_hub_sends_count_against_a_data_cap(machine: Mac
 
 
 def test_unresponsive_hub_is_abandoned(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolver, "SILENT_S", 0.05)
+    monkeypatch.setattr(resolver, "REQUEST_TIMEOUT_S", 0.05)
     machine.hub.shutdown()  # its port still takes connections
     assert "it cannot be reached: check the network, or HTTPS_PROXY" in machine.start()
 
@@ -184,7 +184,7 @@ def test_unresponsive_hub_is_abandoned(machine: Machine, monkeypatch: pytest.Mon
 def test_slow_hub_is_abandoned_and_retried_if_peers_have_nothing(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resolver, "QUICK_S", 1e-9)
+    monkeypatch.setattr(resolver, "SHORT_WINDOW_S", 1e-9)
     monkeypatch.setattr(resolver, "MIN_BPS", 1e15)
     assert "it sends less than" in machine.start()
     assert not machine.is_whole
@@ -256,7 +256,7 @@ def test_bootstrap_node_replaces_an_earlier_folder_with_the_given_one(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start(adopted: Path | None) -> bool:
-        return point_to_frozen(tmp_path / "charter.toml", machine.model, adopted, machine.state, id)
+        return link_frozen(tmp_path / "charter.toml", machine.model, adopted, machine.state, id)
 
     monkeypatch.setattr(model_files, "open_verified", lambda *_: True)
     earlier = shutil.copytree(machine.weights, tmp_path / "earlier")

@@ -76,33 +76,33 @@ def test_worldwide_run_accepts_a_machine_with_no_known_country(tmp_path: Path) -
 
 def estimated(found: Found) -> str:
     device = Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",))
-    planned = PlannedPeer(room=Resources(memory_bytes=10**11))
+    planned = PlannedPeer(resources=Resources(memory_bytes=10**11))
     return "\n".join(by_invite.estimate_lines(PeerOptions(state=Path("/state")), CHARTER, found, device, planned))
 
 
 def test_too_small_machine_is_refused_with_a_remedy(tmp_path: Path) -> None:
     plenty = Resources(memory_bytes=10**11, disk_bytes=10**11, link_bps=1e9)
     charter = written(tmp_path, CHARTER)
-    assert check_fit(charter, PlannedPeer(room=plenty)) == []
+    assert check_fit(charter, PlannedPeer(resources=plenty)) == []
     with pytest.raises(UsageError, match="--upload-limit"):
-        check_fit(charter, PlannedPeer(room=plenty, upload_bps=10))
+        check_fit(charter, PlannedPeer(resources=plenty, upload_bps=10))
     for small, cause in (
         (replace(plenty, memory_bytes=10**8), "end other programs"),
         (replace(plenty, disk_bytes=1000), "--state on a larger disk"),
         (replace(plenty, link_bps=10.0), "link"),
     ):
         with pytest.raises(DeviceError, match=cause):
-            check_fit(charter, PlannedPeer(room=small))
+            check_fit(charter, PlannedPeer(resources=small))
 
 
 def test_a_returning_machine_is_only_warned_of_its_link(tmp_path: Path) -> None:
     charter = written(tmp_path, CHARTER)
     slow = Resources(memory_bytes=10**11, link_bps=10.0)
-    (warning,) = check_fit(charter, PlannedPeer(room=slow, is_returning=True))
+    (warning,) = check_fit(charter, PlannedPeer(resources=slow, is_returning=True))
     assert "link speed" in warning
     assert "has taken part before" in warning
     with pytest.raises(DeviceError, match="memory"):
-        check_fit(charter, PlannedPeer(room=replace(slow, memory_bytes=10**8), is_returning=True))
+        check_fit(charter, PlannedPeer(resources=replace(slow, memory_bytes=10**8), is_returning=True))
 
 
 def test_estimate_lists_what_taking_part_costs() -> None:
@@ -134,7 +134,7 @@ def test_traffic_estimate_depends_on_role_peers_and_round_length(
     reachable = events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1, port=24_000)
     found = Found(peer_id=ME, peers=9, auxiliary=1, dialable=1, reachable=reachable)
     device = Device("cpu", "", 10**10, ("fp32",))
-    planned = PlannedPeer(room=Resources(memory_bytes=10**11), choices=TrainerSetup(has_trainer=not no_trainer))
+    planned = PlannedPeer(resources=Resources(memory_bytes=10**11), setup=TrainerSetup(has_trainer=not no_trainer))
     text = " ".join(by_invite.estimate_lines(PeerOptions(no_trainer=no_trainer), charter, found, device, planned))
     assert f"sends {format_size(sent * 1e7)} and receives {format_size(received * 1e7)} a round" in text
     traffic_gb = float(text.partition("its traffic is ")[2].partition(" GB")[0])

@@ -106,7 +106,7 @@ def test_a_later_compilation_that_fails_leaves_plain_steps() -> None:
     step = InnerStep(build(CONFIG), TRAINING, CPU, on_change=lambda _, reason: messages.append(reason))
     step.accumulator.compiled = compiles_again
     assert step(torch.randint(256, (2, 9))).isfinite()
-    assert step.updater.were_made() == [True]
+    assert step.updater.pop_step_outcomes() == [True]
     assert messages == ["steps are not compiled from now on (No space left on device)"]
 
 
@@ -120,8 +120,8 @@ def test_code_is_compiled_beside_the_optimizers_states_and_for_one_micro_batch(m
 
     medians = iter([2.0, 1.0])
     monkeypatch.setattr("peers.training.compiling.median", lambda taken: next(medians))
-    monkeypatch.setattr("peers.training.compiling.WORTH_AFTER_S", 0.0)
-    monkeypatch.setattr(step.compiler, "_make", lambda *_: compiled)
+    monkeypatch.setattr("peers.training.compiling.COMPILE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(step.compiler, "_make_compiled_loss", lambda *_: compiled)
     step.compile()
     assert not step.compiler.is_due
     step.accumulator.micro_batch = 1

@@ -54,7 +54,7 @@ def test_step_that_waits_for_text_reports_it(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr("peers.training.feed._PATIENCE_S", 0.01)
     is_told = threading.Event()
     late = (batch for batch in counting(4) if is_told.wait())
-    with Feed(late, CPU, starved=is_told.set) as feed:
+    with Feed(late, CPU, on_starved=is_told.set) as feed:
         assert len(feed.take(4)) == 4
         assert is_told.is_set()
 

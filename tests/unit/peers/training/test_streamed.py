@@ -16,7 +16,7 @@ from peers.models.model import build
 from peers.models.scoring import bits_per_byte
 from peers.training.held_out import HeldOutText
 from peers.training.step import InnerStep, StepOptions
-from peers.training.streamed.accumulator import IN_USE, plan
+from peers.training.streamed.accumulator import ACTIVE_HIDDEN_STATES, plan_passages
 from peers.training.streamed.parts import NotStreamableError
 from swarm.charter.manifest import Training
 from tests.long import lab_after
@@ -100,11 +100,11 @@ def test_non_sequential_layers_are_refused(config: dict[str, Any], why: str) -> 
 @given(st.integers(1, 40), st.integers(1, 9), st.integers(0, 999), st.integers(0, 999))
 def test_plan_has_the_fewest_streamed_passes_that_fit(count: int, layers: int, on_device: int, on_host: int) -> None:
     def fits(at_once: int, moved: int) -> bool:
-        return 2 * at_once * (layers - moved + IN_USE) <= on_device and 2 * at_once * moved <= on_host
+        return 2 * at_once * (layers - moved + ACTIVE_HIDDEN_STATES) <= on_device and 2 * at_once * moved <= on_host
 
-    planned = plan(count, layers, 2, on_device, on_host)
+    planned = plan_passages(count, layers, 2, on_device, on_host)
     sizes = [size for size in range(1, count + 1) if any(fits(size, moved) for moved in range(layers + 1))]
-    assert -(-count // planned.at_once) == -(-count // max(sizes, default=1))
-    assert 2 * planned.at_once * planned.on_host <= on_host
+    assert -(-count // planned.micro_batches) == -(-count // max(sizes, default=1))
+    assert 2 * planned.micro_batches * planned.host_layers <= on_host
     if sizes:
-        assert planned.on_host == min(moved for moved in range(layers + 1) if fits(planned.at_once, moved))
+        assert planned.host_layers == min(moved for moved in range(layers + 1) if fits(planned.micro_batches, moved))

@@ -41,7 +41,10 @@ def test_restart_in_another_memory_mode_resumes_the_optimizer(
     for seed in range(4):
         step_randomly(*first, seed)
     assert not InnerState(tmp_path, *first, old).keep(7, 4)
-    assert InnerState(tmp_path, *second, new, alike=[old]).start_message == "the inner optimizer resumes from round 7"
+    assert (
+        InnerState(tmp_path, *second, new, convertible_digests=[old]).start_message
+        == "the inner optimizer resumes from round 7"
+    )
     assert distance(next_move(*second), next_move(*first)) < 0.05
 
 

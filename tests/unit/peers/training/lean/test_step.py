@@ -72,7 +72,7 @@ def test_clipped_steps_follow_those_in_float32(config: dict[str, Any], optimizer
         before = weights_of(step.model)
         for number in range(3):
             step(TOKENS_BL + number)
-        assert step.updater.were_made() == [True] * 3
+        assert step.updater.pop_step_outcomes() == [True] * 3
         moved.append(weights_of(step.model) - before)
     assert distance(*moved) < 0.1
 
@@ -99,5 +99,5 @@ def test_a_gradient_that_is_not_finite_changes_nothing() -> None:
     before = weights_of(step.model), first_moments_of(step.model, step.inner)
     step.model.lm_head.weight.grad[7, 7] = torch.nan
     assert step.updater.step()
-    assert step.updater.were_made() == [True, False]
+    assert step.updater.pop_step_outcomes() == [True, False]
     assert all(map(torch.equal, (weights_of(step.model), first_moments_of(step.model, step.inner)), before))

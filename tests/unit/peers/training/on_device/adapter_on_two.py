@@ -15,7 +15,7 @@ CARDS: Any = start_devices("sim", RANKS)
 
 
 def test_ranks_train_one_adapter_in_float32() -> None:
-    holding = AdapterLayout("bf16", "fp32", computes_twice=False)
+    holding = AdapterLayout("bf16", "fp32", uses_checkpointing=False)
     tokens_BL = TOKENS_BL[:, :9]
     alone = adapter_step_on(cpu(), holding)
     step = adapter_step_on(CARDS, holding, RANKS)

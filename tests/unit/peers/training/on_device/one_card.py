@@ -130,7 +130,7 @@ def test_a_batch_that_overflows_fp16_is_repeated_with_a_smaller_scale() -> None:
     before = flat(step.model.parameters())
     step(TOKENS_BL)
     assert step.accumulator.scaler.get_scale() < 2**24
-    assert step.updater.were_made() == [True]
+    assert step.updater.pop_step_outcomes() == [True]
     assert 0 < distance(flat(step.model.parameters()), before) < 0.1
 
 
@@ -218,7 +218,7 @@ def test_training_continues_after_the_optimizer_ran_out_of_memory(recipe: Recipe
         with failing(number), pytest.raises(NoMemoryError, match="the optimizer's step"):
             step.updater.step(loss)
     assert float(step(TOKENS_BL)) < first
-    assert step.updater.were_made() == [True] * 3
+    assert step.updater.pop_step_outcomes() == [True] * 3
 
 
 def test_saved_optimizer_state_is_loaded_without_any_free_memory(tmp_path: Path) -> None:
@@ -257,7 +257,7 @@ def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None
     step = step_on(CARD)
     messages = list[str]()
     reading = Reading(None, None, 0)
-    one_bytes = extra_bytes(lambda: reading.piecewise(TEXT[:128], 64, 1)(step.model))
+    one_bytes = extra_bytes(lambda: reading.piecewise_scorer(TEXT[:128], 64, 1)(step.model))
 
     def script(node: FakeNode) -> None:
         assert isinstance(node.hear(), TrainerHello)
@@ -296,7 +296,7 @@ def test_private_steps_take_less_memory_and_waiting_costs_no_budget(tmp_path: Pa
         with failing(int(share * len(allocations))):
             steps.gradient()
         assert distance(flat(each.grad for each in model.parameters()), right) < 1e-3
-    assert steps.computes_twice
+    assert steps.uses_checkpointing
     assert account.steps == 3
     leave(0)
     for _ in range(3):
@@ -363,9 +363,9 @@ def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: 
     monkeypatch.setattr("peers.models.lora.frozen.MOVED_AT_ONCE", 2**13)
     tokens_BL = TOKENS_BL[:1]
     messages = list[str]()
-    wanted = float(adapter_step_on(cpu(), AdapterLayout("nf4", "bf16", computes_twice=True))(tokens_BL))
+    wanted = float(adapter_step_on(cpu(), AdapterLayout("nf4", "bf16", uses_checkpointing=True))(tokens_BL))
     leave(3_200_000 if when == "at the start" else None)
-    step = adapter_step_on(CARD, AdapterLayout("bf16", "bf16", computes_twice=True), said=messages)
+    step = adapter_step_on(CARD, AdapterLayout("bf16", "bf16", uses_checkpointing=True), said=messages)
     if when == "in a step":
         assert step.options.frozen is not None
         assert step.options.frozen.form == "bf16"
@@ -374,7 +374,7 @@ def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: 
     step.accumulator.report("")
     assert float(step(tokens_BL)) == pytest.approx(wanted, rel=1e-3)
     assert messages[-1].startswith("frozen weights in NF4, since bf16 does not fit")
-    assert step.updater.were_made() == [True]
+    assert step.updater.pop_step_outcomes() == [True]
     assert len(step.inner.state) == 24
 
 

@@ -249,7 +249,7 @@ def test_mode_fallback_that_runs_out_of_memory_is_finished_later(monkeypatch: py
     step = step_on(CARD, StepOptions(mode_selector=mode_selector), SHORT)
     first = float(step(tokens_BL))
     mode_selector.step_down("lean", "a test")
-    monkeypatch.setattr(mode_selector, "lower", lambda: None)
+    monkeypatch.setattr(mode_selector, "choose_fallback", lambda: None)
     with failing(20), pytest.raises(NoMemoryError):
         step(tokens_BL)
     assert HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model) is None, "half of the weights are lean"

@@ -212,7 +212,7 @@ def test_sharded_scoring_uses_less_memory_or_is_skipped() -> None:
     with failing(on_second(50)):
         assert votes(step.model) == ()
         assert len(messages) == 1
-    assert votes(step.model) == pytest.approx(reading.piecewise(text, 64)(alone.model))
+    assert votes(step.model) == pytest.approx(reading.piecewise_scorer(text, 64)(alone.model))
 
 
 @pytest.mark.parametrize(
