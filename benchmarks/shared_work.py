@@ -75,9 +75,9 @@ def memoised() -> Generator[None]:
         patch.object(Identity, "sign", sign_and_note),
         patch("swarm.charter.admission.has_valid_signature", lru_cache(2**10)(admission.has_valid_signature)),
         patch("swarm.charter.passport.decode", lru_cache(2**10)(passport.decode)),
-        patch("swarm.chain.roster._remembered_roster", lru_cache(256)(roster._read_roster)),
-        patch("swarm.chain.records._remembered", lru_cache(256)(records._verify)),
-        patch("swarm.chain.records._remembered_value", lru_cache(256)(records._read_value)),
+        patch("swarm.chain.roster._cached_read_roster", lru_cache(256)(roster._read_roster)),
+        patch("swarm.chain.records._cached_verify", lru_cache(256)(records._verify)),
+        patch("swarm.chain.records._cached_read_value", lru_cache(256)(records._read_value)),
         patch.object(FewBitCodec, "check", check_chunk),
     ):
         yield

@@ -138,7 +138,9 @@ def clocked(
 def adaptive(charter: Charter, decay: RateDecay | None = None) -> Charter:
     """The charter with the outer step of `tapestry found`."""
     run = Run(msgspec.structs.replace(charter, outer=FROM_SCRATCH_OUTER, lr_decay=decay or charter.lr_decay))
-    digest = state_digest(run.grid, base_zero(run.grid.elements), run.rule.zero_state(run.grid.elements)).hex()
+    digest = state_digest(
+        run.grid, base_zero(run.grid.elements), run.outer_optimizer.zero_state(run.grid.elements)
+    ).hex()
     model = msgspec.structs.replace(charter.model, state_digest=digest)
     return with_needs(msgspec.structs.replace(run.charter, model=model))
 

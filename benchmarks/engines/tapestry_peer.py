@@ -183,7 +183,7 @@ async def connect_peers(
 
 def _initial_state(run: Run, base: Callable[[int], Vector]) -> tuple[Vector, ...]:
     """Return the initial weights, followed by the outer optimizer's vectors."""
-    return (base(run.grid.elements), *(zeros(run.grid.elements) for _ in range(run.rule.vectors)))
+    return (base(run.grid.elements), *(zeros(run.grid.elements) for _ in range(run.outer_optimizer.vectors)))
 
 
 def _with_state_digest(charter: Charter, base: Callable[[int], Vector]) -> Charter:

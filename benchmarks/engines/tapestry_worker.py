@@ -128,7 +128,7 @@ class TapestryWorker(Worker):
             abroad_bytes=self._abroad_bytes() - abroad_bytes,
             # The vectors that the algorithm needs: the base and the outer state in float32, the residual in int8, and
             # the encoded means.
-            algorithm_bytes=(4 * (1 + run.rule.vectors) + 1) * run.grid.elements + run.encoded_bytes_total,
+            algorithm_bytes=(4 * (1 + run.outer_optimizer.vectors) + 1) * run.grid.elements + run.encoded_bytes_total,
             group_size=min(counted_peers(self._engine, self._round_context.head.round)),
         )
 

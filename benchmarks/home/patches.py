@@ -79,7 +79,9 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
         # Time limits for one real frame. Sending needs none, because the network breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),
         # A download allows this time for each default-sized chunk, of which a real chunk spans `coarseness`.
-        patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.coarseness * scale.chunk_factor),
+        patch.object(
+            download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.chunk_size_ratio * scale.chunk_factor
+        ),
         # Rates and sizes, which shrink with the vector.
         patch.object(cohorts, "SERVER_BPS", scale.shrink(cohorts.SERVER_BPS)),
         patch.object(upload, "_UNMEASURED_BPS", scale.shrink(upload._UNMEASURED_BPS)),

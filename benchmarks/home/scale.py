@@ -50,7 +50,7 @@ class Scale:
         """The number of real chunks that each simulated one stands for."""
 
         self.base_N = np.random.default_rng(0).standard_normal(elements, np.float32) * np.float32(0.02)
-        digest = state_digest(Grid(elements, chunk_elements), self.base_N, real.rule.zero_state(elements))
+        digest = state_digest(Grid(elements, chunk_elements), self.base_N, real.outer_optimizer.zero_state(elements))
         small_charter = replace(
             charter,
             model=replace(charter.model, parameters=elements, state_digest=digest.hex()),
@@ -75,7 +75,7 @@ class Scale:
         """The number of chunks of an update that a real spot check examines."""
         self._extra_bytes: dict[bytes, float] = dict.fromkeys(_FRAMES_WITH_VALUE, self.value_bytes)
         """For other frames that grow with the model, how much longer the real ones are."""
-        self._extra_bytes[b"StateIs"] = missing_chunks * (1 + real.rule.vectors) * (LEAF_BYTES + 2)
+        self._extra_bytes[b"StateIs"] = missing_chunks * (1 + real.outer_optimizer.vectors) * (LEAF_BYTES + 2)
         self._extra_bytes[b"AuditedParts"] = self.sampled_chunks * real.part_bytes(0)
         self._extra_bytes[b"CorpusPiece"] = charter.training.sequence_length  # real tokens have two bytes
 

@@ -152,7 +152,7 @@ class SwarmJob(msgspec.Struct, frozen=True, kw_only=True):
         if self.swarm.missing_share or self.swarm.has_nights:
             description += ", some missing"
         description += f", {self.swarm.rounds} rounds"
-        if Run(self.charter).rule.vectors:
+        if Run(self.charter).outer_optimizer.vectors:
             description += " with momentum"
         return _label(self.task, description, self.charter.training)
 

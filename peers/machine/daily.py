@@ -200,7 +200,7 @@ class PeerInRun:
         rates_bps = [min(MAX_RATE_BPS, int(self.link_bps))] * (dialable - servers) + [MAX_RATE_BPS] * servers
 
         if participants > MAX_GROUP_PEERS:
-            loads = cohorts.choose_owners(dict(enumerate(rates_bps)), {}, participants, self._run.peer_bps)
+            loads = cohorts.choose_owners(dict(enumerate(rates_bps)), {}, participants, self._run.owner_bps_per_peer)
             weights = [loads.get(index, 0) for index in range(dialable)]
         else:
             if min(self._all_reduce_bytes(1 / dialable)) < _MIN_MEASURED_BYTES:
@@ -247,7 +247,7 @@ class PeerInRun:
         # A dialable peer also answers as a notary, relays for others, and sometimes leads.
         relayed = _RELAYED_FRAMES * (participants - dialable) ** 2 / participants / dialable
         busy_s = min(0.8 * round_s, 8 * max(self.round_bytes) / self.link_bps)
-        heartbeats = busy_s / max(HEARTBEAT_S, self._run.beat_s)
+        heartbeats = busy_s / max(HEARTBEAT_S, self._run.min_heartbeat_s)
         as_leader = self._leading_share() * (participants * (heartbeats + polls + 3))
         return frames + 3 * clock_checks + self._notary_exchanges() - notary_calls + relayed + as_leader
 

@@ -16,7 +16,7 @@ from statistics import median_high, median_low
 from swarm.chain.participant import MAX_HELD_OUT_AGE
 from swarm.chain.roster import Roster
 
-Point = tuple[int, float]
+Score = tuple[int, float]
 """A round, and the held-out loss of the state after it."""
 RosterOf = Callable[[int], Roster | None]
 """Returns the roster of a round's record, if it is stored."""
@@ -39,7 +39,7 @@ _MAX_WAIT_ROUNDS = 600
 trained overnight leave."""
 
 
-def loss_in(roster: Roster) -> Point | None:
+def loss_in(roster: Roster) -> Score | None:
     """Return the newest loss that a roster's participants know, or None if none states one.
 
     Both the round and the loss are medians, so that fewer than half of those participants cannot move them.
@@ -57,7 +57,7 @@ def loss_in(roster: Roster) -> Point | None:
     return max(0, roster.round - 1 - median_age), loss  # an age of 0 means the base that this round started from
 
 
-def loss_near(roster_of: RosterOf, state: int, fragments: int = 1) -> Point | None:
+def loss_near(roster_of: RosterOf, state: int, fragments: int = 1) -> Score | None:
     """Return the first loss measured at or after round `state`, or failing that, the last one before it.
 
     A later loss is preferred, because it shows any damage to that round's state.
@@ -80,7 +80,7 @@ def loss_near(roster_of: RosterOf, state: int, fragments: int = 1) -> Point | No
 
 
 @dataclass(frozen=True)
-class Jump:
+class Alarm:
     """The cause of an alarm, which is either a jump or a stall."""
 
     good_round: int
@@ -104,17 +104,17 @@ class Curve:
     """The round of the newest score."""
     lowest: tuple[float, ...] = ()
     """The two lowest losses. The higher one is the *usual* loss, so that a single false claim raises no alarm."""
-    good: Point = (0, 0.0)
+    good: Score = (0, 0.0)
     """The last score that was close to the usual loss."""
-    jump: Jump | None = None
+    jump: Alarm | None = None
     """The current jump, which lasts until the loss is usual again."""
-    stall: Jump | None = None
+    stall: Alarm | None = None
     """The current stall, which lasts until the level improves or the loss jumps."""
-    recent: tuple[Point, ...] = ()
+    recent: tuple[Score, ...] = ()
     """The last `_RECENT_SCORES` scores, oldest first."""
-    best: Point | None = None
+    best: Score | None = None
     """The lowest score so far."""
-    gain: Point | None = None
+    gain: Score | None = None
     """The round of the level's last improvement, and the level that it reached."""
     since_gain: int = 0
     """The number of scores since then."""
@@ -126,7 +126,7 @@ class Curve:
     """The last round in which the loss was not creeping upwards."""
 
     @property
-    def better(self) -> Point | None:
+    def better(self) -> Score | None:
         """The best score, if it is clearly better than the newest."""
         if self.best is None:
             return None
@@ -156,7 +156,7 @@ class Curve:
             two_lowest = tuple(sorted((*self.lowest, loss))[:2])
             curve = replace(curve, lowest=two_lowest, good=point, jump=None)
         elif self.jump is not None or loss > usual_loss + margin:
-            jump = Jump(*self.good, *point) if self.jump is None else self.jump
+            jump = Alarm(*self.good, *point) if self.jump is None else self.jump
             return replace(curve, jump=jump, stall=None, since_gain=0)
 
         change = abs(loss - self.recent[-1][1]) if self.recent else 0.0
@@ -182,7 +182,7 @@ class Curve:
 
         stall = self.stall
         if stall is None and scores >= _RECENT_SCORES and (is_flat or has_crept_long):
-            stall = Jump(*self.gain, *self.recent[-1])
+            stall = Alarm(*self.gain, *self.recent[-1])
         return replace(self, since_gain=scores, low_round=low_round, stall=stall)
 
     def _with_gain(self, level: float) -> "Curve":
@@ -205,7 +205,7 @@ def curve_at(roster_of: RosterOf, head: int, evenly: int = 1) -> Curve:
     """
 
     @cache
-    def point_in(round_number: int) -> Point | None:
+    def point_in(round_number: int) -> Score | None:
         roster = roster_of(round_number) if round_number <= head else None
         return None if roster is None else loss_in(roster)
 

@@ -30,7 +30,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import WARM_UP_SHARE
 from swarm.compat.charters import max_inner_lr
 
-MAX_RECENT = 8.0
+MAX_TIMES_RECENT = 8.0
 """A mean may be this many times as long as its chunk's recent means (`make lab NAME=lengths`)."""
 MAX_REACHES = 4.0
 """No mean may be longer than this many times the reach."""
@@ -109,7 +109,7 @@ class MeanLimits:
             ratio = 1.0  # there is no history yet, but the learning rate is known
         else:
             return ceiling_rms
-        return min(ceiling_rms, MAX_RECENT * ratio * reach * self._warm_up_share)
+        return min(ceiling_rms, MAX_TIMES_RECENT * ratio * reach * self._warm_up_share)
 
     def least_rms(self, chunk: int, bitmap: bytes) -> float:
         """Return the length of the shortest mean that an honest owner produces.

@@ -249,7 +249,7 @@ def read_value(
     Raises:
         ProtocolError: The value may not follow that record.
     """
-    read = _remembered_value if len(data) <= _MAX_CACHED_BYTES else _read_value
+    read = _cached_read_value if len(data) <= _MAX_CACHED_BYTES else _read_value
     return read(data, run, voter_set, round_number, previous, base_digest)
 
 
@@ -380,7 +380,7 @@ def verify_record(
     Raises:
         ProtocolError: The record is invalid.
     """
-    verify = _remembered if len(data) <= _MAX_CACHED_BYTES else _verify
+    verify = _cached_verify if len(data) <= _MAX_CACHED_BYTES else _verify
     return verify(data, run, voter_set, round_number, previous, base_digest)
 
 
@@ -447,8 +447,8 @@ def check_votes(
             raise ProtocolError(f"a record of round {roster.round} with a vote of another term, or of a stranger")
 
 
-_remembered = lru_cache(_CACHED)(_verify)
-_remembered_value = lru_cache(_CACHED)(_read_value)
+_cached_verify = lru_cache(_CACHED)(_verify)
+_cached_read_value = lru_cache(_CACHED)(_read_value)
 
 # These types decode a single field of a record or value, and skip the rest.
 

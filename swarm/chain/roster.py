@@ -215,7 +215,7 @@ def read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     Raises:
         ProtocolError: The roster is invalid, or its weights cannot keep the charter's cap.
     """
-    read = _remembered_roster if len(sealed.payload) <= _MAX_CACHED_ROSTER_BYTES else _read_roster
+    read = _cached_read_roster if len(sealed.payload) <= _MAX_CACHED_ROSTER_BYTES else _read_roster
     return read(sealed, run, base_digest)
 
 
@@ -252,7 +252,7 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     )
 
 
-_remembered_roster = lru_cache(_CACHED_ROSTERS)(_read_roster)
+_cached_read_roster = lru_cache(_CACHED_ROSTERS)(_read_roster)
 
 
 def _read_participants(

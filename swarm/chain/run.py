@@ -140,10 +140,10 @@ class Run:
     @property
     def state_bytes(self) -> int:
         """The size of the base and the outer optimizer's vectors on `grid`."""
-        return self.grid.elements * sum(dtype.itemsize for dtype in self.rule.dtypes)
+        return self.grid.elements * sum(dtype.itemsize for dtype in self.outer_optimizer.dtypes)
 
     @cached_property
-    def coarseness(self) -> int:
+    def chunk_size_ratio(self) -> int:
         """This run's chunk size as a multiple of the default, rounded up. Limits for a single chunk grow by as much."""
         default_elements = Reduce().chunk_elements
         return (self.charter.reduce.chunk_elements + default_elements - 1) // default_elements
@@ -154,7 +154,7 @@ class Run:
         return KEPT_ROUNDS * self.fragments.count
 
     @cached_property
-    def rule(self) -> OuterRule:
+    def outer_optimizer(self) -> OuterRule:
         """The outer optimizer."""
         return outer_rule(self.charter.outer)
 
@@ -256,7 +256,7 @@ class Run:
         return self.part_bytes(0) * (self.grid.chunks - 1) + self.part_bytes(self.grid.chunks - 1)
 
     @property
-    def peer_bps(self) -> int:
+    def owner_bps_per_peer(self) -> int:
         """The rate that an owner needs for each peer, in order to carry one vector in half of `round_seconds`.
 
         The charter must set `round_seconds`. The arithmetic is in integers, so that all peers get the same rate.
@@ -266,24 +266,24 @@ class Run:
         return 2 * 1000 * vector_bits // round_ms + 1
 
     @property
-    def beat_s(self) -> float:
+    def min_heartbeat_s(self) -> float:
         """The shortest pause between heartbeats and similar signs of life, or 0 without `round_seconds`."""
         return min(self.genesis.charter.training.round_seconds / _BEATS_PER_ROUND, _LONGEST_BEAT_S)
 
     @cached_property
-    def vector_s(self) -> float:
+    def vector_transfer_s(self) -> float:
         """How long an update, or all results, take over the charter's slowest link. It is 0 with unscaled deadlines."""
         if self.secure is not None:
             return self._slowest_link_s(self.encoded_bytes_total + UINT16.itemsize * self.grid.elements)
         return self._slowest_link_s(max(self.encoded_bytes_total, self.part_bytes_total))
 
     @property
-    def chunk_s(self) -> float:
+    def chunk_transfer_s(self) -> float:
         """How long one chunk may take over the slowest link during a round. It is 0 with unscaled deadlines."""
-        return _CHUNKS_AHEAD * self.vector_s / self.grid.chunks
+        return _CHUNKS_AHEAD * self.vector_transfer_s / self.grid.chunks
 
     @cached_property
-    def pass_s(self) -> float:
+    def state_pass_s(self) -> float:
         """How long the slowest machine takes to hash, compute or store the state. It is 0 with unscaled deadlines."""
         by_link_s = self._slowest_link_s(self.state_bytes) / _PASS_RATE
         if not by_link_s:

@@ -57,7 +57,7 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
         tokens: The tokens of each peer that has trained in this round.
     """
     outer = run.charter.outer
-    rule = run.rule
+    rule = run.outer_optimizer
     assert isinstance(outer, Nesterov) and isinstance(rule, NesterovRule), "no other rule has a schedule"
     if not any(tokens):  # such updates contain only residuals, and the base must not coast on momentum
         return replace(before or OuterStep(), fade=0.0)

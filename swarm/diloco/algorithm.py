@@ -88,7 +88,7 @@ class DiLoCo:
     """The inner steps that are made while a mean is in flight: 0 if trainers wait, and at most `round_steps`."""
 
     def __post_init__(self) -> None:
-        self._momentum_VN = self.run.rule.zero_state(self.base_N.size)
+        self._momentum_VN = self.run.outer_optimizer.zero_state(self.base_N.size)
         self._in_flight: tuple[int, Reduced, list[int]] | None = None
         """The round, the all-reduce and the contributors' tokens of a mean that has not been applied yet."""
         self.step: OuterStep | None = None
@@ -176,7 +176,7 @@ class DiLoCo:
             base_n = self.base_N[in_model]
             momentum_Vn = tuple(m_N[in_model] for m_N in self._momentum_VN)
             mean_n = reduced.mean_F[in_fragment]
-            self.run.rule.step(base_n, momentum_Vn, mean_n, step_count, peers=peers, scheduled=self.step)
+            self.run.outer_optimizer.step(base_n, momentum_Vn, mean_n, step_count, peers=peers, scheduled=self.step)
 
         # Each peer's steps since its offer stay on top of the new base. There are none if it has waited.
         indices_F = self._fragment_indices(number)

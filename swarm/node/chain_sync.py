@@ -46,7 +46,7 @@ _PAUSE_AFTER_S = 30.0
 """A catch-up pauses the trainer if it takes longer than this, and longer than half a round."""
 _REMIND_EVERY_S = 300.0
 _LONE_ROUND_VECTORS = 2
-"""While others follow a lone peer, its rounds last at least this many times `Run.vector_s`, which is the time that one
+"""While others follow a lone peer, its rounds last at least this many times `Run.vector_transfer_s`, which is the time that one
 update takes over the charter's slowest link."""
 _FOLLOWED_FOR_S = 60.0
 """How long after serving a download a lone peer assumes that a newcomer is still following it."""
@@ -84,7 +84,7 @@ async def wait_for_slower_peers(ctx: Context, last_served_s: float) -> None:
         last_served_s: The time at which this peer last served a download. This reveals newcomers, which announce
             themselves only once they have a state.
     """
-    min_round_s = _LONE_ROUND_VECTORS * ctx.run.vector_s
+    min_round_s = _LONE_ROUND_VECTORS * ctx.run.vector_transfer_s
     if not min_round_s or ctx.run.charter.training.round_seconds:
         return
 

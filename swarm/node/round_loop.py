@@ -127,7 +127,7 @@ class TrainerRounds:
         """Return the last round that counted an update, the tokens still to be sent, and how long a round may take."""
         ctx = self._ctx
         # The update has to go out, and the results have to come back.
-        transfer_s = 2 * ctx.run.vector_s
+        transfer_s = 2 * ctx.run.vector_transfer_s
         limit_s = handover.handover_limit_s(ctx.run) + transfer_s
         return Account(self.updates.counted_round, self.updates.carried_into(ctx.round), limit_s)
 
@@ -195,9 +195,9 @@ class TrainerRounds:
     async def _make_and_announce(self, make_offer: Callable[[Head], Coroutine[None, None, Offer]], head: Head) -> Offer:
         offer = await make_offer(head)
 
-        # `back_s` is set when an idle trainer resumes. It stops counting as idle once it delivers new steps.
+        # `trainer_returned_s` is set when an idle trainer resumes. It stops counting as idle once it delivers new steps.
         peer = self._ctx.peer
-        if peer.back_s is not None and offer.tokens > self.updates.carried_tokens:
+        if peer.trainer_returned_s is not None and offer.tokens > self.updates.carried_tokens:
             peer.end_idleness()
             self.updates.set_idle(is_idle=False)
         await wait_for_slower_peers(self._ctx, self._state_server.last_sent_s)
@@ -314,7 +314,7 @@ class RoundLoop:
             ctx.sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._reported_voters))))
             self.presence.roles_changed()
         self._alarm.update(ctx.head)
-        await ctx.replica.store.chunks.trim(ctx.run.fragments, ctx.run.rule.vectors)
+        await ctx.replica.store.chunks.trim(ctx.run.fragments, ctx.run.outer_optimizer.vectors)
 
         outcome = await run_round(ctx, trainer)
         # `Behind` only means that other peers claim to be ahead. The inner steps continue until records prove it.

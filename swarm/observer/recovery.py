@@ -110,8 +110,8 @@ class Recovery:
         """
         self._report("handing the restart to the peers")
         restart = read_restart(document, self._run)
-        deadline_s = monotonic_s() + _DELIVERY_S + self._run.vector_s  # a voter may have to catch up first
-        limit_s = ASK_LIMIT_S + self._run.pass_s
+        deadline_s = monotonic_s() + _DELIVERY_S + self._run.vector_transfer_s  # a voter may have to catch up first
+        limit_s = ASK_LIMIT_S + self._run.state_pass_s
         # The last of several founders to sign delivers without having planned, and so has not dialled anybody.
         await self._entrance.dial(restart.peers)
         following = set[PeerId]()
@@ -199,7 +199,7 @@ class Recovery:
         with suppress(StreamLostError, ProtocolError, TimeoutError):
             stream = await self._entrance.caller.open(peer, wire.GetState(position.round, ()), ASK_LIMIT_S)
             with closing(stream):
-                async with asyncio.timeout(ASK_LIMIT_S + self._run.pass_s):
+                async with asyncio.timeout(ASK_LIMIT_S + self._run.state_pass_s):
                     answer = await stream.receive(wire.StateIs | wire.Refusal, wire.MAX_CONTROL_BYTES)
             if isinstance(answer, wire.Refusal):
                 return answer.code == BUSY

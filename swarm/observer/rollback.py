@@ -75,9 +75,9 @@ class StateFigures:
 
 def restore_limit_s(run: Run) -> float:
     """Return the longest time that a peer may take to restore one state."""
-    # `pass_s` is the time to go through a whole state once. Besides the passes over its checkpoint, the peer may replay
+    # `state_pass_s` is the time to go through a whole state once. Besides the passes over its checkpoint, the peer may replay
     # all rounds that it keeps, each of which touches one fragment of the state.
-    return 3 * ASK_LIMIT_S + (_RESTORE_PASSES + run.kept_rounds / run.fragments.count) * run.pass_s
+    return 3 * ASK_LIMIT_S + (_RESTORE_PASSES + run.kept_rounds / run.fragments.count) * run.state_pass_s
 
 
 class GoneError(StateError):

@@ -30,7 +30,7 @@ from swarm.net import wire
 from swarm.observer.entrance import Entrance
 from swarm.observer.recovery import Recovery, RecoveryPlan
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
-from swarm.round.due import poll_s
+from swarm.round.due import poll_interval_s
 from swarm.round.handover import handover_limit_s
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
@@ -187,7 +187,7 @@ class Steering:
         """
         run = self._genesis.under(self.end.rules)
         # Allow twice the time to hand a round over to other voters and to send an update over the slowest link.
-        wait_s = 2 * (handover_limit_s(run) + run.vector_s)
+        wait_s = 2 * (handover_limit_s(run) + run.vector_transfer_s)
         if not run.charter.training.round_seconds:
             wait_s += _UNTIMED_ROUND_S
         deadline_s = monotonic_s() + wait_s
@@ -211,7 +211,7 @@ class Steering:
                     "soon as rounds resume. If most voters are lost for good, `tapestry run recover` replaces them"
                 )
             self._report(f"waiting for a record after round {self.end.round}; the document stays if you press Ctrl+C")
-            await asyncio.sleep(poll_s(run))
+            await asyncio.sleep(poll_interval_s(run))
 
     async def plan_restart(self) -> tuple[Recovery, RecoveryPlan]:
         """Plan a restart without the peers that the delivered documents exclude. Raises as `Recovery.plan` does."""

@@ -173,8 +173,10 @@ class ModelDownload:
         target = Target(round_number, self.chain.position(round_number).state_digest)
         wanted_pieces = vector_count * run.grid.chunks
         # Each vector has `grid.chunks` pieces, and the outer optimizer has `rule.vectors` vectors after the base.
-        unwanted = range(wanted_pieces, (1 + run.rule.vectors) * run.grid.chunks)
-        megabytes = 1e-6 * run.grid.elements * sum(dtype.itemsize for dtype in run.rule.dtypes[:vector_count])
+        unwanted = range(wanted_pieces, (1 + run.outer_optimizer.vectors) * run.grid.chunks)
+        megabytes = (
+            1e-6 * run.grid.elements * sum(dtype.itemsize for dtype in run.outer_optimizer.dtypes[:vector_count])
+        )
 
         def on_event(event: events.AnyEvent) -> None:
             if isinstance(event, events.StateProgress):
@@ -208,7 +210,7 @@ class ModelDownload:
                 return None
             rounds_to_replay.insert(0, decided)
             checkpoint = self.chain.position(decided.value.round - 1)
-            vectors = await self._download_state(checkpoint.round, 1 + run.rule.vectors)
+            vectors = await self._download_state(checkpoint.round, 1 + run.outer_optimizer.vectors)
             if vectors is not None:
                 break
         else:

@@ -145,7 +145,7 @@ class Arrivals:
         plan = self._attempt.plan
         owners = [plan.upstream(sender, chunk, frozenset()) for chunk in range(run.grid.chunks)]
         part_count = owners.count(self._attempt.index)
-        total_s = max(run.charter.training.round_seconds / 2, 2 * run.vector_s * plan.vectors_through(sender))
+        total_s = max(run.charter.training.round_seconds / 2, 2 * run.vector_transfer_s * plan.vectors_through(sender))
         return total_s / max(1, part_count)
 
     def _has_all(self, bitmap: bytes, indices: frozenset[int]) -> bool:

@@ -183,7 +183,9 @@ class Attempt:
     @property
     def window_chunks(self) -> int:
         """How many chunks a sender may be ahead of an owner's first unfinished chunk."""
-        divisor = min(self.run.coarseness, _MAX_WINDOW_DIVISOR)  # `coarseness` is the chunk size over the default size
+        divisor = min(
+            self.run.chunk_size_ratio, _MAX_WINDOW_DIVISOR
+        )  # `coarseness` is the chunk size over the default size
         return -(-WINDOW_CHUNKS // divisor)
 
     @property

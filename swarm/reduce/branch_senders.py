@@ -100,4 +100,4 @@ class BranchSenders:
         return itertools.takewhile(lambda owner: owner != sender, owners)
 
     def _represented_by(self, sender: int, chunk: int) -> frozenset[int]:
-        return self._attempt.plan.sums_for(self._attempt.index, sender, chunk)
+        return self._attempt.plan.represented_by(self._attempt.index, sender, chunk)

@@ -27,7 +27,7 @@ Capacities = dict[int, int]
 
 def auxiliary_peers_needed(run: Run, trainers: int, server_bps: int = SERVER_BPS) -> int:
     """Return how many auxiliary peers can serve this many trainers, even if none of the trainers is dialable."""
-    capacity = _capacity(server_bps, run.of_round(1).peer_bps)
+    capacity = _capacity(server_bps, run.of_round(1).owner_bps_per_peer)
     trainers_per_server = max(1, capacity // _UNITS_PER_PEER - 1)
     return -(-trainers // trainers_per_server)
 
@@ -39,7 +39,7 @@ def choose_owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers:
         proven: The rates of the candidates that have helped in enough rounds to be trusted, by roster index.
         unproven: The rates of the others, which are chosen only if the proven ones would need more than a whole round.
         peers: The number of peers in the region.
-        peer_bps: The rate that an owner needs for each peer that it serves (`Run.peer_bps`).
+        peer_bps: The rate that an owner needs for each peer that it serves (`Run.owner_bps_per_peer`).
     """
     needed = peers * _UNITS_PER_PEER
     preferred = _capacities_fastest_first(proven, peer_bps)

@@ -37,7 +37,7 @@ from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, add_weighted, sum_of_squares
 from swarm.vector.threads import scratch
 
-MAX_LENGTHS = 2.0
+MAX_MEDIAN_LENGTHS = 2.0
 """The limit on an update's length, in median lengths. An update with k times the usual weight has more steps, and may
 be sqrt(k) times longer still. Otherwise, many slow peers would scale down the updates of a few fast ones."""
 MAX_SHARE = 0.25
@@ -260,7 +260,9 @@ class GuardedSum:
         for key, update in inputs.items():
             relative_weight = max(1.0, update.weight / median_weight) if isinstance(key, str) else 1.0
             # The limit in median lengths. An update moves the round's mean by its length x weight / round weight.
-            max_ratio = max(MAX_LENGTHS * math.sqrt(relative_weight), MAX_SHARE * self._round_weight / update.weight)
+            max_ratio = max(
+                MAX_MEDIAN_LENGTHS * math.sqrt(relative_weight), MAX_SHARE * self._round_weight / update.weight
+            )
             max_length = max_ratio * median_length
             factor = max_length / update.length if update.length > max_length else 1.0
             length = update.length
@@ -375,7 +377,7 @@ class GuardedSum:
             return set(patterns)
         usual_pattern = by_sparsity[len(by_sparsity) // 2]
         median_length = self._median_length(counted)
-        max_length = MAX_LENGTHS * median_length
+        max_length = MAX_MEDIAN_LENGTHS * median_length
 
         # A new owner knows no peaks yet, but it can recognise idle peers by their nearly identical weight decay.
         short_patterns = [update.pattern for update in counted if update.pattern and update.length <= max_length]

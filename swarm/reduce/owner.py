@@ -206,7 +206,7 @@ class Owner:
         attempt = self._attempt
         neighbours = attempt.plan.neighbours(attempt.index)
         frames = _STALL_FRAMES * attempt.plan.contenders(attempt.index)
-        stall_s = _STALL_S + frames * attempt.run.vector_s / attempt.run.grid.chunks
+        stall_s = _STALL_S + frames * attempt.run.vector_transfer_s / attempt.run.grid.chunks
 
         limits_s: dict[int, float] = {}
         for chunk in self._queue.front(attempt.window_chunks):

@@ -49,7 +49,7 @@ class OwnerLimits:
     """The rate that transfers one encoded vector within a round, or 0 if rounds have no fixed duration."""
     unknown_bps: int
     """The rate to assume for a link that has not been measured yet."""
-    peer_bps: int
+    owner_bps_per_peer: int
     """The rate that a cohort's owner needs for each of its peers, or 0 if rounds have no fixed duration."""
     refused: frozenset[PeerId] = frozenset()
     """Peers that have made wrong means, which own chunks only if no other peer is dialable."""
@@ -66,7 +66,7 @@ class OwnerLimits:
             return cls(unproven, 0, unknown_bps, 0, refused, fastest_bps)
 
         vector_bps = 1000 * vector_bits // busy_ms + 1
-        return cls(unproven, vector_bps, unknown_bps, run.peer_bps, refused, fastest_bps)
+        return cls(unproven, vector_bps, unknown_bps, run.owner_bps_per_peer, refused, fastest_bps)
 
     def cap_at_half(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
         """Return shares in which no owner has more than half, if the others can transfer the rest within a round.
@@ -111,7 +111,7 @@ class Group:
     """In a leaf group, the first owner of each chunk. Empty if there are no candidates."""
     vector_bps: float | None = None
     """If the owners have unequal shares, the rate for a whole vector at which all lanes finish together."""
-    turns: tuple[int, ...] = ()
+    first_children: tuple[int, ...] = ()
     """If the children are cohorts sized by their links, the one that is first for each chunk. Otherwise empty."""
 
     @cached_property
@@ -228,7 +228,7 @@ class ReducePlan:
             return iter(())
         return self._owners_in_order(group, chunk)
 
-    def sums_for(self, receiver: int, sender: int, chunk: int) -> frozenset[int]:
+    def represented_by(self, receiver: int, sender: int, chunk: int) -> frozenset[int]:
         """Return the peers whose updates may be in a sum of a chunk that `sender` sends to `receiver`.
 
         They form the largest group without the receiver in which the sender may own the chunk, and the set is empty if
@@ -294,7 +294,9 @@ class ReducePlan:
 
     def _parent_owners(self, parent: Group, chunk: int) -> Iterator[int]:
         # Children take turns by whole cycles of owners, so that a child's chunks are spread over all its owners.
-        turn = parent.turns[chunk] if parent.turns else chunk // self._cycle_chunks + self._roster.round
+        turn = (
+            parent.first_children[chunk] if parent.first_children else chunk // self._cycle_chunks + self._roster.round
+        )
         start = turn % len(parent.children)
         children = parent.children[start:] + parent.children[:start]
         if self._confined:
@@ -359,7 +361,7 @@ class ReducePlan:
 
     def _share_in_parent(self, parent: Group, child: Group, share: float) -> float:
         """Return the share of all chunks that a peer owns in `parent`, given the share that it owns in `child`."""
-        if parent.turns:
+        if parent.first_children:
             return share * len(child.indices) / len(parent.indices)
 
         # Children take equal turns, but confined ones are skipped as long as there are others.
@@ -425,7 +427,7 @@ class ReducePlan:
         children = tuple(map(self._build_cohort, cohort_indices, owner_teams))
         if len(children) == 1:
             return children[0]
-        return Group(frozenset(shuffled), children, turns=tuple(interleave(team_capacities, self._chunks)))
+        return Group(frozenset(shuffled), children, first_children=tuple(interleave(team_capacities, self._chunks)))
 
     def _build_cohort(self, indices: Sequence[int], team: cohorts.Capacities) -> Group:
         """Build a cohort whose first owners are a team. Any other proven peers in it become heirs."""

@@ -166,7 +166,7 @@ class Reduction:
         """
         self.sums.begin(self._abandon)
         if self._detects_silence:
-            self._spawn(self._silence.watch(self._review_awaited, self._attempt.run.beat_s))
+            self._spawn(self._silence.watch(self._review_awaited, self._attempt.run.min_heartbeat_s))
         self._route(range(self._chunks), is_takeover=False)
 
         while not self.results.are_complete:

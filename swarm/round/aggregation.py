@@ -2,7 +2,7 @@
 
 This is where an update meets the data-policy gate, which must permit it before the all-reduce (`swarm.reduce`) may send
 any of it. With secure sums, this file also decides which peers contribute under a roster, and what joins and values
-must state about them. Once a round is decided, `settle` works out what remains of the update as the new residual.
+must state about them. Once a round is decided, `settle_residual` works out what remains of the update as the new residual.
 
 An *offer* is this peer's update plus its residual, and a *join* is its signed request to enter a roster. In a secure
 sum, the update is hidden by masks. Those shared within a *masking group* cancel in its sum, and the peer reveals its
@@ -138,7 +138,7 @@ class Aggregator:
         else:
             self.end_reduction()
 
-    def plan_of(self, run: Run, roster: Roster) -> ReducePlan:
+    def make_plan(self, run: Run, roster: Roster) -> ReducePlan:
         """Return the plan that assigns a roster's chunks to their owners."""
         # Secure sums get no limits, because their groups must not shrink to fit the owners' links.
         owner_limits = None
@@ -151,7 +151,7 @@ class Aggregator:
         fastest_bps = run.charter.deadlines.fastest_bps
         return ReducePlan(roster, run.grid.chunks, levels, run.min_members, owner_limits, fastest_bps)
 
-    async def sums_of(
+    async def create_sums(
         self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: MeanLimits | None
     ) -> PlainSums:
         """Set up the sums of a roster, which include this peer's offer if the gate permits that.
@@ -167,7 +167,7 @@ class Aggregator:
             return PlainSums(Delivery(run, contribution, self._replica.residuals), sums)
 
         masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())
-        masked_offer = offer if offer is not None and masking.takes(offer) else None
+        masked_offer = offer if offer is not None and masking.admits(offer) else None
         masking_group = masking.masking_groups.summed_by(plan.neighbours(roster.index[self._peer.me]))
         contribution = await self._ask_gate(roster, plan, masked_offer, count_members(roster, masking_group))
         return MaskedSums(run, roster, contribution, masking.make_driver(masked_offer), self._replica.residuals)
@@ -222,7 +222,7 @@ class Aggregator:
 
     # --- what joins and values state about secure sums ----------------------------------------------------------------
 
-    async def weigh(self, offer: Offer | None) -> None:
+    async def measure_for_secure_sum(self, offer: Offer | None) -> None:
         """Have the gate measure an update's norm, if the run has secure sums. Call `announce_update` next."""
         if offer is not None and self._replica.run.secure is not None and not offer.is_withheld:
             await self._peer.gate.measure_update(offer.x_N, self._replica.run.grid)
@@ -268,7 +268,7 @@ class Aggregator:
         """
         if run.secure is None:
             return
-        expected = form_masking_groups(run, roster, self.plan_of(run, roster), self._ranges()).contributors
+        expected = form_masking_groups(run, roster, self.make_plan(run, roster), self._ranges()).contributors
         if set(contributors) != {roster.bitmap(expected)}:
             raise ProtocolError("chunks that are not the sums of all contributors to a secure sum")
 
@@ -306,7 +306,7 @@ class Masking:
         self._ranges_K = ranges_K
         self.masking_groups: MaskingGroups = form_masking_groups(run, roster, plan, ranges_K)
 
-    def takes(self, offer: Offer) -> bool:
+    def admits(self, offer: Offer) -> bool:
         """Return whether the offer enters a secure sum. If its region is too small for one, report that."""
         # A spent update must never enter a second sum, because comparing the two sums could expose it.
         if not self._roster.participants[self._index].contributes or offer.is_spent or self._secrets is None:
@@ -362,7 +362,7 @@ def describe_crossing(run: Run, decided: Decided) -> Literal["", "members", "few
     return "few" if fewest_members > 1 else "single"
 
 
-async def settle(
+async def settle_residual(
     run: Run, me: PeerId, offer: Offer, decided: Decided, reduction: Reduction | None, residual: Int8Chunks
 ) -> bool:
     """Write what a decided round has left of this peer's offer into `residual`, which starts as zeros.

@@ -72,7 +72,7 @@ class Attendance:
         participants = roster.participants
         self.last_participants = frozenset(participant.peer for participant in participants if not participant.leaves)
         self._without_trainer = {participant.peer for participant in participants if participant.is_auxiliary}
-        self.absences.saw(roster.round, roster.index.keys(), self.at_work() - roster.index.keys())
+        self.absences.saw(roster.round, roster.index.keys(), self.expected_in_round() - roster.index.keys())
 
     def saw_witness(self, witness: PeerId, status: wire.Status) -> None:
         """Learn from a witness's status whether it has to upgrade. Witnesses make no announcements."""
@@ -87,16 +87,16 @@ class Attendance:
         peers = (peer for peer, entry in self._peer.announced().items() if is_outdated(charter, entry.release))
         return frozenset((*peers, *self._outdated_witnesses))
 
-    def shunned(self) -> frozenset[PeerId]:
+    def excluded_peers(self) -> frozenset[PeerId]:
         """Return the peers that no attempt waits for or follows, because their passport or release is out of date."""
         return self.unadmitted | self.outdated()
 
-    def unheard(self) -> frozenset[PeerId]:
+    def unannounced_voters(self) -> frozenset[PeerId]:
         """Return the other voters that have no current announcement, apart from witnesses, which never make one."""
         voter_set = self._replica.voter_set
         return voter_set.voters - voter_set.witnesses - self._peer.announced().keys() - {self._peer.me}
 
-    def at_work(self) -> set[PeerId]:
+    def expected_in_round(self) -> set[PeerId]:
         """Return the peers that announce work on the open round, or on the last one if they were not absent from it."""
         round_number = self._replica.round
         peers: set[PeerId] = set()
@@ -124,7 +124,7 @@ class Attendance:
 
     def lack_trainers(self) -> bool:
         """Return whether all voters are present, but too few members train for a secure sum to succeed."""
-        if self._replica.run.secure is None or self.unheard() or not self.idle_voters():
+        if self._replica.run.secure is None or self.unannounced_voters() or not self.idle_voters():
             return False
         member_of = dict(self._replica.voter_set.members)
         training_peers = self._peer.announced().keys() - self.auxiliary()

@@ -49,7 +49,7 @@ _FALLBACK_ROOTS = 2
 """After its parent, a follower asks three of all forwarders, and then two of those directly below the leader."""
 MAX_HOLDERS = 1 + _FALLBACK_FORWARDERS + _FALLBACK_ROOTS + 1
 """The longest list of holders: the parent, the fallbacks and the leader."""
-FEW = 16
+MAX_DIRECT_COPIES = 16
 """Up to this many peers each get a copy from the leader. It also serves this many whose forwarders have all failed."""
 SHORT_BYTES = 2048
 """A message up to this size costs little more than its notice."""
@@ -203,7 +203,7 @@ def draw_peers(peers: Sequence[PeerId], count: int, salt: str) -> list[PeerId]:
 
 def are_many(peers: int) -> bool:
     """Return whether there are too many peers to send each its own copy of a long message."""
-    return peers > FEW
+    return peers > MAX_DIRECT_COPIES
 
 
 def is_long(data: bytes) -> bool:
@@ -245,7 +245,7 @@ class Broadcast:
     def _plan_tree(self, followers: Sequence[FollowerConnection], data: bytes) -> dict[PeerId, wire.FetchFrom]:
         """Cache a message, and return a notice for each follower that does not get it directly."""
         cached = self.cache.put(data)
-        cached.max_copies = FEW
+        cached.max_copies = MAX_DIRECT_COPIES
         committee = self._committee()
         round_number = self._replica.round
 
@@ -290,7 +290,7 @@ class Broadcast:
             referred = recipients - self._committee() - self._replica.voter_set.witnesses
             cached = self.cache.put(wire.encode(committed))
             notices = self._refer_to_roster(cached, roster, referred)
-            cached.max_copies = FEW
+            cached.max_copies = MAX_DIRECT_COPIES
         for follower in followers:
             follower.send(notices.get(follower.peer, committed))
 
@@ -308,10 +308,10 @@ class Broadcast:
         if not holders:
             return {}
 
-        # A participant serves the record only once it has computed the record's state, which takes up to `pass_s`.
+        # A participant serves the record only once it has computed the record's state, which takes up to `state_pass_s`.
         run = self._replica.run
         copies_per_holder = 1 + len(peers) // len(holders)
-        wait_s = _holder_wait_s(run, len(cached.data) * copies_per_holder) + run.pass_s
+        wait_s = _holder_wait_s(run, len(cached.data) * copies_per_holder) + run.state_pass_s
 
         notices: dict[PeerId, wire.FetchFrom] = {}
         for peer in peers:
@@ -328,7 +328,7 @@ class Broadcast:
 
     async def serve_frame(self, stream: AuditedStream, request: wire.GetPassed) -> None:
         """Answer another peer's request for a cached message."""
-        await self.cache.serve(stream, request.digest, _LONGEST_WAIT_S + self._replica.run.pass_s)
+        await self.cache.serve(stream, request.digest, _LONGEST_WAIT_S + self._replica.run.state_pass_s)
 
     def last_record_for(self, peer: PeerId) -> wire.Committed | wire.FetchFrom | None:
         """Return the head's record for the first few peers that ask, and a notice for later ones.
@@ -340,7 +340,7 @@ class Broadcast:
             return None
         committed = wire.Committed(record)
         cached = self.cache.put(wire.encode(committed))
-        if len(cached.recipients | {peer}) <= FEW:
+        if len(cached.recipients | {peer}) <= MAX_DIRECT_COPIES:
             cached.recipients.add(peer)
             return committed
 
@@ -349,11 +349,15 @@ class Broadcast:
             return committed
         return self._refer_to_roster(cached, last.roster, [peer]).get(peer, committed)
 
-    def is_drawn(self) -> bool:
+    def is_chosen_by_lot(self) -> bool:
         """Draw lots for a task that all peers could do but a few suffice for. Return whether this peer should do it."""
         me = self._peer.me
         peers = sorted({me, *self._peer.announced(), *dict(self._replica.voter_set.origin.service)})
-        return me in self._committee() or len(peers) <= FEW or me in draw_peers(peers, FEW, f"{me}/{monotonic_s()}")
+        return (
+            me in self._committee()
+            or len(peers) <= MAX_DIRECT_COPIES
+            or me in draw_peers(peers, MAX_DIRECT_COPIES, f"{me}/{monotonic_s()}")
+        )
 
     # --- as a recipient -----------------------------------------------------------------------------------------------
 

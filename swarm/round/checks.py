@@ -178,7 +178,7 @@ class MeanChecks:
         last = self._replica.archive.committed(self._replica.head.round)
         return Lengths() if last is None else last.value.lengths
 
-    def inspector_of(self, roster: Roster, plan: ReducePlan) -> Inspector:
+    def create_inspector(self, roster: Roster, plan: ReducePlan) -> Inspector:
         """Return the inspector for a roster's all-reduce. Report its refused owners, and warn of irreplaceable ones."""
         refused = {statement.author for statement in roster.refused}
         self.suspects.hear(roster.refused, refused)

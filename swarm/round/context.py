@@ -34,7 +34,7 @@ from swarm.round.hardware import HardwareCheck
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.open_round import OpenRound, RoundPhase
 from swarm.round.quality import QualityFloor
-from swarm.round.replica import AWAITING_STEPS, FORMING, MAX_STEP, Inbox, Replica
+from swarm.round.replica import AWAITING_STEPS, FORMING, MAX_ATTEMPT_SKIP, Inbox, Replica
 from swarm.storage.head import Head
 
 
@@ -137,8 +137,8 @@ class Context:
         self.leaves_from = None
 
     def call_to(self, attempt: int) -> None:
-        """Follow another peer to a later attempt at the open round, by at most `MAX_STEP` attempts at once."""
-        self.inbox.raise_called_attempt(min(attempt, self.open_round.attempt + MAX_STEP))
+        """Follow another peer to a later attempt at the open round, by at most `MAX_ATTEMPT_SKIP` attempts at once."""
+        self.inbox.raise_called_attempt(min(attempt, self.open_round.attempt + MAX_ATTEMPT_SKIP))
 
     def enter_attempt(self, attempt: int) -> None:
         """Move to an attempt, and dismiss the followers of earlier ones, which this peer will no longer lead."""
@@ -223,7 +223,7 @@ class Context:
         is_collecting_joins = self.open_round.is_forming and self.ballot(attempt).leader == self.me
         call = self.open_round.call if is_collecting_joins else ""
         head = self.head
-        return wire.Status(head.round, head.record_digest, attempt, call, self.voter_set.term, self.due.stated_s)
+        return wire.Status(head.round, head.record_digest, attempt, call, self.voter_set.term, self.due.reported_left_s)
 
     def receive_status(self, peer: PeerId, status: wire.Status) -> None:
         """Learn from another peer's status about later terms, rounds and attempts."""
@@ -240,7 +240,11 @@ class Context:
             return
 
         # Only a voter in the same round may call this peer to another attempt.
-        if status.head == self.head.round and peer in self.voter_set.peers and peer not in self.attendance.shunned():
+        if (
+            status.head == self.head.round
+            and peer in self.voter_set.peers
+            and peer not in self.attendance.excluded_peers()
+        ):
             self.call_to(status.attempt)
             if status.term == self.voter_set.term:
                 self._follow_schedule(peer, status)

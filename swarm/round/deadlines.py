@@ -62,8 +62,8 @@ def scaled_deadlines(run: Run, phase: Phase) -> Deadlines:
     rule = run.charter.deadlines
     if not rule.are_scaled:
         return rule
-    extra_s = _VECTORS[phase] * run.vector_s + _PASSES[phase] * run.pass_s
-    return msgspec.structs.replace(rule, floor_s=rule.floor_s + run.pass_s, ceiling_s=rule.ceiling_s + extra_s)
+    extra_s = _VECTORS[phase] * run.vector_transfer_s + _PASSES[phase] * run.state_pass_s
+    return msgspec.structs.replace(rule, floor_s=rule.floor_s + run.state_pass_s, ceiling_s=rule.ceiling_s + extra_s)
 
 
 def deadline_s(observed_s: list[float], rule: Deadlines, first_guess_s: float | None = None) -> float:
@@ -90,7 +90,7 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     if not rule.are_scaled:
         return clamp_deadline_s(roster.reduce_s, rule)
 
-    # Loads are measured in vectors, and `run.vector_s` is the time of one vector on the slowest link.
+    # Loads are measured in vectors, and `run.vector_transfer_s` is the time of one vector on the slowest link.
     loads = [plan.vectors_through(index) for index in range(len(roster.participants))]
     loads_at_own_rate: list[float] = []
     for load, participant in zip(loads, roster.participants, strict=True):
@@ -98,8 +98,8 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
         time_share = rule.slowest_bps / max(rate_bps, rule.slowest_bps)  # 0.1 on a link that is ten times as fast
         loads_at_own_rate.append(load * time_share)
 
-    needed_s = HEADROOM * run.vector_s * max(loads_at_own_rate)
-    ceiling_s = rule.ceiling_s + HEADROOM * run.vector_s * max(loads)
+    needed_s = HEADROOM * run.vector_transfer_s * max(loads_at_own_rate)
+    ceiling_s = rule.ceiling_s + HEADROOM * run.vector_transfer_s * max(loads)
     return min(max(roster.reduce_s, rule.floor_s, needed_s), ceiling_s)
 
 
@@ -113,7 +113,7 @@ class AdaptiveDeadlines:
         """Remember how long a phase took."""
         self._observed_s[phase].append(seconds)
 
-    def usual_s(self, phase: Phase) -> float:
+    def median_s(self, phase: Phase) -> float:
         """Return the median duration of a phase, or 0 if none was observed."""
         return median(self._observed_s[phase]) if self._observed_s[phase] else 0.0
 

@@ -46,7 +46,7 @@ Announced = Callable[[], Mapping[PeerId, wire.Announcement]]
 """Returns the newest announcement of each peer."""
 
 
-def poll_s(run: Run) -> float:
+def poll_interval_s(run: Run) -> float:
     """Return the shortest pause between two polls of the leader."""
     return min(max(run.charter.training.round_seconds / _POLLS_PER_ROUND, _SHORTEST_POLL_S), _LONGEST_POLL_S)
 
@@ -54,23 +54,23 @@ def poll_s(run: Run) -> float:
 def usual_pause_s(run: Run, round_s: float) -> float:
     """Return the usual pause between two polls of the leader, in rounds that take about `round_s`."""
     if run.charter.training.due == "seconds":
-        return poll_s(run)
+        return poll_interval_s(run)
     return min(max(round_s / _POLLS_PER_ROUND, _UNTIMED_POLL_S), _LONGEST_POLL_S)
 
 
-def grace_s(run: Run) -> float:
+def update_grace_s(run: Run) -> float:
     """Return how long a round waits for an update that is due. A slower machine contributes to a later round."""
-    return max(poll_s(run), run.charter.deadlines.floor_s + run.pass_s)
+    return max(poll_interval_s(run), run.charter.deadlines.floor_s + run.state_pass_s)
 
 
-def return_s(run: Run) -> float:
+def returning_voter_wait_s(run: Run) -> float:
     """Return how long a round waits for a voter whose trainer was idle, and may be about to return.
 
     Untimed rounds wait longer, because the first step of a new job may outlast a short round.
     """
     if run.charter.training.due == "seconds":
-        return grace_s(run)
-    return grace_s(run) + run.charter.deadlines.ceiling_s / 2
+        return update_grace_s(run)
+    return update_grace_s(run) + run.charter.deadlines.ceiling_s / 2
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class DueRule(Protocol):
         ...
 
     @property
-    def stated_s(self) -> float | None:
+    def reported_left_s(self) -> float | None:
         """`left_s` as this peer reports it to others, or None if it does not know the time or rounds are untimed."""
         ...
 
@@ -112,7 +112,7 @@ class DueRule(Protocol):
         ...
 
     @property
-    def early_s(self) -> float:
+    def steps_needed_until_s(self) -> float:
         """The last time at which the open round still needed peers that were at their inner steps, or 0."""
         ...
 
@@ -126,7 +126,7 @@ class DueRule(Protocol):
         ...
 
     def receive_time_left(self, left_s: float) -> None:
-        """Learn another peer's `stated_s`."""
+        """Learn another peer's `reported_left_s`."""
         ...
 
     def wait_for_steps(self, ballot: wire.Ballot, joined: Set[PeerId], dead: Set[PeerId]) -> StepsWait | None:
@@ -153,7 +153,7 @@ class AfterSeconds:
     """
 
     is_busy = False
-    early_s = 0.0
+    steps_needed_until_s = 0.0
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -165,12 +165,12 @@ class AfterSeconds:
         return max(0.0, self._due_s - monotonic_s())
 
     @property
-    def stated_s(self) -> float | None:
+    def reported_left_s(self) -> float | None:
         return self.left_s if self._knows_time else None
 
     @property
     def pause_s(self) -> float:
-        return poll_s(self._run)
+        return poll_interval_s(self._run)
 
     @property
     def ends_steps(self) -> bool:
@@ -240,7 +240,7 @@ class AfterSteps:
     """
 
     left_s = 0.0
-    stated_s = None
+    reported_left_s = None
     ends_steps = False
 
     def __init__(self, run: Run, announced: Announced, followers: Followers) -> None:
@@ -252,7 +252,7 @@ class AfterSteps:
         self._member_of: dict[PeerId, str] = {}
         """The member of each peer that is known to take part in the open round."""
         self._began_s = monotonic_s()
-        self.early_s = 0.0
+        self.steps_needed_until_s = 0.0
         self._round_durations_s = deque[float](maxlen=_ROUNDS_REMEMBERED)
         self._still_training = StillTraining()
 
@@ -276,7 +276,7 @@ class AfterSteps:
         self._voter_set = voter_set
         self._round = number
         self._began_s = now_s
-        self.early_s = 0.0
+        self.steps_needed_until_s = 0.0
 
         members = dict(voter_set.members)
         self._member_of = {peer: members.get(peer, peer) for peer in voter_set.peers}
@@ -300,7 +300,7 @@ class AfterSteps:
         half_joined_s = self._followers.waiting_since_s(self._round, ballot, trainers, max(1, len(trainers) // 2))
         if half_joined_s is None:
             return StepsWait(None, needed)
-        return StepsWait(max(half_joined_s, self.early_s), needed)
+        return StepsWait(max(half_joined_s, self.steps_needed_until_s), needed)
 
     def needs_training(self, dead: Set[PeerId]) -> bool:
         return bool(self._needed_trainers(frozenset(), dead))
@@ -308,7 +308,7 @@ class AfterSteps:
     def _needed_trainers(self, joined: Set[PeerId], dead: Set[PeerId]) -> frozenset[PeerId]:
         """Return the peers at their inner steps if they are most trainers, or if a quorum or a secure sum needs them.
 
-        Whenever there are such peers, `early_s` moves to the present.
+        Whenever there are such peers, `steps_needed_until_s` moves to the present.
         """
         announced = self._announced()
         now_s = monotonic_s()
@@ -327,7 +327,7 @@ class AfterSteps:
         # Waiting is pointless if even all the live voters together are no quorum.
         if not training or not self._voter_set.has_quorum(live_voters):
             return frozenset()
-        self.early_s = now_s
+        self.steps_needed_until_s = now_s
         return training
 
     def _trainers(self) -> set[PeerId]:

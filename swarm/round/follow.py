@@ -24,7 +24,7 @@ from swarm.net.transport import StreamLostError
 from swarm.reduce.reduction import Reduction
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.due import grace_s
+from swarm.round.due import update_grace_s
 from swarm.round.followers import HEARTBEAT_S
 from swarm.round.handover import NOT_NEEDED, postpone_record
 from swarm.round.joining import make_signed_join
@@ -67,10 +67,10 @@ class Follower:
 
         deadlines = ctx.run.charter.deadlines
         heartbeats = _HEARTBEATS_MISSED_SCALED if deadlines.are_scaled else _HEARTBEATS_MISSED
-        self._silence_s = max(deadlines.floor_s, heartbeats * HEARTBEAT_S, _HEARTBEATS_MISSED * ctx.run.beat_s)
+        self._silence_s = max(deadlines.floor_s, heartbeats * HEARTBEAT_S, _HEARTBEATS_MISSED * ctx.run.min_heartbeat_s)
         # How long to wait for the roster. A leader takes at most the longest join deadline before it begins, and as
         # long again for its quorum. A follower that left sooner would also be too early for the next leader.
-        self._patience_s = 2 * ctx.ceiling_s(Phase.JOIN) + self._silence_s + 3 * grace_s(ctx.run)
+        self._patience_s = 2 * ctx.ceiling_s(Phase.JOIN) + self._silence_s + 3 * update_grace_s(ctx.run)
         self._until_s = 0.0
         """When this peer gives up on a leader that sends nothing but heartbeats."""
 
@@ -93,7 +93,9 @@ class Follower:
         # A voter's join is its Paxos promise, so the promise must be on disk before the join is signed.
         if ctx.is_voter and not await ctx.replica.acceptor.promise(ctx.round, self._ballot):
             raise AttemptError("this peer has promised a later attempt")
-        await ctx.aggregator.weigh(self._offer)  # measures the update's norm, which a join to a secure sum depends on
+        await ctx.aggregator.measure_for_secure_sum(
+            self._offer
+        )  # measures the update's norm, which a join to a secure sum depends on
         self._join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
 
         request = wire.JoinRound(self._join, ctx.means.suspects.for_join)
@@ -139,7 +141,7 @@ class Follower:
         ctx.open_round.finish_forming()
 
         asked_s = monotonic_s() if self._scoring_since_s is None else self._scoring_since_s
-        await ctx.quality.hear_members(self._ballot, asked_s, encoded)
+        await ctx.quality.check_against_direct_votes(self._ballot, asked_s, encoded)
         await self._end_scoring()
         await self._await_results()
         if self._reducing is not None:
@@ -245,7 +247,7 @@ class Follower:
             self._last_join_s = monotonic_s()
 
         # While the round needs peers that are still training, any other leader would have to wait too.
-        absent = (ctx.attendance.unheard() | ctx.attendance.shunned()) - {self._ballot.leader}
+        absent = (ctx.attendance.unannounced_voters() | ctx.attendance.excluded_peers()) - {self._ballot.leader}
         if ctx.open_round.is_forming and ctx.due.needs_training(absent):
             self._until_s = monotonic_s() + self._patience_s
             # Once most voters have joined, this peer is no longer early, whatever they still announce.
@@ -343,7 +345,7 @@ class Follower:
         """
         if self._reducing is None:
             return
-        usual_s = self._ctx.deadlines.usual_s(Phase.REDUCE)
+        usual_s = self._ctx.deadlines.median_s(Phase.REDUCE)
         if not usual_s:
             usual_s = monotonic_s() - self._reducing_since_s
         await asyncio.wait([self._reducing], timeout=usual_s)

@@ -23,7 +23,7 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.due import RENEWED_WITHIN_S, grace_s, return_s
+from swarm.round.due import RENEWED_WITHIN_S, returning_voter_wait_s, update_grace_s
 from swarm.round.followers import PAUSE_PER_FOLLOWER_S, FollowerConnection
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
@@ -127,7 +127,7 @@ class Forming:
     def _finish(self, joined: Set[PeerId], expected: Set[PeerId], limit_s: float) -> None:
         """Observe how long the joins took, and report the peers that did not come."""
         ctx = self._ctx
-        spread_s = ctx.followers.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.early_s)
+        spread_s = ctx.followers.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.steps_needed_until_s)
         # Peers that were called come at once, which says nothing about how long inner steps take.
         if ctx.open_round.call == AWAITING_STEPS:
             ctx.deadlines.observe(Phase.JOIN, spread_s)
@@ -141,7 +141,7 @@ class Forming:
         ctx = self._ctx
         steps_wait = None
         if self._has_update or any(follower.participant.contributes for follower in self.followers):
-            absent = (self._dead() | ctx.attendance.shunned()) - joined
+            absent = (self._dead() | ctx.attendance.excluded_peers()) - joined
             steps_wait = ctx.due.wait_for_steps(self._ballot, joined, absent)
         if steps_wait is None:
             self._call_peers(FORMING)
@@ -155,7 +155,7 @@ class Forming:
         self._call_peers(FORMING if is_stuck else AWAITING_STEPS)
 
         # A voter whose trainer was idle may be about to deliver its first steps, so do not start the deadline yet.
-        if self._trying_s < return_s(ctx.run) and self._missing() & ctx.attendance.idle_voters():
+        if self._trying_s < returning_voter_wait_s(ctx.run) and self._missing() & ctx.attendance.idle_voters():
             return 0.0, limit_s
         if steps_wait.since_s is None:
             return self._trying_s, limit_s
@@ -164,12 +164,12 @@ class Forming:
     @property
     def _call_limit_s(self) -> float:
         """How long peers get to join once they are called. Slow trainers come at the end of their grace time."""
-        return grace_s(self._ctx.run) + 2 * _PROBE_EVERY_S
+        return update_grace_s(self._ctx.run) + 2 * _PROBE_EVERY_S
 
     @property
     def _trying_s(self) -> float:
         """How long this attempt has been forming, not counting the time in which it needed peers that still trained."""
-        return monotonic_s() - max(self.began_s, self._ctx.due.early_s)
+        return monotonic_s() - max(self.began_s, self._ctx.due.steps_needed_until_s)
 
     def _has_enough_promises(self, promised: Set[PeerId], limit_s: float) -> bool:
         """Return whether a roster may close on these promises, which normally takes a quorum.
@@ -208,7 +208,7 @@ class Forming:
         ctx = self._ctx
         attendance = ctx.attendance
         expected = set(ctx.voter_set.peers)
-        expected |= {peer for peer in attendance.at_work() if attendance.absences[peer] <= _ABSENCES_FORGIVEN}
+        expected |= {peer for peer in attendance.expected_in_round() if attendance.absences[peer] <= _ABSENCES_FORGIVEN}
         expected |= attendance.last_participants & ctx.peer.announced().keys()
         if ctx.open_round.call == FORMING and ctx.round % _AWAIT_ALL_EVERY == 0:
             expected |= attendance.working()
@@ -216,7 +216,7 @@ class Forming:
         # The very first attempt of a run waits for all its genesis peers, even those that do not answer yet.
         if ctx.round > 1 or self._ballot.attempt > 1:
             expected -= self._dead()
-        return (expected - attendance.shunned() - self._stragglers) | {ctx.me}
+        return (expected - attendance.excluded_peers() - self._stragglers) | {ctx.me}
 
     def _missing(self) -> set[PeerId]:
         """Return the expected peers that have not joined."""

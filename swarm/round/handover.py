@@ -18,7 +18,7 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.round.attendance import TRAINING_PHASES
 from swarm.round.context import Context
-from swarm.round.due import grace_s, poll_s
+from swarm.round.due import poll_interval_s, update_grace_s
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.polling import ask_status
 
@@ -28,7 +28,7 @@ ALONE_S = 600.0
 """In a finishing run, a trainer stops if it meets no other peer for this long, because they have probably all ended."""
 _CHECK_EVERY_S = 0.2
 _HANDOVER_GRACE_TIMES = 8
-"""The time that a handover allows for its attempts, in multiples of `grace_s`."""
+"""The time that a handover allows for its attempts, in multiples of `update_grace_s`."""
 _SCORING_S = 1800.0
 """How much longer the last record waits for a trainer that is online, because a step on a CPU can take many minutes."""
 _MIN_STAY_S = 5.0
@@ -36,7 +36,7 @@ _MIN_STAY_S = 5.0
 
 def handover_limit_s(run: Run) -> float:
     """Return the longest that a handover may take: a round that has just begun, and a few attempts at a record."""
-    return run.charter.training.round_seconds + _HANDOVER_GRACE_TIMES * grace_s(run) + SHORT_CALL_S
+    return run.charter.training.round_seconds + _HANDOVER_GRACE_TIMES * update_grace_s(run) + SHORT_CALL_S
 
 
 # --- records without updates ------------------------------------------------------------------------------------------
@@ -51,7 +51,7 @@ def wants_record(ctx: Context) -> bool:
 
     # Early in a round, the announcements of new voters may still be on their way.
     open_round = ctx.open_round
-    if monotonic_s() < max(open_round.no_record_until_s, open_round.began_s + 2 * grace_s(ctx.run)):
+    if monotonic_s() < max(open_round.no_record_until_s, open_round.began_s + 2 * update_grace_s(ctx.run)):
         return False
     # After a rollback, trainers may download for an hour, but the founder waits for the record and newcomers need it.
     if any(read_restart(document, ctx.run).undoes for document in ctx.voter_set.restarts):
@@ -59,9 +59,9 @@ def wants_record(ctx: Context) -> bool:
     if is_scoring(ctx):
         # An amendment that finishes the run differently also ends the wait for scores.
         return _has_scores(ctx) or ctx.run.charter.run != ctx.head.rules.charter.run
-    if is_busy(ctx):
+    if is_training_under_way(ctx):
         return False  # the next round of updates serves all the remaining purposes
-    if ctx.attendance.unheard():
+    if ctx.attendance.unannounced_voters():
         return True
 
     # The wait for trainers is limited, because they may announce themselves while they still lack text or memory.
@@ -82,7 +82,7 @@ def is_record_needed(ctx: Context, roster: Roster) -> bool:
         return True
 
     leaving = {participant.peer for participant in roster.participants if participant.leaves}
-    absent = frozenset[PeerId]() if is_busy(ctx) else ctx.voter_set.peers - roster.index.keys()
+    absent = frozenset[PeerId]() if is_training_under_way(ctx) else ctx.voter_set.peers - roster.index.keys()
     return bool(absent or leaving & ctx.voter_set.peers)
 
 
@@ -94,7 +94,7 @@ def postpone_record(ctx: Context) -> None:
     ctx.open_round.postpone_records(handover_limit_s(ctx.run))
 
 
-def is_busy(ctx: Context) -> bool:
+def is_training_under_way(ctx: Context) -> bool:
     """Return whether trainers are working towards a round that can commit, which an empty record would only disturb."""
     return ctx.due.is_busy and not ctx.attendance.lack_trainers()
 
@@ -184,7 +184,7 @@ async def _until_leaders_have_record(ctx: Context) -> None:
     """
     head_round = ctx.head.round
     leaders = sorted(ctx.voter_set.eligible_leaders - {ctx.me})
-    async with asyncio.timeout(grace_s(ctx.run)):
+    async with asyncio.timeout(update_grace_s(ctx.run)):
         while True:
             await asyncio.sleep(_CHECK_EVERY_S)
             statuses = await asyncio.gather(*(ask_status(ctx, peer) for peer in leaders))
@@ -220,7 +220,7 @@ async def until_alone(ctx: Context) -> None:
     """Wait until the run is finishing, and this peer has had neither company nor a quorum for a long time."""
     last_met_s = monotonic_s()
     while monotonic_s() - last_met_s < max(ALONE_S, handover_limit_s(ctx.run)):
-        await asyncio.sleep(max(_MIN_STAY_S, poll_s(ctx.run)))
+        await asyncio.sleep(max(_MIN_STAY_S, poll_interval_s(ctx.run)))
         others = ctx.peer.announced().keys() - {ctx.me}
         if others or ctx.voter_set.has_quorum([ctx.me]) or not ctx.run.charter.run.final_rounds:
             last_met_s = monotonic_s()
@@ -228,14 +228,14 @@ async def until_alone(ctx: Context) -> None:
 
 async def stay_for_stragglers(ctx: Context) -> None:
     """Stay online for a limited time while other peers lack the final round, so that they can fetch it here."""
-    until_s = monotonic_s() + handover_limit_s(ctx.run) + ctx.run.vector_s
+    until_s = monotonic_s() + handover_limit_s(ctx.run) + ctx.run.vector_transfer_s
     # Always stay a little, because the command that ends the run looks for the record without announcing itself.
-    await asyncio.sleep(max(_MIN_STAY_S, 2 * grace_s(ctx.run)))
+    await asyncio.sleep(max(_MIN_STAY_S, 2 * update_grace_s(ctx.run)))
     while monotonic_s() < until_s:
         announced = ctx.peer.announced()
         if all(announcement.round >= ctx.round for peer, announcement in announced.items() if peer != ctx.me):
             return
-        await asyncio.sleep(poll_s(ctx.run))
+        await asyncio.sleep(poll_interval_s(ctx.run))
 
 
 def run_ended_event(ctx: Context) -> events.RunEnded | None:

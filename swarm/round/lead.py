@@ -77,7 +77,9 @@ class Leader:
         if not await acceptor.promise(ctx.round, self._ballot):
             raise AttemptError("this peer has promised a later attempt")
 
-        await ctx.aggregator.weigh(self._offer)  # measures the update's norm, which a join to a secure sum depends on
+        await ctx.aggregator.measure_for_secure_sum(
+            self._offer
+        )  # measures the update's norm, which a join to a secure sum depends on
         self._own_join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
         self._has_begun_forming = True
         await self._forming.run()
@@ -270,7 +272,7 @@ class Leader:
         successor = await ctx.replica.compute(means, roster.effective_peers(contributors), step)
 
         computed = ComputedState(digests, means, successor)
-        quality = await ctx.quality.put_to_members(roster, self._forming.followers, computed, self._trainer.scorer)
+        quality = await ctx.quality.hold_quality_vote(roster, self._forming.followers, computed, self._trainer.scorer)
         value = msgspec.structs.replace(
             empty_value,
             chunk_digests=digests,
@@ -326,7 +328,7 @@ class Leader:
         late = [follower for follower in followers if follower not in self._have_roster]
         if listed and broadcast.are_many(len(late)):
             late.sort(key=lambda follower: follower.peer not in ctx.voter_set.voters)
-            late = late[: broadcast.FEW]
+            late = late[: broadcast.MAX_DIRECT_COPIES]
 
         encoded = self._candidate.encoded
         ctx.broadcast.send_to_all(listed, wire.Propose(proposal, records.without_roster(encoded)))

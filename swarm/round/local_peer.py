@@ -97,7 +97,7 @@ class LocalPeer:
     is_idle: bool = False
     """Whether rounds must not count on this peer's trainer, as with a gateway between one job's end and the next job's
     first update."""
-    back_s: float | None = None
+    trainer_returned_s: float | None = None
     """When an idle trainer came back, or None if it has not, or has delivered an update since. Because it began late,
     it contributes whatever steps it has when a leader calls it."""
     _warned: set[str] = field(default_factory=set[str])
@@ -127,14 +127,14 @@ class LocalPeer:
         A peer whose trainer has come back still counts as idle until `end_idleness`.
         """
         was_idle = self.is_idle
-        self.back_s = monotonic_s() if was_idle and not is_idle else None
+        self.trainer_returned_s = monotonic_s() if was_idle and not is_idle else None
         if is_idle:
             self.is_idle = True
         return is_idle and not was_idle
 
     def end_idleness(self) -> None:
         """Let rounds count on the trainer again, because it has made an update since it came back."""
-        self.back_s = None
+        self.trainer_returned_s = None
         self.is_idle = False
 
     def note(self, text: str) -> None:

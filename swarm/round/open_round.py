@@ -85,7 +85,7 @@ class OpenRound:
     """When that roster arrived."""
     proposed: bytes | None = None
     """The last encoded value whose results this peer has saved, whether or not it then voted."""
-    wanted_s: float | None = None
+    wanted_since_s: float | None = None
     """When this peer first learnt that it or another peer wants an attempt, or None if none is wanted."""
     no_record_until_s: float = 0.0
     """Until this time, this voter does not ask for a record without updates."""
@@ -119,12 +119,12 @@ class OpenRound:
 
     def want_attempt(self) -> None:
         """Note that somebody wants an attempt. The first request sets the time."""
-        if self.wanted_s is None:
-            self.wanted_s = monotonic_s()
+        if self.wanted_since_s is None:
+            self.wanted_since_s = monotonic_s()
 
     def clear_want(self) -> None:
         """Forget that an attempt was wanted."""
-        self.wanted_s = None
+        self.wanted_since_s = None
 
     def set_call(self, call: str) -> None:
         """Set what this leader's status says while it collects joins, or clear it with an empty string."""

@@ -18,7 +18,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.context import Context
-from swarm.round.due import grace_s, poll_s
+from swarm.round.due import poll_interval_s, update_grace_s
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.telemetry import warnings
 
@@ -77,10 +77,10 @@ async def keep_polling(ctx: Context) -> None:
         is_same_attempt = ctx.round == polled_round and ctx.open_round.attempt == polled_attempt
         if ctx.is_voter and is_same_attempt and not ctx.open_round.is_attempting:
             silent_s = monotonic_s() - max(last_heard_s, ctx.open_round.began_s)
-            if silent_s > grace_s(ctx.run) + poll_s(ctx.run):
+            if silent_s > update_grace_s(ctx.run) + poll_interval_s(ctx.run):
                 last_heard_s = monotonic_s()
                 ctx.call_to(ctx.open_round.attempt + 1)
-        await asyncio.sleep(pause_s(ctx))
+        await asyncio.sleep(time_to_next_poll_s(ctx))
 
 
 async def watch_leader(ctx: Context) -> None:
@@ -92,17 +92,17 @@ async def watch_leader(ctx: Context) -> None:
         leader = ctx.ballot(max(1, ctx.open_round.attempt)).leader
         if leader != ctx.me and not ctx.open_round.is_attempting:
             await ask_status(ctx, leader)
-        await asyncio.sleep(poll_s(ctx.run))
+        await asyncio.sleep(poll_interval_s(ctx.run))
 
 
-def pause_s(ctx: Context) -> float:
+def time_to_next_poll_s(ctx: Context) -> float:
     """Return the time until this peer next polls its leader.
 
     A thousand peers would keep the leader busy. So in a large run, non-voters that know when the round is due poll less
     often, because they only need to hear of a new leader.
     """
     is_large_run = len(ctx.attendance.last_participants) > _LARGE_ROSTER
-    if is_large_run and ctx.due.stated_s is not None and not ctx.is_voter and ctx.due.left_s:
+    if is_large_run and ctx.due.reported_left_s is not None and not ctx.is_voter and ctx.due.left_s:
         return ctx.due.pause_s * _LARGE_ROSTER_SLOWDOWN
     return ctx.due.pause_s
 
@@ -169,8 +169,8 @@ async def _push_missing_record(ctx: Context, peer: PeerId, status: wire.Status) 
     record = ctx.replica.store.load_record(status.head + 1)
     if record is None:
         return
-    # `is_drawn` picks only a few peers at random, so that the voter does not get a copy from everybody.
-    if monotonic_s() - ctx.open_round.began_s > grace_s(ctx.run) and ctx.broadcast.is_drawn():
+    # `is_chosen_by_lot` picks only a few peers at random, so that the voter does not get a copy from everybody.
+    if monotonic_s() - ctx.open_round.began_s > update_grace_s(ctx.run) and ctx.broadcast.is_chosen_by_lot():
         await ctx.peer.push([peer], wire.PushRecord(record))
 
 

@@ -82,7 +82,7 @@ class QualityFloor:
 
     # --- as a leader --------------------------------------------------------------------------------------------------
 
-    async def put_to_members(
+    async def hold_quality_vote(
         self, roster: Roster, followers: Sequence[FollowerConnection], computed: ComputedState, scorer: Scorer | None
     ) -> QualityOutcome:
         """Collect and count the roster's votes on a computed state. Without a quality floor, accept it unasked."""
@@ -107,7 +107,7 @@ class QualityFloor:
 
         deadline_s = began_s + self._deadlines.limit_for_run(self._replica.run, Phase.SCORE, roster.ballot.attempt)
         # A peer whose stream has broken may still send its vote to the other voters, which wait `floor_s` for it
-        # (`hear_members`). The leader waits as long, or they would object to its value.
+        # (`check_against_direct_votes`). The leader waits as long, or they would object to its value.
         deadline_for_lost_s = min(began_s + self._replica.run.charter.deadlines.floor_s, deadline_s)
 
         scoring = asyncio.create_task(self._cast_own_vote(computed, scorer))
@@ -207,7 +207,7 @@ class QualityFloor:
         self.direct_votes.note(self._replica.run, self._replica.round, author, answer)
         self._changed.fire()
 
-    async def hear_members(self, ballot: wire.Ballot, asked_s: float, encoded: bytes) -> None:
+    async def check_against_direct_votes(self, ballot: wire.Ballot, asked_s: float, encoded: bytes) -> None:
         """Wait for the members whose votes a new value lacks, and then check the value against their answers.
 
         Members get `floor_s` from `asked_s`, as every leader grants them. They also get a part of that from now on,

@@ -35,8 +35,8 @@ from swarm.vector.outer import OuterStep
 
 MAX_ATTEMPT = 2**40
 """The highest valid attempt. It is never reached, because another peer's claim raises the attempt by at most
-`MAX_STEP`, and this peer makes an attempt before it follows the next claim."""
-MAX_STEP = 2**16
+`MAX_ATTEMPT_SKIP`, and this peer makes an attempt before it follows the next claim."""
+MAX_ATTEMPT_SKIP = 2**16
 """The most attempts that a peer skips at once to follow others. Idle voters make no attempts, so they cannot follow in
 small steps."""
 FORMING = "forming"
@@ -54,7 +54,7 @@ class Inbox:
     record: bytes | None = None
     """A verified record of the open round."""
     called_attempt: int = 0
-    """The highest attempt at the open round that another voter is in, at most `MAX_STEP` beyond this peer's own."""
+    """The highest attempt at the open round that another voter is in, at most `MAX_ATTEMPT_SKIP` beyond this peer's own."""
     restarts: tuple[bytes, ...] = ()
     """The founders' newest restarts, which are verified but not yet in force here."""
     better_chain_peer: PeerId | None = None

@@ -30,7 +30,7 @@ from swarm.storage.stored_chain import load_restarts
 from swarm.vector.threads import Yielder
 
 _ROSTER_RACE_S = 10.0
-"""How long an all-reduce stream may wait for this peer to receive its roster. `Run.pass_s` is added, because the gate
+"""How long an all-reduce stream may wait for this peer to receive its roster. `Run.state_pass_s` is added, because the gate
 may have to read this peer's whole update first."""
 _MAX_JOIN_BYTES = MAX_PASSPORT_BYTES + 4 * wire.KIB
 """The longest join, apart from a voter's earlier vote. Rosters repeat joins, so one long join could make every roster
@@ -183,7 +183,7 @@ def _answer_if_out_of_step(ctx: Context, join: wire.Join, sender: PeerId) -> wir
 async def _serve_follower(ctx: Context, follower: FollowerConnection) -> None:
     if not ctx.followers.add(follower, monotonic_s()):
         _report_lost_follower(ctx, follower, "it joined again, so its older stream is closed")
-    await follower.attend(ctx.followers.changed, ctx.run.beat_s)
+    await follower.attend(ctx.followers.changed, ctx.run.min_heartbeat_s)
     if not follower.is_dismissed:
         _report_lost_follower(ctx, follower, "it closed its stream to this leader")
 
@@ -207,7 +207,7 @@ async def _await_reduction(ctx: Context, round_number: int, ballot: wire.Ballot)
         raise ProtocolError("a lane for a round that is not near")
 
     wanted = (round_number, ballot)
-    until_s = monotonic_s() + _ROSTER_RACE_S + ctx.run.pass_s
+    until_s = monotonic_s() + _ROSTER_RACE_S + ctx.run.state_pass_s
     while monotonic_s() < until_s:
         reduction = ctx.aggregator.reduction
         if reduction is not None:

@@ -112,12 +112,12 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
             capped=roster.capped,
         )
     )
-    plan = ctx.aggregator.plan_of(ctx.run, roster)
+    plan = ctx.aggregator.make_plan(ctx.run, roster)
 
     # Masked sums have no meaningful norm, so only plain means are inspected.
-    inspector = ctx.means.inspector_of(roster, plan) if ctx.run.secure is None else None
+    inspector = ctx.means.create_inspector(roster, plan) if ctx.run.secure is None else None
     limits = None if inspector is None else inspector.limits
-    sums = await ctx.aggregator.sums_of(roster, plan, offer, limits)
+    sums = await ctx.aggregator.create_sums(roster, plan, offer, limits)
 
     ctx.aggregator.end_reduction()
     if ctx.peer.is_auxiliary:

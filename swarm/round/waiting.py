@@ -23,11 +23,11 @@ from swarm.net import wire
 from swarm.net.tasks import first_of
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.due import grace_s, poll_s, return_s
+from swarm.round.due import poll_interval_s, returning_voter_wait_s, update_grace_s
 from swarm.round.followers import FollowerConnection
-from swarm.round.handover import is_busy, is_scoring, wants_record
+from swarm.round.handover import is_scoring, is_training_under_way, wants_record
 from swarm.round.outcome import TrainerLink
-from swarm.round.polling import pause_s
+from swarm.round.polling import time_to_next_poll_s
 
 _MIN_WAIT_S = 0.001
 """Event loops round shorter waits down to zero."""
@@ -67,7 +67,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
         has_update = trainer.offer is not None and not lacks_trainers and not is_scoring(ctx)
         wait_s = _time_to_wait_s(ctx, has_update=has_update)
         if lacks_trainers:
-            wait_s = min(wait_s, poll_s(ctx.run))  # a new announcement wakes nobody
+            wait_s = min(wait_s, poll_interval_s(ctx.run))  # a new announcement wakes nobody
         if wait_s <= 0:
             return
         await _sleep_until_change(ctx, trainer, wait_s)
@@ -80,7 +80,7 @@ def takes_updates(ctx: Context) -> bool:
 
 def is_about_due(ctx: Context) -> bool:
     """Return whether updates are due within the grace time, which allows for peers' timers to differ a little."""
-    return ctx.due.left_s <= grace_s(ctx.run) and not is_scoring(ctx)
+    return ctx.due.left_s <= update_grace_s(ctx.run) and not is_scoring(ctx)
 
 
 def _is_empty_attempt(ctx: Context) -> bool:
@@ -93,7 +93,7 @@ def _is_called_back(ctx: Context) -> bool:
     It never does while trainers are lacking, because an update of a few steps would hardly hide the other two updates
     in its secure sum.
     """
-    return ctx.peer.back_s is not None and ctx.open_round.wanted_s is not None and takes_updates(ctx)
+    return ctx.peer.trainer_returned_s is not None and ctx.open_round.wanted_since_s is not None and takes_updates(ctx)
 
 
 async def _sleep_until_change(ctx: Context, trainer: TrainerLink, wait_s: float) -> None:
@@ -109,27 +109,27 @@ async def _sleep_until_change(ctx: Context, trainer: TrainerLink, wait_s: float)
 def _time_to_wait_s(ctx: Context, *, has_update: bool) -> float:
     """Return how long to wait before deciding again. Zero or less means that this peer enters the attempt now."""
     due_in_s = ctx.due.left_s
-    wanted_s = ctx.open_round.wanted_s
-    back_s = ctx.peer.back_s
+    wanted_s = ctx.open_round.wanted_since_s
+    back_s = ctx.peer.trainer_returned_s
     if ctx.is_leaving and not ctx.is_voter:
-        return poll_s(ctx.run)
+        return poll_interval_s(ctx.run)
 
     if wanted_s is not None:
         if back_s is not None and takes_updates(ctx):
             # The trainer has only just come back. Leaders wait longer for the first step of a voter than of others.
             first_step_s = min(back_s, wanted_s)
             if ctx.is_voter:
-                first_step_s += _RETURN_SHARE * return_s(ctx.run)
-            return max(first_step_s, wanted_s + _RETURN_SHARE * grace_s(ctx.run)) - monotonic_s()
+                first_step_s += _RETURN_SHARE * returning_voter_wait_s(ctx.run)
+            return max(first_step_s, wanted_s + _RETURN_SHARE * update_grace_s(ctx.run)) - monotonic_s()
         if not ctx.peer.makes_steps or ctx.is_leaving or not is_about_due(ctx):
             return 0.0  # no update is worth waiting for
 
     if has_update:
-        return min(due_in_s, pause_s(ctx))
+        return min(due_in_s, time_to_next_poll_s(ctx))
     if wanted_s is not None:
-        return wanted_s + grace_s(ctx.run) - monotonic_s()
+        return wanted_s + update_grace_s(ctx.run) - monotonic_s()
     has_followers = ctx.followers.connected(ctx.round, ctx.ballot(ctx.open_round.attempt))
-    return poll_s(ctx.run) if has_followers else pause_s(ctx)
+    return poll_interval_s(ctx.run) if has_followers else time_to_next_poll_s(ctx)
 
 
 def _should_join_uncalled(ctx: Context) -> bool:
@@ -139,8 +139,8 @@ def _should_join_uncalled(ctx: Context) -> bool:
     """
     if ctx.peer.makes_steps:
         return False
-    has_just_begun = monotonic_s() < ctx.open_round.began_s + poll_s(ctx.run)
-    if not (has_just_begun and is_busy(ctx)):
+    has_just_begun = monotonic_s() < ctx.open_round.began_s + poll_interval_s(ctx.run)
+    if not (has_just_begun and is_training_under_way(ctx)):
         return False
     last = ctx.replica.archive.committed(ctx.head.round)
     return last is not None and ctx.me not in last.roster.index
@@ -154,7 +154,7 @@ def _followers_want_attempt(ctx: Context) -> bool:
     ballot = ctx.ballot(ctx.open_round.attempt)
     followers = ctx.followers.connected(ctx.round, ballot)
     if any(follower.participant.contributes for follower in followers):
-        if ctx.due.stated_s is None:
+        if ctx.due.reported_left_s is None:
             ctx.due.receive_time_left(0.0)  # this leader does not know the time, and updates come when they are due
         if ctx.due.left_s:
             return False
@@ -162,13 +162,13 @@ def _followers_want_attempt(ctx: Context) -> bool:
 
     if followers and _is_empty_attempt(ctx):
         return True
-    if is_busy(ctx) and not any(follower.participant.leaves for follower in followers):
+    if is_training_under_way(ctx) and not any(follower.participant.leaves for follower in followers):
         return False
     if any(follower.peer in ctx.voter_set.peers for follower in followers):
         return True
 
     # These followers have answered a call too late, and would still be waiting here when their updates are due.
-    if ctx.open_round.wanted_s is None:
+    if ctx.open_round.wanted_since_s is None:
         for follower in followers:
             follower.dismiss()
     return False
@@ -177,7 +177,7 @@ def _followers_want_attempt(ctx: Context) -> bool:
 def _are_own_steps_overdue(ctx: Context, ballot: wire.Ballot, followers: Sequence[FollowerConnection]) -> bool:
     """Return whether followers have waited long enough for this leader's steps. One that came far too early has not."""
     joined = {follower.peer for follower in followers}
-    absent = (ctx.attendance.unheard() | ctx.attendance.shunned()) - joined
+    absent = (ctx.attendance.unannounced_voters() | ctx.attendance.excluded_peers()) - joined
     wait = ctx.due.wait_for_steps(ballot, joined, absent)
     if wait is None:
         return True

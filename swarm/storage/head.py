@@ -330,6 +330,6 @@ def _step_chunk(
     base_n, *state_Vn = (vector_N.chunk(chunk) for vector_N in vectors)
     with ExitStack() as stack:
         outputs = tuple(stack.enter_context(vector_N.writing(chunk)) for vector_N in vectors)
-        checksums = run.rule.step(base_n, tuple(state_Vn), mean, step_count, outputs, peers, step)
+        checksums = run.outer_optimizer.step(base_n, tuple(state_Vn), mean, step_count, outputs, peers, step)
         leaves = [state_leaf(number, chunk, chunk_bytes(output_n)) for number, output_n in enumerate(outputs)]
         return leaves, checksums

@@ -81,8 +81,8 @@ def initial_outer_state(run: Run, chunks: ChunkStores | None = None) -> tuple[St
     if chunks is None:
         chunks = ChunkStores()
     grid = run.fragments.whole
-    store = chunks.of_vector(grid, 1, run.rule.state_dtype)
-    return tuple(StoredVector.zeros(grid, store, dtype) for dtype in run.rule.dtypes[1:])
+    store = chunks.of_vector(grid, 1, run.outer_optimizer.state_dtype)
+    return tuple(StoredVector.zeros(grid, store, dtype) for dtype in run.outer_optimizer.dtypes[1:])
 
 
 async def digest_of_snapshot(run: Run, vectors: Sequence[Readable]) -> bytes | None:
@@ -96,7 +96,7 @@ async def digest_of_snapshot(run: Run, vectors: Sequence[Readable]) -> bytes | N
 
 def _has_state_shape(run: Run, vectors: Sequence[Readable]) -> bool:
     dtypes = tuple(map(dtype_of, vectors))
-    return dtypes == run.rule.dtypes and all(_has_model_shape(run, vector_N) for vector_N in vectors)
+    return dtypes == run.outer_optimizer.dtypes and all(_has_model_shape(run, vector_N) for vector_N in vectors)
 
 
 def _has_model_shape(run: Run, vector_N: Readable) -> bool:

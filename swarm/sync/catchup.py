@@ -359,7 +359,7 @@ class CatchUp:
         """Follow the rounds during a download, and return when the download should move to a newer state."""
         began_s = monotonic_s()
         first_round = self.records.position.round
-        round_s = self.records.position.rules.charter.training.round_seconds or self._run.of_round(1).vector_s
+        round_s = self.records.position.rules.charter.training.round_seconds or self._run.of_round(1).vector_transfer_s
         current_sources = [source for source, status in self.answers.statuses.items() if status.head >= first_round - 1]
 
         collected_round = first_round

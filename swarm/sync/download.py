@@ -51,7 +51,7 @@ class Download(PieceDownload):
 
         super().__init__(caller, bad_sources, report, "the state")
         self._run = run
-        self._beat_s = run.beat_s
+        self._beat_s = run.min_heartbeat_s
         self._partials = partials
         self._target = target
         self._sink = sink
@@ -81,10 +81,10 @@ class Download(PieceDownload):
 
     async def _receive_digests(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
         """Receive a source's leaves, and check them against the target's digest."""
-        piece_count = (1 + self._run.rule.vectors) * self._run.grid.chunks
+        piece_count = (1 + self._run.outer_optimizer.vectors) * self._run.grid.chunks
         limit_bytes = piece_count * (LEAF_BYTES + _LEAF_OVERHEAD_BYTES) + wire.MAX_CHUNK_OVERHEAD_BYTES
         # The source may first have to read the state from its disk and hash it.
-        async with asyncio.timeout(STALL_LIMIT_S + 2 * self._run.pass_s):
+        async with asyncio.timeout(STALL_LIMIT_S + 2 * self._run.state_pass_s):
             answer = await stream.receive(wire.StateIs | wire.Missing | wire.Refusal, limit_bytes)
         if not isinstance(answer, wire.StateIs):
             return answer
@@ -118,7 +118,7 @@ class Download(PieceDownload):
     async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
         limit_bytes = 4 * self._run.grid.chunk_elements + wire.MAX_CHUNK_OVERHEAD_BYTES
         # `coarseness` is this run's chunk size as a multiple of the default, for which the stall limit is meant.
-        async with asyncio.timeout(STALL_LIMIT_S * self._run.coarseness + self._run.chunk_s):
+        async with asyncio.timeout(STALL_LIMIT_S * self._run.chunk_size_ratio + self._run.chunk_transfer_s):
             answer = await stream.receive(wire.StateChunk | wire.Waiting | wire.Missing, limit_bytes)
         return (answer.index, answer.data) if isinstance(answer, wire.StateChunk) else answer
 

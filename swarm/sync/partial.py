@@ -149,7 +149,7 @@ class DownloadStore:
         `say` reports a message to the user, and `chunks` provides the space for the vectors.
         """
         self._run = run
-        self._file = None if folder is None else DownloadFile(folder, run.grid, run.rule.dtypes)
+        self._file = None if folder is None else DownloadFile(folder, run.grid, run.outer_optimizer.dtypes)
         self._chunks = chunks or ChunkStores()
         self._log = notify
         self._current: PartialState | None = None
@@ -220,7 +220,9 @@ class DownloadStore:
             mean_n = run.result_codec.decode(results[offset], run.grid.length(chunk))
             peers = effective_peers[offset]
             with np.errstate(all="ignore"):  # A damaged piece may hold any bits.
-                run.rule.step(pieces[0], tuple(pieces[1:]), mean_n, outer_steps, peers=peers, scheduled=value.step)
+                run.outer_optimizer.step(
+                    pieces[0], tuple(pieces[1:]), mean_n, outer_steps, peers=peers, scheduled=value.step
+                )
             for index, piece_n in zip(self._pieces_of(chunk), pieces, strict=True):
                 await self._put(partial, index, piece_n)
             await asyncio.sleep(0)
@@ -263,13 +265,13 @@ class DownloadStore:
     def _pieces_of(self, chunk: int) -> range:
         """Return the indices of a chunk's pieces, one for each vector."""
         chunks = self._run.grid.chunks
-        vectors = 1 + self._run.rule.vectors
+        vectors = 1 + self._run.outer_optimizer.vectors
         return range(chunk, vectors * chunks, chunks)
 
     async def _resume(self, target: Target) -> PartialState:
         """Load the pieces that this state's file has, and remove the files of other downloads."""
         grid = self._run.grid
-        dtypes = self._run.rule.dtypes
+        dtypes = self._run.outer_optimizer.dtypes
         stores = [self._chunks.of_vector(grid, vector, dtype) for vector, dtype in enumerate(dtypes)]
         vectors = tuple(StoredVector.zeros(grid, store, dtype) for store, dtype in zip(stores, dtypes, strict=True))
         partial = PartialState(target, vectors)

@@ -168,7 +168,7 @@ async def request_results(
             stream = await caller.open_bulk(source, wire.GetResults(value.round, digest, batch), _STALL_LIMIT_S)
             with closing(stream):
                 for chunk in batch:
-                    async with asyncio.timeout(_STALL_LIMIT_S + run.chunk_s):
+                    async with asyncio.timeout(_STALL_LIMIT_S + run.chunk_transfer_s):
                         answer = await stream.receive(wire.ChunkResult | wire.Missing, limit_bytes)
                     if isinstance(answer, wire.Missing):
                         yield chunk, None

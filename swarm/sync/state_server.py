@@ -154,7 +154,7 @@ class StateServer:
         await stream.send(wire.StateIs(leaves))
         # The timeout for one send is meant for chunks of the default size, and `coarseness` is this run's multiple.
         if stream.patience_s is not None:
-            stream.patience_s *= self._run.coarseness
+            stream.patience_s *= self._run.chunk_size_ratio
 
         while True:
             for index in request.wanted:

@@ -29,7 +29,7 @@ async def home_run(
 def narrow_tree(fan_out: int, few: int = 1) -> Generator[None]:
     """Make leaders with more than `few` followers send all their frames along a forwarding tree."""
     with (
-        patch("swarm.round.broadcast.FEW", few),
+        patch("swarm.round.broadcast.MAX_DIRECT_COPIES", few),
         patch("swarm.round.broadcast.SHORT_BYTES", 0),
         patch("swarm.round.broadcast.FAN_OUT", fan_out),
     ):

@@ -75,7 +75,7 @@ def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers:
     made = replace(
         with_codec(clocked(made, ROUND_S), "int2"), outer=outer, aggregation=Mean(guarded=True, checked=True)
     )
-    outer_VN = Run(made).rule.zero_state(base_N.size)
+    outer_VN = Run(made).outer_optimizer.zero_state(base_N.size)
     digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN).hex()
     training = replace(
         made.training,

@@ -176,4 +176,6 @@ def _load_checkpoint(run: Run, store: DiskStore, position: ChainPosition) -> _Ch
 
 
 def _has_state_shape(run: Run, vectors: Sequence[Readable]) -> bool:
-    return len(vectors) == 1 + run.rule.vectors and all(vector.size == run.grid.elements for vector in vectors)
+    return len(vectors) == 1 + run.outer_optimizer.vectors and all(
+        vector.size == run.grid.elements for vector in vectors
+    )

@@ -14,7 +14,7 @@ import msgspec
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.page.sums import Point, Sums, Totals
-from swarm.chain.held_out import Curve, Jump
+from swarm.chain.held_out import Alarm, Curve
 from swarm.chain.verdicts import Standing
 from swarm.charter.countries import name_of
 from swarm.charter.epochs import Rules
@@ -113,9 +113,9 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a newer score is overdue or, in a run that is over, whether the model has changed since the score."""
     better: Loss | None = None
     """In a run that is over, an earlier model with a lower loss."""
-    alarm: Jump | None
+    alarm: Alarm | None
     """Set while the held-out loss is unusually high."""
-    stall: Jump | None = None
+    stall: Alarm | None = None
     """Set while the held-out loss has stopped improving."""
     curve: tuple[Loss, ...]
     rollbacks: tuple[Rollback, ...]

@@ -33,7 +33,7 @@ from swarm.node.training.interface import Trainer, Update
 from swarm.node.training.round_length import step_budget
 from swarm.node.training.update_states import Activity, OfferSummary, RoundResult, Steps, max_missed_rounds
 from swarm.reduce.reduction import Reduction
-from swarm.round.aggregation import settle
+from swarm.round.aggregation import settle_residual
 from swarm.round.outcome import Offer
 from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head
@@ -290,7 +290,7 @@ class UpdateTracker:
         round_number = decided.value.round
         try:
             with self._residual.replacing(self._fragment(round_number)) as new_residual:
-                is_within_bound = await settle(self.run, self._me, offer, decided, reduction, new_residual)
+                is_within_bound = await settle_residual(self.run, self._me, offer, decided, reduction, new_residual)
         except StateError as error:
             is_within_bound = True  # the write failed, and only an offer within the norm bound is written at all
             text = f"round {round_number}: what is left over of this peer's update is dropped: {error}"

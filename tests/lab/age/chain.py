@@ -43,7 +43,7 @@ class OldRun:
         public = charters.with_our_keys(charters.founded_charter(10**9, 20), 0)
         grid = Grid(Run(public).grid.chunks * _CHUNK_ELEMENTS, _CHUNK_ELEMENTS)
         base_N = np.random.default_rng(0).normal(0.0, 0.02, grid.elements).astype(np.float32)
-        self.vectors = (base_N, *Run(public).rule.zero_state(base_N.size))
+        self.vectors = (base_N, *Run(public).outer_optimizer.zero_state(base_N.size))
         self._state = state_digest(grid, base_N, self.vectors[1:])
         now_s = int(unix_s())
         charter = replace(

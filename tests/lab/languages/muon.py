@@ -23,7 +23,7 @@ from peers.founding.options import RunOptions
 from peers.machine.accelerator import cpu
 from peers.models.model import build, load_vector
 from peers.training.step import InnerStep
-from swarm.chain.lengths import MAX_REACHES, MAX_RECENT
+from swarm.chain.lengths import MAX_REACHES, MAX_TIMES_RECENT
 from swarm.charter import manifest
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Grid, Vector
@@ -101,7 +101,9 @@ def main() -> int:
         print("ok    " if row.holds else "FAILED", row)
     print(measured)
     write_summary(given.out, machine, "make lab NAME=muon", {"parameters": x_RPN.shape[-1], **measured, "rows": found})
-    is_within = measured["longest_update_in_reaches"] < MAX_REACHES and measured["largest_rise_of_a_mean"] < MAX_RECENT
+    is_within = (
+        measured["longest_update_in_reaches"] < MAX_REACHES and measured["largest_rise_of_a_mean"] < MAX_TIMES_RECENT
+    )
     return 0 if is_within and all(row.holds for row in found) else 1
 
 

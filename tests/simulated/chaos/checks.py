@@ -65,7 +65,7 @@ def check_heads(sim: "Simulation") -> None:
 
 def check_slots(sim: "Simulation") -> None:
     """Not in `check_all`: the trainers of some tests leave their pins to the garbage collector."""
-    state_slots = sim.run_info.grid.chunks * (1 + sim.run_info.rule.vectors)
+    state_slots = sim.run_info.grid.chunks * (1 + sim.run_info.outer_optimizer.vectors)
     for peer in sim.peers.values():
         if peer.mount is not None and sim.is_alive(peer.number):
             chunks = peer.mount.chunks
@@ -109,7 +109,7 @@ def _chain(sim: "Simulation", peer: "SimPeer") -> Iterator[Decided]:
 
 def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
     run = sim.run_info
-    vectors = (sim.base_zero(), *run.rule.zero_state(run.grid.elements))
+    vectors = (sim.base_zero(), *run.outer_optimizer.zero_state(run.grid.elements))
     written = {digest: data for peer in sim.peers.values() for digest, data in peer.disk.results.items()}
     for decided in chain:
         if decided.value.keeps_base:
@@ -124,7 +124,7 @@ def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
             bounds = run.grid.bounds(chunk)
             mean_N = run.result_codec.decode(data, run.grid.length(chunk))
             steps = (number - 1) // fragments.count + 1
-            run.rule.step(
+            run.outer_optimizer.step(
                 vectors[0][bounds],
                 tuple(vector[bounds] for vector in vectors[1:]),
                 mean_N,

@@ -101,7 +101,7 @@ class Shape:
             made = with_pacing(made, _SLOW_LINK)
             # The initial state includes the outer rule's vectors, and that rule has changed.
             run = Run(made)
-            zeros_VN = run.rule.zero_state(self.elements)
+            zeros_VN = run.outer_optimizer.zero_state(self.elements)
             digest = state_digest(run.grid, base_zero(self.elements), zeros_VN).hex()
             return msgspec.structs.replace(made, model=msgspec.structs.replace(made.model, state_digest=digest))
         training = msgspec.structs.replace(made.training, fragments=self.fragments, waits=self.waits)

@@ -84,12 +84,12 @@ class SizedSimulation(Simulation):
         async def slowly(
             run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
         ) -> Successor:
-            await asyncio.sleep(4 * ELEMENTS * (1 + run.rule.vectors) * self.scale / WORK_BYTES_PER_S)
+            await asyncio.sleep(4 * ELEMENTS * (1 + run.outer_optimizer.vectors) * self.scale / WORK_BYTES_PER_S)
             return await compute_successor(run, head, results, peers, step)
 
         # An owner's signature is a third of a chunk here, and a thousandth of a real one.
         with (
             patch.object(replica, "compute_successor", slowly),
-            patch.object(MeanChecks, "inspector_of", lambda *_: None),
+            patch.object(MeanChecks, "create_inspector", lambda *_: None),
         ):
             yield

@@ -46,11 +46,11 @@ class Rogue:
         self.me = VoterSet.genesis(run).ballot(run.id, 1, 1).leader
         self.number = made.genesis.peers.index(self.me)
         self.led = 0
-        self._honest = QualityFloor.put_to_members
+        self._honest = QualityFloor.hold_quality_vote
         self._asks = asks
         self._waits = waits
         self._replica: Replica | None = None
-        monkeypatch.setattr(QualityFloor, "put_to_members", lambda *given: self._put(*given))
+        monkeypatch.setattr(QualityFloor, "hold_quality_vote", lambda *given: self._put(*given))
         is_void = joining._is_void
         monkeypatch.setattr(joining, "_is_void", lambda own, *rest: own is not self._replica and is_void(own, *rest))
 

@@ -20,7 +20,7 @@ from swarm.reduce.reduction import Reduction
 from swarm.round import lead as leading
 from swarm.round.context import Context
 from swarm.round.joining import check_accepted
-from swarm.round.replica import DOUBT_S, MAX_ATTEMPT, MAX_STEP
+from swarm.round.replica import DOUBT_S, MAX_ATTEMPT, MAX_ATTEMPT_SKIP
 from swarm.sovereignty.labels import Label
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 
@@ -161,9 +161,9 @@ def test_only_the_leader_can_call_an_attempt_and_the_jump_is_bounded() -> None:
         await until(lambda: bool(sim.peers[0].of(events.FrameRefused)))
         assert ctx.inbox.called_attempt <= 1
         ctx.receive_status(sim.peers[1].id, wire.Status(0, b"", MAX_ATTEMPT * 2, ""))
-        assert ctx.inbox.called_attempt == ctx.open_round.attempt + MAX_STEP
+        assert ctx.inbox.called_attempt == ctx.open_round.attempt + MAX_ATTEMPT_SKIP
         ctx.receive_status(sim.peers[1].id, wire.Status(0, b"", MAX_ATTEMPT * 2, ""))
-        assert ctx.inbox.called_attempt == ctx.open_round.attempt + MAX_STEP
+        assert ctx.inbox.called_attempt == ctx.open_round.attempt + MAX_ATTEMPT_SKIP
         await sim.finish()
 
     run_virtual(main())

@@ -76,7 +76,7 @@ def shrink_charter(charter: Charter) -> Charter:
     charter = changed(charter, model=model, reduce=changed(charter.reduce, chunk_elements=CHUNK_ELEMENTS))
 
     run = Run(charter)
-    digest = state_digest(run.grid, base_zero(elements), run.rule.zero_state(elements))
+    digest = state_digest(run.grid, base_zero(elements), run.outer_optimizer.zero_state(elements))
     charter = with_needs(changed(run.charter, model=changed(model, state_digest=digest.hex())))
     check_charter(charter)
     return charter

@@ -61,7 +61,7 @@ def test_a_slow_owner_steps_aside_and_owns_nothing_for_a_while() -> None:
         await sim.until_round(10, within_s=10 * ROUND_S)
         ctx = context(sim, 0)
         rosters = [sim.decided(0, number).roster for number in (7, 10)]
-        owned = [ctx.aggregator.plan_of(ctx.run, each).root.owned[each.index[sim.peers[2].id]] for each in rosters]
+        owned = [ctx.aggregator.make_plan(ctx.run, each).root.owned[each.index[sim.peers[2].id]] for each in rosters]
         assert owned[0] == 0 < owned[1]
 
     run_virtual(main())

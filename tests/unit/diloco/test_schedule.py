@@ -36,9 +36,9 @@ def step_of(peers: int, before: OuterStep | None = None, run: Run = ENDLESS) -> 
 def moved(run: Run, step: OuterStep | None, peers: float, mean_N: np.ndarray = MEAN_N) -> np.ndarray:
     """A step's change of the base, after an earlier one has left momentum."""
     base_N = np.zeros_like(mean_N)
-    state_VN = run.rule.zero_state(mean_N.size)
-    run.rule.step(base_N.copy(), state_VN, np.ones_like(mean_N), 1)
-    run.rule.step(base_N, state_VN, mean_N, 2, peers=peers, scheduled=step)
+    state_VN = run.outer_optimizer.zero_state(mean_N.size)
+    run.outer_optimizer.step(base_N.copy(), state_VN, np.ones_like(mean_N), 1)
+    run.outer_optimizer.step(base_N, state_VN, mean_N, 2, peers=peers, scheduled=step)
     return base_N
 
 

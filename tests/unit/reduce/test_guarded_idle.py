@@ -8,7 +8,7 @@ import pytest
 from swarm.charter.manifest import Training
 from swarm.diloco.algorithm import all_reduce
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.guarded_sum import MAX_LENGTHS, Merged
+from swarm.reduce.guarded_sum import MAX_MEDIAN_LENGTHS, Merged
 from swarm.reduce.judge import Judge, Peaks
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.codec import make_codec
@@ -83,16 +83,16 @@ def test_oversized_update_in_an_idle_chunk_is_clipped_by_the_other_peers_peaks(i
     judge = after_a_busy_chunk()
     for _ in range(10):
         mean_n = merge(judge, [idle_n, idle_n, part(5, 1e6)]).values_n
-        assert np.linalg.norm(3 * mean_n - 2 * idle_n) == pytest.approx(MAX_LENGTHS, rel=1e-3)
+        assert np.linalg.norm(3 * mean_n - 2 * idle_n) == pytest.approx(MAX_MEDIAN_LENGTHS, rel=1e-3)
 
 
 def test_oversized_or_noised_updates_get_no_higher_limit_in_an_idle_chunk() -> None:
     for judge, private in ((after_a_busy_chunk(1000), None), (after_a_busy_chunk(), 2)):
         mean_n = merge(judge, [DECAY, DECAY, part(5)], private).values_n
-        assert np.linalg.norm(3 * mean_n - 2 * DECAY) == pytest.approx(MAX_LENGTHS * 0.003, rel=1e-3)
+        assert np.linalg.norm(3 * mean_n - 2 * DECAY) == pytest.approx(MAX_MEDIAN_LENGTHS * 0.003, rel=1e-3)
 
 
-@pytest.mark.parametrize(("length", "counts_as"), [(1, 1), (1e6, MAX_LENGTHS)])
+@pytest.mark.parametrize(("length", "counts_as"), [(1, 1), (1e6, MAX_MEDIAN_LENGTHS)])
 def test_the_only_group_that_trained_a_chunk_is_limited_like_a_peer(length: float, counts_as: float) -> None:
     judge = Judge()
     mean_n = ZEROS
@@ -111,7 +111,7 @@ def test_charter_limits_an_oversized_update_without_peaks_and_the_owner_warns() 
     for participant, value in enumerate((0, 0, 5)):
         open_sums.add_part(0, participant, RUN.codec.encode(np.full(RUN.grid.length(0), value, np.float32)))
     mean_n = open_sums.take(0, 0, goes_up=False).values_n
-    assert 3 * mean_n == pytest.approx(MAX_LENGTHS * training.inner_lr * training.inner_steps, rel=1e-3)
+    assert 3 * mean_n == pytest.approx(MAX_MEDIAN_LENGTHS * training.inner_lr * training.inner_steps, rel=1e-3)
     assert len(messages) == 1
     assert messages[0].startswith("an update of p2 is")
 

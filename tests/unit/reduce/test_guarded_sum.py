@@ -13,7 +13,7 @@ from swarm.diloco.algorithm import all_reduce
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.guarded_sum import MAX_LENGTHS, GuardedSum
+from swarm.reduce.guarded_sum import MAX_MEDIAN_LENGTHS, GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.codec import make_codec
@@ -70,9 +70,11 @@ def test_huge_update_is_clipped_to_a_multiple_of_the_median_length(place: int) -
             PeerId(f"p{(number - place) % 8}"), CODEC.encode(part(number, 1e6 if number == place else 1)), 1
         )
     result = updates.merge()
-    expected = sum((MAX_LENGTHS if number == place else 1) * part(number).astype(np.float64) for number in range(8))
+    expected = sum(
+        (MAX_MEDIAN_LENGTHS if number == place else 1) * part(number).astype(np.float64) for number in range(8)
+    )
     assert np.abs(result.values_n - expected / 8).max() < 1e-6
-    assert result.length == pytest.approx((7 + MAX_LENGTHS) / 8)
+    assert result.length == pytest.approx((7 + MAX_MEDIAN_LENGTHS) / 8)
     assert messages == ["an update of p0 is 1e+06 times as long as most: it counts as 2 times"]
 
 

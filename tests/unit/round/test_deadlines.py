@@ -70,15 +70,15 @@ def test_only_observed_durations_count_if_the_charter_names_no_slowest_link() ->
 
 
 def test_links_that_nobody_has_measured_count_as_the_slowest() -> None:
-    assert limit_s(MEASURED, 0.1) == pytest.approx(HEADROOM * VECTORS * MEASURED.vector_s)
+    assert limit_s(MEASURED, 0.1) == pytest.approx(HEADROOM * VECTORS * MEASURED.vector_transfer_s)
 
 
 def test_observed_duration_is_used_if_it_suffices_for_the_traffic() -> None:
-    needed_s = HEADROOM * VECTORS * MEASURED.vector_s / 10
+    needed_s = HEADROOM * VECTORS * MEASURED.vector_transfer_s / 10
     limits_s = [limit_s(MEASURED, learnt_s, [100 * MBIT] * PEERS) for learnt_s in (0.1, 2 * needed_s)]
     assert limits_s == pytest.approx([needed_s, 2 * needed_s])
 
 
 def test_no_claim_extends_the_deadline_beyond_what_the_slowest_link_needs() -> None:
-    longest_s = MEASURED.charter.deadlines.ceiling_s + HEADROOM * 2 * MEASURED.vector_s
+    longest_s = MEASURED.charter.deadlines.ceiling_s + HEADROOM * 2 * MEASURED.vector_transfer_s
     assert limit_s(MEASURED, 1e9, [1, 100 * MBIT, 100 * MBIT, 100 * MBIT]) <= longest_s

@@ -1,4 +1,4 @@
-"""Tests of error feedback in `settle`: whatever a round did not apply of an update stays in the residual."""
+"""Tests of error feedback in `settle_residual`: whatever a round did not apply of an update stays in the residual."""
 
 import asyncio
 from dataclasses import replace
@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from swarm.chain.records import Decided
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.round.aggregation import settle
+from swarm.round.aggregation import settle_residual
 from swarm.round.outcome import Offer
 from swarm.vector.stored import Int8Chunks
 from tests.long import example_count
@@ -52,11 +52,11 @@ class Exact:
 
 
 def settle_in_place(me: PeerId, given: Offer, decided: Decided, reduction: HandReduction | None) -> None:
-    """Replaces the offer's vector with its residual. `settle` itself must not write to the offer."""
+    """Replaces the offer's vector with its residual. `settle_residual` itself must not write to the offer."""
     left = Exact()
     assert isinstance(given.x_N, np.ndarray)
     given.x_N.flags.writeable = False
-    asyncio.run(settle(RUN, me, given, decided, reduction, left))  # type: ignore[arg-type]
+    asyncio.run(settle_residual(RUN, me, given, decided, reduction, left))  # type: ignore[arg-type]
     given.x_N = left.values_N
 
 

@@ -372,7 +372,7 @@ def test_missed_rounds_are_replayed_up_to_a_limit_and_then_the_state_is_download
         caught = await crowd.catch_up([await crowd.add(50)], chain[0].after)
         assert_is(caught.head, chain[-1].after)
         records = sum(len(made.record) for made in chain[1:])
-        state_bytes = 4 * RUN.grid.elements * (1 + RUN.rule.vectors)
+        state_bytes = 4 * RUN.grid.elements * (1 + RUN.outer_optimizer.vectors)
         if missed <= KEPT_ROUNDS:
             assert caught.replayed
             assert caught.bytes_received == records + missed * RUN.encoded_bytes_total

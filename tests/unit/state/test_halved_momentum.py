@@ -39,7 +39,7 @@ HALVED = Nesterov(lr=1.0, state_dtype="bfloat16", schedule="adaptive")
 
 def charter_of(genesis: int) -> Charter:
     run = Run(replace(make_charter(genesis, elements=ELEMENTS, chunk_elements=256, ceiling_s=10.0), outer=HALVED))
-    digest = state_digest(run.grid, base_zero(ELEMENTS), run.rule.zero_state(ELEMENTS)).hex()
+    digest = state_digest(run.grid, base_zero(ELEMENTS), run.outer_optimizer.zero_state(ELEMENTS)).hex()
     return with_needs(replace(run.charter, model=replace(run.charter.model, state_digest=digest)))
 
 
@@ -54,7 +54,10 @@ def test_plans_and_simulations_count_the_bytes_of_a_state(outer: Outer, size_byt
     scale = Scale(replace(founded_charter(10**9, 20.0), outer=outer), peers=8)
     assert (state_bytes(outer), scale.real.state_bytes) == (size_bytes, size_bytes * 10**9)
     grid = scale.run.grid
-    frames = [wire.encode(wire.StateChunk(0, bytes(each.itemsize * grid.length(0)))) for each in scale.run.rule.dtypes]
+    frames = [
+        wire.encode(wire.StateChunk(0, bytes(each.itemsize * grid.length(0))))
+        for each in scale.run.outer_optimizer.dtypes
+    ]
     sent_bytes = grid.chunks * sum(scale.real_size(b"StateChunk", len(frame))[0] for frame in frames)
     assert sent_bytes == pytest.approx(size_bytes * 1e9, rel=1e-3)
 

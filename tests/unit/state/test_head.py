@@ -26,7 +26,7 @@ from tests.unit.state.samples import keep, make_chain, small_charter
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 2)
-STATE_SLOTS = RUN.grid.chunks * (1 + RUN.rule.vectors)
+STATE_SLOTS = RUN.grid.chunks * (1 + RUN.outer_optimizer.vectors)
 
 
 async def first_head(chunks: ChunkStores) -> Head:

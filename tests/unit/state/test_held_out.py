@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from swarm.chain.held_out import Curve, Jump, curve_at, loss_in
+from swarm.chain.held_out import Alarm, Curve, curve_at, loss_in
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.identity.peer_id import PeerId
@@ -76,7 +76,7 @@ def test_one_false_low_claim_raises_no_alarm() -> None:
 
 def test_a_jump_lasts_until_the_loss_is_usual_again() -> None:
     losses = [5.0, 4.0, 3.0, 2.9, 6.0, *[5.0] * 50]
-    assert curve(losses).jump == Jump(3, 2.9, 4, 6.0)
+    assert curve(losses).jump == Alarm(3, 2.9, 4, 6.0)
     assert curve([*losses, 3.0]).jump is None
 
 

@@ -61,7 +61,7 @@ def test_link_and_node_fit_into_the_rounds_and_their_deadlines(
     assert needed_s < training.round_seconds
     assert training.inner_steps > 90
     assert 2 * needed_s < scaled_deadlines(run, Phase.REDUCE).ceiling_s < 10 * training.round_seconds
-    assert run.pass_s > run.state_bytes / 1e9
+    assert run.state_pass_s > run.state_bytes / 1e9
     assert charter.deadlines.fastest_bps == max(10**9, link_mbit * 10**6)
     assert not clusters.round_warnings(charter, options)
 

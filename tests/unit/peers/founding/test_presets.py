@@ -62,7 +62,7 @@ def test_a_round_has_time_for_links_and_steps(
 def test_large_models_get_larger_chunks(parameters: float, elements: int, chunks_a_round: int) -> None:
     run = Run(founded(parameters, RunOptions()))
     assert (run.grid.chunk_elements, run.of_round(1).grid.chunks) == (elements, chunks_a_round)
-    assert run.coarseness == elements // 2**18
+    assert run.chunk_size_ratio == elements // 2**18
 
 
 def test_a_founder_is_warned_of_small_cards_and_short_rounds() -> None:
