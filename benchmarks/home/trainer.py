@@ -14,7 +14,7 @@ from peers.founding.hyperparameters import step_seconds
 from swarm.clock import monotonic_s
 from swarm.net.tasks import Signal
 from swarm.node.training.interface import Update
-from swarm.node.training.round_length import another_fits
+from swarm.node.training.round_length import another_step_fits
 from swarm.storage.head import Head
 from swarm.vector.grid import Fragments, Readable, Vector
 
@@ -171,7 +171,9 @@ class SimulatedTrainer:
         if request.seconds is None:
             return self._steps >= self._training.round_steps
         elapsed_s = monotonic_s() - request.since_s
-        return self._steps > 0 and not another_fits(elapsed_s=elapsed_s, step_s=self._step_s, planned_s=request.seconds)
+        return self._steps > 0 and not another_step_fits(
+            elapsed_s=elapsed_s, step_s=self._step_s, planned_s=request.seconds
+        )
 
     async def _step(self) -> None:
         steps = max(1, int(self._training.round_seconds / _MAX_SLEEPS_PER_ROUND / self._step_s))

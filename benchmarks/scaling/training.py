@@ -31,7 +31,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, RateDecay, Training
 from swarm.clock import process_s
 from swarm.diloco.algorithm import DiLoCo, Replica
-from swarm.diloco.hyperparameters import follow_outer_step
+from swarm.diloco.hyperparameters import apply_outer_step_limits
 from swarm.vector.outer import OuterStep
 
 Batch = NDArray[np.int64]
@@ -147,7 +147,7 @@ class Trainers:
 
         for group in self._inner.param_groups:
             group["lr"] = lr * (outer.inner_lr_factor if outer else 1)
-        follow_outer_step(self._inner.param_groups, outer)
+        apply_outer_step_limits(self._inner.param_groups, outer)
         self._inner.step()
 
     def gradients(self, peers: Sequence[int], batches: Sequence[Batch]) -> Iterator[Tensor]:

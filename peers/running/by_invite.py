@@ -44,7 +44,7 @@ from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 from swarm.node.discovery.charters import apply_documents
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
-from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found, PreflightProcess
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Findings, PreflightProcess
 from swarm.node.training.updates import max_missed_rounds
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.storage.disk import replace_file
@@ -150,7 +150,7 @@ def _check_options_suit_run(options: PeerOptions, charter: Charter) -> None:
 
 
 def summarise_run(
-    options: PeerOptions, charter: Charter, findings: Found, planned: PlannedPeer
+    options: PeerOptions, charter: Charter, findings: Findings, planned: PlannedPeer
 ) -> tuple[list[str], bool]:
     """Return the summary that a user agrees to, and whether this machine would be useful to the run.
 
@@ -215,7 +215,7 @@ def _format_monthly_cost(
     return f"A month: electricity, {traffic} of traffic, {writes} of writes, {disk} of disk."
 
 
-def _judge_speed(charter: Charter, findings: Found, planned: PlannedPeer) -> tuple[str, bool]:
+def _judge_speed(charter: Charter, findings: Findings, planned: PlannedPeer) -> tuple[str, bool]:
     """Return a verdict on this machine's speed, and whether it is fast enough for its updates to count.
 
     The machine has not trained yet, so it is assumed to have the speeds with which `tapestry found` plans.
@@ -243,7 +243,7 @@ def _judge_speed(charter: Charter, findings: Found, planned: PlannedPeer) -> tup
 
 
 def estimate_lines(
-    options: PeerOptions, charter: Charter, findings: Found, device: Device, planned: PlannedPeer
+    options: PeerOptions, charter: Charter, findings: Findings, device: Device, planned: PlannedPeer
 ) -> Sequence[str]:
     """Return the details behind the summary, which `--verbose` shows."""
     needs = planned.needs(charter)
@@ -274,7 +274,7 @@ def _frozen_download_bytes(model: Model, planned: PlannedPeer) -> int:
     return model.adapter.frozen_bytes - local_bytes
 
 
-def _describe_frozen_download(model: Model, findings: Found, planned: PlannedPeer) -> list[str]:
+def _describe_frozen_download(model: Model, findings: Findings, planned: PlannedPeer) -> list[str]:
     """Return a line on the download of an adapter run's frozen weights, which also says who will be asked for them."""
     size_bytes = _frozen_download_bytes(model, planned)
     if not size_bytes:
@@ -288,7 +288,7 @@ def _describe_frozen_download(model: Model, findings: Found, planned: PlannedPee
     return [f"it downloads {format_size(size_bytes)} of {model.origin} once, from {source}{duration}"]
 
 
-def _describe_peers(findings: Found) -> str:
+def _describe_peers(findings: Findings) -> str:
     if findings.peers:
         who = "1 peer trains" if findings.peers == 1 else f"{findings.peers} peers train"
         return f"{who} it, at round {findings.round}"
@@ -298,7 +298,7 @@ def _describe_peers(findings: Found) -> str:
     return f"nobody trains at the moment{progress}"
 
 
-def _predict_peer(charter: Charter, findings: Found, planned: PlannedPeer) -> tuple[PeerInRun, float]:
+def _predict_peer(charter: Charter, findings: Findings, planned: PlannedPeer) -> tuple[PeerInRun, float]:
     """Return a model of this peer among today's peers, and the length of a round in seconds.
 
     The length is 0 if neither the charter nor the pace of the other peers reveals it.

@@ -26,7 +26,7 @@ import msgspec
 import psutil
 
 from swarm.clock import pause_s, process_s
-from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
+from swarm.diloco.ranks import BOARD_VARIABLE, WAITING
 from swarm.errors import DeviceError
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.driver_errors import reset_remedy
@@ -340,7 +340,7 @@ def _find_hanging(ranks: Sequence[_Rank], board: bytes) -> list[_Rank]:
     for rank in ranks:
         used_cpu_s = cpu_s(rank.process.pid)
         has_worked = used_cpu_s != rank.last_cpu_s
-        if has_worked or board[rank.number] == WAITS or rank.process.returncode is not None:
+        if has_worked or board[rank.number] == WAITING or rank.process.returncode is not None:
             rank.last_cpu_s = used_cpu_s
             rank.worked_at_s = now_s
         elif now_s - rank.worked_at_s > HANGS_AFTER_S:

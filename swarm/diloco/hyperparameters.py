@@ -14,7 +14,7 @@ from typing import Any
 from swarm.vector.outer import OuterStep
 
 
-def follow_outer_step(groups: Iterable[dict[str, Any]], step: OuterStep | None) -> None:
+def apply_outer_step_limits(groups: Iterable[dict[str, Any]], step: OuterStep | None) -> None:
     """Apply the limits of an outer step to an optimizer's parameter groups, or lift them if `step` is None."""
     for group in groups:
         if step is not None:

@@ -143,7 +143,7 @@ class InnerSteps:
                 np.add(rebased_n, unsent_n, out=next_anchor[self._slice_in_fragment(piece)])
             yield piece, rebased_n
 
-    def first_changed(self) -> str | None:
+    def first_changed_tensor(self) -> str | None:
         """Return the name of the first tensor that differs from the base, or None if none does."""
         for piece, weights_n in read_pieces(_all_pieces(self._weights)):
             if not np.array_equal(weights_n, self._rounded_base(piece)):

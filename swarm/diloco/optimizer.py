@@ -31,7 +31,7 @@ from torch.utils.hooks import RemovableHandle
 from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.buffers import Buffers
-from swarm.diloco.hyperparameters import follow_outer_step
+from swarm.diloco.hyperparameters import apply_outer_step_limits
 from swarm.diloco.inner_steps import InnerSteps, copy_from_first
 from swarm.diloco.last_steps import LastSteps, RoundWait
 from swarm.diloco.optimizer_list import hookable_parts
@@ -117,7 +117,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._model = model
         self._buffers = Buffers() if buffers is None else buffers
         self._ranks = ranks
-        self._end = end
+        self._link = end
         self._shared = shared
         self._training = training
 
@@ -355,10 +355,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
         with suppress(NetworkError):
             progress = self._pace.progress(self._round)
             if progress is not None:
-                self._end.send(progress)
+                self._link.send(progress)
 
         while not self.is_finished:
-            message = self._end.poll()
+            message = self._link.poll()
             if message is None:
                 break
             self._handle_between_steps(message)
@@ -372,7 +372,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         Raises:
             NetworkError: The node process has ended.
         """
-        message = self._end.wait(seconds)
+        message = self._link.wait(seconds)
         if message is not None:
             self._handle_between_steps(message)
         if self.steps:
@@ -389,7 +389,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """
         self._check_weights_before_first_step()
         limit_s = self._pace.left_s() if self._is_update_awaited else None
-        message = self._end.wait(limit_s)
+        message = self._link.wait(limit_s)
         if message is not None:
             self._handle_between_steps(message)
 
@@ -448,7 +448,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._ranks.wait()
         if self.before_update is not None:
             self.before_update()
-        self._end.send(message)
+        self._link.send(message)
         self._sent_s = process_s()
 
         if self.handed_over is not None:
@@ -479,7 +479,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def _wait_for_node(self) -> None:
         """Handle the node's messages until it sends a base, lets training continue without one, or stops."""
         while True:
-            message = self._end.receive()
+            message = self._link.receive()
             if isinstance(message, GoOn):
                 self._inner_steps.resume()
                 self._start_counting()
@@ -500,15 +500,15 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 self._handle_base(message)
             case Release():  # the node no longer wants this round's update
                 self._is_update_awaited = False
-                self._end.send(Released())
+                self._link.send(Released())
             case Finish(round_number):  # the node wants this round's update now
                 self._is_update_urgent = round_number == self._round
             case Score(number, table):  # `table` locates a proposed base in the shared memory
                 candidate = temporarily_load(self._model, self._weights, self._shared.base(table), self._buffers)
-                self._end.send(score_candidate(number, candidate, self.score_pieces_with, self.score_with))
+                self._link.send(score_candidate(number, candidate, self.score_pieces_with, self.score_with))
             case Stop():
                 self._base_N = self._shared.base(message.table)
-                self._end_at(message.round)
+                self._stop_at(message.round)
                 if self._last_steps is not None:
                     self._last_steps.settle(message.account)
             case _:
@@ -582,7 +582,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.inner_lr = base.inner_lr or self._training.inner_lr
         if base.outer_step is not None:
             self.inner_lr *= base.outer_step.inner_lr_factor
-        follow_outer_step(self.param_groups, base.outer_step)
+        apply_outer_step_limits(self.param_groups, base.outer_step)
 
         self._run_tokens.follow(base.round, base.tokens)
         self._pace.begin_round(base.seconds, base.since_s)
@@ -620,9 +620,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
             raise
         finally:
             if not self.is_finished:
-                self._end_at(self._round - 1)
+                self._stop_at(self._round - 1)
                 with suppress(NetworkError):
-                    self._end.send(Idle(is_idle=True))  # so that no round waits for this loop
+                    self._link.send(Idle(is_idle=True))  # so that no round waits for this loop
             if self._ranks.is_first:
                 last_steps.warn(self.final_round)
 
@@ -637,7 +637,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 last_steps.fail(_INTERRUPTED)
                 return
 
-            message = self._end.wait(0.0 if self._is_update_awaited else _POLL_S)
+            message = self._link.wait(0.0 if self._is_update_awaited else _POLL_S)
             if message is not None:
                 self._handle(message)
             elif self._is_update_awaited:
@@ -658,7 +658,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         limit_s = others_s + self._account.round_limit_s + self._last_round_trip_s
         return RoundWait(self._round, process_s(), limit_s)
 
-    def _end_at(self, final_round: int) -> None:
+    def _stop_at(self, final_round: int) -> None:
         self.restore_base()
         self.is_finished = True
         self.final_round = final_round
@@ -709,7 +709,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             # Several ranks must fail together, so they leave this to the collective check before the next update.
             if self._ranks.count == 1 and self._guard.is_known_tripped:
                 raise ModelError(f"{_REPLACED}. {_REMEDY}")
-        follow_outer_step(self.param_groups, self.outer_step)
+        apply_outer_step_limits(self.param_groups, self.outer_step)
 
     def _warn_of_step_alone(self) -> None:
         if self.is_interrupted:
@@ -738,7 +738,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """
         if not self._is_before_first_step:
             return
-        changed_name = self._inner_steps.first_changed()
+        changed_name = self._inner_steps.first_changed_tensor()
         if self._ranks.any(condition=changed_name is not None):
             culprit = changed_name or "on another rank"
             raise ModelError(

@@ -19,7 +19,7 @@ from swarm.charter.manifest import Training
 from swarm.clock import process_s
 from swarm.diloco.ranks import Ranks
 from swarm.node.training.messages import Progress, UpdateMade
-from swarm.node.training.round_length import another_fits
+from swarm.node.training.round_length import another_step_fits
 from swarm.sovereignty.privacy import Receipt
 
 _REPORT_EVERY_S = 0.5
@@ -123,7 +123,7 @@ class StepPace:
 
         elapsed_s = process_s() - self._round_began_s
         step_s = self._shortest_step_s(min_step_tokens)
-        has_time = another_fits(elapsed_s=elapsed_s, step_s=step_s, planned_s=self._planned_s)
+        has_time = another_step_fits(elapsed_s=elapsed_s, step_s=step_s, planned_s=self._planned_s)
         return not self._ranks.broadcast(has_time)
 
     def progress(self, round_number: int) -> Progress | None:
@@ -186,7 +186,7 @@ class RunTokenEstimate:
     _others_per_round: int = 0
     """All other peers' tokens in the last round."""
 
-    def follow(self, round_number: int, on_record: int) -> None:
+    def on_base(self, round_number: int, on_record: int) -> None:
         """Adopt the exact count that arrives with a new base, and learn from it how much the other peers train."""
         if self.handed_over and round_number > self._round and on_record > self.on_record:
             all_per_round = (on_record - self.on_record) // (round_number - self._round)

@@ -24,12 +24,12 @@ class RankedEnd(TrainerEnd):
     """
 
     def __init__(self, end: TrainerEnd | None, ranks: Ranks) -> None:
-        self._end = end
+        self._link = end
         self._ranks = ranks
 
     def send(self, message: FromTrainer) -> None:
-        if self._end is not None:
-            self._end.send(message)
+        if self._link is not None:
+            self._link.send(message)
 
     def receive(self) -> FromNode:
         message = self._read_and_broadcast(lambda end: end.receive())
@@ -40,7 +40,7 @@ class RankedEnd(TrainerEnd):
         return self._read_and_broadcast(lambda end: end.wait(limit_s))
 
     def has_message(self, limit_s: float) -> bool:
-        return self._ranks.broadcast(self._end is not None and self._end.has_message(limit_s))
+        return self._ranks.broadcast(self._link is not None and self._link.has_message(limit_s))
 
     def _read_and_broadcast(self, read: Callable[[TrainerEnd], FromNode | None]) -> FromNode | None:
         """Call `read` on the first rank, and return its message or raise its NetworkError on all ranks."""
@@ -48,9 +48,9 @@ class RankedEnd(TrainerEnd):
 
         def read_on_first_rank() -> bytes:
             nonlocal first_rank_error
-            assert self._end is not None, "only rank 0 has a link to the node"
+            assert self._link is not None, "only rank 0 has a link to the node"
             try:
-                message = read(self._end)
+                message = read(self._link)
             except NetworkError as error:
                 # Raising here would leave the other ranks waiting for the broadcast.
                 first_rank_error = error

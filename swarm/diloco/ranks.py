@@ -31,7 +31,7 @@ _WORLD_SIZE_VARIABLE = "WORLD_SIZE"
 _RANK_VARIABLE = "RANK"
 BOARD_VARIABLE = "TAPESTRY_RANKS_FD"
 """Holds the descriptor of the *board*, which has a byte for each rank. The process that started the ranks reads it."""
-WAITS = 1
+WAITING = 1
 """The value of a rank's byte on the board while it waits for other ranks."""
 
 Number = TypeVar("Number", bool, int, float)
@@ -42,7 +42,7 @@ def report_waiting(number: int) -> Generator[None]:
     """Mark a rank on the board as waiting for others, so that its parent process does not take it to be hanging."""
     board_fd = int(os.environ.get(BOARD_VARIABLE, "-1"))
     if board_fd >= 0:
-        os.pwrite(board_fd, bytes([WAITS]), number)
+        os.pwrite(board_fd, bytes([WAITING]), number)
     try:
         yield
     finally:

@@ -117,7 +117,7 @@ class TrainerRounds:
 
         missed_rounds = ctx.head.round - self._round
         if not 0 <= missed_rounds < max_missed_rounds(ctx.run):
-            self.updates.drop_all(ctx.head.round, mine.tokens)
+            self.updates.drop_after_head_jump(ctx.head.round, mine.tokens)
 
     async def save(self) -> None:
         """Hand the head and the residual to the checkpoint writer."""
@@ -288,7 +288,7 @@ class RoundLoop:
             await training.begin()
             try:
                 submitted = await self._advance(training, trainer.pause)
-                offer = await training.updates.ended(training.pending, submitted)
+                offer = await training.updates.collect_offer(training.pending, submitted)
             finally:
                 training.pending.cancel()
 
@@ -303,7 +303,7 @@ class RoundLoop:
         if not self.switch.has_rolled_back:
             return False
         self.switch.has_rolled_back = False
-        training.updates.give_up(self.ctx.head.round, self.presence.mine.tokens)
+        training.updates.drop_after_rollback(self.ctx.head.round, self.presence.mine.tokens)
         return True
 
     async def _advance(self, trainer: TrainerLink, pause_trainer: Callable[[], None] = lambda: None) -> Offer | None:

@@ -193,7 +193,7 @@ def _make_supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -
         corpora=corpora,
         head=lambda: (engine.head.round, engine.head.record_digest),
         claims=partial(read_claims, engine.run_info.charter, engine.load_record),
-        sources=downloads.donors,
+        sources=downloads.all_sources,
         downloading=downloads.lock,
     )
     scratch = state / SCRATCH_NAME
@@ -230,7 +230,7 @@ class Downloads:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held during a download, and shared with the shard supplies as `NodeView.downloading`."""
 
-    def donors(self) -> list[PeerId]:
+    def all_sources(self) -> list[PeerId]:
         """Return all peers that can be asked for a file, the most promising first."""
         announced = self.engine.announced()
         # Corpora that were added later are uploaded to auxiliary peers.
@@ -335,7 +335,7 @@ class Downloads:
         mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=True)
 
     def _sample_sources(self) -> Sequence[PeerId]:
-        return sample_peers(self.donors(), _MAX_SOURCES, f"{self.engine.caller.peer_id}/{monotonic_s()}")
+        return sample_peers(self.all_sources(), _MAX_SOURCES, f"{self.engine.caller.peer_id}/{monotonic_s()}")
 
 
 async def _wait_for_turn(state: Path) -> None:

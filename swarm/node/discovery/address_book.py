@@ -43,28 +43,28 @@ class AddressBook:
         """Each peer's latest announcement, both decoded and as it was signed."""
         self._has_changed = False
 
-        self._page = _Page()
+        self._stored = _Page()
         try:
             data = read_file(path)
             if data is not None:
-                self._page = msgspec.msgpack.decode(data, type=_Page)
+                self._stored = msgspec.msgpack.decode(data, type=_Page)
         except (StateError, msgspec.DecodeError) as error:
             notify(f"the addresses remembered in {path} are damaged ({error}): this peer uses only the given ones")
 
     @property
     def port(self) -> int:
         """The TCP port on which this peer listened when it first ran, or 0 if that is unknown."""
-        return self._page.port
+        return self._stored.port
 
     def use_port(self, port: int) -> None:
         """Remember this peer's own port."""
-        if port != self._page.port:
-            self._page = msgspec.structs.replace(self._page, port=port)
+        if port != self._stored.port:
+            self._stored = msgspec.structs.replace(self._stored, port=port)
             self._has_changed = True
 
     def open(self, run: Run) -> None:
         """Load the announcements from the file that are valid for this run."""
-        for data in self._page.announcements[:MAX_REMEMBERED]:
+        for data in self._stored.announcements[:MAX_REMEMBERED]:
             entry = read_old_announcement(data, run)
             if entry is not None and entry.peer != self._me:
                 self._entries[entry.peer] = (entry, data)
@@ -106,7 +106,7 @@ class AddressBook:
         """Write the file if any address has changed, or raise `StateError` if the disk fails."""
         if self._has_changed:
             self._has_changed = False
-            page = _Page(self._page.port, tuple(data for _, data in self._entries.values()))
+            page = _Page(self._stored.port, tuple(data for _, data in self._entries.values()))
             await write_file(self._path, [serialization.to_msgpack(page)])
 
 

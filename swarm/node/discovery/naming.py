@@ -61,8 +61,8 @@ class Naming:
         # None means that the user never chose a name, and an empty one that it is being withdrawn.
         self._is_withdrawing = name == ""
         self._signed_name = wire.seal(identity, wire.Name(run.id, name or "", country, int(now_s)))
-        self._book = NameRegistry(state)
-        self._book.take(self._signed_name)
+        self._registry = NameRegistry(state)
+        self._registry.take(self._signed_name)
 
         self._last_read_round = 0
         self._roster: Roster | None = None
@@ -75,16 +75,16 @@ class Naming:
             ProtocolError: The name is not the sender's own, or its country differs from the passport's.
         """
         if isinstance(request, wire.GetNames):
-            if request.known == self._book.digest:
+            if request.known == self._registry.digest:
                 await stream.send(wire.Missing())
             else:
-                await stream.send(wire.NamesAre(self._book.saved, self._book.digest))
+                await stream.send(wire.NamesAre(self._registry.saved, self._registry.digest))
             return
 
         sealed = request.name
         if sealed.author != stream.remote or read_name(sealed, self._run.id).country != passport.jurisdiction:
             raise ProtocolError("a name of another peer, or with another country than the passport's")
-        await stream.send(self._book.take(sealed))
+        await stream.send(self._registry.take(sealed))
 
     async def keep(self, caller: Caller, context: Callable[[], Context | None]) -> NoReturn:
         """Periodically save the kept names, and send this peer's name to the keepers that still need it.
@@ -95,7 +95,7 @@ class Naming:
             ctx = context()
             has_counted = ctx is not None and self._read_records(ctx)
             with suppress(StateError):  # The rounds report a full disk, and the next turn tries again.
-                await self._book.save()
+                await self._registry.save()
 
             # Peers on an outdated release keep no names, and may refuse the frame.
             outdated = () if ctx is None else ctx.attendance.outdated()
@@ -116,7 +116,7 @@ class Naming:
                     continue
                 self._roster = decided.roster
                 counted = [decided.roster.peers[index] for index in decided.trained]
-                self._book.count(counted)
+                self._registry.count(counted)
                 if self._me in counted:
                     has_counted = True
         self._last_read_round = head

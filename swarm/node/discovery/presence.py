@@ -244,7 +244,7 @@ class LookupTransport:
     """
 
     def __init__(self, below: Transport, presence: Presence) -> None:
-        self._below = below
+        self._inner = below
         self.peer_id = below.peer_id
         self.reads = below.reads
         self.measure = below.measure
@@ -254,18 +254,18 @@ class LookupTransport:
 
     @property
     def rates_bps(self) -> tuple[int, int]:
-        return self._below.rates_bps
+        return self._inner.rates_bps
 
     async def serve(self, handler: StreamHandler) -> None:
-        await self._below.serve(handler)
+        await self._inner.serve(handler)
 
     async def open(self, peer: PeerId) -> Stream:
         await self._find_route(peer)
-        return await self._below.open(peer)
+        return await self._inner.open(peer)
 
     async def open_bulk(self, peer: PeerId) -> Stream:
         await self._find_route(peer)
-        return await self._below.open_bulk(peer)
+        return await self._inner.open_bulk(peer)
 
     async def _find_route(self, peer: PeerId) -> None:
         """Look up the peer, and also its relays if it cannot be dialled."""

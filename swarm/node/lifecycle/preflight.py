@@ -47,7 +47,7 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials, read_stored_run
 from swarm.node.lifecycle.data_cap import DataCap
 from swarm.node.lifecycle.paths import IDENTITY_NAME
-from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Findings
 from swarm.node.reporting.observer_service import MAX_SUMMARY_BYTES
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.store import DiskStore
@@ -76,7 +76,7 @@ class Preflight:
         self._address_book = AddressBook(self._state / "addresses", self._identity.peer_id, quiet)
         self._notes: list[str] = []
 
-    async def run(self) -> Found:
+    async def run(self) -> Findings:
         """Inspect or wait, and return the findings.
 
         Raises:
@@ -89,7 +89,7 @@ class Preflight:
             async with opening as network:
                 return await network.daemon.during(self._run_on_network(ledger, network))
 
-    async def _run_on_network(self, ledger: Ledger, network: Network) -> Found:
+    async def _run_on_network(self, ledger: Ledger, network: Network) -> Findings:
         # Remembered peers allow entering the run even if its bootstrap node is down.
         earlier_run = read_stored_run(self._state)
         if earlier_run is not None:
@@ -100,7 +100,7 @@ class Preflight:
         reached = await dial_all(transport, {**remembered, **group_by_peer(self._join_addresses)})
         if not reached:
             if remembered:
-                return Found(peer_id=self._identity.peer_id)  # The node will wait until one of them is back.
+                return Findings(peer_id=self._identity.peer_id)  # The node will wait until one of them is back.
             cause = f"nobody answers at {' or '.join(self._config.join)}"
             remedy = "this machine may be offline, the run's bootstrap node off, or the run over: ask for a new invite"
             raise unreachable_error(transport, self._join_addresses, cause, remedy)
@@ -110,7 +110,7 @@ class Preflight:
             return await self._wait_for_passport(transport, Caller(audited), [peer_of(address) for address in reached])
         return await self._inspect(audited, network, reached)
 
-    async def _inspect(self, transport: AuditedTransport, network: Network, addresses: Sequence[Multiaddr]) -> Found:
+    async def _inspect(self, transport: AuditedTransport, network: Network, addresses: Sequence[Multiaddr]) -> Findings:
         """Fetch the charter, and collect figures on the swarm and on this machine's connection to it."""
         me = self._identity.peer_id
         caller = Caller(transport)
@@ -146,7 +146,7 @@ class Preflight:
             open_round = await _ask_open_round(caller, peers[0])
 
         clock_warnings = [event for event in clock_events if isinstance(event, events.ClockWrong)]
-        return Found(
+        return Findings(
             peer_id=me,
             peers=len(trainers) + unread_entries,
             round=open_round,
@@ -169,7 +169,7 @@ class Preflight:
         )
         return next(event for event in emitted if isinstance(event, events.Reachable))
 
-    async def _wait_for_passport(self, transport: LibP2PTransport, caller: Caller, peers: Sequence[PeerId]) -> Found:
+    async def _wait_for_passport(self, transport: LibP2PTransport, caller: Caller, peers: Sequence[PeerId]) -> Findings:
         """Wait until a member has signed a passport for this peer, and one of the peers in `join` hands it over."""
         genesis = read_stored_run(self._state)
         assert genesis is not None, "an inspection has stored the charter"
@@ -191,7 +191,7 @@ class Preflight:
             for answer in answers:
                 if isinstance(answer, wire.PassportIs) and self._is_admitted(run, answer.passport, clock_check):
                     write_document(self._state / PASSPORT_NAME, answer.passport, PassportError)
-                    return Found(peer_id=self._identity.peer_id)
+                    return Findings(peer_id=self._identity.peer_id)
 
             if all(answer is None for answer in answers):
                 await dial_all(transport, servers)  # A node that was restarted has to be dialled again.

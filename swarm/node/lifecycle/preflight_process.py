@@ -19,7 +19,7 @@ PASSPORT_NAME = "passport"
 """The file in the state folder that holds a passport which a member has signed for this peer."""
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class Findings(msgspec.Struct, frozen=True, kw_only=True):
     """The findings of a preflight. By then, the state folder holds the charter, or after a wait the passport."""
 
     peer_id: str
@@ -51,7 +51,7 @@ class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
         super().__init__(settings, data, make_shared_fd())
         self._order(Look(waits=False))
 
-    def found(self) -> Found:
+    def found(self) -> Findings:
         """Wait for the result of the last order.
 
         Raises:
@@ -60,7 +60,7 @@ class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
         assert self.process.stdout is not None and self.process.stderr is not None
         for line in self.process.stdout:
             try:
-                return msgspec.json.decode(line, type=Found)
+                return msgspec.json.decode(line, type=Findings)
             except msgspec.DecodeError:
                 continue  # A library has printed to stdout.
 
@@ -68,7 +68,7 @@ class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
         code = self.process.wait()
         raise NetworkError(read_cause(stderr, code) or f"the look at the run {describe_exit(code)}")
 
-    def wait_for_passport(self) -> Found:
+    def wait_for_passport(self) -> Findings:
         """Wait until a member has admitted this peer. Errors are those of `found`."""
         self._order(Look(waits=True))
         return self.found()

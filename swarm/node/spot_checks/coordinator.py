@@ -110,7 +110,7 @@ class _Case:
     """The number of consecutive checks for which the peer gave no claim."""
     decay_only_updates: int = 0
     """The number of consecutive sampled updates that consisted only of weight decay."""
-    benched_until: int = 0
+    not_checker_until: int = 0
     """A peer that could not act as a checker is not asked again before this round."""
 
     @property
@@ -382,7 +382,7 @@ class SpotCheckCoordinator:
         cases = self._cases
         excluded = self._busy_checkers | self._household(roster, most_overdue)
         candidates = [
-            peer for peer in sample.tokens if peer not in excluded and cases[peer].benched_until <= roster.round
+            peer for peer in sample.tokens if peer not in excluded and cases[peer].not_checker_until <= roster.round
         ]
         if not candidates:
             return None
@@ -421,7 +421,7 @@ class SpotCheckCoordinator:
             if checker_claim.can_audit:
                 statistics = await self._measure(sample, checker, texts)
             if not statistics:
-                self._cases[checker].benched_until = self._ctx.round + _PENALTY_ROUNDS
+                self._cases[checker].not_checker_until = self._ctx.round + _PENALTY_ROUNDS
                 return
 
             findings = make_findings(self._household(roster, checker), statistics, tokens)

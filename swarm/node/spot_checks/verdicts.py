@@ -124,16 +124,16 @@ def decide_standing(findings: Sequence[Finding], current: Standing) -> Standing 
         return current
     if current is Standing.FAILED and not _passes(findings):
         return current
-    if _holds_without_any_household(_passes, findings):
+    if _holds_leaving_out_each_household(_passes, findings):
         return Standing.CHECKED
 
     since_last_pass = list(takewhile(lambda finding: finding.t <= PASSING_T, reversed(findings)))
-    if _holds_without_any_household(_fails, since_last_pass):
+    if _holds_leaving_out_each_household(_fails, since_last_pass):
         return Standing.FAILED
     return None
 
 
-def _holds_without_any_household(test: Callable[[Sequence[Finding]], bool], findings: Sequence[Finding]) -> bool:
+def _holds_leaving_out_each_household(test: Callable[[Sequence[Finding]], bool], findings: Sequence[Finding]) -> bool:
     """Return whether `test` holds whichever household's findings are left out."""
     if not findings:
         return False

@@ -29,13 +29,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.storage.head import Head
 
-LARGEST_PACE = 32.0
+MAX_PACE_FACTOR = 32.0
 """A pace counts for at most this many times the median, so that one peer's claim cannot make the rounds empty."""
-LONGEST_S = 86_400.0
+MAX_PLANNED_S = 86_400.0
 """No round is planned to take longer than a day."""
-EXCESS = 1.1
+TARGET_EXCESS_FACTOR = 1.1
 """Announced progress is a few seconds old, so it ends a round only at this multiple of the target."""
-OLDEST_PROGRESS_S = 5.0
+MAX_PROGRESS_AGE_S = 5.0
 """Announced progress is extrapolated by at most this long, whatever the clocks say."""
 OVERRUN = 0.01
 """A trainer may exceed its time by this share, so that it still makes a step that almost fits."""
@@ -53,15 +53,15 @@ def planned_s(target_tokens: int, paces: Sequence[float]) -> float | None:
     pace = swarm_pace(paces)
     if not target_tokens or not pace:
         return None
-    return min(target_tokens / pace, LONGEST_S)
+    return min(target_tokens / pace, MAX_PLANNED_S)
 
 
 def swarm_pace(paces: Sequence[float]) -> float:
-    """Return the tokens per second of all peers together, with each limited to `LARGEST_PACE` times the median."""
+    """Return the tokens per second of all peers together, with each limited to `MAX_PACE_FACTOR` times the median."""
     known_paces = [pace for pace in paces if pace > 0]
     if not known_paces:
         return 0.0
-    max_pace = LARGEST_PACE * median_low(known_paces)
+    max_pace = MAX_PACE_FACTOR * median_low(known_paces)
     return sum(min(pace, max_pace) for pace in known_paces)
 
 
@@ -85,16 +85,18 @@ def is_round_over(
         return True
 
     training = (announcement for announcement in in_round.values() if announcement.phase == "training")
-    return sum(_estimate_tokens(announcement, now_s) for announcement in training) > EXCESS * target_tokens
+    return (
+        sum(_estimate_tokens(announcement, now_s) for announcement in training) > TARGET_EXCESS_FACTOR * target_tokens
+    )
 
 
 def _estimate_tokens(announcement: wire.Announcement, now_s: float) -> float:
     """Extrapolate a peer's announced tokens to the present."""
-    age_s = min(max(0.0, now_s - announcement.at), OLDEST_PROGRESS_S)
+    age_s = min(max(0.0, now_s - announcement.at), MAX_PROGRESS_AGE_S)
     return announcement.tokens + announcement.tokens_per_s * age_s
 
 
-def another_fits(*, elapsed_s: float, step_s: float, planned_s: float) -> bool:
+def another_step_fits(*, elapsed_s: float, step_s: float, planned_s: float) -> bool:
     """Return whether one more step of `step_s` would end within the planned time."""
     return elapsed_s + step_s <= planned_s * (1 + OVERRUN)
 
@@ -154,7 +156,7 @@ class StepBudget:
             return _ONE_STEP_S
         return left_s
 
-    async def wait_out(self) -> None:
+    async def wait_until_planned_time(self) -> None:
         """Hold a late update back until the planned time.
 
         An early join would start the leader's deadline, and so make the other peers late.
@@ -172,7 +174,7 @@ class StepBudget:
         """Note that the steps of another update begin."""
         self._began_s = monotonic_s()
 
-    def run_out(self) -> None:
+    def mark_due(self) -> None:
         """Note that the round is due. This changes nothing here, because the round waits for the trainer's steps."""
 
     @property
@@ -191,13 +193,13 @@ class TimeBudget(StepBudget):
         self._began_s = monotonic_s()
         self._seconds = due_in_s
 
-    async def wait_out(self) -> None:
+    async def wait_until_planned_time(self) -> None:
         """Return at once, because the round itself holds every update back until it is due."""
 
     def restart(self) -> None:
-        self.run_out()
+        self.mark_due()
 
-    def run_out(self) -> None:
+    def mark_due(self) -> None:
         self._seconds = 0.0
 
 

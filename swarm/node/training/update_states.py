@@ -66,7 +66,7 @@ class Activity(Enum):
     """It has delivered its update, and was told to make more steps because no quorum could be reached."""
 
 
-class Steps(Enum):
+class StepsFate(Enum):
     """What happens to the trainer's steps since its last update when it gets the next base."""
 
     KEPT = auto()
@@ -80,7 +80,7 @@ class TrackerState:
     """The account of one trainer's work that no round has counted yet."""
 
     activity: Activity = Activity.HANDED_OVER
-    steps: Steps = Steps.KEPT
+    steps: StepsFate = StepsFate.KEPT
     carried: Mapping[int, int] = field(default_factory=dict[int, int])
     """For each fragment, the tokens of the whole updates that wait in its residual."""
     inherited_tokens: int = 0
@@ -119,7 +119,7 @@ class TrackerState:
 
     def is_late(self, run: Run, round_number: int) -> bool:
         """Return whether the update for a round includes work that an earlier round should have taken."""
-        if self.steps is not Steps.KEPT:
+        if self.steps is not StepsFate.KEPT:
             return False
         return self.missed_rounds > 0 or (self.is_carried_over and self.carried_into(run, round_number) > 0)
 
@@ -423,7 +423,7 @@ def advance(state: TrackerState, event: Event, run: Run) -> Transition:
             )
             return replace(state, inherited_tokens=0, rounds_begun=state.rounds_begun + 1), []
         case TrainerAsked():
-            return replace(state, activity=Activity.ASKED, steps=Steps.KEPT), []
+            return replace(state, activity=Activity.ASKED, steps=StepsFate.KEPT), []
         case UpdateArrived():
             is_carried_over = state.is_carried_over and not event.is_in_time
             return replace(state, activity=Activity.HANDED_OVER, is_carried_over=is_carried_over), []
@@ -433,7 +433,7 @@ def advance(state: TrackerState, event: Event, run: Run) -> Transition:
             # A spent update repeats batches from before the restart. Those steps have also changed the weights of the
             # other fragments, from where they must not reach a later sum.
             if event.round == state.spent_round and run.fragments.count > 1:
-                state = replace(state, steps=Steps.DROPPED)
+                state = replace(state, steps=StepsFate.DROPPED)
             return state, []
         case LateUpdateAdded():
             tokens = state.carried_into(run, event.round) + event.tokens
@@ -481,9 +481,9 @@ def _on_offer_lost(state: TrackerState, event: OfferLost, run: Run) -> Transitio
         reason = TOO_LARGE
 
     if event.has_diverged:
-        state = replace(state, steps=Steps.DIVERGED)
+        state = replace(state, steps=StepsFate.DIVERGED)
     elif event.is_damaged:
-        state = replace(state, steps=Steps.DROPPED)
+        state = replace(state, steps=StepsFate.DROPPED)
     state = replace(state, spent_round=0)  # the next steps repeat no batches
     return _drop(state, run, event.round, event.tokens, reason)
 
@@ -540,11 +540,11 @@ def _on_steps_missed(state: TrackerState, event: RoundEnded, run: Run) -> Transi
         state, actions = _forget(state, run, event.round)  # the round may have counted the saved residual
 
     # One step may outlast many rounds, so steps that were too old stay so until the trainer has been told.
-    is_too_old = _carries(run) and (_is_too_old(state, run) or state.steps is Steps.DROPPED)
+    is_too_old = _carries_late_work(run) and (_is_too_old(state, run) or state.steps is StepsFate.DROPPED)
     repeats_spent_batches = event.round == state.spent_round
-    if state.steps is not Steps.DIVERGED:
-        keeps = _carries(run) and not is_too_old and not repeats_spent_batches
-        state = replace(state, steps=Steps.KEPT if keeps else Steps.DROPPED)
+    if state.steps is not StepsFate.DIVERGED:
+        keeps = _carries_late_work(run) and not is_too_old and not repeats_spent_batches
+        state = replace(state, steps=StepsFate.KEPT if keeps else StepsFate.DROPPED)
 
     tokens = event.step_tokens
     if is_too_old and state.carried_tokens:
@@ -552,7 +552,7 @@ def _on_steps_missed(state: TrackerState, event: RoundEnded, run: Run) -> Transi
         state, more_actions = _forget_all(state, run)
         actions += more_actions
     reason = TOO_OLD if is_too_old else NOT_READY
-    return state, [*actions, Report(event.round, tokens, reason, kept=state.steps is Steps.KEPT)]
+    return state, [*actions, Report(event.round, tokens, reason, kept=state.steps is StepsFate.KEPT)]
 
 
 def _on_offer_missed(
@@ -574,9 +574,9 @@ def _on_offer_missed(
 def _on_norm_checked(state: TrackerState, event: NormChecked, run: Run) -> Transition:
     leftover = event.leftover
     if not event.is_within_bound:
-        return _drop(replace(state, steps=Steps.DIVERGED), run, leftover.round, leftover.tokens, TOO_LARGE)
+        return _drop(replace(state, steps=StepsFate.DIVERGED), run, leftover.round, leftover.tokens, TOO_LARGE)
     if leftover.origin is Origin.MISSED_ROUND:
-        if not _carries(run):
+        if not _carries_late_work(run):
             return state, [Report(leftover.round, leftover.tokens, NOT_IN_ROSTER, kept=False)]
         if _is_too_old(state, run):
             return _drop(state, run, leftover.round, leftover.tokens, TOO_OLD)
@@ -597,9 +597,9 @@ def _on_stored(state: TrackerState, leftover: Leftover, run: Run) -> Transition:
 
 def _on_settled(state: TrackerState, event: Settled, run: Run) -> Transition:
     if not event.is_within_bound:
-        state = replace(state, steps=Steps.DIVERGED)
+        state = replace(state, steps=StepsFate.DIVERGED)
     elif event.is_rejected:
-        state = replace(state, steps=Steps.DROPPED)  # the later steps build on the rejected update
+        state = replace(state, steps=StepsFate.DROPPED)  # the later steps build on the rejected update
 
     left_out_rounds = state.left_out_rounds + 1 if event.is_left_out else 0
     if left_out_rounds < max_missed_rounds(run):
@@ -613,9 +613,9 @@ def _on_round_closed(state: TrackerState, event: RoundClosed, run: Run) -> Trans
     actions: list[Action] = []
     if state.activity is Activity.WITHOUT_QUORUM:
         state = _with_quorum(state)
-        if not _carries(run):
+        if not _carries_late_work(run):
             state = _drop_steps(state)
-        actions.append(Report(event.round, event.step_tokens, PARTITIONED, kept=state.steps is Steps.KEPT))
+        actions.append(Report(event.round, event.step_tokens, PARTITIONED, kept=state.steps is StepsFate.KEPT))
 
     # The count starts again once the old steps are dropped. An idle trainer has none that could grow old.
     if _is_too_old(state, run) or (state.is_idle and not state.carried_tokens):
@@ -637,7 +637,7 @@ def _on_rolled_back(state: TrackerState, event: RolledBack, run: Run) -> Transit
         actions.insert(0, Report(event.round, tokens, TAKEN_BACK, kept=False))
     state = replace(
         state,
-        steps=Steps.DIVERGED,
+        steps=StepsFate.DIVERGED,
         inherited_tokens=0,
         spent_round=0,
         counted_round=0,
@@ -647,7 +647,7 @@ def _on_rolled_back(state: TrackerState, event: RolledBack, run: Run) -> Transit
     return state, actions
 
 
-def _carries(run: Run) -> bool:
+def _carries_late_work(run: Run) -> bool:
     """Return whether the charter carries late work into the next round, instead of dropping it."""
     return run.charter.training.late == "carry"
 
@@ -664,8 +664,8 @@ def _with_quorum(state: TrackerState) -> TrackerState:
 
 
 def _drop_steps(state: TrackerState) -> TrackerState:
-    """Drop the trainer's steps, without undoing the stronger `Steps.DIVERGED`."""
-    return replace(state, steps=Steps.DROPPED) if state.steps is Steps.KEPT else state
+    """Drop the trainer's steps, without undoing the stronger `StepsFate.DIVERGED`."""
+    return replace(state, steps=StepsFate.DROPPED) if state.steps is StepsFate.KEPT else state
 
 
 def _with_carried(state: TrackerState, run: Run, round_number: int, tokens: int) -> TrackerState:

@@ -31,7 +31,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.training import update_states as states
 from swarm.node.training.interface import Trainer, Update
 from swarm.node.training.round_length import step_budget
-from swarm.node.training.update_states import Activity, OfferSummary, RoundResult, Steps, max_missed_rounds
+from swarm.node.training.update_states import Activity, OfferSummary, RoundResult, StepsFate, max_missed_rounds
 from swarm.reduce.reduction import Reduction
 from swarm.round.aggregation import settle_residual
 from swarm.round.outcome import Offer
@@ -145,7 +145,7 @@ class UpdateTracker:
         seconds = self._budget.seconds(is_late=is_late, has_carried=self.carried_into(round_number) > 0)
         # `keeps` reapplies the trainer's uncounted steps to the new base, and `is_fresh` resets its optimizer.
         self._requested = self._trainer.begin(
-            head, seconds, keeps=steps is Steps.KEPT, is_fresh=steps is Steps.DIVERGED
+            head, seconds, keeps=steps is StepsFate.KEPT, is_fresh=steps is StepsFate.DIVERGED
         )
         self._requested_round = round_number
         self._apply(states.TrainerAsked())
@@ -154,7 +154,7 @@ class UpdateTracker:
         update = await asyncio.shield(self._requested)
         if is_late:
             # Joining ahead of the planned time would start the leader's deadline, and make the other peers late.
-            await self._budget.wait_out()
+            await self._budget.wait_until_planned_time()
         self._budget.restart()
         self._budget.step_s = update.step_s
         self._apply(states.UpdateArrived(is_in_time=True))
@@ -186,7 +186,7 @@ class UpdateTracker:
         self._apply(states.UpdateArrived(is_in_time=False))
         self._budget.step_s = update.step_s
 
-        if self._state.steps is not Steps.KEPT:
+        if self._state.steps is not StepsFate.KEPT:
             limit_s = (max_missed_rounds(self.run) - 1) * self.run.charter.training.round_seconds
             self._budget.warn_if_slow(round_number, limit_s)
             return
@@ -203,7 +203,7 @@ class UpdateTracker:
 
     def hurry(self) -> None:
         """Ask the trainer for its update now, because the other peers are ready."""
-        self._budget.run_out()  # a trainer that does not have this round's base yet gets no more time either
+        self._budget.mark_due()  # a trainer that does not have this round's base yet gets no more time either
         if self._state.activity is Activity.ASKED and self._requested is not None and not self._requested.done():
             self._trainer.finish()
 
@@ -217,7 +217,7 @@ class UpdateTracker:
 
     # --- ending a round -----------------------------------------------------------------------------------------------
 
-    async def ended(self, pending: "asyncio.Future[Offer]", offer: Offer | None) -> Offer | None:
+    async def collect_offer(self, pending: "asyncio.Future[Offer]", offer: Offer | None) -> Offer | None:
         """Return the offer to pass to `end`, or None if the trainer delivered none for the round that has ended.
 
         The caller may cancel `pending` right afterwards, because this waits until no vector addition is half done.
@@ -316,14 +316,14 @@ class UpdateTracker:
             else:
                 self._apply(states.Stored(request.leftover))
 
-    def drop_all(self, round_number: int, tokens: int) -> None:
+    def drop_after_head_jump(self, round_number: int, tokens: int) -> None:
         """Drop all uncounted steps, because the head has jumped far from the base on which they were made."""
         # Only rounds that are due by the clock let a cut-off trainer make steps without limit. In other runs the
         # uncounted steps are few, so the charter's `training.late` decides about them as usual.
         if self._budget.is_open_ended:
             self._apply(states.HeadJumped(round_number, tokens))
 
-    def give_up(self, round_number: int, tokens: int) -> None:
+    def drop_after_rollback(self, round_number: int, tokens: int) -> None:
         """Drop all the trainer's work and its optimizer's state, because the founders have undone the last rounds."""
         self._apply(states.RolledBack(round_number, tokens))
 

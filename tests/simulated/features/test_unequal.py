@@ -18,7 +18,7 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.clock import monotonic_s
 from swarm.node.training.interface import Update
-from swarm.node.training.round_length import another_fits
+from swarm.node.training.round_length import another_step_fits
 from swarm.storage.head import Head
 from tests import simulation
 from tests.long import LONG
@@ -88,7 +88,7 @@ class PacedTrainer:
         if self._seconds is None:
             return self._tokens >= FIRST_STEPS * SEQUENCE
         elapsed_s = monotonic_s() - self._based_s
-        return not another_fits(elapsed_s=elapsed_s, step_s=SEQUENCE / self.pace, planned_s=self._seconds)
+        return not another_step_fits(elapsed_s=elapsed_s, step_s=SEQUENCE / self.pace, planned_s=self._seconds)
 
     def _hand_over(self) -> None:
         assert self._coming is not None

@@ -14,7 +14,7 @@ from swarm.chain.run import Run
 from swarm.chain.schedule import next_step, step_without_results
 from swarm.charter.manifest import Nesterov, RateDecay, Recipe, Training
 from swarm.diloco.algorithm import DiLoCo, Replica
-from swarm.diloco.hyperparameters import follow_outer_step
+from swarm.diloco.hyperparameters import apply_outer_step_limits
 from swarm.vector.outer import OuterStep
 from swarm.vector.weights import effective_peers
 from tests.simulation import adaptive, clocked, make_charter
@@ -123,7 +123,7 @@ def test_loss_is_stable_and_guards_exclude_nobody_from_one_peer_to_fifty_and_bac
 def test_each_groups_own_weight_decay_is_scaled_and_put_back() -> None:
     groups: list[dict[str, float]] = [{"weight_decay": 0.2}, {"weight_decay": 0.0}, {}]
     for share in (1.0, 0.5, 0.5, 0.25, 1.0):
-        follow_outer_step(groups, None if share == 1 else OuterStep(weight_decay_share=share))
+        apply_outer_step_limits(groups, None if share == 1 else OuterStep(weight_decay_share=share))
         assert [group.get("weight_decay") for group in groups] == [0.2 * share, 0.0, None]
 
 
@@ -153,13 +153,13 @@ def test_inner_and_outer_momentum_are_stable_together(fragments: int, peers: int
         steps = round_steps * fragments
         adamw = {"betas": (0.9, 0.95)}
         muon = {"momentum": 0.8}
-        follow_outer_step([adamw, muon], step)
+        apply_outer_step_limits([adamw, muon], step)
         assert growth(step, steps, round_steps, adamw["betas"][0], is_nesterov=False) < 1, round_steps
         assert growth(step, steps, round_steps, muon["momentum"], is_nesterov=True) < 1, round_steps
         assert steps > 2 or growth(step, steps, round_steps, 0.9, is_nesterov=False) > 1
         nesterov = replace(step, momentum=1 - 1 / step.level, momentum_weight=1 - 1 / step.level)
         assert steps > 4 or growth(nesterov, steps, round_steps, 0.9, is_nesterov=False) > 1
-        follow_outer_step([adamw, muon], step_of(1, step))
+        apply_outer_step_limits([adamw, muon], step_of(1, step))
         assert (adamw["betas"], muon["momentum"]) == ((0.9, 0.95), 0.8)
 
 

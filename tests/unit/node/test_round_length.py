@@ -6,7 +6,14 @@ from hypothesis import strategies as st
 
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.node.training.round_length import LARGEST_PACE, LONGEST_S, another_fits, is_round_over, planned_s, swarm_pace
+from swarm.node.training.round_length import (
+    MAX_PACE_FACTOR,
+    MAX_PLANNED_S,
+    another_step_fits,
+    is_round_over,
+    planned_s,
+    swarm_pace,
+)
 
 
 @pytest.mark.parametrize(
@@ -19,7 +26,7 @@ from swarm.node.training.round_length import LARGEST_PACE, LONGEST_S, another_fi
         (1000, [50.0, 50.0], 10.0),
         (1100, [100.0, 10.0], 10.0),
         (1000, [100.0, 0.0], 10.0),  # a peer that states no pace counts for nothing
-        (10**12, [1.0], LONGEST_S),
+        (10**12, [1.0], MAX_PLANNED_S),
     ],
 )
 def test_round_lasts_until_all_peers_together_reach_the_token_target(
@@ -32,13 +39,13 @@ def test_round_lasts_until_all_peers_together_reach_the_token_target(
 def test_one_exaggerated_pace_shortens_a_round_by_a_bounded_factor(paces: list[float], boast: float) -> None:
     """However fast a peer claims to be, its pace counts for at most 32 times the lower median of all paces."""
     middle = sorted([*paces, boast])[len(paces) // 2]
-    assert swarm_pace([*paces, boast]) <= sum(paces) + LARGEST_PACE * middle * 1.001
+    assert swarm_pace([*paces, boast]) <= sum(paces) + MAX_PACE_FACTOR * middle * 1.001
 
 
 def test_step_starts_only_if_it_overruns_the_plan_by_at_most_one_percent() -> None:
-    assert another_fits(elapsed_s=9.0, step_s=1.0, planned_s=10.0)
-    assert another_fits(elapsed_s=9.0, step_s=1.09, planned_s=10.0)
-    assert not another_fits(elapsed_s=9.0, step_s=1.11, planned_s=10.0)
+    assert another_step_fits(elapsed_s=9.0, step_s=1.0, planned_s=10.0)
+    assert another_step_fits(elapsed_s=9.0, step_s=1.09, planned_s=10.0)
+    assert not another_step_fits(elapsed_s=9.0, step_s=1.11, planned_s=10.0)
 
 
 def entry(

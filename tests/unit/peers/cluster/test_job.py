@@ -22,7 +22,7 @@ from torch import nn
 from peers.cluster import job
 from peers.cluster.job import Engine, Gateway, GatewayError
 from peers.models.mapped import DTYPE_NAMES
-from swarm.diloco.hyperparameters import follow_outer_step
+from swarm.diloco.hyperparameters import apply_outer_step_limits
 from tests.unit.peers.cluster.scripted import ScriptedGateway, assert_same_bits
 from tests.unit.peers.cluster.toy import Toy
 from tests.unit.test_guard import read
@@ -92,7 +92,7 @@ def test_optimizers_follow_the_run_like_the_built_in_trainers(tmp_path: Path) ->
     with running(tmp_path, Engine(model, optimizers), lambda: rates.append(groups[1]["lr"])) as gateway:
         for share, lag in ((0.25, 2.0), (0.5, 100.0), (1.0, None)):
             gateway.train(0.1, 0.2, share=share, lag=lag)
-            follow_outer_step(expected, SimpleNamespace(weight_decay_share=share, most_inner_lag=lag))
+            apply_outer_step_limits(expected, SimpleNamespace(weight_decay_share=share, most_inner_lag=lag))
             assert all(group.items() <= other.items() for group, other in zip(groups, expected, strict=True))
         gateway.ask("train", **TRAIN | {"first_step": 5}, rates=[0.3, 0.4])
         gateway.until(lambda: gateway.status["steps"] == 7)

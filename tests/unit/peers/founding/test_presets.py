@@ -94,7 +94,7 @@ def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(p
         rounds, made = divmod(step, round_steps)
         if not made:
             count.handed_over = 1000 * round_steps if rounds else 0
-            count.follow(rounds + 1, 1000 * peers * step)
+            count.on_base(rounds + 1, 1000 * peers * step)
         shares[peers * step] = share_by_tokens(
             charter.training, charter.lr_decay, rounds + 1, count.estimate(1000 * made)
         )

@@ -23,7 +23,7 @@ from swarm.charter import passport as passports
 from swarm.charter.model import Adapter
 from swarm.clock import unix_s
 from swarm.errors import UsageError
-from swarm.node.lifecycle.preflight_process import Found
+from swarm.node.lifecycle.preflight_process import Findings
 from swarm.node.training import messages
 from swarm.node.training.reports import Reports
 from swarm.sovereignty.auditing.disclosure import Disclosure
@@ -64,7 +64,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def scout(config: Any, *_: object) -> object:
         shutil.copy(charter, config.state)
-        return nullcontext(SimpleNamespace(found=lambda: Found(peer_id=PEER.peer_id)))
+        return nullcontext(SimpleNamespace(found=lambda: Findings(peer_id=PEER.peer_id)))
 
     def run(peer: Any) -> None:
         path = shutil.copy(charter, peer.settings.state)

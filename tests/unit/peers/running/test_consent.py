@@ -30,7 +30,7 @@ from swarm.charter import passport as passports
 from swarm.charter.manifest import Training
 from swarm.charter.needs import with_needs
 from swarm.clock import unix_s
-from swarm.node.lifecycle.preflight_process import Found
+from swarm.node.lifecycle.preflight_process import Findings
 from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.simulated.acceptance.papers import table, write_data
 from tests.unit.charter import samples
@@ -52,7 +52,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     signed = passports.issue(samples.ADA, CHARTER, PEER.peer_id, "FR", unix_s() + 86_400, unix_s())
     Path("pass").write_bytes(passports.encode(signed))
     seen = SimpleNamespace(started=[], is_terminal=False, card=Device("cuda", "a card", 12 * 10**9, ("bf16",)))
-    seen.found = Found(peer_id=PEER.peer_id)
+    seen.found = Findings(peer_id=PEER.peer_id)
     begin = "join --data data --identity key --passport pass --state state"
     seen.type = lambda line, answer=None: CliRunner().invoke(
         app, f"{begin} {line}", input=answer, catch_exceptions=False
@@ -176,8 +176,8 @@ def test_weak_sandbox_and_wrong_clock_are_reported_before_the_question(
     pc.type(line := f"{INVITE} --memory-gb 64")
     weak = replace(HIGHEST, level="system call filter")
     monkeypatch.setattr("peers.running.configs.choose_level", lambda *_, **__: weak)
-    wrong = Found(peer_id=PEER.peer_id, clock=events.ClockWrong(ahead_s=600.0, peers=1))
-    pc.is_terminal, pc.found = True, msgspec.json.decode(msgspec.json.encode(wrong), type=Found)
+    wrong = Findings(peer_id=PEER.peer_id, clock=events.ClockWrong(ahead_s=600.0, peers=1))
+    pc.is_terminal, pc.found = True, msgspec.json.decode(msgspec.json.encode(wrong), type=Findings)
     before, _ = pc.type(line, "n\n").stdout.split("Take part")
     assert weak.sentence in before
     assert "clock is 10.0 minutes ahead" in before
@@ -186,7 +186,7 @@ def test_weak_sandbox_and_wrong_clock_are_reported_before_the_question(
 @pytest.mark.parametrize(("gpu_gb", "batch", "verdict"), [(12, 32, "can help"), (0, 1, "little"), (0, 32, "too slow")])
 def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batch: int, verdict: str) -> None:
     change = msgspec.structs.replace
-    found = Found(peer_id=PEER.peer_id, peers=50, tokens_per_s=1500.0)
+    found = Findings(peer_id=PEER.peer_id, peers=50, tokens_per_s=1500.0)
     training = change(CHARTER.training, batch_size=batch, sequence_length=2048)
     charter = change(CHARTER, training=training, run=change(CHARTER.run, name="長" * 60))
     (always, is_of_use), (night, _), (capped, _), (_, helps_as_auxiliary) = (

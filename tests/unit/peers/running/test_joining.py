@@ -26,7 +26,7 @@ from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.errors import CharterError, DeviceError, StateError, UsageError
 from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.preflight import check_not_ended
-from swarm.node.lifecycle.preflight_process import Found
+from swarm.node.lifecycle.preflight_process import Findings
 from tests.unit.charter import samples
 from tests.unit.peers.machine.test_needs import written
 
@@ -74,7 +74,7 @@ def test_worldwide_run_accepts_a_machine_with_no_known_country(tmp_path: Path) -
     assert found.code == UNNAMED_JURISDICTION
 
 
-def estimated(found: Found) -> str:
+def estimated(found: Findings) -> str:
     device = Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",))
     planned = PlannedPeer(resources=Resources(memory_bytes=10**11))
     return "\n".join(by_invite.estimate_lines(PeerOptions(state=Path("/state")), CHARTER, found, device, planned))
@@ -106,7 +106,7 @@ def test_a_returning_machine_is_only_warned_of_its_link(tmp_path: Path) -> None:
 
 
 def test_estimate_lists_what_taking_part_costs() -> None:
-    text = estimated(Found(peer_id=ME, peers=3, round=8, tokens_per_s=1e4, up_bps=2e7))
+    text = estimated(Findings(peer_id=ME, peers=3, round=8, tokens_per_s=1e4, up_bps=2e7))
     for word in (
         "3 peers train it, at round 8",
         "of disk in /state",
@@ -132,7 +132,7 @@ def test_traffic_estimate_depends_on_role_peers_and_round_length(
         training=change(CHARTER.training, round_seconds=360.0),
     )
     reachable = events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1, port=24_000)
-    found = Found(peer_id=ME, peers=9, auxiliary=1, dialable=1, reachable=reachable)
+    found = Findings(peer_id=ME, peers=9, auxiliary=1, dialable=1, reachable=reachable)
     device = Device("cpu", "", 10**10, ("fp32",))
     planned = PlannedPeer(resources=Resources(memory_bytes=10**11), setup=TrainerSetup(has_trainer=not no_trainer))
     text = " ".join(by_invite.estimate_lines(PeerOptions(no_trainer=no_trainer), charter, found, device, planned))

@@ -17,7 +17,7 @@ from peers.running import state_folders
 from peers.running.options import PeerOptions
 from swarm.charter import passport as passports
 from swarm.clock import unix_s
-from swarm.node.lifecycle.preflight_process import Found
+from swarm.node.lifecycle.preflight_process import Findings
 from swarm.sovereignty.policy import read_policy
 from tests.simulated.acceptance.papers import table, write_data
 from tests.unit.charter import samples
@@ -44,7 +44,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     def scout(config: Any, *_: object) -> object:
         assert config.identity == str(tmp_path / "key")
         shutil.copy(charter, config.state)
-        return nullcontext(SimpleNamespace(found=lambda: Found(peer_id=PEER.peer_id)))
+        return nullcontext(SimpleNamespace(found=lambda: Findings(peer_id=PEER.peer_id)))
 
     def run(peer: Any) -> None:
         seen.node, seen.training = peer.settings, peer._training

@@ -11,7 +11,7 @@ from rich.console import Console
 from peers.running.screen import Screen
 from peers.running.totals import Contribution, Totals
 from swarm import events
-from swarm.node.lifecycle.preflight_process import Found
+from swarm.node.lifecycle.preflight_process import Findings
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.training.messages import Busy, FromTrainer, Warned
 from swarm.node.training.reports import Reports
@@ -114,7 +114,7 @@ def test_pause_clears_all_waits_and_causes_are_escaped(tmp_path: Path) -> None:
 
 
 def test_a_wrong_clock_does_not_say_that_nobody_trains() -> None:
-    assert "nobody trains" not in estimated(Found(peer_id=ME, clock=CLOCK))
+    assert "nobody trains" not in estimated(Findings(peer_id=ME, clock=CLOCK))
 
 
 def test_an_empty_update_is_no_contribution(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from peers.training import launcher
 from peers.training.launcher import NODE_GONE, Launch, run_ranks
-from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
+from swarm.diloco.ranks import BOARD_VARIABLE, WAITING
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.spawn import make_shared_fd
 from tests.long import LONG
@@ -53,6 +53,6 @@ def test_a_node_that_has_ended_is_no_fault_of_a_rank() -> None:
 @LONG
 def test_a_rank_that_hangs_is_named_and_one_that_waits_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launcher, "HANGS_AFTER_S", 6.0)
-    waits = f"os.pwrite(int(os.environ['{BOARD_VARIABLE}']), bytes([{WAITS}]), 0); {SLEEPS}"
+    waits = f"os.pwrite(int(os.environ['{BOARD_VARIABLE}']), bytes([{WAITING}]), 0); {SLEEPS}"
     with pytest.raises(DeviceError, match=r"rank 1 of the trainer's 2 hangs.*restart the machine"):
         run("os.kill(os.getpid(), signal.SIGSTOP)", waits)
