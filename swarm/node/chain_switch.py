@@ -176,18 +176,18 @@ class ChainSwitch:
 
     # --- switching ----------------------------------------------------------------------------------------------------
 
-    async def switch_chain(self, donors: Sequence[PeerId]) -> bool:
+    async def switch_chain(self, sources: Sequence[PeerId]) -> bool:
         """Follow a pending restart, or else a better chain that this peer knows of. Return whether the head moved."""
         ctx = self.ctx
         if ctx.replica.is_restart_due:
-            return await self._follow_restart(donors)
+            return await self._follow_restart(sources)
 
         peer = ctx.inbox.pop_better_chain_peer()
         if peer is None:
             return False
-        return await self._follow_better_chain(peer, donors)
+        return await self._follow_better_chain(peer, sources)
 
-    async def _follow_restart(self, donors: Sequence[PeerId]) -> bool:
+    async def _follow_restart(self, sources: Sequence[PeerId]) -> bool:
         """Go back to the record that the pending restart names. The next round then puts the restart in force."""
         ctx = self.ctx
         restart = read_restarts(ctx.inbox.restarts, ctx.run)
@@ -201,13 +201,13 @@ class ChainSwitch:
         position = stored_position(ctx.run, ctx.replica.store.load_record, restart.round)
         if position is None or position.digest.hex() != restart.record or position.round > ctx.head.round:
             # The named record is not on this peer's chain, but another peer may have the chain that contains it.
-            if await self._switch_to_restarted_chain(restart, donors):
+            if await self._switch_to_restarted_chain(restart, sources):
                 return True
             await self._wait_for_restarted_chain(restart)
             return False
 
         rounds_lost = ctx.head.round - position.round
-        choose_sources = partial(sources_in_term, ctx.peer, ballot_term(ctx.run, restart), donors)
+        choose_sources = partial(sources_in_term, ctx.peer, ballot_term(ctx.run, restart), sources)
         if not await self._switch(position, position.restarted(ctx.run, ctx.inbox.restarts), choose_sources):
             text = f"nobody gives the state of round {position.round} yet, where founders restart"
             self.sink(events.Note(text=text, holds_up="peer"))
@@ -224,12 +224,12 @@ class ChainSwitch:
             self.sink(events.Note(text=text, holds_up="peer"))
         await asyncio.sleep(COMPARE_EVERY_S)
 
-    async def _switch_to_restarted_chain(self, restart: Restart, donors: Sequence[PeerId]) -> bool:
+    async def _switch_to_restarted_chain(self, restart: Restart, sources: Sequence[PeerId]) -> bool:
         """Switch to the chain of the peers that follow a restart, however long ago it forked from this one."""
         ctx = self.ctx
         term = ballot_term(ctx.run, restart)
         named_voters = restart.peers[:_PEERS_PER_COMPARISON]
-        candidates = [peer for peer in dict.fromkeys((*named_voters, *donors)) if peer != ctx.me]
+        candidates = [peer for peer in dict.fromkeys((*named_voters, *sources)) if peer != ctx.me]
         statuses = await asyncio.gather(*map(self._ask_status, candidates))
         heads: dict[PeerId, int] = {}
         for peer, status in zip(candidates, statuses, strict=True):
@@ -256,7 +256,7 @@ class ChainSwitch:
                 return True
         return False
 
-    async def _follow_better_chain(self, peer: PeerId, donors: Sequence[PeerId]) -> bool:
+    async def _follow_better_chain(self, peer: PeerId, sources: Sequence[PeerId]) -> bool:
         """Switch to a peer's chain if it is still better than this one, and return whether that succeeded."""
         ctx = self.ctx
         fork = await self._find_fork(peer, ctx.head.round)
@@ -274,7 +274,7 @@ class ChainSwitch:
             self.checkpoints.queue_head(ctx.head)
 
         their_digests = {decided.digest for decided in fork.theirs}
-        answers = await survey(self.caller, donors)
+        answers = await survey(self.caller, sources)
         on_their_chain = [other for other, status in answers.statuses.items() if status.head_digest in their_digests]
         if not await self._switch(fork.at, fork.at, [peer, *on_their_chain]):
             await self._retry_or_ignore(peer)
@@ -303,7 +303,7 @@ class ChainSwitch:
         self._ignored_until_s[peer] = now_s + _IGNORE_FOR_S
         self._note(f"{peer} does not give the state of its heavier chain: this peer continues, and asks again later")
 
-    async def _switch(self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseSources) -> bool:
+    async def _switch(self, at: ChainPosition, start: ChainPosition, sources: Sequence[PeerId] | ChooseSources) -> bool:
         """Continue from the other chain's latest verified state, or return False if none is available.
 
         Args:
@@ -313,7 +313,7 @@ class ChainSwitch:
             donors: The peers to download from, or a function that chooses them.
         """
         staged = _StagingStore(self.ctx.replica.store, at.round)
-        head = await self._fetch_head(at, start, donors, staged)
+        head = await self._fetch_head(at, start, sources, staged)
         if head is None:
             return False
         with head:
@@ -321,10 +321,10 @@ class ChainSwitch:
         return True
 
     async def _fetch_head(
-        self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseSources, staged: Store
+        self, at: ChainPosition, start: ChainPosition, sources: Sequence[PeerId] | ChooseSources, staged: Store
     ) -> Head | None:
         """Catch up with the other chain in `staged`, starting from this peer's own state at the fork if it has that."""
-        catch_up = CatchUp(self.ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)
+        catch_up = CatchUp(self.ctx.run.whole, staged, self.caller, sources, self.partials, self.sink)
         restored = await self.restorer.take(at)
         with nullcontext() if restored is None else restored:
             base = None

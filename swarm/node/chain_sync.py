@@ -235,9 +235,9 @@ class ChainSync:
     async def _leave_chain(self, ctx: Context, chains: ChainSwitch, stop_training: Callable[[], None]) -> bool:
         """Try to leave this chain for as long as it is known to have lost, and return whether the head has moved."""
         while True:
-            donors = await self._find_sources(sorted(ctx.voter_set.peers), ctx.head.position)
+            sources = await self._find_sources(sorted(ctx.voter_set.peers), ctx.head.position)
             # The seeds include the bootstrap node, the only one that keeps the initial weights for a restart from them.
-            if await chains.switch_chain([*donors, *self.seeds]):
+            if await chains.switch_chain([*sources, *self.seeds]):
                 return True
             if not _must_leave_chain(ctx):
                 return False

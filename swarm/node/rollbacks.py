@@ -99,7 +99,7 @@ def _next_term(replica: Replica) -> int:
 
 
 async def sources_in_term(
-    local: LocalPeer, term: int, donors: Sequence[PeerId], last: ChainPosition
+    local: LocalPeer, term: int, sources: Sequence[PeerId], last: ChainPosition
 ) -> Sequence[PeerId]:
     """Return source peers that have already switched to a term, or `donors` if only bootstrap nodes or none have.
 
@@ -118,12 +118,12 @@ async def sources_in_term(
     salt = f"{local.me}/{asyncio.get_running_loop().time()}"
     voters = sample_peers(sorted(last.voter_set.eligible_leaders), _SURVEYED_VOTERS, salt)
     others = sample_peers(sorted(nearby), _SURVEYED_OTHERS, salt)
-    answers = await survey(local.caller, [*voters, *others, *donors])
+    answers = await survey(local.caller, [*voters, *others, *sources])
 
     switched = {peer: status for peer, status in answers.statuses.items() if status.term >= term}
     if any(status.phase != "bootstrap" for status in switched.values()):
         return list(switched)
-    return donors
+    return sources
 
 
 def report_rollback(run: Run, documents: Sequence[bytes], sink: events.Sink) -> None:

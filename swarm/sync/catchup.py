@@ -329,7 +329,7 @@ class CatchUp:
 
         partial = await self._partials.open(target)
         for number in range(target.round + 1, last_round + 1):
-            if not partial.held and not partial.unchecked:
+            if not partial.verified and not partial.unchecked:
                 break
             before = self.records.at(number - 1)
             decided = None if before is None else self.records.after(before)

@@ -106,12 +106,12 @@ class Download(PieceDownload):
             index = partial.unchecked.pop()
             vector, chunk = divmod(index, grid.chunks)
             if state_leaf(vector, chunk, chunk_bytes(partial.vectors[vector].chunk(chunk))) == leaves[index]:
-                partial.held.add(index)
+                partial.verified.add(index)
             await asyncio.sleep(0)
 
         # Download chunk by chunk, because an outer step can be applied only to a chunk that is complete in all vectors.
         by_chunk = sorted(range(len(leaves)), key=lambda index: index % grid.chunks)
-        self._pieces = PieceScheduler(index for index in by_chunk if index not in partial.held)
+        self._pieces = PieceScheduler(index for index in by_chunk if index not in partial.verified)
         self._report_progress(is_due=True)
         self._changed.fire()
 

@@ -128,7 +128,7 @@ class PartialState:
     target: Target
     vectors: tuple[StoredVector, ...]
     """The state's vectors, whose values are arbitrary wherever a piece is missing."""
-    held: set[int] = field(default_factory=set[int])
+    verified: set[int] = field(default_factory=set[int])
     """The pieces that have been verified."""
     unchecked: set[int] = field(default_factory=set[int])
     """The pieces that were read from the file or computed here, and have yet to be checked against their leaves."""
@@ -179,8 +179,8 @@ class DownloadStore:
         if self._current is None:
             self._current = await self._resume(self.target() or target)
         if self._current.target != target:
-            self._current.unchecked |= self._current.held
-            self._current.held.clear()
+            self._current.unchecked |= self._current.verified
+            self._current.verified.clear()
             self._rename(self._current, target)
         return self._current
 
@@ -189,7 +189,7 @@ class DownloadStore:
 
         They are numbered within the next round's fragment.
         """
-        present = partial.held | partial.unchecked
+        present = partial.verified | partial.unchecked
         chunks = self._next_chunks(partial)
         return [offset for offset, chunk in enumerate(chunks) if present.issuperset(self._pieces_of(chunk))]
 
@@ -207,8 +207,8 @@ class DownloadStore:
         steppable_chunks = set(self.steppable_chunks(partial))
 
         # All pieces must be checked again, so that those from an abandoned chain cannot pass as the new state's.
-        partial.unchecked |= partial.held
-        partial.held.clear()
+        partial.unchecked |= partial.verified
+        partial.verified.clear()
 
         changed_chunks = () if value.keeps_base else self._next_chunks(partial)
         for offset, chunk in enumerate(changed_chunks):
@@ -230,7 +230,7 @@ class DownloadStore:
 
     async def keep(self, partial: PartialState, index: int, data: Buffer) -> None:
         """Store a verified piece in its vector and in the file."""
-        partial.held.add(index)
+        partial.verified.add(index)
         dtype = partial.vectors[index // self._run.grid.chunks].dtype
         await self._put(partial, index, np.frombuffer(data, dtype))
 

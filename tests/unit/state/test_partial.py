@@ -111,8 +111,8 @@ def test_same_target_resumes_in_memory_and_another_starts_afresh() -> None:
         partial = await keep(partials, 0, 4)
         assert partials.target() == TARGET
         assert await partials.open(TARGET) is partial
-        assert partial.held == {0, 4}
-        assert (await partials.open(OTHER)).held == set()
+        assert partial.verified == {0, 4}
+        assert (await partials.open(OTHER)).verified == set()
         await partials.clear()
         assert partials.target() is None
 
@@ -127,7 +127,7 @@ def test_pieces_survive_a_restart_and_are_removed_by_clear(tmp_path: Path) -> No
         partial = await later.open(TARGET)
         # the caller compares them with their leaves
         assert partial.unchecked >= {1, 5}
-        assert partial.held == set()
+        assert partial.verified == set()
         assert same(partial, 1)
         assert same(partial, 5)
         assert not same(partial, 0)
@@ -180,7 +180,7 @@ def test_new_download_replaces_the_old_one_and_keeps_unrelated_files(tmp_path: P
         for name in ("notes.txt", "7-zz", "7"):
             (tmp_path / name).write_text("mine")
         later = DownloadStore(RUN, tmp_path, print)
-        assert (await later.open(OTHER)).held == set()
+        assert (await later.open(OTHER)).verified == set()
         assert sorted(os.listdir(tmp_path)) == [f"000000002-{bytes(32).hex()}", "7", "7-zz", "notes.txt"]
 
     asyncio.run(main())
@@ -192,7 +192,7 @@ def test_unusable_disk_only_prevents_resuming(tmp_path: Path) -> None:
         (tmp_path / "download").write_text("a file where a folder should be")
         partials = DownloadStore(RUN, tmp_path / "download", messages.append)
         partial = await keep(partials, 0, 1)
-        assert partial.held == {0, 1}
+        assert partial.verified == {0, 1}
         assert same(partial, 0)
         assert len(messages) == 1
         assert "a restart begins it anew" in messages[0]
@@ -211,7 +211,7 @@ def test_disk_that_fills_up_midway_is_reported_once(tmp_path: Path, monkeypatch:
 
         monkeypatch.setattr("swarm.storage.disk.os.pwrite", full)
         partial = await keep(partials, 1, 2)
-        assert partial.held == {0, 1, 2}
+        assert partial.verified == {0, 1, 2}
         assert same(partial, 2)
         assert [text for text in messages if "No space left" in text] == messages
         assert len(messages) == 1
