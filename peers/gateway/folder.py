@@ -81,7 +81,7 @@ class Job:
     """Its time without a heartbeat, as of the last poll."""
     pauses_s: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=16))
     """The value of `silent_s` before each of its last heartbeats."""
-    number: int = -1
+    last_order: int = -1
     """The number of the last order."""
     is_refused: bool = False
     is_stuck: bool = False
@@ -97,17 +97,17 @@ class Job:
     @property
     def next_tensors_folder(self) -> Path:
         """The folder for the tensors of the next order."""
-        return self.path / str(self.number + 1)
+        return self.path / str(self.last_order + 1)
 
     def resume_numbering(self) -> None:
         """Continue the numbering after the orders of an earlier gateway. Raises OSError."""
         stems = (path.stem for path in self.path.glob("*.json"))
-        self.number = max((int(stem) for stem in stems if stem.isdecimal()), default=-1)
+        self.last_order = max((int(stem) for stem in stems if stem.isdecimal()), default=-1)
 
     def order(self, verb: str, **fields: object) -> None:
         """Write the next order, without waiting for its answer. Raises OSError."""
-        write_json(self.path / f"{self.number + 1}.json", {"verb": verb, **fields})
-        self.number += 1
+        write_json(self.path / f"{self.last_order + 1}.json", {"verb": verb, **fields})
+        self.last_order += 1
         self.last_active_s = process_s()
 
     def remove_old_orders(self, before: int) -> None:
@@ -251,7 +251,7 @@ class SharedFolder:
     def ask(self, job: Job, verb: str, **fields: object) -> Answer:
         """Give an order, and wait for the answer for as long as the job lives. Raises what `poll` raises."""
         job.order(verb, **fields)
-        path = job.path / f"{job.number}.done.json"
+        path = job.path / f"{job.last_order}.done.json"
 
         def read_answer() -> Answer | None:
             return read_json(path, Answer) if _are_listed({path}) else None
@@ -265,7 +265,7 @@ class SharedFolder:
 
         job.is_stuck = False
         job.last_active_s = process_s()
-        job.remove_old_orders(job.number)  # the last order stays, for `resume`
+        job.remove_old_orders(job.last_order)  # the last order stays, for `resume`
         return answer
 
     def expect_steps(self, job: Job) -> None:

@@ -128,13 +128,13 @@ def _check_policy(build: Path, manifest: BuildManifest) -> None:
 
 
 def _list_parents(
-    build: Path, manifest: BuildManifest, run: Run, steps: Sequence[VerifiedRound]
+    build: Path, manifest: BuildManifest, run: Run, verified_rounds: Sequence[VerifiedRound]
 ) -> list[statement.Parent]:
     """List the Shared Base, and then each base and build from which stages were rebased."""
     is_adapter = all(stage.method == "lora" for stage in manifest.accepted_stages)
     parents = [_shared_parent("adapter" if is_adapter else "fine-tune", manifest.base)]
     for rebased, stages in manifest.earlier_bases:
-        relation = _relation_to_chain(build, manifest, run, steps, rebased.base)
+        relation = _relation_to_chain(build, manifest, run, verified_rounds, rebased.base)
         remark = f", on which {format_trained(stages)}"
         if relation == "withdrawn":
             remark += ", whose round was taken back since and is in the chain no more"
@@ -157,7 +157,7 @@ def _shared_parent(relation: statement.Relation, base: Base, remark: str = "") -
 
 
 def _relation_to_chain(
-    build: Path, manifest: BuildManifest, run: Run, steps: Sequence[VerifiedRound], old_base: Base
+    build: Path, manifest: BuildManifest, run: Run, verified_rounds: Sequence[VerifiedRound], old_base: Base
 ) -> statement.Relation:
     """Return "rebase" if a base that stages were trained on is still in the chain, and otherwise "withdrawn".
 
@@ -169,11 +169,11 @@ def _relation_to_chain(
             f"stages of {build} were trained on a base of run {old_base.run_id}, which is no parent in run {run.id}: "
             "run its recipe on a new build"
         )
-    old_round = find_round(run, steps, old_base.state)
+    old_round = find_round(run, verified_rounds, old_base.state)
     if old_round is None:
-        if old_base.round > len(steps):
+        if old_base.round > len(verified_rounds):
             raise LineageError(
-                f"the records end at round {len(steps)}, before round {old_base.round} that {build} was trained on: "
+                f"the records end at round {len(verified_rounds)}, before round {old_base.round} that {build} was trained on: "
                 "give `lineage sign --state` a peer's folder that has come so far"
             )
         return "withdrawn"

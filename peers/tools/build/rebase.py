@@ -220,9 +220,9 @@ def _require_newer(build: Path, manifest: BuildManifest, source: Path, verified:
 
     old_bases = [base, *(rebased.base for rebased, _ in manifest.earlier_bases)]
     last_round = min(last_record(verified.state), max(old_base.round for old_base in old_bases))
-    steps = verify_folder(run, verified.state, last_round)
+    verified_rounds = verify_folder(run, verified.state, last_round)
     for old_base in old_bases:
-        old_round = find_round(run, steps, old_base.state)
+        old_round = find_round(run, verified_rounds, old_base.state)
         if old_round is None and old_base.round > last_round:
             raise BuildError(
                 f"the records in {source} end at round {last_round}, before round {old_base.round} that {build} was "

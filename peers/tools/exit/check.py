@@ -143,16 +143,16 @@ def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> B
     except UsageError:
         raise LineageError(f"{bundle} holds no charter") from None
 
-    steps = verify_folder(run, state)
-    head = end_of(run, steps)
+    verified_rounds = verify_folder(run, state)
+    head = end_of(run, verified_rounds)
     if base_at(run, head) != leaving.base:
         raise LineageError(f"{manifests.MANIFEST_NAME} names another head than the records lead to")
-    replayed = replay(run, state, steps)
+    replayed = replay(run, state, verified_rounds)
     if replayed.base_N is None:
         raise LineageError(f"no checkpoint and no means in {bundle} lead to the state of round {head.round}")
 
-    _check_keys(into, keys_of(run, steps, peer))
-    _check_passport(into, run, steps, peer)
+    _check_keys(into, keys_of(run, verified_rounds, peer))
+    _check_passport(into, run, verified_rounds, peer)
     _check_tokenizer(state, run)
     countersigned, session_policies = _check_evidence(state, run, peer)
     needed_policies, included_policies = _check_policies(into, session_policies)
@@ -168,11 +168,11 @@ def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> B
         run_id=run.id,
         run_name=run.charter.run.name,
         peer=peer,
-        peer_is=verify.role_of(peer, run, steps),
+        peer_is=verify.role_of(peer, run, verified_rounds),
         round=head.round,
         state_digest=head.state_digest.hex(),
         files=len(manifest.subject),
-        records=len(steps),
+        records=len(verified_rounds),
         means=replayed.rounds,
         ledger="none" if ledger_audit is None else ledger_audit.verdict,
         ledger_entries=0 if ledger_audit is None else ledger_audit.entries,
@@ -222,11 +222,11 @@ def _unpack_file(bundle: BinaryIO, subject: Subject, size_bytes: int, into: Path
             raise LineageError(f"{subject.name} is not the file that was signed")
 
 
-def keys_of(run: Run, steps: Sequence[VerifiedRound], peer: PeerId) -> tuple[Key, ...]:
+def keys_of(run: Run, verified_rounds: Sequence[VerifiedRound], peer: PeerId) -> tuple[Key, ...]:
     """List every public key that the charters and records name, with its roles. `peer` made the bundle."""
     roles: dict[PeerId, set[str]] = defaultdict(set)
     roles[peer].add("made this bundle")
-    for charter in _all_charters(run, steps):
+    for charter in _all_charters(run, verified_rounds):
         for member in charter.members:
             roles[member.key].add(f"member {member.name}")
 
@@ -238,17 +238,17 @@ def keys_of(run: Run, steps: Sequence[VerifiedRound], peer: PeerId) -> tuple[Key
     for key in first_charter.genesis.witnesses:
         roles[key].add("witness")
 
-    for step in steps:
-        for participant in step.decided.roster.participants:
+    for verified in verified_rounds:
+        for participant in verified.decided.roster.participants:
             roles[participant.peer].add(f"peer of {participant.member}, {participant.region}")
     return tuple(Key(id=key, roles=tuple(sorted(roles[key]))) for key in sorted(roles))
 
 
-def _all_charters(run: Run, steps: Sequence[VerifiedRound]) -> list[Charter]:
+def _all_charters(run: Run, verified_rounds: Sequence[VerifiedRound]) -> list[Charter]:
     """Return the genesis charter, followed by each amended one."""
     by_epoch = {0: run.genesis.charter}
-    for step in steps:
-        by_epoch[step.after.rules.epoch] = step.after.rules.charter
+    for verified in verified_rounds:
+        by_epoch[verified.after.rules.epoch] = verified.after.rules.charter
     return list(by_epoch.values())
 
 
@@ -262,7 +262,7 @@ def _check_keys(into: Path, expected: tuple[Key, ...]) -> None:
         raise LineageError(f"{manifests.KEYS_NAME} is not the list that charter and records give")
 
 
-def _check_passport(into: Path, run: Run, steps: Sequence[VerifiedRound], peer: PeerId) -> None:
+def _check_passport(into: Path, run: Run, verified_rounds: Sequence[VerifiedRound], peer: PeerId) -> None:
     """Check that the bundle's passport, if any, was valid for this peer under some charter of the run."""
     path = into / manifests.PASSPORT_NAME
     if not path.exists():
@@ -274,7 +274,7 @@ def _check_passport(into: Path, run: Run, steps: Sequence[VerifiedRound], peer: 
 
     # The passport may have expired since, so it is judged at the start of its validity.
     valid_from_s = signed.payload.not_before
-    verdicts = [admit(signed, peer, charter, run.id, valid_from_s) for charter in _all_charters(run, steps)]
+    verdicts = [admit(signed, peer, charter, run.id, valid_from_s) for charter in _all_charters(run, verified_rounds)]
     was_ever_admitted = any(isinstance(verdict, Admitted) for verdict in verdicts)
     if isinstance(verdicts[-1], Refused) and not was_ever_admitted:
         raise LineageError(f"{manifests.PASSPORT_NAME} is no passport of this peer: {verdicts[-1].reason}")

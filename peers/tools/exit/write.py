@@ -217,15 +217,15 @@ def _write_once(
     # The head is derived from the copy, which a running peer cannot change.
     state_copy = scratch / manifests.STATE_FOLDER
     run = read_run(state_copy, None)
-    steps = verify_folder(run, state_copy, on_progress=report)
-    head = base_at(run, end_of(run, steps))
+    verified_rounds = verify_folder(run, state_copy, on_progress=report)
+    head = base_at(run, end_of(run, verified_rounds))
     report(f"signing the Shared Base of round {head.round}")
     model_folder = _signed_model_folder(state, run, head, scratch, identity, at)
     pieces += contents.folder_pieces(model_folder, f"{manifests.STATE_FOLDER}/{EXPORT}")
     pieces += _extra_pieces(extras, {piece.name for piece in pieces})
 
     report(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
-    keys = serialization.to_json(keys_of(run, steps, identity.peer_id))
+    keys = serialization.to_json(keys_of(run, verified_rounds, identity.peer_id))
     pieces.append(contents.BundleFile.of(manifests.KEYS_NAME, msgspec.json.format(keys) + b"\n"))
     leaving = Leaving(
         made_at=at,

@@ -76,8 +76,8 @@ def verify_base(
         )
 
     run = read_run(state, None)
-    steps, base_N = prove_base(run, state, round_number, report)
-    position = end_of(run, steps)
+    verified_rounds, base_N = prove_base(run, state, round_number, report)
+    position = end_of(run, verified_rounds)
     if is_export and not holds_base(source, run, base_N, state):
         raise ModelError(
             f"the weights in {source} are not the Shared Base of round {position.round}: build on {state} instead"
@@ -93,7 +93,7 @@ def prove_base(
     A running peer may remove files meanwhile, so a failure counts only if the folder has not changed.
     """
     # The last try's rounds stay referenced here. That keeps them in a weak cache, so no record is verified twice.
-    steps: list[VerifiedRound] = []
+    verified_rounds: list[VerifiedRound] = []
     for tries_left in reversed(range(_MAX_TRIES)):
         last_round = last_record(state)
         checkpoints = snapshot_rounds(state)
@@ -101,11 +101,11 @@ def prove_base(
         if wanted > last_round:
             raise StateError(f"the records in {state} end at round {last_round}")
         try:
-            steps = verify_folder(run, state, wanted)
-            base_N = restore(run, state, steps, report)
+            verified_rounds = verify_folder(run, state, wanted)
+            base_N = restore(run, state, verified_rounds, report)
             if base_N is None:
                 raise StateError(f"no checkpoint in {state} leads to round {wanted}: {_remedy(checkpoints)}")
-            return steps, base_N
+            return verified_rounds, base_N
         except (LineageError, StateError):
             if not tries_left or (last_round, checkpoints) == (last_record(state), snapshot_rounds(state)):
                 raise

@@ -64,16 +64,16 @@ def base_at(run: Run, position: ChainPosition) -> Base:
     )
 
 
-def find_round(run: Run, steps: Iterable[VerifiedRound], state: str) -> int | None:
+def find_round(run: Run, verified_rounds: Iterable[VerifiedRound], state: str) -> int | None:
     """Return the first round that led to the state with this hex digest, or None. `steps` begin with round 1."""
-    positions = [ChainPosition.genesis(run), *(step.after for step in steps)]
+    positions = [ChainPosition.genesis(run), *(verified.after for verified in verified_rounds)]
     for position in positions:
         if position.state_digest.hex() == state:
             return position.round
     return None
 
 
-def check_parents(run: Run, steps: Iterable[VerifiedRound], parents: Iterable[Parent]) -> None:
+def check_parents(run: Run, verified_rounds: Iterable[VerifiedRound], parents: Iterable[Parent]) -> None:
     """Check that the chain contains every Shared Base among the parents, except for those declared withdrawn.
 
     A base is *withdrawn* if a model was built on it, but its round has been rolled back since.
@@ -81,7 +81,10 @@ def check_parents(run: Run, steps: Iterable[VerifiedRound], parents: Iterable[Pa
     Raises:
         LineageError: a base is missing from the chain, or is there although it is declared withdrawn.
     """
-    states = {run.genesis.charter.model.state_digest, *(step.after.state_digest.hex() for step in steps)}
+    states = {
+        run.genesis.charter.model.state_digest,
+        *(verified.after.state_digest.hex() for verified in verified_rounds),
+    }
     for parent in parents:
         if parent.domain != "shared":
             continue
@@ -92,13 +95,13 @@ def check_parents(run: Run, steps: Iterable[VerifiedRound], parents: Iterable[Pa
             raise LineageError(f"{parent.name} is a state in the chain of run {run.id}, and is said to be withdrawn")
 
 
-def spans_of(run: Run, steps: Iterable[VerifiedRound]) -> tuple[Span, ...]:
+def spans_of(run: Run, verified_rounds: Iterable[VerifiedRound]) -> tuple[Span, ...]:
     """Summarise who took part in the rounds. Successive rounds with equal rosters and weights form one span.
 
     If a run's rounds are due by time, the weights differ in every round, and a span for each would outgrow a statement
     within weeks. Such a run has one span, with the summed weights of the updates that counted.
     """
-    rounds = [step.decided for step in steps]
+    rounds = [verified.decided for verified in verified_rounds]
     if run.charter.training.due == "seconds" and rounds:
         totals = _sum_contributions(rounds)
         summed_roster = [(contributor, totals[contributor].weight) for contributor in sorted(totals)]

@@ -35,9 +35,9 @@ _VOTE_MEASURES = (ACCEPTING, REJECTING, CHANGE)
 """The names of the measures that come from votes. Signed statements contain these texts, so they must not change."""
 
 
-def vote_measures(run: Run, steps: Sequence[VerifiedRound]) -> tuple[Measure, ...]:
+def vote_measures(run: Run, verified_rounds: Sequence[VerifiedRound]) -> tuple[Measure, ...]:
     """Count the members' votes on the base that these rounds lead to. Returns nothing if the charter asks for none."""
-    decided = _last_change(steps)
+    decided = _last_change(verified_rounds)
     if decided is None or not decided.value.candidate:
         return ()
     value = decided.value
@@ -58,18 +58,18 @@ def vote_measures(run: Run, steps: Sequence[VerifiedRound]) -> tuple[Measure, ..
     return tuple(measures)
 
 
-def _last_change(steps: Sequence[VerifiedRound]) -> Decided | None:
+def _last_change(verified_rounds: Sequence[VerifiedRound]) -> Decided | None:
     """Return the last round that changed the Shared Base."""
-    for step in reversed(steps):
-        if not step.decided.value.keeps_base:
-            return step.decided
+    for verified in reversed(verified_rounds):
+        if not verified.decided.value.keeps_base:
+            return verified.decided
     return None
 
 
-def check_vote_measures(run: Run, steps: Sequence[VerifiedRound], evaluation: Sequence[Measure]) -> None:
+def check_vote_measures(run: Run, verified_rounds: Sequence[VerifiedRound], evaluation: Sequence[Measure]) -> None:
     """Check that a statement reports exactly the votes in the commit record. Raises LineageError."""
     claimed = tuple(measure for measure in evaluation if measure.name in _VOTE_MEASURES)
-    if claimed != vote_measures(run, steps):
+    if claimed != vote_measures(run, verified_rounds):
         raise LineageError("members' votes on the base in the statement are not those of the commit record")
 
 

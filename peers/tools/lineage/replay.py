@@ -56,7 +56,9 @@ class _Checkpoint:
     """The leaves of the state's Merkle tree."""
 
 
-def replay(run: Run, state: Path, steps: Iterable[VerifiedRound], initial_weights: Path | None = None) -> Replayed:
+def replay(
+    run: Run, state: Path, verified_rounds: Iterable[VerifiedRound], initial_weights: Path | None = None
+) -> Replayed:
     """Replay verified rounds in order, as far as the folder's files allow.
 
     Args:
@@ -71,52 +73,54 @@ def replay(run: Run, state: Path, steps: Iterable[VerifiedRound], initial_weight
         start = _load_checkpoint(run, store, ChainPosition.genesis(run))
     else:
         start = _load_initial_weights(run, initial_weights)
-    return asyncio.run(_replay(run, store, steps, start, lambda text: None))
+    return asyncio.run(_replay(run, store, verified_rounds, start, lambda text: None))
 
 
-def restore(run: Run, state: Path, steps: Sequence[VerifiedRound], report: Callable[[str], None]) -> Readable | None:
+def restore(
+    run: Run, state: Path, verified_rounds: Sequence[VerifiedRound], report: Callable[[str], None]
+) -> Readable | None:
     """Return the base after these rounds, replaying only from the nearest checkpoint, or None if no file leads to it.
 
     `steps` begin with round 1. Raises as `replay`.
     """
     store = DiskStore(state, read_only=True)
-    start_round = max((number for number in store.snapshots() if number <= len(steps)), default=0)
-    start = _load_checkpoint(run, store, end_of(run, steps[:start_round]))
+    start_round = max((number for number in store.snapshots() if number <= len(verified_rounds)), default=0)
+    start = _load_checkpoint(run, store, end_of(run, verified_rounds[:start_round]))
     if start is None:
         return None
-    return asyncio.run(_replay(run, store, steps[start_round:], start, report)).base_N
+    return asyncio.run(_replay(run, store, verified_rounds[start_round:], start, report)).base_N
 
 
 async def _replay(
     run: Run,
     store: DiskStore,
-    steps: Iterable[VerifiedRound],
+    verified_rounds: Iterable[VerifiedRound],
     current: Head | _Checkpoint | None,
     report: Callable[[str], None],
 ) -> Replayed:
     """Advance `current` through the rounds. It is None wherever the files do not lead to a round's state."""
     result = Replayed()
     checkpoint_rounds = frozenset(store.snapshots())
-    for step in steps:
+    for verified in verified_rounds:
         if current is not None:
-            report(f"replaying the rounds since the last checkpoint: round {step.after.round}")
-            current = await _outer_step(run, store, current, step)
+            report(f"replaying the rounds since the last checkpoint: round {verified.after.round}")
+            current = await _outer_step(run, store, current, verified)
             if current is not None:
                 result.rounds += 1
-        if step.after.round in checkpoint_rounds:
+        if verified.after.round in checkpoint_rounds:
             # A checkpoint has the same bits as a replayed state, and switching to it frees the chunk store.
-            current = _load_checkpoint(run, store, step.after) or current
+            current = _load_checkpoint(run, store, verified.after) or current
     if current is not None:
         result.base_N = current.vectors[0]
     return result
 
 
 async def _outer_step(
-    run: Run, store: DiskStore, before: Head | _Checkpoint, step: VerifiedRound
+    run: Run, store: DiskStore, before: Head | _Checkpoint, verified: VerifiedRound
 ) -> Head | _Checkpoint | None:
     """Return the state after one round, or None if the round's means are not in the folder."""
-    decided = step.decided
-    position = step.after
+    decided = verified.decided
+    position = verified.after
     if decided.value.keeps_base:  # the round was empty or rejected, so it has no outer step
         if isinstance(before, _Checkpoint):
             return before
@@ -127,7 +131,7 @@ async def _outer_step(
         return None
     if isinstance(before, _Checkpoint):
         vectors = await _choose_chunk_stores(run, store.folder).copy_state(run.grid, before.vectors)
-        before = Head.at(step.before, vectors, before.leaves)
+        before = Head.at(verified.before, vectors, before.leaves)
     after = await replay_round(run, before, decided, means)
     if after is None:
         raise LineageError(f"the means of round {position.round} do not lead to the state that its quorum signed")

@@ -148,8 +148,8 @@ def verify(path: Path, state: Path | None, expected_run_id: str | None, initial_
         return Verdict(content, signer, "not known without the records: give `lineage verify --state`", coverage)
 
     run = read_run(state, lineage.base.run_id)
-    steps = _check_chain(run, state, lineage)
-    replayed = replay(run, state, steps, initial_weights)
+    verified_rounds = _check_chain(run, state, lineage)
+    replayed = replay(run, state, verified_rounds, initial_weights)
     statement.check_private_data(lineage, run)
 
     has_base = False
@@ -158,9 +158,13 @@ def verify(path: Path, state: Path | None, expected_run_id: str | None, initial_
         if lineage.kind == "shared-base" and has_base and not has_buffers(folder, run, state):
             raise LineageError(f"the buffers in {folder} are not those that the run adopted")
     coverage = Coverage(
-        files=file_count, records=len(steps), rounds=lineage.base.round, means=replayed.rounds, weights=has_base
+        files=file_count,
+        records=len(verified_rounds),
+        rounds=lineage.base.round,
+        means=replayed.rounds,
+        weights=has_base,
     )
-    return Verdict(content, signer, role_of(signer, run, steps), coverage)
+    return Verdict(content, signer, role_of(signer, run, verified_rounds), coverage)
 
 
 def _check_chain(run: Run, state: Path, lineage: Lineage) -> list[VerifiedRound]:
@@ -170,24 +174,24 @@ def _check_chain(run: Run, state: Path, lineage: Lineage) -> list[VerifiedRound]
         raise LineageError(
             f"a missing parent: the records in {state} end at round {last_record(state)}, the base is of {base.round}"
         )
-    steps = verify_folder(run, state, base.round)
-    if base_at(run, end_of(run, steps)) != base:
+    verified_rounds = verify_folder(run, state, base.round)
+    if base_at(run, end_of(run, verified_rounds)) != base:
         raise LineageError(f"the base is not the state of round {base.round} in the chain of {state}")
-    if spans_of(run, steps) != lineage.rounds:
+    if spans_of(run, verified_rounds) != lineage.rounds:
         raise LineageError("rosters or weights in the statement are not those of the commit records")
     if lineage.kind == "shared-base":
         if lineage.parents[0].digest.get(statement.STATE_DIGEST) != run.genesis.charter.model.state_digest:
             raise LineageError("a missing parent: the statement descends from other initial weights than the charter's")
-        check_vote_measures(run, steps, lineage.evaluation)
-    check_parents(run, steps, lineage.parents)
-    return steps
+        check_vote_measures(run, verified_rounds, lineage.evaluation)
+    check_parents(run, verified_rounds, lineage.parents)
+    return verified_rounds
 
 
-def role_of(signer: PeerId, run: Run, steps: list[VerifiedRound]) -> str:
+def role_of(signer: PeerId, run: Run, verified_rounds: list[VerifiedRound]) -> str:
     """Describe a peer's role in a verified chain."""
-    rounds = sum(1 for step in steps if signer in step.decided.roster.index)
+    rounds = sum(1 for verified in verified_rounds if signer in verified.decided.roster.index)
     if rounds:
-        return f"in the roster of {rounds} of {len(steps)} rounds"
+        return f"in the roster of {rounds} of {len(verified_rounds)} rounds"
     genesis = run.genesis.charter.genesis
     if signer in genesis.peers or signer in genesis.witnesses:
         return "named by the charter"

@@ -83,7 +83,7 @@ class Records:
         """Yield the rounds that follow a record, until one is missing or damaged."""
         return islice(self._read_chain(number, digest, ""), max(0, self.last_round - number))
 
-    def taken_back(self, number: int, digest: bytes) -> Iterator[Round]:
+    def rolled_back_after(self, number: int, digest: bytes) -> Iterator[Round]:
         """Yield the rounds that followed a record until a restart undid them, as far as this folder had them."""
         return self._read_chain(number, digest, _ROLLED_BACK_SUFFIX)
 
@@ -286,7 +286,7 @@ class Sums(msgspec.Struct):
         rounds_seen = 0
         tokens_seen = 0
         points: list[Point] = []
-        for summary in records.taken_back(totals.round, totals.digest):
+        for summary in records.rolled_back_after(totals.round, totals.digest):
             _append_loss(points, summary, totals.tokens + tokens_seen)
             rounds_seen += 1
             tokens_seen += summary.tokens

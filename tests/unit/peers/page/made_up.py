@@ -81,7 +81,7 @@ class Chain:
             self.read += 1
             yield self.rounds[place]
 
-    def taken_back(self, number: int, digest: bytes) -> Iterator[Round]:
+    def rolled_back_after(self, number: int, digest: bytes) -> Iterator[Round]:
         return iter(self._aside if self._aside and self._aside[0].number == number + 1 else ())
 
     def restart(self) -> Restart | None:
