@@ -39,7 +39,7 @@ def speed(
             "--model", metavar="MODEL", help="A config.json, its folder or a Hugging Face id. Default: SmolLM2-135M."
         ),
     ] = None,
-    on: Device = "auto",
+    device_choice: Device = "auto",
     threads: Annotated[
         int | None, typer.Option(min=1, max=1024, help="CPU threads. Default: all cores but one, as for a volunteer.")
     ] = None,
@@ -52,13 +52,13 @@ def speed(
     With the default model, it takes under a minute and downloads nothing.
     """
     if context.invoked_subcommand is not None:
-        if model is not None or on != "auto" or threads is not None or json:
+        if model is not None or device_choice != "auto" or threads is not None or json:
             raise UsageError(f"write the options of `{context.invoked_subcommand}` after its name")
         return
     print_progress("loading PyTorch")
     from benchmarks.device.speed import lines, run
 
-    document = run(model, on, threads, print_progress)
+    document = run(model, device_choice, threads, print_progress)
     show(document, lines(document), as_json=json)
 
 
@@ -282,7 +282,7 @@ def scaling(
         str | None,
         typer.Option(metavar="MODEL", help="Continue this open model instead, such as EleutherAI/pythia-14m."),
     ] = None,
-    on: Annotated[
+    device_choice: Annotated[
         Literal["auto", "cpu", "cuda", "mps", "xpu"] | None,
         typer.Option("--device", help="The device to train on. Default: the processor; with --full, a GPU."),
     ] = None,
@@ -322,14 +322,28 @@ def scaling(
             raise UsageError("--adopt has no long setting: take --size short or --size large")
         from benchmarks.scaling import continued, continued_report
 
-        adopted = continued.run(adopt, peers or (), seed or (), language or (), size=name, on=on, notify=print_progress)
+        adopted = continued.run(
+            adopt,
+            peers or (),
+            seed or (),
+            language or (),
+            size=name,
+            device_choice=device_choice,
+            notify=print_progress,
+        )
         show(adopted, continued_report.lines(adopted), as_json=json)
         save(out, "scaling", adopted)
         return
     from benchmarks.scaling import measure, plots, report
 
     document = measure.run(
-        peers or (), seed or (), language or (), size=name, is_rough=rough, on=on, notify=print_progress
+        peers or (),
+        seed or (),
+        language or (),
+        size=name,
+        is_rough=rough,
+        device_choice=device_choice,
+        notify=print_progress,
     )
     show(document, report.lines(document), as_json=json)
     if out is not None:
@@ -340,7 +354,7 @@ def scaling(
 @app.command()
 def device(
     charter: Charter = None,
-    on: Device = "auto",
+    device_choice: Device = "auto",
     largest: Annotated[
         int | None, typer.Option(min=1, help="Begin with a micro-batch of this many sequences, not the trainer's own.")
     ] = None,
@@ -356,7 +370,7 @@ def device(
     print_progress("loading PyTorch")
     from benchmarks.device.measure import lines, run
 
-    document = run(charter, on, largest, print_progress, () if memory_mode == "all" else (memory_mode,))
+    document = run(charter, device_choice, largest, print_progress, () if memory_mode == "all" else (memory_mode,))
     show(document, lines(document), as_json=json)
     if document.interrupted:
         raise KeyboardInterrupt
@@ -365,7 +379,7 @@ def device(
 @app.command()
 def train(
     charter: Charter = None,
-    on: Device = "auto",
+    device_choice: Device = "auto",
     steps: Annotated[int, typer.Option(min=1, help="Inner steps of a round.")] = 30,
     pairs: Annotated[int, typer.Option(min=1, max=1000, help="Rounds, each beside as many bare steps.")] = 15,
     json: Json = False,
@@ -373,7 +387,7 @@ def train(
     """Compare the built-in trainer with a bare PyTorch loop: tokens per second, and time lost on waiting."""
     from benchmarks.train.measure import lines, run
 
-    document = run(charter, on, steps, pairs, print_progress)
+    document = run(charter, device_choice, steps, pairs, print_progress)
     show(document, lines(document), as_json=json)
 
 

@@ -102,45 +102,45 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """The rows for pacings, for broken or missing peers, and for the larger model."""
 
 
-def merge_documents(before: Document, now: Document) -> Document:
+def merge_documents(earlier: Document, newer: Document) -> Document:
     """Merge a new document with an earlier one, keeping the earlier results that were not measured again.
 
     Earlier codec results are dropped if float32's losses have changed, because they are then no longer comparable.
     """
-    new_row_names = {row.name for row in now.variants}
-    kept_rows = [row for row in before.variants if row.name not in new_row_names]
-    variants = (*kept_rows, *now.variants)
-    all_commits = ", ".join(dict.fromkeys([*before.commit.split(", "), now.commit]))
+    new_row_names = {row.name for row in newer.variants}
+    kept_rows = [row for row in earlier.variants if row.name not in new_row_names]
+    variants = (*kept_rows, *newer.variants)
+    all_commits = ", ".join(dict.fromkeys([*earlier.commit.split(", "), newer.commit]))
 
-    if not now.results:
-        return replace(before, commit=all_commits, variants=variants)
-    if not _have_same_reference(before, now):
-        is_all_new = variants == now.variants
-        return replace(now, commit=now.commit if is_all_new else all_commits, variants=variants)
+    if not newer.results:
+        return replace(earlier, commit=all_commits, variants=variants)
+    if not _have_same_reference(earlier, newer):
+        is_all_new = variants == newer.variants
+        return replace(newer, commit=newer.commit if is_all_new else all_commits, variants=variants)
 
-    new_codec_names = {result.variant.name for result in now.results}
-    kept_curves = [curve for curve in before.curves if curve.variant not in new_codec_names]
-    kept_results = [result for result in before.results if result.variant.name not in new_codec_names]
-    curves = (*now.curves, *kept_curves)
+    new_codec_names = {result.variant.name for result in newer.results}
+    kept_curves = [curve for curve in earlier.curves if curve.variant not in new_codec_names]
+    kept_results = [result for result in earlier.results if result.variant.name not in new_codec_names]
+    curves = (*newer.curves, *kept_curves)
     results = tuple(
         compare_with_float32(result.variant, curves, result.bytes_per_element)
-        for result in (*now.results, *kept_results)
+        for result in (*newer.results, *kept_results)
     )
-    is_all_new = curves == now.curves and variants == now.variants
+    is_all_new = curves == newer.curves and variants == newer.variants
     return replace(
-        before,
-        commit=now.commit if is_all_new else all_commits,
-        machine=now.machine,
+        earlier,
+        commit=newer.commit if is_all_new else all_commits,
+        machine=newer.machine,
         results=results,
         curves=curves,
         variants=variants,
     )
 
 
-def _have_same_reference(before: Document, now: Document) -> bool:
+def _have_same_reference(earlier: Document, newer: Document) -> bool:
     """Return whether float32 has the same seeds and the same final losses in both documents."""
-    old_losses = final_losses(before.curves, REFERENCE)
-    new_losses = final_losses(now.curves, REFERENCE)
+    old_losses = final_losses(earlier.curves, REFERENCE)
+    new_losses = final_losses(newer.curves, REFERENCE)
     if old_losses.keys() != new_losses.keys():
         return False
     return all(

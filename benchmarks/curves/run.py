@@ -126,7 +126,7 @@ class _Job(msgspec.Struct, frozen=True):
 
     setup: Setup
     texts: Texts
-    way: Variant | Pacing
+    case: Variant | Pacing
     """The case to train."""
     seed: int
     rounds: int
@@ -134,7 +134,7 @@ class _Job(msgspec.Struct, frozen=True):
 
     @property
     def label(self) -> str:
-        return f"seed {self.seed}, {self.way.name}"
+        return f"seed {self.seed}, {self.case.name}"
 
     @property
     def sources(self) -> tuple[str, ...]:
@@ -143,13 +143,13 @@ class _Job(msgspec.Struct, frozen=True):
 
     def run(self) -> tuple[float, ...]:
         """Train, and return the held-out losses. A pacing is scored only once, at its end."""
-        if isinstance(self.way, Pacing):
-            return (train_paced(self.setup, self.texts, self.way, seed=self.seed, phases=self.rounds),)
-        points = train(self.setup, self.texts, self.way, seed=self.seed, rounds=self.rounds)
+        if isinstance(self.case, Pacing):
+            return (train_paced(self.setup, self.texts, self.case, seed=self.seed, phases=self.rounds),)
+        points = train(self.setup, self.texts, self.case, seed=self.seed, rounds=self.rounds)
         return tuple(loss for _, loss in points)
 
     def curve(self, trained: Trained) -> Curve:
         """Pair the losses from `run` with the rounds after which they were measured."""
-        rounds = [self.rounds] if isinstance(self.way, Pacing) else self.setup.scored_rounds(self.rounds)
+        rounds = [self.rounds] if isinstance(self.case, Pacing) else self.setup.scored_rounds(self.rounds)
         points = tuple(zip(rounds, trained.scores, strict=True))
-        return Curve(variant=self.way.name, seed=self.seed, points=points, cpu_s=trained.cpu_s)
+        return Curve(variant=self.case.name, seed=self.seed, points=points, cpu_s=trained.cpu_s)

@@ -28,7 +28,7 @@ PC = TrainerSetup(on_accelerator=True, device_bytes=12 * 2**30, memory_bytes=32 
 class Disk(MemoryStore):
     """One machine's state folder, which outlives its processes. A write that is cancelled leaves nothing behind."""
 
-    def __init__(self, scale: Scale, known: dict[bytes, bytes], on_record: Callable[[int], None]) -> None:
+    def __init__(self, scale: Scale, shared_records: dict[bytes, bytes], on_record: Callable[[int], None]) -> None:
         """Create an empty disk.
 
         Args:
@@ -37,7 +37,7 @@ class Disk(MemoryStore):
         """
         super().__init__()
         self._scale = scale
-        self._shared_records = known
+        self._shared_records = shared_records
         self._on_record = on_record
         self.written_bytes = 0.0
         self.record_bytes = 0.0

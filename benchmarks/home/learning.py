@@ -212,7 +212,7 @@ class Learner:
     def drop_steps(self) -> None:
         self._unsent_N[:] = 0
 
-    def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
+    def make_update(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
         """Train from the base, and return the update of the round's fragment and the steps that the PC claims."""
         fragment = self._run.fragments.of_round(round_number)
         self._steps_by_round[round_number] = steps

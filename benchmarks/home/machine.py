@@ -55,7 +55,7 @@ class World:
 
     network: HomeNetwork
     log: Log
-    see: EventObserver
+    on_event: EventObserver
     starts_with_state: bool
     """Whether all machines begin with the initial state. Otherwise only the genesis peer does."""
     conduct: Conduct | None = None
@@ -228,7 +228,7 @@ class Machine:
         )
 
     def _on_event(self, event: events.AnyEvent) -> None:
-        self._world.see(self._number, event)
+        self._world.on_event(self._number, event)
         if self._world.conduct is not None:
             self._world.conduct.add_event(event)
 

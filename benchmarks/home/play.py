@@ -47,7 +47,7 @@ def play(
     charter: Charter,
     setup: day.Setup,
     notify: ProgressLog,
-    see: EventObserver = lambda number, event: None,
+    on_event: EventObserver = lambda number, event: None,
     hosts: Sequence[day.Host] = (),
 ) -> Document:
     """Simulate a run under the rules of a charter, and return its result.
@@ -67,7 +67,7 @@ def play(
     links = {identity.peer_id: HostLink(host) for identity, host in zip(identities, hosts, strict=True)}
 
     conduct = Conduct(scale.run, links) if setup.rough else None
-    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.starts_with_state, conduct)
+    world = World(HomeNetwork(setup.seed, scale, links), Log(links), on_event, setup.starts_with_state, conduct)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(_run_machines(machines, world.log, setup.days * day.DAY_S, notify))

@@ -32,7 +32,7 @@ _NOISE = np.float32(3e-4)
 class Updates(Protocol):
     """The source of the values in a simulated trainer's updates."""
 
-    def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
+    def make_update(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
         """Return the update of a round's fragment after `steps` steps, and the steps that the PC claims for it."""
         ...
 
@@ -52,7 +52,7 @@ class CommonGoal:
         self._fragments = fragments
         self._random = np.random.default_rng(host)
 
-    def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
+    def make_update(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
         places = self._fragments.chunk_slices(self._fragments.of_round(round_number))
         base_F = np.concatenate([base_N[in_vector] for in_vector, _ in places])
         goal_F = np.random.default_rng(round_number).standard_normal(base_F.size, np.float32) * _PULL
@@ -192,7 +192,7 @@ class SimulatedTrainer:
 
     async def _hand_over(self, request: _Request) -> None:
         await asyncio.sleep(self._copy_s)
-        update_F, claimed_steps = self._updates.make(request.round, request.base_N, self._steps)
+        update_F, claimed_steps = self._updates.make_update(request.round, request.base_N, self._steps)
         tokens = claimed_steps * self._step_tokens
         self._steps = 0
         self._session.open_tokens = 0

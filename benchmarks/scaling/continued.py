@@ -56,7 +56,7 @@ def run(
     languages: Sequence[str],
     *,
     size: str,
-    on: DeviceChoice | None,
+    device_choice: DeviceChoice | None,
     notify: ProgressLog,
 ) -> report.Document:
     """Measure swarms with each of these numbers of peers. Empty `peers`, `seeds` or `languages` select the default.
@@ -71,7 +71,7 @@ def run(
     language = languages[0] if languages else LANGUAGE
     work = WORKLOADS[size]
     machine = fingerprint()
-    device = device_for(size, on)
+    device = device_for(size, device_choice)
 
     located = resolve(model)
     task, corpus = adopted_task(located.folder, language, work, device.kind, notify)
@@ -89,7 +89,7 @@ def run(
 
     command_options = reproducing_options(
         None if size == "short" else size,
-        on,
+        device_choice,
         language=([language], (LANGUAGE,)),
         peers=(peers, PEERS),
         seed=(seeds, SEEDS),

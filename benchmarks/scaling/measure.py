@@ -70,7 +70,7 @@ def run(
     *,
     size: str,
     is_rough: bool,
-    on: DeviceChoice | None,
+    device_choice: DeviceChoice | None,
     notify: ProgressLog,
 ) -> Document:
     """Measure all rows for these numbers of peers. An empty sequence stands for the default.
@@ -82,7 +82,7 @@ def run(
     seeds = list(dict.fromkeys(seeds or SEEDS))
     languages = sorted(set(languages or LANGUAGES))
     machine = fingerprint()
-    device = device_for(size, on)
+    device = device_for(size, device_choice)
     setting = Setting.for_new_model(SIZES[size], languages, notify, device.kind)
 
     is_long = bool(SIZES[size].outer_steps)
@@ -96,7 +96,11 @@ def run(
         results = asyncio.run(measurement.results(rows))
 
     arguments = reproducing_options(
-        None if size == "long" else size, on, peers=(peers, PEERS), seed=(seeds, SEEDS), language=(languages, LANGUAGES)
+        None if size == "long" else size,
+        device_choice,
+        peers=(peers, PEERS),
+        seed=(seeds, SEEDS),
+        language=(languages, LANGUAGES),
     )
     if is_rough:
         arguments.append("--rough")

@@ -115,16 +115,18 @@ class Setting:
             device=device,
         )
 
-        def found(parameters: int) -> Charter:
+        def make_charter(parameters: int) -> Charter:
             return charters.founded_charter(parameters, LINK_MBIT)
 
         shape = (size.parameters, size.batch_size, size.sequence_length)
-        return cls.scaled_down(task, corpus.source, found, shape, size.steps)
+        return cls.scaled_down(task, corpus.source, make_charter, shape, size.steps)
 
     @classmethod
-    def scaled_down(cls, task: Task, corpus: str, found: Callable[[int], Charter], shape: Shape, steps: int) -> Self:
+    def scaled_down(
+        cls, task: Task, corpus: str, make_charter: Callable[[int], Charter], shape: Shape, steps: int
+    ) -> Self:
         """Return the setting for a task. `found` returns the charter of `tapestry found` for a number of parameters."""
-        public = found(_PUBLIC_PARAMETERS)
+        public = make_charter(_PUBLIC_PARAMETERS)
         round_s = public.training.round_seconds
         round_steps = max(1, round(round_s / step_seconds(public)))
         delay_share = min(1.0, _DELAY_IN_TRANSFERS * transfer_seconds(public, LINK_MBIT) / round_s)
@@ -134,7 +136,7 @@ class Setting:
         return cls(
             task=task,
             corpus=corpus,
-            defaults=_scaled_down(public, found(parameters).training, shape, round_steps),
+            defaults=_scaled_down(public, make_charter(parameters).training, shape, round_steps),
             release_0_8=_scaled_down(public_0_8, inner_0_8, shape, round_steps),
             rounds=max(1, steps // round_steps),
             delay_steps=math.ceil(delay_share * round_steps),
@@ -322,11 +324,11 @@ def corpus_with(languages: Sequence[str], notify: ProgressLog) -> Corpus:
     return corpus
 
 
-def device_for(size: str, on: DeviceChoice | None) -> Device:
+def device_for(size: str, device_choice: DeviceChoice | None) -> Device:
     """Return the device to train on: by default an accelerator for the size "full", and otherwise the processor."""
     default = "auto" if size == "full" else "cpu"
-    device = probe(on or default)
-    if size == "full" and device.kind == "cpu" and on != "cpu":
+    device = probe(device_choice or default)
+    if size == "full" and device.kind == "cpu" and device_choice != "cpu":
         raise UsageError("--full is for GPUs, and torch sees none: take --size large, or wait days with --device cpu")
     return device
 
@@ -338,7 +340,7 @@ def pool_on(device: Device, notify: ProgressLog) -> Pool:
 
 
 def reproducing_options(
-    size: str | None, on: DeviceChoice | None, **repeated: tuple[Sequence[object], Sequence[object]]
+    size: str | None, device_choice: DeviceChoice | None, **repeated: tuple[Sequence[object], Sequence[object]]
 ) -> list[str]:
     """Return the command-line options that repeat a measurement.
 
@@ -349,8 +351,8 @@ def reproducing_options(
         arguments.append("--full")
     elif size is not None:
         arguments.append(f"--size {size}")
-    if on:
-        arguments.append(f"--device {on}")
+    if device_choice:
+        arguments.append(f"--device {device_choice}")
     for name, (values, defaults) in repeated.items():
         if tuple(values) != defaults:
             arguments += [f"--{name} {shell_word(str(value))}" for value in values]

@@ -205,7 +205,7 @@ def bootstrap(
         elif isinstance(event, events.RolledBack):
             endings.clear()
         if notices:
-            notices.see(event)
+            notices.on_event(event)
         _log_event(peer_id, event)
 
     # Choose the node's role.
@@ -217,7 +217,7 @@ def bootstrap(
         state=folder,
         plain=plain,
         anyway=anyway,
-        joins=bool(join),
+        has_join_address=bool(join),
         passport=passport,
         granted_bytes=granted_bytes,
     )

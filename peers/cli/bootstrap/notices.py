@@ -51,7 +51,7 @@ class Notices:
         self._send = send
         self._last_alarm_s: dict[object, float] = {}
 
-    def see(self, event: events.AnyEvent) -> None:
+    def on_event(self, event: events.AnyEvent) -> None:
         """Send a notice if the event is an alarm, a recovery or the run's end."""
         lines = describe_event(event)
         text = ". ".join(line for line, _ in lines)

@@ -50,7 +50,7 @@ class StartingNode:
     plain: bool = False
     anyway: bool = False
     """Whether `--anyway` overrides the checks of the state folder and the machine."""
-    joins: bool = False
+    has_join_address: bool = False
     """Whether the node was given the address of a peer."""
     passport: Path | None = None
     """The passport of a second server, which the charter does not name."""
@@ -99,7 +99,7 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
         warn(_PLAIN_WARNING)
         return False
 
-    if has_lost_state(start) and not (start.joins or start.anyway):
+    if has_lost_state(start) and not (start.has_join_address or start.anyway):
         # Starting again from round 0, the first voter would sign records that conflict with its earlier ones.
         raise StateError(
             f"this run has begun, and {start.state} holds nothing of it: give --state with the node's earlier folder, "
@@ -110,7 +110,7 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
         return False
 
     required_files = [start.passport or start.path.with_name(BOOTSTRAP_PASSPORT_NAME)]
-    if not (has_state or start.joins):
+    if not (has_state or start.has_join_address):
         required_files.append(start.path.with_suffix(".state0.safetensors"))
     for path in required_files:
         if not path.exists():

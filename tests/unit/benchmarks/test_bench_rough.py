@@ -107,8 +107,8 @@ def test_only_a_sound_update_follows_the_text_that_it_claims(fault: day.Fault) -
         learner = learning.Learner(SCALE.run, conduct, 1, changed(PC, fault=fault))
         # These steps claim 32 sequences, as many as a spot check compares. With only a few, luck decides the result.
         steps = 64
-        learner.make(1, base_N, steps)
-        update_F, claimed = learner.make(5, base_N, steps)
+        learner.make_update(1, base_N, steps)
+        update_F, claimed = learner.make_update(5, base_N, steps)
         texts = [learning.batches(pc, 5, steps).flatten(0, 1) for pc in range(1, 21)]
         gradients = [learning.gradient(torch.as_tensor(base_N), tokens_BL) for tokens_BL in texts]
         places = np.r_[tuple(there for there, _ in SCALE.run.fragments.chunk_slices(0))]

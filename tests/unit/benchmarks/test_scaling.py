@@ -296,12 +296,12 @@ def test_long_worth_is_in_tokens_of_a_tuned_baseline(monkeypatch: pytest.MonkeyP
         return pool.Trained((20 - math.log2(job.steps * job.replicas) + wasted,), 0)
 
     monkeypatch.setattr(pool, "_train", trained)
-    document = measure.run([8, 32], (), (), size="long", is_rough=False, on=None, notify=print)
+    document = measure.run([8, 32], (), (), size="long", is_rough=False, device_choice=None, notify=print)
     assert [row.worth for row in document.results] == pytest.approx([6] * 5 + [24] * 2)
     assert {(one.replicas, one.rate, one.weight_decay) for one in document.baselines} == {(16, 0.004, 0.05)}
     assert {row.adamw_bound for row in document.results} == {"at least"}
 
-    large = measure.run([8], (), (), size="long-large", is_rough=False, on=None, notify=print)
+    large = measure.run([8], (), (), size="long-large", is_rough=False, device_choice=None, notify=print)
     quarter, *larger = large.baselines[-3:]
     assert len(quarter.tried) > 1
     assert [len(one.tried) for one in larger] == [1, 1]

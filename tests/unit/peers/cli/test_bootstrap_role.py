@@ -52,7 +52,7 @@ def test_a_new_state_folder_does_not_begin_the_run_a_second_time(start: Starting
     start.path.with_name("opening.key").unlink()
     with pytest.raises(StateError, match="this run has begun"):
         is_auxiliary(start, pytest.fail)
-    assert is_auxiliary(replace(start, joins=True), print)
+    assert is_auxiliary(replace(start, has_join_address=True), print)
     assert is_auxiliary(replace(start, anyway=True), print)
 
 
