@@ -111,7 +111,7 @@ def _read_report(selection: "DataSelection", census: "Census", *, with_text: boo
         raise _no_text_error(selection.trained, census)
 
     accounting = census.accounting
-    common_fields = accounting.document
+    common_fields = accounting.json_fields
     return {
         "files": trained,
         "held_out": held_out,

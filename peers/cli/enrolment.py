@@ -108,7 +108,7 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
 
     unlabelled = options.unlabelled_data
     if unlabelled:
-        ask_for_labels(unlabelled, options.country() or invitation.country, shows_all=bool(options.trainer))
+        ask_for_labels(unlabelled, options.country() or invitation.country, script_sees_folder=bool(options.trainer))
     check_ready(
         replace(
             options, jurisdiction=given_options.jurisdiction or invitation.country, member_key=given_options.member_key
@@ -310,9 +310,9 @@ def _select_text(options: PeerOptions) -> DataSelection | None:
     """Return the files that the peer will train on, or None if it reads no data folder."""
     if options.data is None or options.cluster is not None:
         return None
-    shows_all = options.trainer is not None
-    require_state_outside(options.folder, options.data, options.policy, shows_all=shows_all)
-    return select_data(options.data, options.policy, shows_all=shows_all)
+    script_sees_folder = options.trainer is not None
+    require_state_outside(options.folder, options.data, options.policy, script_sees_folder=script_sees_folder)
+    return select_data(options.data, options.policy, script_sees_folder=script_sees_folder)
 
 
 def _text_restrictions(options: PeerOptions, selection: DataSelection | None, invitation: Invitation) -> Restrictions:

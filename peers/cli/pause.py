@@ -35,7 +35,7 @@ def pause(state: StateOption = None, as_json: JsonFlag = False) -> None:
     lines: list[str] = []
     for folder in folders:
         # `limit_end` is the time or day at which a resting peer would have started again by itself, or "".
-        _, limit_end = pausing.read_limit(folder)
+        _, limit_end = pausing.read_idle_cause(folder)
         note = f"; it was resting, and will not begin at {limit_end}" if limit_end else ""
         lines.append(f"paused: {folder}{note}")
     lines.append(f"`{pausing.format_command('resume', state)}` ends the pause")
@@ -62,7 +62,7 @@ def resume(state: StateOption = None, as_json: JsonFlag = False) -> None:
     still_idle: dict[Path, str] = {}
     idle_until: dict[str, str] = {}
     for folder in folders:
-        reason, limit_end = pausing.read_limit(folder)
+        reason, limit_end = pausing.read_idle_cause(folder)
         if reason:
             still_idle[folder] = f"{folder} is {reason}"
         if limit_end:

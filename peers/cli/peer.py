@@ -95,7 +95,7 @@ def check_and_create_screen(options: PeerOptions, *, is_detailed: bool) -> "tupl
     if unlabelled:
         from peers.cli.corpus.source import ask_for_labels
 
-        ask_for_labels(unlabelled, options.country(), shows_all=bool(options.trainer))
+        ask_for_labels(unlabelled, options.country(), script_sees_folder=bool(options.trainer))
     warnings = check_ready(options)  # before anything slow is imported
 
     from rich.console import Console

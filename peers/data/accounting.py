@@ -57,7 +57,7 @@ class Accounting:
         return [printable(line) for line in (*describe_left_out(self.left_out), *self.warnings)]
 
     @property
-    def about_files(self) -> dict[str, Any]:
+    def file_fields(self) -> dict[str, Any]:
         """The fields for the `--json` output of a command that leaves the reading to another process."""
         groups = group_by_cause(self.left_out)
         return {
@@ -67,9 +67,9 @@ class Accounting:
         }
 
     @property
-    def document(self) -> dict[str, Any]:
+    def json_fields(self) -> dict[str, Any]:
         """The fields for a command's `--json` output, including the number of rows skipped so far."""
-        return self.about_files | {"skipped_rows": self.remarks.skipped_rows + self.tally.skipped}
+        return self.file_fields | {"skipped_rows": self.remarks.skipped_rows + self.tally.skipped}
 
     def print_notes(self) -> None:
         """Print `lines` and the readers' remarks so far on standard error."""

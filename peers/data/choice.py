@@ -68,7 +68,7 @@ class DataSelection:
         return replace(self.for_peer(), left_out=(*self.left_out, *scored))
 
 
-def select_data(folder: Path, policy: Path | None, *, shows_all: bool = False) -> DataSelection:
+def select_data(folder: Path, policy: Path | None, *, script_sees_folder: bool = False) -> DataSelection:
     """Read a data folder's policy, and find the files of each data set.
 
     Args:
@@ -83,23 +83,23 @@ def select_data(folder: Path, policy: Path | None, *, shows_all: bool = False) -
     """
     if not folder.exists():
         raise UsageError(f"data folder {folder} does not exist")
-    return select_by_policy(folder, read_policy(find_policy(folder, policy)), shows_all=shows_all)
+    return select_by_policy(folder, read_policy(find_policy(folder, policy)), script_sees_folder=script_sees_folder)
 
 
-def select_by_policy(folder: Path, rules: Policy, *, shows_all: bool = False) -> DataSelection:
+def select_by_policy(folder: Path, rules: Policy, *, script_sees_folder: bool = False) -> DataSelection:
     """Select files as `select_data` does, but under a policy that need not be stored in a file."""
-    survey = labelling.survey(folder, rules, script_sees_folder=shows_all)
-    if shows_all:
+    survey = labelling.survey(folder, rules, script_sees_folder=script_sees_folder)
+    if script_sees_folder:
         _require_nothing_hidden(survey.left_out)
 
-    trained = labelling.files_for(survey.labelled, Use.SHARED_BASE, require_all=shows_all)
+    trained = labelling.files_for(survey.labelled, Use.SHARED_BASE, require_all=script_sees_folder)
     held_out = tuple(file for file in survey.labelled if labelling.is_held_out(file.dataset))
     left_out = accounting_of(folder, survey, (*trained, *held_out)).left_out
     without_votes = {file.dataset.name for file in survey.labelled if labelling.is_held_out_without_votes(file.dataset)}
 
     hints = [*survey.hints, *_split_hints(folder, trained)]
     documents = [file.path for file in trained if _is_document(file.path)]
-    if documents and not shows_all:  # releases before 0.10 left them out, even if a pattern named them
+    if documents and not script_sees_folder:  # releases before 0.10 left them out, even if a pattern named them
         hints.append(
             f"extracts the text of {format_file_count(documents)} for training: `tapestry data show --text` prints it"
         )
@@ -115,7 +115,7 @@ def select_by_policy(folder: Path, rules: Policy, *, shows_all: bool = False) ->
     )
 
 
-def require_state_outside(state: Path, folder: Path, policy: Path | None, *, shows_all: bool) -> None:
+def require_state_outside(state: Path, folder: Path, policy: Path | None, *, script_sees_folder: bool) -> None:
     """Raise UsageError if the next start would find the peer's own logs among its data.
 
     A state folder inside the data folder is harmless only if it is hidden, and nothing reads hidden files.
@@ -126,7 +126,7 @@ def require_state_outside(state: Path, folder: Path, policy: Path | None, *, sho
         return
 
     is_hidden = any(part.startswith(".") for part in resolved_state.relative_to(resolved_folder).parts)
-    if not is_hidden or shows_all or labelling.names_hidden_paths(read_policy(find_policy(folder, policy))):
+    if not is_hidden or script_sees_folder or labelling.names_hidden_paths(read_policy(find_policy(folder, policy))):
         raise UsageError(
             f"the state folder {state} is inside the data folder {folder}, where its logs would count as text: give "
             "--state a place outside, and move the state folder there if it exists"

@@ -38,7 +38,7 @@ class Duplicates:
     Pass each training file through `parts` or `rows` exactly once. All methods may raise DataError.
     """
 
-    def __init__(self, remarks: Remarks, held_out: Sequence[DataFile] = (), path: Path | str = "", first: int = 0):
+    def __init__(self, remarks: Remarks, held_out: Sequence[DataFile] = (), path: Path | str = "", first_file: int = 0):
         """Open the database of digests, and enter those of the evaluation files.
 
         Args:
@@ -52,9 +52,9 @@ class Duplicates:
         self._database = sqlite3.connect("", check_same_thread=False)
         self._execute("ATTACH ? AS kept", bytes(path) if isinstance(path, Path) else path)
         self._execute("CREATE TABLE IF NOT EXISTS kept.seen (digest BLOB PRIMARY KEY, file INTEGER) WITHOUT ROWID")
-        self._execute("DELETE FROM seen WHERE file >= ?", first)
+        self._execute("DELETE FROM seen WHERE file >= ?", first_file)
 
-        self.number = _HELD_OUT
+        self.file_number = _HELD_OUT
         """The number of the file that is being read. A caller that wants to resume later must keep it current."""
         self._has_held_out = False
         for file in held_out:
@@ -63,7 +63,7 @@ class Duplicates:
                 self._remember_file(file)
 
         self._remarks = remarks
-        self.number = first
+        self.file_number = first_file
         self._has_held_out = bool(held_out)
 
     def close(self) -> None:
@@ -122,8 +122,8 @@ class Duplicates:
     def _should_keep(self, file: DataFile, hasher: blake3) -> bool:
         """Remember a document's digest, count it if it is a duplicate, and return whether to train on it."""
         digest = hasher.digest(_DIGEST_BYTES)
-        is_new = self._execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", digest, self.number).rowcount
-        if is_new or self.number == _HELD_OUT:
+        is_new = self._execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", digest, self.file_number).rowcount
+        if is_new or self.file_number == _HELD_OUT:
             return True
 
         (original_file,) = self._execute("SELECT file FROM seen WHERE digest = ?", digest).fetchone()

@@ -30,16 +30,16 @@ _COMMENTS = {
 }
 
 
-def suggested_policy(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> str:
+def suggested_policy(folder: Path, jurisdiction: str | None, *, script_sees_folder: bool = False) -> str:
     """Return the text of a policy for a folder's data files, with the strictest label that still lets updates out.
 
     Raises:
         DataError: see `data_patterns`.
     """
-    return policy_text(data_patterns(folder, shows_all=shows_all), jurisdiction)
+    return policy_text(data_patterns(folder, script_sees_folder=script_sees_folder), jurisdiction)
 
 
-def data_patterns(folder: Path, *, shows_all: bool = False) -> tuple[str, ...]:
+def data_patterns(folder: Path, *, script_sees_folder: bool = False) -> tuple[str, ...]:
     """Return a glob pattern for each suffix among a folder's data files. Data set cards and metadata add none.
 
     Args:
@@ -50,7 +50,7 @@ def data_patterns(folder: Path, *, shows_all: bool = False) -> tuple[str, ...]:
     """
     listing = list_folder(folder, enter_hidden=False)
     patterns = {pattern_for(file.path.name) for file in listing.files if not metadata_keyword(file.path.name)}
-    if shows_all:
+    if script_sees_folder:
         suffixes = (entry.path.suffix for entry in listing.left_out if entry.why == NO_DATA_FORMAT)
         patterns |= {f"**/*{normalise_name(suffix)}" for suffix in suffixes if suffix[1:].isalnum()}
     if patterns:
@@ -82,10 +82,12 @@ def _example_values(globs: Sequence[str], residency: str) -> dict[str, str]:
     }
 
 
-def unlabelled_error(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> TapestryError:
+def unlabelled_error(folder: Path, jurisdiction: str | None, *, script_sees_folder: bool = False) -> TapestryError:
     """Return the error for a data folder without a policy file. If the folder has data, it suggests a policy."""
     try:
-        return missing_policy_error(folder, suggested_policy(folder, jurisdiction, shows_all=shows_all))
+        return missing_policy_error(
+            folder, suggested_policy(folder, jurisdiction, script_sees_folder=script_sees_folder)
+        )
     except DataError as no_data:
         return no_data
 

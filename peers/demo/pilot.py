@@ -111,7 +111,7 @@ def run_pilot(settings: Settings, screen: Screen) -> dict[str, Any]:
         raise PilotError(f"the surviving peers hold different bases: see {result.report}")
     if pilot_data.accountings:
         # File names are private, so they are added only after the report, which people pass on, has been written.
-        document["folders"] = {region: accounting.document for region, accounting in pilot_data.accountings.items()}
+        document["folders"] = {region: accounting.json_fields for region, accounting in pilot_data.accountings.items()}
     return document
 
 

@@ -39,7 +39,7 @@ _MIN_PARAMETERS_FOR_LEAN = 10**8
 """Smaller models are for trials on a CPU, where float32 is faster than the lean memory mode."""
 _ASSUMED_PEERS = 8
 """The size of the swarm in predictions. In a larger run, a peer sends hardly more."""
-LENGTH = 2048
+PLANNED_SEQUENCE_LENGTH = 2048
 """The sequence length of planned runs."""
 _PLANNED_RUN_S = 90 * 86_400
 _LLAMA_2_VOCABULARY = 32_000
@@ -158,7 +158,9 @@ def planned_run(config_json: str, parameters: int, optimizer: Optimizer = "adamw
         founders=Founders(keys=(), threshold=1),
         genesis=Genesis(peers=(PeerId(""),) * REFERENCE_PEERS),
     )
-    return with_home_link_settings(draft, RunOptions(sequence_length=LENGTH, inner_optimizer=optimizer))
+    return with_home_link_settings(
+        draft, RunOptions(sequence_length=PLANNED_SEQUENCE_LENGTH, inner_optimizer=optimizer)
+    )
 
 
 def planned_run_for_config(config_json: str, optimizer: Optimizer) -> Charter:
@@ -192,7 +194,10 @@ def planned_llama_runs(optimizer: Optimizer = "adamw") -> tuple[Charter, ...]:
     for width in _WIDTHS:
         # Llama 2 7B has a width of 4,096, an inner width of 11,008 (43/16 of that), and 32 layers.
         shape = Shape(width, inner_width=width * 43 // 16, layers=round(width / 128))
-        config = llama_config(shape, LENGTH) | {"vocab_size": _LLAMA_2_VOCABULARY, "tie_word_embeddings": False}
+        config = llama_config(shape, PLANNED_SEQUENCE_LENGTH) | {
+            "vocab_size": _LLAMA_2_VOCABULARY,
+            "tie_word_embeddings": False,
+        }
         output_layer = _LLAMA_2_VOCABULARY * width  # `Shape` assumes that it is tied to the embeddings.
         runs.append(planned_run(json.dumps(config), shape.parameters(_LLAMA_2_VOCABULARY) + output_layer, optimizer))
     return tuple(runs)

@@ -288,7 +288,7 @@ def check_private_data(lineage: Lineage, run: Run) -> None:
             )
 
 
-def code() -> Code:
+def installed_code() -> Code:
     """Return the version and the digest of the packages that are installed here. The digest reveals a changed copy."""
     root = Path(swarm.__file__).parent.parent
     hasher = blake3()

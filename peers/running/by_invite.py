@@ -1,7 +1,7 @@
 """Starts a peer from an invite: shows the run and its cost, asks for consent, and obtains a jurisdiction or passport.
 
 A *preflight* process first fetches the charter, counts the peers and measures the link, without downloading the model.
-`enter` turns its findings into a short summary for the user. If the user agrees, that process becomes the node.
+`ask_to_join` turns its findings into a short summary for the user. If the user agrees, that process becomes the node.
 
 A volunteer only states its *jurisdiction*, the country whose law applies to it. Any other peer waits for a member to
 sign its passport. The `PlannedPeer` that is passed around predicts what a run needs on this machine: its `choices` are
@@ -71,7 +71,7 @@ def start_preflight(options: PeerOptions, node: NodeConfig) -> PreflightProcess:
     return PreflightProcess(node, tuple(hidden))
 
 
-def enter(
+def ask_to_join(
     options: PeerOptions,
     node: NodeConfig,
     preflight: PreflightProcess,
@@ -104,7 +104,7 @@ def enter(
         screen.warn(text for text, _ in describe_event(findings.clock))
 
     is_volunteer = options.passport is None and charter.admits_volunteers
-    country = _jurisdiction(options, charter, screen) if is_volunteer else ""
+    country = choose_jurisdiction(options, charter, screen) if is_volunteer else ""
 
     for line in estimate_lines(options, charter, findings, device, plan):
         screen.detail(line)
@@ -122,12 +122,12 @@ def enter(
             node = msgspec.structs.replace(node, seen_host=findings.reachable.host)
     consent.ask_for_consent(options, charter, plan, screen, is_useful=is_useful)
 
-    replace_file(state / INVITE_NAME, [_encode_invite(options).encode()])
+    replace_file(state / INVITE_NAME, [encode_invite(options).encode()])
     if country:
         (state / _JURISDICTION_FILE).write_text(f"{country}\n")
         node = msgspec.structs.replace(node, jurisdiction=country)
     elif options.passport is None:
-        passport = _passport(options, charter, findings.peer_id, preflight, screen)
+        passport = obtain_passport(options, charter, findings.peer_id, preflight, screen)
         node = msgspec.structs.replace(node, jurisdiction=None, passport=str(passport.absolute()))
 
     # Weights in the Hugging Face cache are the run's initial ones. They spare a download only in a young run, in which
@@ -349,12 +349,12 @@ def _format_rate(rate_bps: float) -> str:
     return "more than 1 Gbit/s" if rate_bps >= _MAX_MEASURABLE_BPS else format_mbit_s(rate_bps)
 
 
-def _encode_invite(options: PeerOptions) -> str:
+def encode_invite(options: PeerOptions) -> str:
     assert options.invited is not None
     return encode(Invite(options.invited.run_id, options.invited.addresses[:MAX_ADDRESSES]))
 
 
-def _jurisdiction(options: PeerOptions, charter: Charter, screen: Screen) -> str:
+def choose_jurisdiction(options: PeerOptions, charter: Charter, screen: Screen) -> str:
     """Return and report a volunteer's jurisdiction, as the user has stated it or else as guessed.
 
     Raises:
@@ -426,14 +426,14 @@ def _valid_answers(charter: Charter) -> str:
     return "a country's name or ISO 3166 code"
 
 
-def _passport(
+def obtain_passport(
     options: PeerOptions, charter: Charter, peer_id: str, preflight: PreflightProcess, screen: Screen
 ) -> Path:
     """Return the file of the passport that a member has signed for this peer, and wait for one if there is none."""
     path = options.folder / PASSPORT_NAME
     codes = charter.jurisdictions
     if not _is_valid_passport(path, peer_id):
-        invite = _encode_invite(options)
+        invite = encode_invite(options)
         if len(codes) == 1 and options.jurisdiction is None:
             code = codes[0]
         else:

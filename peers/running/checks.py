@@ -256,7 +256,7 @@ def _data_errors(options: PeerOptions) -> Iterator[TapestryError]:
     elif options.cluster and options.data.is_dir():  # The text may be on other hosts, so no files are suggested.
         yield missing_policy_error(options.data, policy_text(["**/*"], _known_jurisdiction(options)))
     elif options.data.is_dir():
-        yield unlabelled_error(options.data, _known_jurisdiction(options), shows_all=bool(options.trainer))
+        yield unlabelled_error(options.data, _known_jurisdiction(options), script_sees_folder=bool(options.trainer))
 
 
 def _known_jurisdiction(options: PeerOptions) -> str | None:

@@ -161,13 +161,13 @@ def trainer_config(
     wanted_devices = 1 if options.memory_mode == "streamed" else options.devices
     ranks = devices_to_use(device, wanted_devices, is_own_script=bool(command))
 
-    is_private = text is not None and text.dp is not None  # whether it trains with differential privacy
+    has_dp = text is not None and text.dp is not None  # whether it trains with differential privacy
     sandbox = HIGHEST
     if not options.no_trainer:
         allowed = text.allowed if text else AllowedLevels(is_open=True)
         allowed = replace(allowed, user_level=parse_sandbox_level(options.sandbox))
-        sandbox = choose_level(device, 1 if is_private else ranks, allowed, visible, needs_all=bool(options.devices))
-    if is_private and ranks > 1:
+        sandbox = choose_level(device, 1 if has_dp else ranks, allowed, visible, needs_all=bool(options.devices))
+    if has_dp and ranks > 1:
         sandbox = replace(sandbox, rank_warning=f"differential privacy trains on one device, not on {ranks}")
 
     resources = measure_resources(options.folder, device, memory_limit_bytes(options.memory_gb))
@@ -186,12 +186,12 @@ def trainer_config(
         own_trainer=bool(command),
         is_gateway=options.cluster is not None,
         is_shared=options.is_shared,
-        is_private=is_private,
+        has_dp=has_dp,
         dp=None if text is None else text.dp,
     )
 
     training = TrainerLaunch(
-        given=TrainerData(trained=()),
+        data_files=TrainerData(trained=()),
         data=None if options.data is None else options.data.absolute(),
         options=setup,
         adopted=adopted,
@@ -294,19 +294,21 @@ class OwnText:
 
         # A user's own script sees the whole folder, so all of it must be for training.
         has_own_script = options.trainer is not None
-        require_state_outside(self._state, data, options.policy, shows_all=has_own_script)
-        self.choice = select_data(data, options.policy, shows_all=has_own_script)
+        require_state_outside(self._state, data, options.policy, script_sees_folder=has_own_script)
+        self.selection = select_data(data, options.policy, script_sees_folder=has_own_script)
 
-        policy = self.choice.rules
+        policy = self.selection.rules
         self._services = tuple(parse_sink(text, policy.figures_to) for text in options.sink or ())
-        self._restrictions = join_all(restrictions_of(file.dataset, policy.isolation) for file in self.choice.trained)
+        self._restrictions = join_all(
+            restrictions_of(file.dataset, policy.isolation) for file in self.selection.trained
+        )
         # Only the built-in trainer can account for differential privacy, so a user's own script never gets it.
         self.dp = policy.dp if Privacy.DP in self._restrictions.privacy and not has_own_script else None
         self.allowed = _allowed_sandboxes(policy, self._restrictions)
 
     def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
         """Hash all of the text, and add its restrictions to the node's settings and its files to the trainer's."""
-        selection = self.choice
+        selection = self.selection
         policy = selection.rules
         keep_policy(self._state, policy)
         screen.show_data_selection(selection)
@@ -335,4 +337,4 @@ class OwnText:
         )
         needs_packed_copy = self.dp is None and not training.command
         packed = create_copy_folder(self._state, self._data) if needs_packed_copy else None
-        return node, replace(training, given=trainer_data, packed=packed, policy_level=policy.isolation)
+        return node, replace(training, data_files=trainer_data, packed=packed, policy_level=policy.isolation)

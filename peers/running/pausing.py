@@ -28,7 +28,7 @@ _PAUSED_FILE = "paused"
 IDLE_FILE = "rests"
 """This file exists while the peer has no trainer. The peer writes it, and `tapestry pause` reads it."""
 _LIMIT_FILE = "limit"
-"""The peer keeps its reason to idle other than a pause in this file, also while it is paused. See `read_limit`."""
+"""The peer keeps its reason to idle other than a pause in this file, also while it is paused. See `read_idle_cause`."""
 
 
 @dataclass(frozen=True)
@@ -124,16 +124,16 @@ def save_idle(state: Path, *, idle: bool) -> None:
         (state / IDLE_FILE).unlink(missing_ok=True)
 
 
-def read_limit(state: Path) -> tuple[str, str]:
+def read_idle_cause(state: Path) -> tuple[str, str]:
     """Return why the peer would idle even without a pause, and until when. Either may be empty."""
     with suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((state / _LIMIT_FILE).read_bytes(), type=tuple[str, str])
     return "", ""
 
 
-def save_limit(state: Path, limit: tuple[str, str]) -> None:
-    """Save what `read_limit` returns, if it has changed."""
-    if limit != read_limit(state):
+def save_idle_cause(state: Path, limit: tuple[str, str]) -> None:
+    """Save what `read_idle_cause` returns, if it has changed."""
+    if limit != read_idle_cause(state):
         with suppress(StateError):  # A peer may idle with a full disk.
             replace_file(state / _LIMIT_FILE, [msgspec.json.encode(limit)])
 

@@ -46,7 +46,7 @@ from swarm.sandbox.start import TEMPORARY
 
 FREE_WITHIN_S = 3.0
 """A paused trainer has this long to end its step. Then it is killed, which frees the accelerator's memory."""
-_LOOK_EVERY_S = 0.25
+_POLL_INTERVAL_S = 0.25
 _HARD_STOP_SHARE = 0.99
 """The fraction of the data cap at which the peer stops even in the middle of handing its vote over to other peers."""
 
@@ -101,7 +101,7 @@ class _Session:
         lock = state_folders.lock(self._state) if self._options.invited else StateLock(self._state)
         with lock, ExitStack() as early_processes:
             pausing.reset_for_start(self._state)
-            pausing.save_limit(self._state, schedule.limit())
+            pausing.save_idle_cause(self._state, schedule.limit())
             status.save_idle_reason(self._state, "")
 
             first_peer: Peer | None = self._prepare_first_peer(lock, early_processes)
@@ -175,7 +175,9 @@ class _Session:
         """Show what the run will cost, as far as it is known, and end the command if the user declines."""
         options = self._options
         if preflight is not None:
-            self._node = by_invite.enter(options, self._node, preflight, self._device, self._planned, self._screen)
+            self._node = by_invite.ask_to_join(
+                options, self._node, preflight, self._device, self._planned, self._screen
+            )
             if options.data is not None:
                 self._reread_policy(peer_id)
         elif self._charter_file.exists():
@@ -262,7 +264,7 @@ def ask_to_take_part(options: PeerOptions, screen: Screen) -> None:
         with by_invite.start_preflight(options, node) as preflight:
             training, device, planned = configs.trainer_config(options, peer_id, text)
             _show_sandbox_and_omissions(options, training, text, screen)
-            by_invite.enter(options, node, preflight, device, planned, screen)
+            by_invite.ask_to_join(options, node, preflight, device, planned, screen)
         consent.remember_name(options.folder, options.name)
 
 
@@ -275,8 +277,8 @@ def _show_sandbox_and_omissions(
     """Show the sandbox and the omitted files. Call this before any question, as the answer may depend on it."""
     if not options.no_trainer:
         screen.show_sandbox(training.sandbox, has_text=text is not None)
-    if isinstance(text, configs.OwnText) and text.choice.has_remarks:
-        screen.show_data_selection(text.choice)
+    if isinstance(text, configs.OwnText) and text.selection.has_remarks:
+        screen.show_data_selection(text.selection)
 
 
 def _try_read_charter(path: Path) -> Charter | None:
@@ -338,7 +340,7 @@ class Schedule:
     def reason_to_idle(self) -> str:
         """Return why this machine may not work now, or an empty string if it may."""
         limit = self.limit()
-        pausing.save_limit(self._state, limit)
+        pausing.save_idle_cause(self._state, limit)
         if pausing.is_paused(self._state):
             return f"paused: this machine is free; `{self._resume}` resumes it"
         limit_reason, _ = limit
@@ -390,7 +392,7 @@ class Schedule:
             if reason:
                 self._show(reason)
                 status.save_idle_reason(self._state, reason)
-                pause_s(_LOOK_EVERY_S)
+                pause_s(_POLL_INTERVAL_S)
             else:
                 self._show("starting")
                 status.save_idle_reason(self._state, "")
@@ -402,7 +404,7 @@ class Schedule:
         has_ended = threading.Event()
         threading.Thread(target=self._stop_when_idle_is_due, args=(peer, has_ended), daemon=True).start()
         try:
-            with self.power.attending(peer):
+            with self.power.keeping_awake_for(peer):
                 peer.run()
         finally:
             has_ended.set()
@@ -414,7 +416,7 @@ class Schedule:
     def _stop_when_idle_is_due(self, peer: Peer, has_ended: threading.Event) -> None:
         """Wait in a thread for a reason to idle, then stop the peer and follow it until it has ended."""
         while not self.reason_to_idle() or self._is_stopped:
-            if has_ended.wait(_LOOK_EVERY_S):
+            if has_ended.wait(_POLL_INTERVAL_S):
                 return
 
         is_machine_wanted = pausing.is_paused(self._state) or self.contention.reason
@@ -423,13 +425,13 @@ class Schedule:
 
         # Report the machine as free as soon as the trainer is gone, because a voter's node may hand over for longer.
         # On a busy machine, even a killed trainer takes seconds to end.
-        while is_machine_wanted and not has_ended.wait(_LOOK_EVERY_S):
+        while is_machine_wanted and not has_ended.wait(_POLL_INTERVAL_S):
             if peer.is_machine_free:
                 pausing.save_idle(self._state, idle=True)
                 break
 
         # Leaving the run takes traffic too, so keep watching the data cap until the peer has ended.
         with suppress(StateError):
-            while self._cap is not None and not has_ended.wait(_LOOK_EVERY_S):
+            while self._cap is not None and not has_ended.wait(_POLL_INTERVAL_S):
                 if self._cap.used_bytes() >= _HARD_STOP_SHARE * self._cap.monthly_bytes:
                     peer.stop()  # This second call ends it at once.

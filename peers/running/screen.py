@@ -191,7 +191,7 @@ class Screen:
         if selection.sentence != self.shown_selection:
             self.shown_selection = selection.sentence
             self.print(selection.sentence)
-        self._totals.fields.update(selection.for_peer().about_files)
+        self._totals.fields.update(selection.for_peer().file_fields)
 
     def show_sandbox(self, sandbox: SandboxChoice, *, has_text: bool) -> None:
         """Report the sandbox. A brief screen does so only for a gateway, or if the sandbox is worryingly weak."""

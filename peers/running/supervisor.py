@@ -80,7 +80,7 @@ class PeerError(TapestryError):
 class TrainerLaunch:
     """All that the supervisor needs to start a trainer in its sandbox."""
 
-    given: TrainerData
+    data_files: TrainerData
     """The files to train on, with their policy."""
     data: Path | None
     """The folder that the trainer may read and the node may not; None for the run's own corpora."""
@@ -148,14 +148,14 @@ class Peer:
         self._preflight = preflight
 
         # The state of a stop. All times are those of `process_s`.
-        self._stopping = False
+        self._is_stopping = False
         self._first_stop_s = 0.0
         self._is_hurried = False
         """Whether the user has asked twice, or the node's time is up."""
-        self._asked_s: float | None = None
+        self._node_asked_s: float | None = None
         """When the node was asked to stop, or None if it has not been."""
         self._trainer_deadline_s = math.inf
-        """When a stop kills the trainer, as set by `limit_stop`. The next attribute is the same for the node."""
+        """When a stop kills the trainer, as set by `set_stop_timeouts`. The next attribute is the same for the node."""
         self._node_deadline_s = math.inf
 
         # The trainer.
@@ -178,14 +178,14 @@ class Peer:
 
         With a limit, the trainer is killed after this many seconds, whatever it does, to free its memory and devices.
         """
-        self.limit_stop(trainer_limit_s)
-        if not self._stopping:
+        self.set_stop_timeouts(trainer_limit_s)
+        if not self._is_stopping:
             self._first_stop_s = process_s()
-            self._stopping = True
+            self._is_stopping = True
         elif process_s() - self._first_stop_s > SECOND_INTERRUPT_AFTER_S:
             self._is_hurried = True
 
-    def limit_stop(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
+    def set_stop_timeouts(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
         """Set the seconds from now after which a stop kills the trainer and the node. Earlier limits stay in force.
 
         It neither asks for a stop nor counts as a second request, so it also suits a peer that is already stopping.
@@ -250,7 +250,7 @@ class Peer:
                 if self._frozen_search is not None:
                     self._frozen_search.end()
                 # A node that was asked to stop before it could listen dies of the signal. That is no failure.
-                died_as_asked = self._asked_s is not None and node.exit_code == -signal.SIGTERM
+                died_as_asked = self._node_asked_s is not None and node.exit_code == -signal.SIGTERM
                 if trainer is not None:
                     trainer_failure = self._end_trainer(trainer, node_failed=node.exit_code != 0 and not died_as_asked)
                 if self._scratch is not None:
@@ -259,7 +259,7 @@ class Peer:
 
         if trainer_failure:
             raise PeerError(trainer_failure)
-        was_killed_while_stopping = self._stopping and exit_code < 0
+        was_killed_while_stopping = self._is_stopping and exit_code < 0
         if exit_code == 0 or was_killed_while_stopping:
             return
         if exit_code == _WRONG_USAGE:
@@ -282,7 +282,7 @@ class Peer:
                 trim(self._output_fd, MAX_OUTPUT_BYTES)
             self._advance_stop(node, trainer)
 
-        if self._asked_s is not None and node.is_handing_over:
+        if self._node_asked_s is not None and node.is_handing_over:
             self._emit(CUT_OFF)
 
     def _react_to(self, event: events.AnyEvent) -> None:
@@ -318,23 +318,23 @@ class Peer:
         self.is_machine_free = trainer is None or trainer.poll() is not None
 
         has_trainer_failed = trainer is not None and trainer.poll() not in (None, 0)
-        if self._asked_s is None and (self._stopping or has_trainer_failed):
-            self._asked_s = process_s()
+        if self._node_asked_s is None and (self._is_stopping or has_trainer_failed):
+            self._node_asked_s = process_s()
             node.ask_to_stop()
-        if self._stopping and process_s() >= self._node_deadline_s:
+        if self._is_stopping and process_s() >= self._node_deadline_s:
             self._is_hurried = True
 
         # A node that is saving its checkpoint may finish that, unless the user is in a hurry.
-        if self._asked_s is None or (node.is_saving and not self._is_hurried):
+        if self._node_asked_s is None or (node.is_saving and not self._is_hurried):
             return
-        if self._is_too_long(process_s() - self._asked_s - node.hand_over_s):
+        if self._is_node_overdue(process_s() - self._node_asked_s - node.hand_over_s):
             node.kill()
 
     @property
     def _is_trainer_overdue(self) -> bool:
-        return self._stopping and process_s() >= self._trainer_deadline_s
+        return self._is_stopping and process_s() >= self._trainer_deadline_s
 
-    def _is_too_long(self, since_asked_s: float) -> bool:
+    def _is_node_overdue(self, since_asked_s: float) -> bool:
         """Return whether to kill a node that was asked to stop. It may still be waiting for its trainer's step."""
         if self._is_hurried or since_asked_s > STEP_LIMIT_S:
             return True
@@ -429,7 +429,7 @@ class Peer:
         else:
             config = TrainerConfig(
                 **fds,
-                data=str(hand_over(training.given, scratch_folder)),
+                data=str(hand_over(training.data_files, scratch_folder)),
                 packed=str(training.packed or ""),
                 provided=training.takes_corpora,
                 cluster=str(training.cluster or ""),
@@ -470,7 +470,7 @@ class Peer:
         """Wait until the trainer has ended, or must be killed because it is stuck or the user is in a hurry."""
         assert self._progress is not None, "there was a trainer"
         began_s = process_s()
-        max_quiet_s = EXPORT_QUIET_ON_STOP_S if self._asked_s is not None else EXPORT_QUIET_S
+        max_quiet_s = EXPORT_QUIET_ON_STOP_S if self._node_asked_s is not None else EXPORT_QUIET_S
         # A user's own script may compute for ever, so for a script only written files count as progress.
         is_built_in = not self._training.command
         self._progress.quiet_s(counts_work=is_built_in)  # Earlier work is not part of the export.

@@ -120,7 +120,7 @@ def pack_corpus(
 
     for line in (*packed.remarks.lines, *packed.notes):
         print_message(line)
-    extra_fields = replace(source.accounting, remarks=packed.remarks).document
+    extra_fields = replace(source.accounting, remarks=packed.remarks).json_fields
     extra_fields["warnings"] += packed.notes
     extra_fields |= {
         "origin": source.origin,

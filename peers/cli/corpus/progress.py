@@ -24,7 +24,7 @@ class _ConsoleReporter:
     def notify(self, text: str) -> None:
         self._bar.console.print(printable(text), markup=False, highlight=False, emoji=False, soft_wrap=True)
 
-    def doing(self, text: str, share: float | None) -> None:
+    def show_activity(self, text: str, share: float | None) -> None:
         if self._bar.disable:
             self._lines.report(text if share is None else f"{text}, {share:.0%}")
         else:

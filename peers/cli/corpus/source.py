@@ -204,7 +204,7 @@ def _check_policy_agrees(selection: DataSelection, licence: str) -> None:
             )
 
 
-def ask_for_labels(folder: Path, country: str | None, *, shows_all: bool) -> None:
+def ask_for_labels(folder: Path, country: str | None, *, script_sees_folder: bool) -> None:
     """Ask for a folder's labels and save them, for `tapestry join`.
 
     Without a terminal this does nothing, and the peer later refuses the folder.
@@ -215,7 +215,7 @@ def ask_for_labels(folder: Path, country: str | None, *, shows_all: bool) -> Non
     """
     if folder.is_dir() and has_terminal():
         try:
-            _save_policy(_new_dataset(folder, None, country, shows_all=shows_all), folder)
+            _save_policy(_new_dataset(folder, None, country, script_sees_folder=script_sees_folder), folder)
         except StateError as error:
             print_message(f"{error}; --policy FILE takes a policy from another place")
 
@@ -225,9 +225,11 @@ def has_terminal() -> bool:
     return bool(sys.stdin and sys.stdin.isatty() and sys.stderr.isatty())
 
 
-def _new_dataset(folder: Path, licence: str | None, country: str | None = None, *, shows_all: bool = False) -> Dataset:
+def _new_dataset(
+    folder: Path, licence: str | None, country: str | None = None, *, script_sees_folder: bool = False
+) -> Dataset:
     """Return labels for all text in a folder: open under `licence` if that is given, or else as the user answers."""
-    patterns = data_patterns(folder, shows_all=shows_all)
+    patterns = data_patterns(folder, script_sees_folder=script_sees_folder)
     label = Label.OPEN
     residency = UNNAMED_JURISDICTION  # No country binds open text.
     language = UNNAMED_LANGUAGE

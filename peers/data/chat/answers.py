@@ -49,7 +49,7 @@ class Convention:
 
     pattern: str
     """A regular expression that matches the targets of one of the assistant's turns."""
-    as_written: bool = False
+    keeps_reasoning: bool = False
     """Whether each answer appears as it does when it is the last turn, that is, with its reasoning."""
     hidden: str = ""
     """The string that ends the reasoning, if the template would drop everything before it from every answer."""
@@ -60,7 +60,7 @@ class Convention:
 
 
 _CHATML = Convention(r"(?<=<\|im_start\|>assistant\n).*?<\|im_end\|>\n")
-_CHATML_AS_WRITTEN = Convention(_CHATML.pattern, as_written=True)
+_CHATML_AS_WRITTEN = Convention(_CHATML.pattern, keeps_reasoning=True)
 _QWEN2 = Convention(r"(?<=<\|im_start\|>assistant).*?<\|im_end\|>\n")
 _GEMMA = Convention(r"(?<=<start_of_turn>model\n).*?<end_of_turn>\n")
 _DIFFUSION_GEMMA = Convention(r"(?<=<\|turn>model\n).*?(?:<turn\|>\n|(?=<\|tool_response>))")
@@ -236,7 +236,7 @@ class AnswerFinder:
         self, convention: Convention, turns: Sequence[Turn], assistant_turns: Sequence[int], tools: Tools
     ) -> str:
         """Return the text that TRL's training template would render."""
-        if convention.as_written:
+        if convention.keeps_reasoning:
             return "".join(piece for piece, _ in self._pieces_by_prefixes(turns, assistant_turns, tools))
         if not convention.hidden:
             return self._render_with_end(turns, tools)

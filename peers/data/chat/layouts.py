@@ -9,7 +9,7 @@ have any of these layouts. If it has several, the first that is not null counts.
     instruction, output           as in Alpaca, or a question and its answer under other usual names
 
 Further fields may hold a system prompt, context, history, tools, reasoning, and *loss flags* that say whether to learn
-the row. The `take` functions remove each field from the row as they read it, so that the fields left over can be
+the row. The `pop_first` functions remove each field from the row as they read it, so that the fields left over can be
 reported to the data's owner as unread. They return `FlaggedTurns`: pairs of a turn and whether it is to be learnt.
 
 The first row decides whether a file holds conversations or text. A row with text under the policy's `field` is text,
@@ -29,13 +29,13 @@ from peers.data.chat.turns import (
     FlaggedTurns,
     Form,
     are_turns,
+    pop_first,
+    pop_first_text,
+    pop_loss_flags,
     read_tools,
     read_turn,
     read_turns,
     reasoning_fields,
-    take,
-    take_loss_flags,
-    take_text,
 )
 from peers.data.formats.cells import parse_structure
 from peers.data.formats.fields import (
@@ -45,13 +45,13 @@ from peers.data.formats.fields import (
     TURN_FIELDS,
     FieldError,
     Row,
-    by_lower_name,
     format_names,
-    has_layout,
+    has_chat_fields,
     is_empty,
     is_null,
-    unread_remarks,
+    unread_field_remarks,
     value_at,
+    with_lower_case_names,
 )
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import TEXT_FIELD, rows
@@ -71,9 +71,9 @@ _MEDIA = ("image", "images", "image_url", "image_path", "video", "videos", "audi
 _MAIN = (*TURN_FIELDS, *_MAY_BE_TURNS, *QUESTION_FIELDS, *ANSWER_FIELDS)
 COLUMNS = frozenset((*_MAIN, *_CONTEXTS, *_SYSTEMS, *_HISTORIES, *_TOOLS, *REASONING_KEYS, *LOSS_FLAG_KEYS))
 """All fields that any layout reads."""
-_SKIPPING = Remark("fields for which rows are skipped", "rename a field that means something else")
+_SKIPPING_FIELD = Remark("fields for which rows are skipped", "rename a field that means something else")
 _BASE64 = Remark("conversations with a `data:` address in base64, which is kept", "take pictures out of their turns")
-_BEHIND = Remark("conversations whose turns behind the last answer to learn are left out")
+_TRAILING_TURNS = Remark("conversations whose turns behind the last answer to learn are left out")
 
 
 def holds_conversations(
@@ -117,7 +117,7 @@ def holds_conversations(
         where, row = read_first_row(COLUMNS)
         if row is None:
             return True  # a table that has only its header
-        return has_layout(row) or any(are_turns(row.get(key), where) for key in _MAY_BE_TURNS)
+        return has_chat_fields(row) or any(are_turns(row.get(key), where) for key in _MAY_BE_TURNS)
     except DataError:
         return True  # `conversations` reports the fault
 
@@ -177,15 +177,15 @@ def conversation_of(row: Row, where: str, field: str = "", notes: list[Remark] |
     """
     if notes is None:
         notes = []
-    fields = {key: value for key, value in by_lower_name(row).items() if _has_value(value)}
+    fields = {key: value for key, value in with_lower_case_names(row).items() if _has_value(value)}
 
     media = [key for key in _MEDIA if not is_empty(fields.get(key))]
     if media:
-        notes += [_SKIPPING._replace(field=key) for key in media]
+        notes += [_SKIPPING_FIELD._replace(field=key) for key in media]
         return Cause.MEDIA
-    forbidding_flags = take_loss_flags(fields)
+    forbidding_flags = pop_loss_flags(fields)
     if forbidding_flags:
-        notes += [_SKIPPING._replace(field=key) for key in forbidding_flags]
+        notes += [_SKIPPING_FIELD._replace(field=key) for key in forbidding_flags]
         return Cause.MARKED
 
     field_value = value_at(row, field)
@@ -193,7 +193,7 @@ def conversation_of(row: Row, where: str, field: str = "", notes: list[Remark] |
     if are_turns(field_value, where):
         turns_field = field
         fields[field.lower()] = field_value
-    elif not has_layout(row) and not is_empty(field_value) and row.keys().isdisjoint(_MAY_BE_TURNS):
+    elif not has_chat_fields(row) and not is_empty(field_value) and row.keys().isdisjoint(_MAY_BE_TURNS):
         raise DataError(f"{where}: {REQUIRED_FIELDS_HINT}, and this row has {format_names(row)}: rename its fields")
 
     turns, form = _take_turns(fields, turns_field.lower(), where, notes)
@@ -211,7 +211,7 @@ def conversation_of(row: Row, where: str, field: str = "", notes: list[Remark] |
     for key, value in fields.items():
         if value not in contents:
             remaining[key if key in row else original_names.get(key, key)] = value
-    notes += unread_remarks(remaining, turns_field)
+    notes += unread_field_remarks(remaining, turns_field)
     return result
 
 
@@ -318,7 +318,7 @@ def _take_plain_pair(fields: dict[str, Any], where: str) -> FlaggedTurns:
     """Remove the texts `prompt` and `completion` from a row, and return them as two turns."""
     prompt = _pop_text(fields, "prompt", where)
     contexts = list(_take_contexts(fields, where))
-    system = take_text(fields, *_SYSTEMS)
+    system = pop_first_text(fields, *_SYSTEMS)
     # As in TRL, the completion continues where the prompt ends, so everything else has to go before the prompt.
     preamble = [text for text in (system, *contexts) if text.strip() not in prompt]
     question = {"role": "user", "content": "\n\n".join([*preamble, prompt])}
@@ -397,7 +397,7 @@ def _add_system_prompt(turns: FlaggedTurns, fields: dict[str, Any], where: str, 
     """Move a system prompt from its own field to the front of the turns, unless they already have one."""
     if any(turn["role"] == "system" for turn, _ in turns):
         return
-    content = take(fields, *_SYSTEMS)
+    content = pop_first(fields, *_SYSTEMS)
     if content is None:
         return
 
@@ -432,7 +432,7 @@ def _build_conversation(
 
     last, is_learnt = turns[-1]
     if last["role"] == "assistant" and "thinking" not in last:
-        turns[-1] = ({**last, **reasoning_fields(take_text(fields, *REASONING_KEYS))}, is_learnt)
+        turns[-1] = ({**last, **reasoning_fields(pop_first_text(fields, *REASONING_KEYS))}, is_learnt)
     _add_system_prompt(turns, fields, where, notes)
     tools = _take_tools(fields, where)
 
@@ -442,7 +442,7 @@ def _build_conversation(
     # Turns after the last answer teach nothing.
     kept_turns = tuple(turn for turn, _ in turns[: answers[-1] + 1])
     if len(kept_turns) < len(turns):
-        notes.append(_BEHIND)
+        notes.append(_TRAILING_TURNS)
     if any(";base64," in turn["content"] for turn in kept_turns):
         notes.append(_BASE64)
 

@@ -45,7 +45,7 @@ _MAX_CHARACTERS_PER_TOKEN = 64
 class ToolCallStyle:
     """The form in which a template expects tool calls. DeepSeek's want OpenAI's, and most that of `transformers`."""
 
-    no_content: str | None
+    empty_content: str | None
     """The content of a turn that holds only calls."""
     as_json: bool
     """Whether the arguments are a string of JSON instead of an object."""
@@ -56,7 +56,7 @@ class ToolCallStyle:
         for original in turns:
             turn = dict(original)
             if "tool_calls" in turn:
-                turn["content"] = turn["content"] or self.no_content
+                turn["content"] = turn["content"] or self.empty_content
                 turn["tool_calls"] = deepcopy(turn["tool_calls"])
                 if self.as_json:
                     for call in turn["tool_calls"]:
@@ -72,9 +72,9 @@ def detect_call_style(renderer: Renderer) -> ToolCallStyle | None:
         ModelError: the template exceeds a limit.
     """
     turns = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "", "tool_calls": [_PROBE_CALL]}]
-    for no_content in ("", None):
+    for empty_content in ("", None):
         for as_json in (False, True):
-            style = ToolCallStyle(no_content, as_json)
+            style = ToolCallStyle(empty_content, as_json)
             with suppress(RefusedError):
                 if _PROBE_NAME in renderer.render(style.apply(turns)).text:
                     return style

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
 from peers.data.formats.cells import parse_structure
-from peers.data.formats.fields import Row, by_lower_name, format_names, is_null, unread_remarks
+from peers.data.formats.fields import Row, format_names, is_null, unread_field_remarks, with_lower_case_names
 from peers.data.formats.remarks import Remark
 from swarm.errors import DataError
 
@@ -66,8 +66,10 @@ _IN_RESULT = ", in a tool's result"
 _PRINTABLE_TYPE = re.compile(r"[a-z_]{1,30}")
 """Matches a part's type if it is safe to show in a message."""
 _UNREAD = Remark("keys within turns that are not read")
-_PARTLY = Remark("answers that are not learnt at all, since a part has a mark", "put the mark on whole turns")
-_NULLS = Remark("conversations whose calls lose null arguments, which Arrow adds", "arguments in a JSON text keep them")
+_PARTLY_EXCLUDED = Remark("answers that are not learnt at all, since a part has a mark", "put the mark on whole turns")
+_NULL_ARGUMENTS = Remark(
+    "conversations whose calls lose null arguments, which Arrow adds", "arguments in a JSON text keep them"
+)
 
 
 @dataclass(frozen=True)
@@ -112,7 +114,7 @@ class _Content:
     """The names of the flags that exclude a part from the loss."""
 
 
-def take(fields: dict[str, Any], *keys: str) -> Any:
+def pop_first(fields: dict[str, Any], *keys: str) -> Any:
     """Remove and return the first of these fields that is neither null nor "". Return None if there is none."""
     for key in keys:
         if key in fields and not is_null(fields[key]) and fields[key] != "":
@@ -120,13 +122,13 @@ def take(fields: dict[str, Any], *keys: str) -> Any:
     return None
 
 
-def take_text(fields: dict[str, Any], *keys: str) -> str:
+def pop_first_text(fields: dict[str, Any], *keys: str) -> str:
     """Remove and return the first of these fields that holds text. Return "" if there is none."""
     text_keys = (key for key in keys if isinstance(fields.get(key), str))
-    return take(fields, *text_keys) or ""
+    return pop_first(fields, *text_keys) or ""
 
 
-def take_loss_flags(fields: dict[str, Any]) -> list[str]:
+def pop_loss_flags(fields: dict[str, Any]) -> list[str]:
     """Remove the loss flags, and return the names of those that forbid learning.
 
     A value that is neither true nor false, such as a weight of 0.5, stays in `fields`.
@@ -181,7 +183,7 @@ def read_tools(value: object, where: str) -> list[Row]:
         tool: dict[str, Any] = {}
         for key, entry in _without_nulls(description).items():
             tool["parameters" if key == "input_schema" else key] = entry
-        declarations = take(tool, "functionDeclarations", "function_declarations")
+        declarations = pop_first(tool, "functionDeclarations", "function_declarations")
         if isinstance(declarations, list):
             tools += read_tools(declarations, where)
         elif "function" in tool or tool.get("type", "function") != "function":
@@ -203,7 +205,7 @@ def read_turn(value: object, where: str, notes: list[Remark]) -> FlaggedTurns:
 
 def _read_general_turn(fields: dict[str, Any], where: str, notes: list[Remark]) -> FlaggedTurns:
     role, fields = _take_role(fields, where)
-    raw_content = take(fields, *_CONTENT_KEYS, "refusal")
+    raw_content = pop_first(fields, *_CONTENT_KEYS, "refusal")
     if role == "call":  # ShareGPT gives a tool call a role of its own
         role = "assistant"
         fields["tool_calls"] = raw_content or fields.get("tool_calls")
@@ -212,15 +214,15 @@ def _read_general_turn(fields: dict[str, Any], where: str, notes: list[Remark]) 
         raw_content = json.dumps(_without_nulls(raw_content), ensure_ascii=False)
 
     is_answer = role == "assistant"
-    is_learnt = not take_loss_flags(fields) and is_answer
+    is_learnt = not pop_loss_flags(fields) and is_answer
     content = _Content(reasoning="", calls=[])
     if is_answer:
-        content.reasoning = take_text(fields, *REASONING_KEYS)
-        raw_calls = take(fields, *(key for key in _CALL_KEYS if fields.get(key)))
+        content.reasoning = pop_first_text(fields, *REASONING_KEYS)
+        raw_calls = pop_first(fields, *(key for key in _CALL_KEYS if fields.get(key)))
         for call in _as_list(parse_structure(raw_calls, where)):
             content.calls.append(_read_call(fields_of(call, where), where, notes))
-    for detail in _as_list(take(fields, "train_detail")):  # axolotl's flags on ranges of characters
-        if take_loss_flags(fields_of(detail, where)):
+    for detail in _as_list(pop_first(fields, "train_detail")):  # axolotl's flags on ranges of characters
+        if pop_loss_flags(fields_of(detail, where)):
             content.excluding_flags.append("train_detail")
     for part in _as_list(raw_content):
         if isinstance(part, str | int | float):
@@ -230,16 +232,16 @@ def _read_general_turn(fields: dict[str, Any], where: str, notes: list[Remark]) 
 
     turn: dict[str, Any] = {"role": role, "content": content.text}
     for key in ("name", "tool_call_id"):
-        text = take_text(fields, key)
+        text = pop_first_text(fields, key)
         if text:
             turn[key] = text
     if content.calls:
         turn["tool_calls"] = content.calls
     turn |= reasoning_fields(content.reasoning)
 
-    notes += unread_remarks(fields, remark=_UNREAD)
+    notes += unread_field_remarks(fields, remark=_UNREAD)
     if is_learnt:
-        notes += [_PARTLY._replace(field=key) for key in content.excluding_flags]
+        notes += [_PARTLY_EXCLUDED._replace(field=key) for key in content.excluding_flags]
 
     has_content = bool(content.text.strip() or content.calls)
     if content.results and not has_content:
@@ -252,13 +254,13 @@ def _take_role(fields: dict[str, Any], where: str) -> tuple[str, dict[str, Any]]
     if not fields:
         raise DataError(f"{where}: a turn is an object with role and content, or with from and value")
     names = list(fields)
-    speaker = take(fields, *_ROLE_KEYS)
+    speaker = pop_first(fields, *_ROLE_KEYS)
     if speaker is None:
         _, kind = _classify_part(fields)
         if kind in ("call", "result"):  # OpenAI's Responses API puts these between the turns
             return "assistant", {"content": [fields]}
     if not speaker:
-        speaker = take(fields, "type")  # LangChain
+        speaker = pop_first(fields, "type")  # LangChain
     if speaker is None or fields.keys().isdisjoint((*_CONTENT_KEYS, *_CALL_KEYS)):
         raise DataError(f"{where}: a turn has role and content, or from and value; this one has {format_names(names)}")
 
@@ -271,23 +273,23 @@ def _take_role(fields: dict[str, Any], where: str) -> tuple[str, dict[str, Any]]
 def _read_part(part: dict[str, Any], content: _Content, where: str, notes: list[Remark], *, is_answer: bool) -> None:
     """Add one object from a turn's list of parts to `content`. Raises DataError if the role cannot have such a part."""
     part_type, kind = _classify_part(part)
-    content.excluding_flags += take_loss_flags(part)
+    content.excluding_flags += pop_loss_flags(part)
     part.pop("type", None)
 
     if kind == "text" or (kind == "reasoning" and is_answer):
         is_thought = is_answer and part.pop("thought", None) is True
-        text = take_text(part, *_CONTENT_KEYS, part_type)
+        text = pop_first_text(part, *_CONTENT_KEYS, part_type)
         if is_thought or kind == "reasoning":
             content.reasoning += text
         else:
             content.text += text
     elif kind == "call" and is_answer:
-        nested_call = fields_of(take(part, part_type, "value"), where)
+        nested_call = fields_of(pop_first(part, part_type, "value"), where)
         content.calls.append(_read_call(nested_call or part, where, notes))
     elif kind == "result" and not where.endswith(_IN_RESULT):  # a result cannot contain another one
-        result = fields_of(take(part, part_type), where) | part
-        output = take(result, *_CONTENT_KEYS, "response", "output")
-        call_id = take(result, "tool_call_id", "tool_use_id", "tooluseid", "call_id", "id")
+        result = fields_of(pop_first(part, part_type), where) | part
+        output = pop_first(result, *_CONTENT_KEYS, "response", "output")
+        call_id = pop_first(result, "tool_call_id", "tool_use_id", "tooluseid", "call_id", "id")
         result |= {"content": output, "tool_call_id": call_id, "role": "tool"}
         content.results += read_turn(result, where + _IN_RESULT, notes)
         return  # `read_turn` has reported the unread keys
@@ -295,7 +297,7 @@ def _read_part(part: dict[str, Any], content: _Content, where: str, notes: list[
         typed = f" of the type {part_type!r}" if _PRINTABLE_TYPE.fullmatch(part_type) else ""
         hint = ", but perhaps an image" if re.search("image|data|file", part_type) else ""
         raise DataError(f"{where}: a part{typed} is no text of this role{hint}: leave such rows out")
-    notes += unread_remarks(part, remark=_UNREAD)
+    notes += unread_field_remarks(part, remark=_UNREAD)
 
 
 def reasoning_fields(text: str) -> Turn:
@@ -306,7 +308,7 @@ def reasoning_fields(text: str) -> Turn:
 def fields_of(value: object, where: str) -> dict[str, Any]:
     """Return a copy, with lower-case keys, of the object that a value is or spells. Anything else gives {}."""
     parsed = parse_structure(value, where)
-    return by_lower_name(cast(Row, parsed)) if isinstance(parsed, dict) else {}
+    return with_lower_case_names(cast(Row, parsed)) if isinstance(parsed, dict) else {}
 
 
 def _classify_part(part: Row) -> tuple[str, str]:
@@ -339,18 +341,18 @@ def _is_part(value: object) -> bool:
 
 def _read_call(call: dict[str, Any], where: str, notes: list[Remark]) -> Row:
     """Parse a tool call into the form of `transformers`, whose arguments are an object and not a string of JSON."""
-    call |= fields_of(take(call, "function"), where)
-    name = take_text(call, "name")
-    raw_arguments = take(call, "arguments", "args", "parameters", "params", "input") or "{}"
+    call |= fields_of(pop_first(call, "function"), where)
+    name = pop_first_text(call, "name")
+    raw_arguments = pop_first(call, "arguments", "args", "parameters", "params", "input") or "{}"
     cleaned_arguments = _without_nulls(raw_arguments)
     arguments = parse_structure(cleaned_arguments, where)
     if not name or not isinstance(arguments, dict):
         raise DataError(f"{where}: a tool call is an object with a name, and with an object as its arguments")
 
-    call_id = take_text(call, "call_id", "id", "tooluseid")
-    notes += unread_remarks(call, "type", _UNREAD)
+    call_id = pop_first_text(call, "call_id", "id", "tooluseid")
+    notes += unread_field_remarks(call, "type", _UNREAD)
     if cleaned_arguments != raw_arguments:
-        notes.append(_NULLS)
+        notes.append(_NULL_ARGUMENTS)
     id_field = {"id": call_id} if call_id else {}
     return {**id_field, "type": "function", "function": {"name": name, "arguments": arguments}}
 

@@ -72,7 +72,7 @@ def is_empty(value: object) -> bool:
     return is_null(value) or value in ("", "[]", "{}", [], {})
 
 
-def by_lower_name(row: Row) -> dict[str, Any]:
+def with_lower_case_names(row: Row) -> dict[str, Any]:
     """Return a copy of a row with its names stripped and in lower case. A name that would clash stays unchanged."""
     fields: dict[str, Any] = {}
     for name, value in row.items():
@@ -83,15 +83,15 @@ def by_lower_name(row: Row) -> dict[str, Any]:
     return fields
 
 
-def has_layout(row: Row) -> bool:
+def has_chat_fields(row: Row) -> bool:
     """Return whether a row is a conversation, judging by its field names: it has turns, or a question and an answer."""
-    names = by_lower_name(row).keys()
+    names = with_lower_case_names(row).keys()
     if names & TURN_FIELDS:
         return True
     return bool(names & QUESTION_FIELDS and names & ANSWER_FIELDS)
 
 
-def unread_remarks(fields: Row, read: str = "", remark: Remark = UNREAD) -> Iterator[Remark]:
+def unread_field_remarks(fields: Row, read: str = "", remark: Remark = UNREAD) -> Iterator[Remark]:
     """Yield a notice for each field that has content but is not used, so that the data's owner can be warned.
 
     Args:
@@ -104,7 +104,7 @@ def unread_remarks(fields: Row, read: str = "", remark: Remark = UNREAD) -> Iter
             continue
         if isinstance(value, dict) and read.startswith(f"{name}."):
             nested = {f"{name}.{key}": item for key, item in cast(Row, value).items()}
-            yield from unread_remarks(nested, read, remark)
+            yield from unread_field_remarks(nested, read, remark)
         else:
             yield Remark(remark.what, remark.remedy, name if len(name) <= _MAX_NAME_LENGTH else "...")
 

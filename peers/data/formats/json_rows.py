@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from peers.data.formats.cells import TOO_DEEP, sanitize
-from peers.data.formats.fields import Row, unread_remarks
+from peers.data.formats.fields import Row, unread_field_remarks
 from peers.data.formats.lines import MAX_CHARACTERS
 from peers.data.formats.remarks import Remark
 from swarm.errors import DataError
@@ -84,7 +84,7 @@ def _wrapped_rows(stream: "_JsonStream", rows_key: str, count_remarks: _CountRem
         value = stream.read_value()
         items = value if isinstance(value, list) else [value]
         for item in items:
-            count_remarks(unread_remarks({key: item}))
+            count_remarks(unread_field_remarks({key: item}))
 
 
 def _consecutive_rows(stream: "_JsonStream") -> Iterator[tuple[str, Row]]:

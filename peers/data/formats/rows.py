@@ -11,7 +11,15 @@ from typing import BinaryIO
 
 from peers.data.formats.cells import parse_structure
 from peers.data.formats.columns import column_rows
-from peers.data.formats.fields import UNREAD, Row, has_layout, is_null, missing_text_error, unread_remarks, value_at
+from peers.data.formats.fields import (
+    UNREAD,
+    Row,
+    has_chat_fields,
+    is_null,
+    missing_text_error,
+    unread_field_remarks,
+    value_at,
+)
 from peers.data.formats.json_rows import json_lines, json_values
 from peers.data.formats.lines import lines_of, text_parts
 from peers.data.formats.remarks import Remark, Remarks
@@ -78,10 +86,10 @@ def documents(
         elif not isinstance(text, str) and not is_null(text):
             raise missing_text_error(row, field, where, is_first=is_first)
 
-        if is_first and field == TEXT_FIELD and has_layout(row):
+        if is_first and field == TEXT_FIELD and has_chat_fields(row):
             remark_on_other_fields = _BESIDE_TEXT
         if len(row) > 1 or field not in row:
-            count_remarks(unread_remarks(row, field, remark_on_other_fields))
+            count_remarks(unread_field_remarks(row, field, remark_on_other_fields))
         if is_null(text) or text == "":
             skipped_rows += 1
             remarks.note_skipped(name, skipped_rows)

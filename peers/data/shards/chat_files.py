@@ -16,7 +16,7 @@ from peers.data.chat import Cause, ChatTemplate, Conversation, ConversationTally
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, read_from
 from peers.data.masks import mask_prompts
-from peers.data.shards.layout import CONVERSATIONS
+from peers.data.shards.layout import CHAT_TOKEN_TYPE
 from peers.data.shards.pieces import OnProgress, TextFile
 from swarm.errors import UsageError
 from swarm.sovereignty.files.formats import format_of
@@ -108,7 +108,7 @@ def encode_rows(
         files: the name of each row's file.
         tally: counts the rows that are skipped or cut.
     """
-    row_tokens = [np.empty(0, CONVERSATIONS)] * len(rows)
+    row_tokens = [np.empty(0, CHAT_TOKEN_TYPE)] * len(rows)
     for index, row in enumerate(rows):
         if isinstance(row, Cause):
             tally.add(row, file=files[index])

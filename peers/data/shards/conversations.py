@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from peers.data.chat import Cause, ConversationTally
 from peers.data.masks import is_target, sequence_of
 from peers.data.shards.held_out import held_out_conversations
-from peers.data.shards.layout import CONVERSATIONS, Shard, files_of
+from peers.data.shards.layout import CHAT_TOKEN_TYPE, Shard, files_of
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.order import permute
 from peers.data.text import OpenFile, open_file
@@ -64,7 +64,7 @@ class Conversations:
             is_held_D = held_out_conversations(len(spans_D2))
             is_usable_D = spans_D2[:, 1] > 0
             training_spans.append(spans_D2[is_usable_D & ~is_held_D])
-            held_out_spans.append(spans_D2[is_usable_D & is_held_D & ~shard.has_copy_D])
+            held_out_spans.append(spans_D2[is_usable_D & is_held_D & ~shard.has_duplicate_D])
         self.trained = _Sequences(np.concatenate(training_spans), length, seed, self._read)
         self.held_out = _Sequences(np.concatenate(held_out_spans), length, 0, self._read)
 
@@ -92,9 +92,9 @@ class Conversations:
     def _read(self, start: int, count: int) -> NDArray[np.uint32]:
         shard_index = bisect_right(self._shard_starts, start) - 1
         offset = start - self._shard_starts[shard_index]
-        token_bytes = np.dtype(CONVERSATIONS).itemsize
+        token_bytes = np.dtype(CHAT_TOKEN_TYPE).itemsize
         file = self._open_tokens(self._files[shard_index])
-        return np.frombuffer(file.read(offset * token_bytes, count * token_bytes), CONVERSATIONS)
+        return np.frombuffer(file.read(offset * token_bytes, count * token_bytes), CHAT_TOKEN_TYPE)
 
 
 def length_warnings(folder: Path, length: int) -> list[str]:

@@ -40,9 +40,9 @@ from swarm.errors import DataError
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 
 TokenType = Literal["uint8", "uint16", "int32", "uint32"]
-CONVERSATIONS: Final = "uint32"
+CHAT_TOKEN_TYPE: Final = "uint32"
 """The type of tokens in a shard of conversations."""
-_TYPE_CODES: dict[TokenType, int] = {"uint8": 1, "uint16": 8, "int32": 4, CONVERSATIONS: 32}
+_TYPE_CODES: dict[TokenType, int] = {"uint8": 1, "uint16": 8, "int32": 4, CHAT_TOKEN_TYPE: 32}
 _TYPES_BY_CODE: dict[int, TokenType] = {code: kind for kind, code in _TYPE_CODES.items()}
 INDEX_SUFFIX = ".tokens.idx"
 _MAGIC = b"MMIDIDX\x00\x00"
@@ -149,7 +149,7 @@ class ShardWriter:
         return np.fromfile(self._index_path, np.int32, documents, offset=_HEADER.size)
 
 
-def mark_copied(path: Path, sequences: int, documents: NDArray[np.int64]) -> None:
+def mark_duplicated(path: Path, sequences: int, documents: NDArray[np.int64]) -> None:
     """Rewrite a finished shard's document index so that it marks the documents that have a copy. Raises OSError.
 
     Args:
@@ -180,14 +180,14 @@ class Shard:
         """Open the shard at `path`, which has no suffix. Raises DataError if a file is missing or invalid."""
         self._tokens_path, index_path = files_of(path)
         try:
-            self.tokens_T, self.ends_D, self.has_copy_D = _open_shard(index_path, self._tokens_path)
+            self.tokens_T, self.ends_D, self.has_duplicate_D = _open_shard(index_path, self._tokens_path)
         except OSError as error:
             raise DataError(f"{error.filename or index_path} cannot be read: {error.strerror}") from None
 
     @property
     def has_conversations(self) -> bool:
         """Whether the shard holds conversations instead of plain text."""
-        return self.tokens_T.dtype == CONVERSATIONS
+        return self.tokens_T.dtype == CHAT_TOKEN_TYPE
 
     def read(self, spans: Iterable[tuple[int, int]]) -> Iterator[NDArray[np.integer]]:
         """Yield the tokens of each span. Unlike a pass over `tokens_T`, this leaves nothing in the process's memory."""

@@ -24,7 +24,7 @@ from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.data.shards.chat_files import ChatFile, ConversationsError, local_file
 from peers.data.shards.encoding import TokenizerEncoding
-from peers.data.shards.layout import can_resume, files_of, mark_copied
+from peers.data.shards.layout import can_resume, files_of, mark_duplicated
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus, shard_digest
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.position import PackPosition, PackTally
@@ -123,7 +123,7 @@ class Journal:
         try:
             # Duplicates are marked last, which changes the digests, and the interruption may have come during that.
             for shard in position.shards:
-                mark_copied(self.corpus / shard.name, shard.documents, np.empty(0, np.int64))
+                mark_duplicated(self.corpus / shard.name, shard.documents, np.empty(0, np.int64))
             if any(shard_digest(self.corpus, shard.name) != shard.digest for shard in position.shards):
                 return False
             if not position.open_tokens:
@@ -206,7 +206,7 @@ class PackReporter(Protocol):
         """Print a sentence that stays on the screen."""
         ...
 
-    def doing(self, text: str, share: float | None) -> None:
+    def show_activity(self, text: str, share: float | None) -> None:
         """Show the current activity, and the fraction of it that is done, if that is known. This is called often."""
         ...
 
@@ -302,7 +302,7 @@ def _resume_or_begin(
     """Return the position to start from. For a new corpus, first copy or train its tokenizer."""
     had_work = journal.has_work
     if had_work:
-        reporter.doing("checking the work so far", None)
+        reporter.show_activity("checking the work so far", None)
     position = journal.resume()
     if position is not None:
         reporter.notify(
@@ -316,7 +316,9 @@ def _resume_or_begin(
     folder.mkdir()
     if options.tokenizer is None:
         reporter.notify("training a tokenizer on a sample")
-        train_vocabulary(files, folder, options.vocabulary or MAX_VOCABULARY, options.max_tokens, reporter.doing)
+        train_vocabulary(
+            files, folder, options.vocabulary or MAX_VOCABULARY, options.max_tokens, reporter.show_activity
+        )
         sync_folder(folder)
         journal.keep(PackPosition())  # so that an interruption does not lose the new tokenizer
     else:
@@ -356,7 +358,7 @@ class _ProgressTracker:
         share_of_limit = self._tokens / (self._packing.max_tokens or math.inf)
         share = min(1.0, max(share_of_text, share_of_limit))
         read = f"{format_size(self._read_bytes)} of {format_size(self.total_bytes)} read"
-        self._reporter.doing(f"packing: {read}, {format_count(self._tokens, 'token')}", share)
+        self._reporter.show_activity(f"packing: {read}, {format_count(self._tokens, 'token')}", share)
 
     def on_position(self, position: PackPosition) -> None:
         """Store a new position, after adding the remarks on the files that were finished since the previous one."""

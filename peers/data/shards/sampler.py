@@ -150,7 +150,7 @@ class PackedSampler:
         # Count each document's tokens after `start`, which gives 0 for those that end earlier. Then spread the
         # documents' flags over these tokens, and drop the flagged ones.
         held_out_lengths_D = np.diff(shard.ends_D.clip(start), prepend=start)
-        return tokens[~np.repeat(shard.has_copy_D, held_out_lengths_D)]
+        return tokens[~np.repeat(shard.has_duplicate_D, held_out_lengths_D)]
 
     def _locate(self, numbers_B: NDArray[np.int64]) -> NDArray[np.int64]:
         """Find the sequences that are drawn as number `numbers_B`, counted over all epochs.

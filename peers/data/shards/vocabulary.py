@@ -28,8 +28,8 @@ _KNOWN_END_TOKENS = (END, "</s>", "<eos>", "<|end_of_text|>", "<|im_end|>")
 _CHUNK_BYTES = 4_096
 _MAX_FILES_ALL_SAMPLED = 1_024
 """With up to this many files, each gives at least one chunk. With more, only some of the small ones are sampled."""
-_MIN_DIFFERENT_BYTES = 1_500_000
-_MAX_DIFFERENT_BYTES = 6_000_000
+_MIN_DISTINCT_BYTES = 1_500_000
+_MAX_DISTINCT_BYTES = 6_000_000
 """The limit on the bytes of the sample's distinct words is a quarter of its size, but between these two values."""
 
 
@@ -67,7 +67,7 @@ def train_vocabulary(
     folder: Path,
     size: int,
     max_tokens: int | None = None,
-    doing: Callable[[str, float | None], None] = lambda _text, _share: None,
+    show_activity: Callable[[str, float | None], None] = lambda _text, _share: None,
 ) -> None:
     """Train a tokenizer on a sample of the files, and write it into an empty folder.
 
@@ -85,7 +85,9 @@ def train_vocabulary(
         chunks = sample_of_all(files, wanted_bytes, END)
     else:
         chunks = sample_of_first(files, min(wanted_bytes, _TYPICAL_BYTES_PER_TOKEN * max_tokens), END)
-    texts = within_memory(chunks, lambda read_bytes: doing(f"reading a sample: {format_size(read_bytes)}", None))
+    texts = limit_distinct_words(
+        chunks, lambda read_bytes: show_activity(f"reading a sample: {format_size(read_bytes)}", None)
+    )
     sample_bytes = sum(len(text.encode()) for text in texts)
 
     # Training is a single call of the library that takes up to a minute. Python handles Ctrl+C only between such
@@ -94,7 +96,7 @@ def train_vocabulary(
     result: Future[str] = Future()
     threading.Thread(target=_train, args=(texts, size, result), daemon=True).start()
     while wait([result], timeout=0.2).not_done:
-        doing(f"training a tokenizer on {format_size(sample_bytes)}, for {process_s() - began_s:.0f} s", None)
+        show_activity(f"training a tokenizer on {format_size(sample_bytes)}, for {process_s() - began_s:.0f} s", None)
 
     (folder / TOKENIZER_NAME).write_text(result.result(), encoding="utf-8")
     settings = {
@@ -152,7 +154,7 @@ def sample_of_first(files: Sequence[TextFile], size_bytes: int, separator: str) 
             yield chunk
 
 
-def within_memory(chunks: Iterator[bytes], progress: Callable[[int], None]) -> list[str]:
+def limit_distinct_words(chunks: Iterator[bytes], progress: Callable[[int], None]) -> list[str]:
     """Return a random selection of the chunks whose distinct words stay within a limit.
 
     Training needs up to 150 bytes of memory for each byte of the sample's *distinct* words. In a script without spaces,
@@ -169,7 +171,7 @@ def within_memory(chunks: Iterator[bytes], progress: Callable[[int], None]) -> l
         progress(total_bytes)
     random.Random(0).shuffle(all_chunks)
 
-    budget_bytes = min(_MAX_DIFFERENT_BYTES, max(_MIN_DIFFERENT_BYTES, total_bytes // 4))
+    budget_bytes = min(_MAX_DISTINCT_BYTES, max(_MIN_DISTINCT_BYTES, total_bytes // 4))
     known_words: set[bytes] = set()
     sample: list[str] = []
     for chunk in all_chunks:

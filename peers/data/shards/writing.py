@@ -35,7 +35,7 @@ from peers.data.gather import DataFile, Parts
 from peers.data.shards.chat_files import ChatFile, ConversationsError, Row, encode_rows
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.held_out import find_duplicated
-from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter, TokenType, mark_copied
+from peers.data.shards.layout import CHAT_TOKEN_TYPE, Shard, ShardWriter, TokenType, mark_duplicated
 from peers.data.shards.manifest import MANIFEST_NAME, Corpus, ShardEntry, Source, encode_manifest, shard_digest
 from peers.data.shards.pieces import DocumentPart, OnProgress, TextFile, pieces_of
 from peers.data.shards.position import PackPosition, PackTally
@@ -180,7 +180,7 @@ def write_shards(
                 on_position(shards.sync(current_file, batch.last_file_pieces, tally))
 
         shards.finish()
-        tally = msgspec.structs.replace(tally, unscored=shards.mark_copies())
+        tally = msgspec.structs.replace(tally, unscored=shards.mark_duplicates())
         return shards.sync(end_file, 0, tally)
 
 
@@ -241,11 +241,11 @@ def _read_batches(
     for file_index, text in enumerate(packing.files[start.file :], start.file):
         source = sources[text.file.dataset]
         already_packed = start.pieces if file_index == start.file else 0
-        duplicates.number = file_index
+        duplicates.file_number = file_index
         pieces = islice(_read_pieces(text, packing, progress, duplicates), already_packed, None)
         for piece_number, piece in enumerate(pieces, already_packed + 1):
             is_text = isinstance(piece, DocumentPart)
-            kind = text_kind if is_text else CONVERSATIONS
+            kind = text_kind if is_text else CHAT_TOKEN_TYPE
             if batch is not None and (batch.source != source or batch.kind != kind):
                 yield batch
                 batch = None
@@ -309,7 +309,7 @@ def _encode_batches(batches: Iterator[_Batch], packing: Packing) -> Generator[tu
 
 
 def _encode_batch(batch: _Batch, packing: Packing) -> _EncodedBatch:
-    if batch.kind != CONVERSATIONS:
+    if batch.kind != CHAT_TOKEN_TYPE:
         return _encode_text(cast("list[DocumentPart]", batch.pieces), packing.encoding)
 
     chat_tally = chat.ConversationTally()
@@ -355,7 +355,7 @@ def _cut_at_limit(encoded: _EncodedBatch, max_tokens: int, kind: TokenType, boun
     last = int(np.searchsorted(encoded.ends_P, max_tokens))
     ends_P = encoded.ends_P[: last + 1]
     closes_P = encoded.closes_P[: last + 1]
-    if kind != CONVERSATIONS:
+    if kind != CHAT_TOKEN_TYPE:
         # End the document exactly at the limit.
         encoded.tokens_T[max_tokens - 1] = boundary
         ends_P[last] = max_tokens
@@ -419,12 +419,12 @@ class _Shards:
             tokens=writer.tokens,
             documents=writer.documents,
             digest=shard_digest(self._folder, name),
-            targets=Shard(self._folder / name).count_targets() if self._kind == CONVERSATIONS else 0,
+            targets=Shard(self._folder / name).count_targets() if self._kind == CHAT_TOKEN_TYPE else 0,
         )
         self._finished.append(entry)
         self._writer = None
 
-    def mark_copies(self) -> int:
+    def mark_duplicates(self) -> int:
         """Mark the held-out documents that have a duplicate, and return their number. All shards must be finished."""
         if not self._finished:
             return 0
@@ -433,7 +433,7 @@ class _Shards:
         for index, documents in enumerate(find_duplicated(paths, SHARD_TOKENS)):
             if len(documents):
                 entry = self._finished[index]
-                mark_copied(paths[index], entry.documents, documents)
+                mark_duplicated(paths[index], entry.documents, documents)
                 self._finished[index] = msgspec.structs.replace(entry, digest=shard_digest(self._folder, entry.name))
                 count += len(documents)
         return count

@@ -34,7 +34,7 @@ _JOIN_LIMIT_S = 1.0
 class Stoppable(Protocol):
     """The part of `supervisor.Peer` that this module uses."""
 
-    def limit_stop(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
+    def set_stop_timeouts(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
         """Set the timeouts after which a stopping peer's trainer and node are killed. This does not stop the peer."""
         ...
 
@@ -84,7 +84,7 @@ class PowerManager:
             yield
 
     @contextmanager
-    def attending(self, peer: Stoppable) -> Generator[None]:
+    def keeping_awake_for(self, peer: Stoppable) -> Generator[None]:
         """Keep the machine awake while the block runs the peer, and briefly delay a suspend or shutdown for it."""
         with _in_thread(self._stay_awake):
             self._set_peer(peer)
@@ -128,7 +128,7 @@ class PowerManager:
     def _set_peer(self, peer: Stoppable | None) -> None:
         with self._changed:
             self._peer = peer
-            self._limit_stop()
+            self._shorten_stop_timeouts()
             self._changed.notify_all()
 
     def _set_transition(self, transition: Transition | None) -> None:
@@ -139,15 +139,15 @@ class PowerManager:
         """
         with self._changed:
             self._transition = transition
-            self._limit_stop()
+            self._shorten_stop_timeouts()
             if transition is not None:
                 self._changed.wait_for(lambda: self._peer is None, transition.delay_s)
 
-    def _limit_stop(self) -> None:
+    def _shorten_stop_timeouts(self) -> None:
         """Shorten the peer's timeouts if there are both a peer and a transition, whichever came first."""
         # Stopping the peer is left to `run.Schedule`, which does so when it sees `reason`.
         if self._peer is not None and self._transition is not None:
-            self._peer.limit_stop(TRAINER_LIMIT_S, self._transition.node_limit_s)
+            self._peer.set_stop_timeouts(TRAINER_LIMIT_S, self._transition.node_limit_s)
 
 
 @contextmanager

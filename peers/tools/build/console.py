@@ -286,7 +286,7 @@ def report_unused_files(manifest: BuildManifest) -> dict[str, Any]:
     """Print which data files the build leaves out, and return the same facts for `--json`."""
     accounting = accounting_for(manifest)
     accounting.print_notes()
-    return accounting.about_files
+    return accounting.file_fields
 
 
 def progress_printer(title: str) -> Callable[[FromWorker], None]:

@@ -18,7 +18,7 @@ from typing import Any
 from peers.data.chat import ChatTemplate, Conversation, ConversationTally, Tokens
 from peers.data.chat.turns import are_turns
 from peers.data.duplicates import Duplicates
-from peers.data.formats.fields import FieldError, format_names, is_null, unread_remarks
+from peers.data.formats.fields import FieldError, format_names, is_null, unread_field_remarks
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import rows
 from peers.data.gather import DataFile
@@ -128,7 +128,7 @@ def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
                         f"{where}: {_PREFERENCE_FORMAT}, and this row has {format_names(row)}: rename its fields"
                     )
                 other_fields = {key: value for key, value in row.items() if key not in _PREFERENCE_KEYS}
-                count_remarks(unread_remarks(other_fields))
+                count_remarks(unread_field_remarks(other_fields))
                 if any(is_null(row[key]) or row[key] == "" for key in _PREFERENCE_KEYS):
                     skipped += 1
                     remarks.note_skipped(file.name, skipped)

@@ -86,7 +86,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
         data=tuple(statement.source_of(artefact, tier) for _, artefact in sorted(artefacts.items())),
         evaluation=_stage_measures(manifest.accepted_stages[-1]),
         stages=tuple(_describe_stage(stage, artefacts) for stage in manifest.accepted_stages),
-        code=statement.code(),
+        code=statement.installed_code(),
     )
     statement.check_rules(lineage)
     check_parents(run, rounds_to_base, lineage.parents)

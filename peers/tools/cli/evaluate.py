@@ -117,7 +117,7 @@ def evaluate(
     if held_out is not None and accounting is not None:
         losses, loss_lines = scoring.loss_table(loaded, current, initial)
         text_fields, text_lines = _describe_text(held_out, len(files), window, max_tokens)
-        document |= {**losses, **text_fields, **accounting.document}
+        document |= {**losses, **text_fields, **accounting.json_fields}
         lines += [*text_lines, *loss_lines]
     if loaded_tasks:
         results = results_with_round0(current.tasks, None if initial is None else initial.tasks)

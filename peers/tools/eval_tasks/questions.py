@@ -12,7 +12,7 @@ from string import ascii_uppercase
 from typing import Any
 
 from peers.data.formats.cells import parse_structure
-from peers.data.formats.fields import Row, is_null, unread_remarks
+from peers.data.formats.fields import Row, is_null, unread_field_remarks
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import rows
 from peers.data.formats.tables import NO_HEADER
@@ -69,7 +69,7 @@ def read_questions(task: OwnTask, remarks: Remarks) -> list[dict[str, Any]]:
             raise DataError(f"{task.path} has more than {MAX_QUESTIONS:,} questions: split it")
         fields = {name: value for name, value in row.items() if not is_null(value) and value != ""}
         questions.append(_pop_question(fields, where))
-        count_remarks(unread_remarks(fields))
+        count_remarks(unread_field_remarks(fields))
     if not questions:
         raise DataError(f"{task.path} has no questions")
 

@@ -18,7 +18,7 @@ from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.machine.scratch import empty_folder, hidden_beside
 from peers.models.card import as_code
 from peers.provenance.dsse import read_statement, seal
-from peers.provenance.statement import Base, code
+from peers.provenance.statement import Base, installed_code
 from peers.provenance.subjects import STATEMENT_NAME, Subject
 from peers.terminal.figures import format_size
 from peers.tools.exit import contents, tarball
@@ -233,7 +233,7 @@ def _write_once(
         base=head,
         sizes_bytes=(),  # known only once the guide, which is made from these facts, has been added
         has_private_key=extras.private_key is not None,
-        code=code(),
+        code=installed_code(),
     )
     pieces.append(contents.BundleFile.of(manifests.GUIDE_NAME, _format_guide(leaving, run.charter.model)))
     pieces.sort(key=lambda piece: piece.name)

@@ -27,7 +27,7 @@ from peers.provenance.statement import (
     Parent,
     PrivacySpent,
     Statement,
-    code,
+    installed_code,
     source_of,
 )
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
@@ -153,7 +153,7 @@ def _make_lineage(
         data=_read_data_sources(state, tier),
         privacy=_read_privacy_spent(run, state),
         evaluation=(*vote_measures(run, steps), *scores),
-        code=code(),
+        code=installed_code(),
     )
     statement.check_rules(lineage)
     statement.check_private_data(lineage, run)

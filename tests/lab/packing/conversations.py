@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from benchmarks.harness import fingerprint, to_json
 from peers.data.masks import begins_document, count_targets, is_target
-from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter
+from peers.data.shards.layout import CHAT_TOKEN_TYPE, Shard, ShardWriter
 from peers.data.shards.sampler import PackedSampler
 from peers.models.locate import resolve
 from tests.lab.consortium.conversations import MEMBERS, write_conversations
@@ -57,8 +57,8 @@ def index(sizes_C: NDArray[np.int64], folder: Path) -> dict[str, Any]:
     random = np.random.default_rng(0)
     for path in shards:
         ends_D = np.cumsum(random.choice(sizes_C, _A_SHARD))
-        writer = ShardWriter(path, CONVERSATIONS)
-        writer.extend(np.zeros(ends_D[-1], CONVERSATIONS), ends_D)
+        writer = ShardWriter(path, CHAT_TOKEN_TYPE)
+        writer.extend(np.zeros(ends_D[-1], CHAT_TOKEN_TYPE), ends_D)
         writer.close()
     began_s = time.process_time()
     PackedSampler(shards, 1, LENGTHS[-1], seed=1)

@@ -68,7 +68,7 @@ def test_a_policy_may_name_a_card_on_purpose(tmp_path: Path, pattern: str) -> No
 def test_a_card_that_a_script_sees_needs_a_label(tmp_path: Path) -> None:
     assert trained(fill(tmp_path, {"a.txt": b"text", "LICENSE.txt": b"card"}, "a.txt")) == ["a.txt"]
     with pytest.raises(UnlabelledDataError, match=r"LICENSE\.txt has no label"):
-        select_data(tmp_path, None, shows_all=True)
+        select_data(tmp_path, None, script_sees_folder=True)
 
 
 @pytest.mark.parametrize(

@@ -140,7 +140,7 @@ def test_hidden_files_are_refused_when_a_users_script_sees_the_folder(tmp_path: 
     write_policy(tmp_path, ("texts", "open", "shared-base", ["*.txt"]))
     assert len(select_data(tmp_path, None).trained) == 1
     with pytest.raises(UnlabelledDataError, match=r"\.drafts/b\.txt is hidden"):
-        select_data(tmp_path, None, shows_all=True)
+        select_data(tmp_path, None, script_sees_folder=True)
 
 
 def test_a_folder_without_anything_to_train_on_is_refused(tmp_path: Path) -> None:

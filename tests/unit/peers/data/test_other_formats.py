@@ -13,13 +13,16 @@ def test_images_are_data_for_a_script_if_the_policy_names_their_ending(tmp_path:
     (tmp_path / "cats").mkdir()
     for name in ("cats/a.png", "cats/b.JPG", "README.md"):
         (tmp_path / name).write_bytes(b"\x89")
-    (policy := tmp_path / "policy.toml").write_text(text := suggested_policy(tmp_path, "DE", shows_all=True))
-    assert [file.path.name for file in select_data(tmp_path, None, shows_all=True).trained] == ["a.png", "b.JPG"]
+    (policy := tmp_path / "policy.toml").write_text(text := suggested_policy(tmp_path, "DE", script_sees_folder=True))
+    assert [file.path.name for file in select_data(tmp_path, None, script_sees_folder=True).trained] == [
+        "a.png",
+        "b.JPG",
+    ]
     with pytest.raises(DataError, match="holds no data"):
         select_data(tmp_path, None)
     policy.write_text(text.replace('["shared-base"]', '["evaluation"]'))
     with pytest.raises(PolicyError, match="not for shared-base"):
-        select_data(tmp_path, None, shows_all=True)
+        select_data(tmp_path, None, script_sees_folder=True)
     policy.write_text(policy_text(["**/*"], "DE"))
     with pytest.raises(DataError, match="name its ending"):
-        select_data(tmp_path, None, shows_all=True)
+        select_data(tmp_path, None, script_sees_folder=True)

@@ -18,7 +18,7 @@ from peers.data.masks import begins_document, ids_of, is_target, mask_prompts
 from peers.data.shards import writing
 from peers.data.shards.conversations import fill_sequences, length_warnings
 from peers.data.shards.held_out import find_duplicated
-from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter
+from peers.data.shards.layout import CHAT_TOKEN_TYPE, Shard, ShardWriter
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.pack import Journal
 from peers.data.shards.provided import ProvidedText
@@ -226,7 +226,7 @@ def test_finishing_a_shard_takes_little_memory(tmp_path: Path) -> None:
     documents = 4096
     length = 2048
     path = tmp_path / "shard"
-    writer = ShardWriter(path, CONVERSATIONS)
+    writer = ShardWriter(path, CHAT_TOKEN_TYPE)
     for number in range(documents):
         writer.add(mask_prompts(np.full(length, number // 2), np.ones(length, np.bool_)), ends_document=True)
     writer.close()

@@ -116,13 +116,13 @@ def test_tokens_option_limits_how_much_is_packed(
 
 
 def test_a_sample_without_spaces_is_limited_and_drawn_from_all_text(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(vocabulary, "_MIN_DIFFERENT_BYTES", 200)
-    monkeypatch.setattr(vocabulary, "_MAX_DIFFERENT_BYTES", 200)
-    unbroken = vocabulary.within_memory((b"%010d" % number for number in range(1000)), lambda _: None)
+    monkeypatch.setattr(vocabulary, "_MIN_DISTINCT_BYTES", 200)
+    monkeypatch.setattr(vocabulary, "_MAX_DISTINCT_BYTES", 200)
+    unbroken = vocabulary.limit_distinct_words((b"%010d" % number for number in range(1000)), lambda _: None)
     assert len(unbroken) == 20
     assert min(map(int, unbroken)) < 250
     assert max(map(int, unbroken)) > 750
-    assert len(vocabulary.within_memory(iter([b"same words"] * 1000), lambda _: None)) == 1000
+    assert len(vocabulary.limit_distinct_words(iter([b"same words"] * 1000), lambda _: None)) == 1000
 
 
 def test_a_sample_of_very_many_files_keeps_its_size() -> None:

@@ -17,7 +17,7 @@ from peers.privacy.account import ACCOUNT, Account, accountant_name, epsilon_of
 from peers.provenance import dsse
 from peers.provenance import statement as statements
 from peers.provenance.statement import Parent, Stage, Statement
-from peers.provenance.statement import code as code_of_this_program
+from peers.provenance.statement import installed_code as code_of_this_program
 from peers.tools.lineage.sign import WATERMARK_ACCOUNTANT
 from swarm.errors import LineageError
 from swarm.identity.key import Identity

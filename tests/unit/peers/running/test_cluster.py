@@ -102,8 +102,8 @@ def test_gateway_needs_only_a_policy_and_is_bound_by_all_its_data_sets(host: Any
 
 def test_a_stop_waits_for_an_idle_gateway(host: Any) -> None:
     host.type(LINE)
-    assert not host.peer._is_too_long(60)
-    assert host.peer._is_too_long(supervisor.STEP_LIMIT_S + 1)
+    assert not host.peer._is_node_overdue(60)
+    assert host.peer._is_node_overdue(supervisor.STEP_LIMIT_S + 1)
 
 
 @pytest.mark.parametrize(

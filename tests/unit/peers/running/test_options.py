@@ -127,7 +127,7 @@ def test_policy_changed_while_the_peer_waits_takes_effect(machine: Any, monkeypa
         policy.write_text(f'isolation = "confined"\n{policy.read_text()}')
         return node
 
-    monkeypatch.setattr("peers.running.by_invite.enter", wait)
+    monkeypatch.setattr("peers.running.by_invite.ask_to_join", wait)
     assert machine.type(INVITE).exit_code == 0
     assert machine.node.policy == read_policy(policy).digest != before
     assert machine.training.sandbox.lowest == "confined"

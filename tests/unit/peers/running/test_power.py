@@ -48,7 +48,7 @@ class Peer:
     def stop(self, trainer_limit_s: float | None = None) -> None:
         self.stops.append(trainer_limit_s)
 
-    def limit_stop(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
+    def set_stop_timeouts(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
         self.limits.append((trainer_limit_s, node_limit_s))
 
 
@@ -100,7 +100,7 @@ def ordinary_pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("XDG_SESSION_DESKTOP", raising=False)
     (tmp_path / "cgroup").write_text("0::/user.slice/user-1000.slice/user@1000.service/app.slice/tapestry.service\n")
     monkeypatch.setattr(logind, "_CGROUP_FILE", tmp_path / "cgroup")
-    monkeypatch.setattr(run, "_LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(run, "_POLL_INTERVAL_S", 0.01)
     for module in (desktop, logind):
         monkeypatch.setattr(module, "_POLL_S", 0.01)
         monkeypatch.setattr(module, "_RETRY_S", 0.01)
@@ -255,7 +255,7 @@ def test_a_mac_runs_caffeinate_while_the_peer_works(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(sys, "platform", "darwin")
     for module in ("mode", "method"):
         monkeypatch.setattr(f"wakepy.core.{module}.CURRENT_PLATFORM", IdentifiedPlatformType.MACOS)
-    with PowerManager().attending(Peer()):
+    with PowerManager().keeping_awake_for(Peer()):
         wait_for("caffeinate", record.exists)
         pid, *arguments = record.read_text().split()
         assert arguments == ["cat"], "without options it prevents only idle sleep"

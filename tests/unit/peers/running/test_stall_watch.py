@@ -74,7 +74,7 @@ def test_a_peer_warns_of_its_own_trainer_on_a_gpu(
     monkeypatch.setattr(supervisor, "process_s", itertools.count().__next__)
     seen: list[events.Stamped] = []
     options = TrainerSetup(on_accelerator=on_gpu)
-    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path, options=options, command=command)
+    training = TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path, options=options, command=command)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
     peer._follow(cast(NodeProcess, SilentNode()), None)
     warnings = [each.event.text for each in seen if isinstance(each.event, events.Note) and each.event.is_warning]

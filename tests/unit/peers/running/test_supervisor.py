@@ -114,7 +114,7 @@ def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_run
     seen: list[events.Stamped] = []
     peer = Peer(
         NodeConfig(join=(), state=str(state)),
-        TrainerLaunch(given=TrainerData(trained=()), data=tmp_path, adopted=adopted),
+        TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path, adopted=adopted),
         seen.append,
     )
     peer._follow(cast(NodeProcess, Node(ready)), cast("subprocess.Popen[bytes]", Trainer()))
@@ -124,7 +124,7 @@ def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_run
 
 def test_the_output_of_a_script_keeps_its_newest_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.running.supervisor.MAX_OUTPUT_BYTES", 1000)
-    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
+    training = TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None)
     with (tmp_path / "output.log").open("a+b", buffering=0) as output:
         output.write(b"".join(b"%d\n" % number for number in range(1000)))
@@ -154,10 +154,10 @@ def test_a_node_that_saves_is_not_ended_unless_the_user_hurries(
         def kill(self) -> None:
             self.ended = True
 
-    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
+    training = TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None)
     node = Saving()
-    peer._asked_s, peer._is_hurried = process_s() - 60, is_hurried
+    peer._node_asked_s, peer._is_hurried = process_s() - 60, is_hurried
     peer._follow(cast(NodeProcess, node), None)
     assert node.looks == killed_at
 
@@ -182,11 +182,11 @@ class VotingNode:
 
 def test_the_earliest_limit_of_a_stop_cuts_a_hand_over_off(tmp_path: Path) -> None:
     seen: list[events.Stamped] = []
-    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
+    training = TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
-    peer.limit_stop(0.0, 0.0)
+    peer.set_stop_timeouts(0.0, 0.0)
     assert not peer._is_trainer_overdue, "a limit alone stops nothing"
-    peer.limit_stop(900.0, 900.0)
+    peer.set_stop_timeouts(900.0, 900.0)
     peer.stop(900.0)
     assert peer._is_trainer_overdue
     peer._follow(cast(NodeProcess, VotingNode()), None)

@@ -37,7 +37,7 @@ def test_verbose_process_does_not_block_and_its_stderr_tail_is_kept() -> None:
 
 
 def peer_in(folder: Path, *command: str) -> Peer:
-    training = TrainerLaunch(given=TrainerData(trained=()), data=folder, command=command)
+    training = TrainerLaunch(data_files=TrainerData(trained=()), data=folder, command=command)
     return Peer(NodeConfig(join=(), state=str(folder)), training, lambda _: None)
 
 
@@ -85,7 +85,7 @@ def test_export_is_ended_when_it_stops_making_progress(
     (tmp_path / name).parent.mkdir(exist_ok=True)
     peer = Peer(
         NodeConfig(join=(), state=str(tmp_path)),
-        TrainerLaunch(given=TrainerData(trained=()), data=tmp_path, command=["script"]),
+        TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path, command=["script"]),
         lambda _: None,
     )
     peer._progress = ProgressMonitor(0, tmp_path, OUTPUT)
@@ -100,15 +100,15 @@ def test_second_ctrl_c_ends_at_once_but_a_duplicated_signal_does_not(
     clock = Clock(monkeypatch)
     peer = Peer(
         NodeConfig(join=(), state=str(tmp_path)),
-        TrainerLaunch(given=TrainerData(trained=()), data=tmp_path),
+        TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path),
         lambda _: None,
     )
     peer.stop()
     peer.stop()  # as `timeout` signals a process and then its group
-    assert not peer._is_too_long(0.1)
+    assert not peer._is_node_overdue(0.1)
     clock.now_s += 2.0
     peer.stop()
-    assert peer._is_too_long(2.1)
+    assert peer._is_node_overdue(2.1)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
@@ -156,7 +156,7 @@ def test_a_trainer_that_survives_sigkill_is_given_up_with_the_remedy(
 ) -> None:
     monkeypatch.setattr(launcher, "_KILL_TIMEOUT_S", 0.05)
     seen: list[events.Stamped] = []
-    training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
+    training = TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
     with subprocess.Popen(OUTLIVES_ITS_LAUNCHER, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as stuck:
         assert stuck.stdout is not None
