@@ -21,7 +21,7 @@ from peers.data.shards.writing import SHARD_TOKENS
 from swarm import events
 from swarm.charter import passport
 from swarm.clock import monotonic_s
-from swarm.corpora.shares import MAX_MIXED_SHARDS
+from swarm.corpora.portions import MAX_MIXED_SHARDS
 from swarm.identity.key import Identity
 from swarm.net.tasks import all_of
 from swarm.node.engine import Engine

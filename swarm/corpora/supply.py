@@ -30,7 +30,7 @@ from swarm.corpora.fetching import FileFetch, fetch_contents
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
 from swarm.corpora.mailbox import Portion, ShardId, ShardOffer, TrainerProgress, Turn
-from swarm.corpora.shares import MAX_MIXED_SHARDS, ShardQueue, shuffled
+from swarm.corpora.portions import MAX_MIXED_SHARDS, ShardQueue, shuffled
 from swarm.errors import DataError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller

@@ -7,7 +7,7 @@ read in one epoch, and the trainer notes which of them it has read.
 The trainer never waits for a download once it has begun. It reads the first of these that is available:
 
 1. A *portion*: a range of the sequences of some shards that is assigned to this peer, so that peers do not train on the
-   same text (`swarm.corpora.shares`). All peers shuffle these shards alike.
+   same text (`swarm.corpora.portions`). All peers shuffle these shards alike.
 2. *Spare* shards, which are offered without a portion. The trainer reads them whole, in its own order.
 3. A *repeat* of the shards that it read last.
 

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
-from swarm.corpora.shares import ShardQueue
+from swarm.corpora.portions import ShardQueue
 from swarm.identity.peer_id import PeerId
 from swarm.storage.tokens import Claims, read_claims
 from tests.lab.epochs import SWARMS, reads

@@ -13,7 +13,7 @@ from swarm.corpora import mailbox
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
 from swarm.corpora.mailbox import TrainerProgress
-from swarm.corpora.shares import ShardQueue, shuffled
+from swarm.corpora.portions import ShardQueue, shuffled
 from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
 from swarm.errors import DataError
 from swarm.identity.peer_id import PeerId
