@@ -52,7 +52,7 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     member: str
     state: str
     """One of "training", "ready" (it has an update), "auxiliary", "joining", "leaving", "stopped" and "silent"."""
-    tells: bool
+    tells: bool = msgspec.field(name="tells")
     """Whether the peer reports more than the DHT and the records show, namely traffic, refusals and isolation."""
     round: int
     tokens_per_s: float
@@ -87,7 +87,7 @@ class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
     committed: bool
     verified: bool
     """Whether a record with a quorum's signatures was checked here."""
-    apart: bool
+    apart: bool = msgspec.field(name="apart")
     """Whether peers report different states for this round, which must never happen."""
     at: float
     attempt: int
@@ -133,7 +133,7 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
 
     peers: int
     live: int
-    telling: int
+    telling: int = msgspec.field(name="telling")
     """The number of peers that report their own figures. Only they are in the counts below."""
     tokens_per_s: float
     sent_bytes: int
