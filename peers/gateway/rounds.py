@@ -244,7 +244,7 @@ class Gateway:
         if weights is None:
             return
 
-        weights.on_base(previous_N, self._base_N, self._fragments.changed(previous.round, base.round - 1))
+        weights.follow(previous_N, self._base_N, self._fragments.changed(previous.round, base.round - 1))
         is_score_due = base.round >= self._scored_round + SCORED_EVERY_PASSES * self._fragments.count
         if is_score_due and (weights.job.status.has_held_out or self._is_probe_due(weights.job)):
             with weights.holding(self._base_N):
