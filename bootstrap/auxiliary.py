@@ -13,7 +13,7 @@ from pathlib import Path
 from multiaddr import Multiaddr
 
 from bootstrap.mirror import keep_mirroring
-from bootstrap.node import Announce, Entrance, offered_by
+from bootstrap.node import Announce, ListeningReport, invite_addresses
 from bootstrap.opening import remove_opening_key
 from swarm import events
 from swarm.clock import process_s
@@ -50,7 +50,7 @@ def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events
         # An auxiliary peer leads that round itself.
         remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
         await first_of(
-            keep_announcing(engine, offered_by(engine.caller.peer_id, own, outside)),
+            keep_announcing(engine, invite_addresses(engine.caller.peer_id, own, outside)),
             keep_mirroring(engine, Path(config.state), {corpus.digest for corpus in hosting.corpora}),
         )
 
@@ -62,7 +62,7 @@ def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events
             addresses = with_servers(Invite(run_id, own.addresses), engine.announced()).addresses
             if addresses != last_addresses:
                 last_addresses = addresses
-                entrance = Entrance(
+                entrance = ListeningReport(
                     run_id=run_id,
                     offered=replace(own, addresses=addresses),
                     serves_state_0=0 in snapshot_rounds(Path(config.state)),

@@ -74,7 +74,7 @@ _ASK_LIMIT_S = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Entrance:
+class ListeningReport:
     """What a bootstrap node tells its operator once it is listening, including the addresses for its invite."""
 
     run_id: str
@@ -84,10 +84,10 @@ class Entrance:
     is_witness: bool
 
 
-Announce = Callable[[Entrance], None]
+Announce = Callable[[ListeningReport], None]
 
 
-def offered_by(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Multiaddr]) -> OfferedAddresses:
+def invite_addresses(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Multiaddr]) -> OfferedAddresses:
     """Return the addresses for a node's invite, which are those that its operator chose, or else its own."""
     addresses = announced_addresses(chosen, port_of(own), me)
     if not addresses:
@@ -95,7 +95,7 @@ def offered_by(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Multiaddr]
     return offer_addresses(addresses, bridged_hosts())
 
 
-async def follow(chain: StoredChain, caller: Caller, peer: PeerId) -> None:
+async def adopt_records(chain: StoredChain, caller: Caller, peer: PeerId) -> None:
     """Adopt a peer's records if they lead further or form a better chain.
 
     The node keeps them so that it can still tell newcomers the newest round while all peers are offline.
@@ -206,7 +206,7 @@ class BootstrapNode:
 
             if self._opening is not None:
                 watching = asyncio.create_task(
-                    self._opening.keep(self._present, partial(self._send_restart, transport))
+                    self._opening.watch(self._present, partial(self._send_restart, transport))
                 )
                 network.stack.callback(watching.cancel)
                 # Asking peers for their records takes a passport.
@@ -214,9 +214,9 @@ class BootstrapNode:
                     following = asyncio.create_task(self._keep_records(transport, self._opening))
                     network.stack.callback(following.cancel)
 
-            entrance = Entrance(
+            entrance = ListeningReport(
                 run_id=self._run.id,
-                offered=offered_by(self._identity.peer_id, await network.transport.addresses(), network.outside),
+                offered=invite_addresses(self._identity.peer_id, await network.transport.addresses(), network.outside),
                 serves_state_0=self._leaves is not None,
                 is_witness=self._is_witness,
             )
@@ -267,12 +267,12 @@ class BootstrapNode:
         chain = self._witness.chain
         for turn in count():
             await asyncio.sleep(POLL_EVERY_S)
-            peers = opening.with_final_records(await self._present())
+            peers = opening.peers_with_final_records(await self._present())
             if not peers or self._is_witness:
                 continue
 
             try:
-                await follow(chain, self._caller(transport), peers[turn % len(peers)])
+                await adopt_records(chain, self._caller(transport), peers[turn % len(peers)])
             except StateError as error:
                 self._log(f"{error}: this node keeps no further records until it is started again")
                 return
@@ -307,7 +307,7 @@ class BootstrapNode:
             case wire.JoinRound() if self._opening is not None:
                 # The charter names this node as the first voter, so the first peers try to join it as their leader.
                 present = await self._present()
-                documents = await self._opening.hand_over(stream.remote, passport.member, present)
+                documents = await self._opening.appoint(stream.remote, passport.member, present)
                 not_yet = wire.Refusal("no_beginning", "the run begins as soon as a peer comes that others can dial")
                 await stream.send(wire.RestartsAre(documents) if documents else not_yet)
             case wire.GetState(round=0) if self._leaves is not None:

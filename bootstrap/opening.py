@@ -59,7 +59,7 @@ class Opening:
 
     run: Run
     store: Store
-    key: Path
+    key_file: Path
     """The founder's key file. Its modification time records when this node last checked on the run."""
     sink: events.Sink
     _appointed_s: float = float("-inf")
@@ -73,22 +73,22 @@ class Opening:
             return None
 
         opening = cls(run, store, charter.with_name(OPENING_KEY_NAME), sink)
-        if not opening.key.exists() or opening._was_away_too_long():
+        if not opening.key_file.exists() or opening._was_away_too_long():
             opening.end()
         return opening
 
     def _was_away_too_long(self) -> bool:
         """Return whether the run has begun, and may have got far while this node was offline."""
         has_begun = bool(load_restarts(self.store))
-        return has_begun and unix_s() - self.key.stat().st_mtime > AWAY_S
+        return has_begun and unix_s() - self.key_file.stat().st_mtime > AWAY_S
 
     def end(self) -> None:
         """End the opening and delete the key, because the run is under way."""
         if not self.is_over:
-            remove_opening_key(self.key, self.sink)
+            remove_opening_key(self.key_file, self.sink)
         self.is_over = True
 
-    async def hand_over(self, peer: PeerId, member: str, present: Present) -> tuple[bytes, ...]:
+    async def appoint(self, peer: PeerId, member: str, present: Present) -> tuple[bytes, ...]:
         """Appoint `peer` to begin the run if that is allowed, and return the restart that is then in force, if any.
 
         Raises:
@@ -103,20 +103,22 @@ class Opening:
 
         term = read_restarts(documents, self.run).term + 1 if documents else 1
         appointment = Restart(run_id=self.run.id, term=term, round=0, record="", peers=(peer,), members=(member,))
-        signed = restarts.sign_restart(SignedRestart(restart=appointment), self.run.charter, Identity.load(self.key))
+        signed = restarts.sign_restart(
+            SignedRestart(restart=appointment), self.run.charter, Identity.load(self.key_file)
+        )
         documents = (restarts.encode(signed),)
         await self.store.save_restarts(encode_restarts(documents))
         self._appointed_s = monotonic_s()
         return documents
 
-    async def keep(
+    async def watch(
         self,
         find_present: Callable[[], Awaitable[Present]],
         send_restart: Callable[[PeerId, tuple[bytes, ...]], Awaitable[None]],
     ) -> None:
         """Watch the run until it is under way. If the appointed peer of an open run leaves, appoint a waiting one.
 
-        This raises the same errors as `hand_over`.
+        This raises the same errors as `appoint`.
         """
         while not self.is_over:
             await asyncio.sleep(POLL_EVERY_S)
@@ -125,24 +127,24 @@ class Opening:
                 self.end()
                 return
             with suppress(OSError):
-                os.utime(self.key)
+                os.utime(self.key_file)
 
             documents = load_restarts(self.store) if self.run.charter.admits_volunteers else ()
             waiting = [entry for entry in present if entry.phase != "leaving" and entry.dialable]
             if documents and waiting and self._may_begin(documents, present):
                 successor = waiting[0]
                 member = passports.decode(successor.passport).payload.member
-                new_documents = await self.hand_over(successor.peer, member, present)
+                new_documents = await self.appoint(successor.peer, member, present)
                 await send_restart(successor.peer, new_documents)
 
-    def with_final_records(self, present: Present) -> list[PeerId]:
+    def peers_with_final_records(self, present: Present) -> list[PeerId]:
         """Return the peers whose records this node may keep, because no new beginning will replace them."""
         min_round = 0 if self.is_over else first_final_round(self.run.charter)
         return sorted(entry.peer for entry in present if entry.phase != "leaving" and entry.round >= min_round)
 
     def _may_begin(self, documents: tuple[bytes, ...], present: Present) -> bool:
         """Return whether a new peer may be appointed, because no earlier one is there and nobody is past round 1."""
-        if self.is_over or not self.key.exists() or not _is_young(present):
+        if self.is_over or not self.key_file.exists() or not _is_young(present):
             return False
         if any(entry.round > 1 and entry.phase != "leaving" for entry in present):
             return False

@@ -166,13 +166,13 @@ class Muon(torch.optim.Optimizer):
             shard.sub_(own.to_local(), alpha=group["lr"] * 0.2 * math.sqrt(max(each.shape)))
 
 
-def clip(model: nn.Module, most_norm: float) -> None:
+def clip(model: nn.Module, max_norm: float) -> None:
     """Like `clip_grad_norm_`, which fails if only some parameters are tensor-parallel."""
     by_mesh = defaultdict(list)
     for each in model.parameters():
         by_mesh[each.device_mesh].append(each.grad)
     norm = torch.stack([nn.utils.get_total_norm(gradients).full_tensor() for gradients in by_mesh.values()]).norm()
-    factor = (most_norm / (norm + 1e-6)).clamp(max=1)
+    factor = (max_norm / (norm + 1e-6)).clamp(max=1)
     for each in model.parameters():
         each.grad.to_local().mul_(factor)
 

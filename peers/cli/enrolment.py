@@ -376,7 +376,7 @@ def format_terms(rules: Rules, country: str) -> list[str]:
     All of them come from the charter, so the fingerprint covers them.
     """
     charter = rules.charter
-    voters = rules.voters
+    voters = rules.member_keys
     founders = charter.founders
     epsilon = charter.privacy.epsilon
     is_masked = isinstance(charter.aggregation, SecureSum)

@@ -106,7 +106,7 @@ def found(
     valid_days: Annotated[
         int, _training("N", "Days of the run; a plan for --peers gets up to 15 % more.", 1, 36_500)
     ] = 90,
-    sequence_length: Annotated[int | None, _training("N", "Context, in tokens.", 1, rules.MAX_SEQUENCE_BYTES)] = None,
+    sequence_length: Annotated[int | None, _training("N", "Context, in tokens.", 1, rules.MAX_SEQUENCE_TOKENS)] = None,
     batch_size: Annotated[
         int | None, _training("N", "Sequences in one step of one peer.", 1, rules.MAX_BATCH_SEQUENCES)
     ] = None,

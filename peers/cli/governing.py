@@ -9,7 +9,7 @@ from peers.cli.arguments import require_existing
 from swarm.charter import epochs, files
 from swarm.charter.documents import read_document
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES, Rules, SignedDocument
-from swarm.charter.holdings import Equivocation, Rejected, Taken, judge, newest_of
+from swarm.charter.holdings import Accepted, Equivocation, Rejected, judge, newest_of
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
 from swarm.errors import CharterError
@@ -66,7 +66,7 @@ def _accept_in_order(genesis: Rules, pending: list[bytes]) -> tuple[bytes, ...]:
             if isinstance(verdict, Equivocation):  # two different amendments claim the same place in the sequence
                 raise CharterError(verdict.reason)
 
-        acceptable = [verdict.data for verdict in verdicts if isinstance(verdict, Taken)]
+        acceptable = [verdict.data for verdict in verdicts if isinstance(verdict, Accepted)]
         if not acceptable:
             for verdict in verdicts:
                 if isinstance(verdict, Rejected):

@@ -63,7 +63,7 @@ def revoke(
     """
     rules = read_rules(charter, documents)
     signer = Identity.load(identity)
-    if signer.peer_id not in rules.voters:
+    if signer.peer_id not in rules.member_keys:
         raise CharterError(f"{signer.peer_id} is not the key of a member in force")
 
     if file.exists():
@@ -78,7 +78,7 @@ def revoke(
     write_document(file, b"".join(map(epochs.encode, signed)), CharterError)
 
     scopes = ", ".join(describe_scope(document.revocation) for document in signed)
-    signatures = min(len(revocation_signers(document, rules.voters)) for document in signed)
+    signatures = min(len(revocation_signers(document, rules.member_keys)) for document in signed)
     are_all_own = all(document.revocation.key == signer.peer_id for document in signed)
     needed = 1 if are_all_own else rules.threshold
     if len(signed) > 1:  # A peer reads only one document from each file.

@@ -322,7 +322,7 @@ class Gateway:
             weights.train(rates)
         else:
             scaled_rates = [rate * outer.inner_lr_factor for rate in rates]
-            weights.train(scaled_rates, outer.weight_decay_share, outer.most_inner_lag)
+            weights.train(scaled_rates, outer.weight_decay_share, outer.max_inner_lag)
 
     def _steps_left(self, work: Counts) -> int:
         """Return the number of steps for which the job may get rates now."""

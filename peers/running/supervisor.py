@@ -384,7 +384,7 @@ class Peer:
                 required=max(training.required, training.sandbox.lowest, key=LEVELS.index),
                 highest=training.sandbox.highest,
                 has_driver=training.sandbox.has_driver,
-                own=tuple(filter(None, (training.packed, training.cluster))),
+                writable=tuple(filter(None, (training.packed, training.cluster))),
                 withheld=() if training.command else KEY_VARIABLES,
                 nice=10 if training.options.is_shared else 0,
             )

@@ -52,7 +52,7 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Participant]:
     return join, participant
 
 
-_cached_read_join = AuthorCache(_read_join, authors=wire.MAX_PEERS, each=_CACHED_JOINS_PER_AUTHOR)
+_cached_read_join = AuthorCache(_read_join, max_authors=wire.MAX_PEERS, results_per_author=_CACHED_JOINS_PER_AUTHOR)
 
 
 def _check_passport(participant: Participant, run: Run) -> None:

@@ -96,7 +96,7 @@ class MeanLimits:
         self._loose_until = roster.round + fragments.count if is_newly_amended else before.loose_until
         self._efforts: dict[bytes, _Effort] = {}
 
-    def most_rms(self, chunk: int, bitmap: bytes) -> float:
+    def max_rms(self, chunk: int, bitmap: bytes) -> float:
         """Return the length of the longest mean that an honest owner produces."""
         reach, peers = self._effort(bitmap)
         ceiling_rms = min(self._ceiling(reach), self._run.charter.reduce.max_rms)
@@ -111,7 +111,7 @@ class MeanLimits:
             return ceiling_rms
         return min(ceiling_rms, MAX_TIMES_RECENT * ratio * reach * self._warm_up_share)
 
-    def least_rms(self, chunk: int, bitmap: bytes) -> float:
+    def min_rms(self, chunk: int, bitmap: bytes) -> float:
         """Return the length of the shortest mean that an honest owner produces.
 
         Only zeros in a busy chunk are too short, because an honest owner would name no contributors for them.

@@ -1,7 +1,7 @@
 """Reads the statements that owners sign about their means, and decides which of them prove a fault.
 
 With each mean of a chunk, its owner signs a *statement* (`wire.MeanMade`). It gives the mean's root mean square `rms`,
-the minimum `least_rms` and maximum `most_rms` that the round allows, and the mean's *agreement* with the updates:
+the minimum `min_rms` and maximum `max_rms` that the round allows, and the mean's *agreement* with the updates:
 
     agreement = <weighted average of the updates, mean> / <mean, mean>
 
@@ -29,7 +29,7 @@ MAX_AGREEMENT = 1.6
 """The range of an honest mean's agreement. Noise has 0, and a negated mean has -1 (`make lab NAME=lengths`)."""
 _SCALED_FROM = 0.3
 """An honest owner scales an overlong mean down to the limit, which raises its agreement. So `MAX_AGREEMENT` does not
-apply to a mean above this share of `most_rms`."""
+apply to a mean above this share of `max_rms`."""
 _MAX_STATEMENT_BYTES = 512
 
 
@@ -62,10 +62,10 @@ def read_statements(statements: tuple[wire.Sealed, ...], run_id: str) -> list[wi
 
 def is_proof(statement: wire.MeanMade) -> bool:
     """Return whether a statement's norm is outside its own limits, or its agreement cannot be honest."""
-    may_be_scaled = statement.rms > _SCALED_FROM * statement.most_rms
+    may_be_scaled = statement.rms > _SCALED_FROM * statement.max_rms
     max_agreement = math.inf if may_be_scaled else MAX_AGREEMENT
     # Both conditions test for being in range, so that a NaN fails them.
-    is_norm_honest = statement.least_rms <= statement.rms <= statement.most_rms
+    is_norm_honest = statement.min_rms <= statement.rms <= statement.max_rms
     is_agreement_honest = MIN_AGREEMENT <= statement.agreement <= max_agreement
     return not (is_norm_honest and is_agreement_honest)
 

@@ -93,7 +93,7 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
         fade=run.rules.lr_decay.share(number + 1, total_tokens),  # what the decay leaves of the learning rate
         inner_lr_factor=inner_lr_factor,
         weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * memory)) / inner_lr_factor,
-        most_inner_lag=_LAG_SHARE * _steps_between_syncs(run, tokens) / weight if weight else None,
+        max_inner_lag=_LAG_SHARE * _steps_between_syncs(run, tokens) / weight if weight else None,
         level=level,
         tokens=total_tokens,
     )

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from swarm.errors import CharterError
 from swarm.identity.peer_id import parse_peer_id
-from swarm.text.escaping import SPELLING, is_printable
+from swarm.text.escaping import SPACES_AND_JOINERS, is_printable
 
 MAX_NAME_CHARACTERS = 64
 HEX_DIGEST = re.compile(r"[0-9a-f]{64}")
@@ -79,4 +79,4 @@ def check_fraction(key: str, value: float) -> None:
 
 def fold_name(name: str) -> str:
     """Normalise a name for comparison, so that names which differ only in case or invisible details become equal."""
-    return SPELLING.sub("", unicodedata.normalize("NFKC", name)).casefold()
+    return SPACES_AND_JOINERS.sub("", unicodedata.normalize("NFKC", name)).casefold()

@@ -81,7 +81,7 @@ class Rules:
     """The charter in force. After an amendment, `run_id` is no longer its digest."""
     in_force: RulesId = GENESIS_RULES
     revoked: Revoked = field(default=NOTHING_REVOKED, compare=False)
-    before: "Rules | None" = field(default=None, repr=False, compare=False)
+    previous: "Rules | None" = field(default=None, repr=False, compare=False)
     """The rules that the newest amendment replaced."""
     since: int = 0
     """The last round whose record contained governance documents, or 0 if none has."""
@@ -106,7 +106,7 @@ class Rules:
         return self.run_id
 
     @property
-    def voters(self) -> frozenset[PeerId]:
+    def member_keys(self) -> frozenset[PeerId]:
         """The keys of the members that have not been revoked, which are those that can sign governance documents.
 
         These are not the peers that vote on rounds.
@@ -118,7 +118,7 @@ class Rules:
         """The number of members that must sign an amendment, or the revocation of someone else's key."""
         if self.charter.governance.amend_threshold:
             return self.charter.governance.amend_threshold
-        return 2 * len(self.voters) // 3 + 1
+        return 2 * len(self.member_keys) // 3 + 1
 
     @property
     def last_round(self) -> int:
@@ -155,9 +155,9 @@ class Rules:
         """Return the rules of this epoch or an earlier one, or None for a later one."""
         if epoch == self.epoch:
             return self
-        if epoch > self.epoch or self.before is None:
+        if epoch > self.epoch or self.previous is None:
             return None
-        return self.before.of_epoch(epoch)
+        return self.previous.of_epoch(epoch)
 
 
 # --- encoding and signatures ------------------------------------------------------------------------------------------
@@ -250,8 +250,8 @@ def _apply_amendment(rules: Rules, signed: SignedAmendment) -> Rules:
     check_amendment(amendment, rules.charter)
 
     # The signers and the threshold come from the old rules, so an amendment cannot authorise itself.
-    valid_signers = amendment_signers(signed, rules.voters)
-    check_quorum("the amendment", len(valid_signers), rules.threshold, f"{len(rules.voters)} members in force")
+    valid_signers = amendment_signers(signed, rules.member_keys)
+    check_quorum("the amendment", len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
 
     old_keys = {member.key for member in rules.charter.members}
     for member in amendment.charter.members:
@@ -260,7 +260,7 @@ def _apply_amendment(rules: Rules, signed: SignedAmendment) -> Rules:
 
     digest = bytes.fromhex(amendment_digest(amendment))
     in_force = RulesId(amendment.epoch, digest, rules.in_force.revocations)
-    return replace(rules, charter=amendment.charter, in_force=in_force, before=rules)
+    return replace(rules, charter=amendment.charter, in_force=in_force, previous=rules)
 
 
 def _apply_revocation(rules: Rules, signed: SignedRevocation) -> Rules:
@@ -272,10 +272,10 @@ def _apply_revocation(rules: Rules, signed: SignedRevocation) -> Rules:
         raise CharterError(f"the list has {MAX_REVOCATIONS} revocations, and that is the most")
 
     # A member may withdraw its own passports alone. Anyone else's need the threshold.
-    valid_signers = revocation_signers(signed, rules.voters)
+    valid_signers = revocation_signers(signed, rules.member_keys)
     if revocation.key not in valid_signers:
         what = "a revocation that its key did not sign as a member in force"
-        check_quorum(what, len(valid_signers), rules.threshold, f"{len(rules.voters)} members in force")
+        check_quorum(what, len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
 
     revoked = rules.revoked.plus(revocation)
     in_force = RulesId(rules.epoch, rules.in_force.amendment, revoked.digest)

@@ -98,14 +98,14 @@ def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
 
 
 @dataclass(frozen=True)
-class Taken:
+class Accepted:
     """The document is valid and new."""
 
     data: bytes
 
 
 @dataclass(frozen=True)
-class Known:
+class AlreadyKnown:
     """The peer already holds the document, or it is already in force."""
 
 
@@ -127,7 +127,7 @@ class Equivocation:
     reason: str
 
 
-def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Taken | Known | Rejected | Equivocation:
+def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Accepted | AlreadyKnown | Rejected | Equivocation:
     """Decide what to do with a document that has just arrived.
 
     Args:
@@ -140,7 +140,7 @@ def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Taken | Known | R
     except CharterError as error:
         return Rejected("malformed", str(error))
     if digest in {digest_of(known) for known in held}:
-        return Known()
+        return AlreadyKnown()
     if len(held) >= MAX_DOCUMENTS:
         return Rejected("too_many", f"{MAX_DOCUMENTS} documents are held here, and that is the most")
 
@@ -151,11 +151,11 @@ def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Taken | Known | R
 
 def _judge_revocation(
     rules: Rules, held: Sequence[bytes], data: bytes, signed: SignedRevocation
-) -> Taken | Known | Rejected:
+) -> Accepted | AlreadyKnown | Rejected:
     """Accept a revocation if it is valid either under the recorded rules or under the newest ones."""
     newest = newest_of(rules, held)
     if signed.revocation in newest.revoked.entries:
-        return Known()
+        return AlreadyKnown()
 
     errors: list[str] = []
     for candidate in {newest, rules}:
@@ -164,13 +164,13 @@ def _judge_revocation(
         except CharterError as error:
             errors.append(str(error))
         else:
-            return Taken(data)
+            return Accepted(data)
     return Rejected("refused", errors[0])
 
 
 def _judge_amendment(
     rules: Rules, held: Sequence[bytes], data: bytes, signed: SignedAmendment
-) -> Taken | Known | Rejected | Equivocation:
+) -> Accepted | AlreadyKnown | Rejected | Equivocation:
     """Accept an amendment if it validly follows a known epoch, and no rival for its own epoch beats it."""
     epoch = signed.amendment.epoch
     digest = digest_of(data)
@@ -180,7 +180,7 @@ def _judge_amendment(
         return Rejected("gap", f"an amendment of epoch {epoch}, and epoch {newest.epoch} is the newest here")
     rival = newest.of_epoch(epoch)
     if rival is not None and rival.digest == digest:
-        return Known()
+        return AlreadyKnown()
 
     try:
         apply_document(previous, data)
@@ -189,11 +189,11 @@ def _judge_amendment(
 
     is_epoch_recorded = epoch <= rules.epoch
     if rival is None or (not is_epoch_recorded and digest < rival.digest):
-        return Taken(data)
+        return Accepted(data)
 
-    signed_both = amendment_signers(signed, previous.voters)
+    signed_both = amendment_signers(signed, previous.member_keys)
     for known in map(decode, held):
         if isinstance(known, SignedAmendment) and amendment_digest(known.amendment) == rival.digest:
-            signed_both &= amendment_signers(known, previous.voters)
+            signed_both &= amendment_signers(known, previous.member_keys)
     reason = f"a second amendment of epoch {epoch} ({digest[:16]}): the first one ({rival.digest[:16]}) stands"
     return Equivocation(epoch, signed_both, reason)

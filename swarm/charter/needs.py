@@ -11,7 +11,7 @@ import msgspec
 
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.errors import CharterError
-from swarm.text.escaping import SPELLING
+from swarm.text.escaping import SPACES_AND_JOINERS
 from swarm.versioning import serialization
 
 _RELEASE = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}")
@@ -27,7 +27,9 @@ def with_needs(charter: Charter) -> Charter:
     # The fields that it uses determine a first bound. Some values of old fields need a newer release too.
     release = serialization.required_release(msgspec.structs.replace(charter, needs=""))
 
-    if serialization.is_newer(_ALL_SCRIPTS_RELEASE, release) and any(map(SPELLING.search, _names_in(charter))):
+    if serialization.is_newer(_ALL_SCRIPTS_RELEASE, release) and any(
+        map(SPACES_AND_JOINERS.search, _names_in(charter))
+    ):
         release = _ALL_SCRIPTS_RELEASE
 
     has_masked_fragments = charter.training.fragments > 1 and isinstance(charter.aggregation, SecureSum)

@@ -70,7 +70,7 @@ def add_signature(document: D, rules: Rules, key: Identity) -> D:
         cosigned = restarts.sign_restart(document, _founding_charter(rules), key)
         return replace(document, signatures=cosigned.signatures)
 
-    if key.peer_id not in rules.voters:
+    if key.peer_id not in rules.member_keys:
         raise CharterError(f"{key.peer_id} is not the key of a member in force")
     check(document, rules)
     domain, message = _signed_message(document)
@@ -81,7 +81,7 @@ def eligible_signers(document: Document, rules: Rules) -> frozenset[PeerId]:
     """Return the keys whose signatures count for a document."""
     if isinstance(document, SignedRestart):
         return frozenset(rules.charter.founders.keys)
-    return rules.voters
+    return rules.member_keys
 
 
 def with_valid_signatures(document: D, signatures: Iterable[Signature], among: Container[PeerId]) -> D:
@@ -152,9 +152,9 @@ def count_signatures(document: Document, rules: Rules) -> tuple[int, int]:
             founders = rules.charter.founders
             return len(restarts.valid_signers(document).intersection(founders.keys)), founders.threshold
         case SignedAmendment():
-            return len(amendment_signers(document, rules.voters)), rules.threshold
+            return len(amendment_signers(document, rules.member_keys)), rules.threshold
         case SignedRevocation():
-            signers = revocation_signers(document, rules.voters)
+            signers = revocation_signers(document, rules.member_keys)
             is_self_revocation = document.revocation.key in signers
             needed = 1 if is_self_revocation else rules.threshold
             return len(signers), needed

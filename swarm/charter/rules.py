@@ -75,7 +75,7 @@ MIN_ROUND_S = 0.1
 MAX_ROUND_S = 86_400.0
 MAX_TARGET_TOKENS = 2**40
 MAX_BATCH_SEQUENCES = 65_536
-MAX_SEQUENCE_BYTES = 1_048_576
+MAX_SEQUENCE_TOKENS = 1_048_576
 MAX_RATE = 10.0
 """The limit on learning rates and weight decays."""
 MAX_FULL_LR_PEERS = 1000
@@ -252,7 +252,7 @@ def _check_training(charter: manifest.Charter) -> None:
     check_number("training.inner_steps", training.inner_steps, 1, MAX_INNER_STEPS)
     check_number("training.target_tokens", training.target_tokens, 0, MAX_TARGET_TOKENS)
     check_number("training.batch_size", training.batch_size, 1, MAX_BATCH_SEQUENCES)
-    check_number("training.sequence_length", training.sequence_length, 1, MAX_SEQUENCE_BYTES)
+    check_number("training.sequence_length", training.sequence_length, 1, MAX_SEQUENCE_TOKENS)
     check_positive("training.inner_lr", training.inner_lr, MAX_RATE)
     check_number("training.inner_weight_decay", training.inner_weight_decay, 0.0, MAX_RATE)
     _check_inner_optimizer(charter)

@@ -135,14 +135,14 @@ class HostedCorpora:
     async def _delete_withdrawn(self) -> None:
         """Delete the corpora that earlier rules named and the current ones do not."""
         rules = self._rules()
-        earlier = rules.before
+        earlier = rules.previous
         while earlier is not None:
             for digest in earlier.charter.shared - rules.charter.shared:
                 # A withdrawn corpus stays if it was uploaded again under the current rules, because a pending amendment
                 # names it again.
                 if self._upload_epoch.get(digest, -1) < rules.epoch:
                     await asyncio.to_thread(shutil.rmtree, self._folder / digest, ignore_errors=True)
-            earlier = earlier.before
+            earlier = earlier.previous
 
     async def take(self, stream: AuditedStream, request: wire.GiveCorpus) -> None:
         """Serve one upload. Raises ProtocolError if the uploader breaks the protocol."""
@@ -207,7 +207,7 @@ class HostedCorpora:
             raise ProtocolError(str(error)) from None
 
         corpora = rules.charter.data.corpora
-        if isinstance(signed, SignedAmendment) and amendment_signers(signed, rules.voters):
+        if isinstance(signed, SignedAmendment) and amendment_signers(signed, rules.member_keys):
             is_pending = signed.amendment.run_id == rules.run_id and signed.amendment.epoch > rules.epoch
             if is_pending:
                 corpora += signed.amendment.charter.data.corpora

@@ -18,7 +18,7 @@ def apply_outer_step_limits(groups: Iterable[dict[str, Any]], step: OuterStep | 
     """Apply the limits of an outer step to an optimizer's parameter groups, or lift them if `step` is None."""
     for group in groups:
         if step is not None:
-            _apply_limits(group, step.weight_decay_share, step.most_inner_lag)
+            _apply_limits(group, step.weight_decay_share, step.max_inner_lag)
         elif "initial_weight_decay" in group or "initial_momentum" in group:
             _apply_limits(group, 1.0, None)  # the run is back at round 0
 

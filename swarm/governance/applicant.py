@@ -78,7 +78,7 @@ class Applicant:
             if rules is not None:
                 # Anybody can put a public key into an amendment, so being named is not consent.
                 has_agreed = self.is_founder or self._agreed_digest in digests_of(rules)
-                self.is_member = has_agreed and self.member.peer_id in rules.voters
+                self.is_member = has_agreed and self.member.peer_id in rules.member_keys
                 if self.is_member:
                     return rules
                 if rules.revoked.has_key(self.member.peer_id):

@@ -75,22 +75,22 @@ class Board:
             now: returns the newest rules, and the term (the sequence number) that the next restart must have.
             path: the file in which the statements are stored. Without one, they are only kept in memory.
         """
-        self.now = now
+        self.rules_and_term = now
         self._wall_clock = wall_clock
         self._path = path
         self._statements: dict[bytes, tuple[wire.Sealed, Statement]] = {}
         """The statements by id, in the order of their arrival, so each comes after the one that it refers to."""
         with suppress(ProtocolError):  # if the file is damaged, other nodes supply its statements again
             stored = read_file(path) if path else None
-            self.take(wire.decode(stored or b"", tuple[wire.Sealed, ...]))
+            self.merge(wire.decode(stored or b"", tuple[wire.Sealed, ...]))
 
-    def take(self, statements: Sequence[wire.Sealed] = ()) -> None:
+    def merge(self, statements: Sequence[wire.Sealed] = ()) -> None:
         """Add those of the statements that are valid, and drop all that are settled or have expired."""
         if not (statements or self._statements):
             return
         previous = self._statements
         self._statements = {}
-        rules, term = self.now()
+        rules, term = self.rules_and_term()
         admission = _Admission(rules, term, self._wall_clock())
 
         # The old statements are judged again, and first, so that new ones cannot crowd them out.
@@ -118,7 +118,7 @@ class Board:
 
         `documents` is the number of amendments and revocations that this node has, which the answer only reports.
         """
-        self.take(request.statements)
+        self.merge(request.statements)
         return wire.ProposalsAre(tuple(self._statements), self._statements_except(request.known), documents)
 
     async def exchange(self, caller: Caller, peer: PeerId) -> wire.ProposalsAre | None:
@@ -127,7 +127,7 @@ class Board:
         async def share(statements: tuple[wire.Sealed, ...]) -> wire.ProposalsAre | None:
             request = wire.ShareProposals(tuple(self._statements), statements)
             answer = await caller.try_ask(peer, request, wire.ProposalsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S)
-            self.take(answer.statements if answer else ())
+            self.merge(answer.statements if answer else ())
             return answer
 
         answer = await share(())
@@ -140,7 +140,7 @@ class Board:
 
     async def publish(self, sealed: wire.Sealed, caller: Caller, peers: Iterable[PeerId]) -> list[PeerId]:
         """Add a statement, send it to some peers, and return those that now hold it."""
-        self.take([sealed])
+        self.merge([sealed])
         answers = {peer: await self.exchange(caller, peer) for peer in peers}
         return [peer for peer, answer in answers.items() if answer and _statement_id(sealed) in answer.known]
 
@@ -152,7 +152,7 @@ class Board:
         """
         ticket = read_reply(request.reply).ticket
         key = request.reply.author
-        self.take([request.reply])
+        self.merge([request.reply])
 
         matching = [entry for entry in self.invitations() if entry[0].ticket == ticket]
         if not matching:
@@ -163,11 +163,11 @@ class Board:
         if status == "declined":
             return DECLINED
 
-        rules, _ = self.now()
+        rules, _ = self.rules_and_term()
         signers = frozenset[PeerId]()
         with suppress(CharterError):
             signers = self._signers(_admission_proposal(rules, invited, key).id)
-        active_keys = rules.voters
+        active_keys = rules.member_keys
         members = [member for member in rules.charter.members if member.key in active_keys]
         return wire.Signing(tuple((member.name, "signed" if member.key in signers else "here") for member in members))
 
@@ -204,7 +204,7 @@ class Board:
         for invited, key, status in self.invitations():
             if status == "here":
                 with suppress(CharterError):
-                    rules, _ = self.now()
+                    rules, _ = self.rules_and_term()
                     admission = _admission_proposal(rules, invited, key)
                     by_id.setdefault(admission.id, admission)
 
@@ -220,7 +220,7 @@ class Board:
     def with_signatures(self, documents: Sequence[proposal.Document]) -> list[proposal.Document]:
         """Return the documents with all valid signatures, both their own and those on this board."""
         proposal_id = id_of(documents)
-        rules, _ = self.now()
+        rules, _ = self.rules_and_term()
         signature_lists = [list(document.signatures) for document in documents]
 
         for _, posted in self._of_type(wire.Proposed):
@@ -283,7 +283,7 @@ class _Admission:
         self._rules = rules
         self._term = term
         self._now_s = now_s
-        self._member_keys = rules.voters
+        self._member_keys = rules.member_keys
         self._allowed_authors = self._member_keys.union(rules.charter.founders.keys)
         self._open_by_author = Counter[PeerId]()
         self._document_counts: dict[str, int] = {}

@@ -65,7 +65,7 @@ def digests_of(rules: Rules) -> list[str]:
     A member that has checked any one of them with the others can trust the rest, because each later version is signed
     by the members of the one before.
     """
-    earlier = digests_of(rules.before) if rules.before else []
+    earlier = digests_of(rules.previous) if rules.previous else []
     return [rules.digest, *earlier]
 
 
@@ -77,7 +77,7 @@ def key_fingerprint(key: PeerId) -> str:
 def admission_amendment(rules: Rules, name: str, country: str, key: PeerId) -> SignedAmendment:
     """Return the unsigned amendment that adds a member. Every signer computes the same one. Raises CharterError."""
     charter = rules.charter
-    active_keys = rules.voters
+    active_keys = rules.member_keys
     # A member that has left keeps its entry, which is replaced if it returns.
     others: list[Member] = []
     for member in charter.members:

@@ -100,7 +100,7 @@ def describe_invitations(board: Board) -> list[str]:
         if key:
             state = "declined"
         else:
-            rules, _ = board.now()
+            rules, _ = board.rules_and_term()
             state = f"not come yet; it must see the fingerprint {fingerprint(rules.digest)}"
         lines.append(f"{invited.name} in {invited.country} is invited, and has {state}")
     return lines

@@ -122,7 +122,7 @@ class AuthorCache(Generic[R]):
     peers that are present, rather than with the rounds or with all peers that ever came.
     """
 
-    def __init__(self, judge: Callable[..., R], *, authors: int, each: int) -> None:
+    def __init__(self, function: Callable[..., R], *, max_authors: int, results_per_author: int) -> None:
         """Create a cache.
 
         Args:
@@ -130,9 +130,9 @@ class AuthorCache(Generic[R]):
             authors: The most authors to remember. The least recently used one is forgotten first.
             each: The most results to keep for one author.
         """
-        self._judge = judge
-        self._max_authors = authors
-        self._max_results = each
+        self._judge = function
+        self._max_authors = max_authors
+        self._max_results = results_per_author
         self._authors: OrderedDict[str, _AuthorEntry[R]] = OrderedDict()
         """The authors' entries, least recently used first."""
         self._calls = 0

@@ -56,7 +56,7 @@ async def keep_sharing(engine: Engine, board: Board) -> NoReturn:
         member_names = {peer: passports.decode(entry.passport).payload.member for peer, entry in present.items()}
         member_peers = {peer for peer, entry in present.items() if entry.dialable and member_names[peer] != OPEN_MEMBER}
         await _exchange_with_one_peer(engine, ctx, board, member_peers - {ctx.me}, next(turns))
-        board.take()
+        board.merge()
 
         awaited = _describe_awaited(engine, ctx, board, set(member_names.values()))
         if awaited != reported:
@@ -84,9 +84,9 @@ async def _exchange_with_one_peer(
 
 def _describe_awaited(engine: Engine, ctx: Context, board: Board, announced_members: set[str]) -> events.MembersAwaited:
     """Return the event that lists the absent members, the open invitations and the open proposals."""
-    rules, _ = board.now()
+    rules, _ = board.rules_and_term()
     present = announced_members | {engine.passport.signed().payload.member}
-    voters = rules.voters
+    voters = rules.member_keys
     voting_members = [member.name for member in rules.charter.members if member.key in voters]
     absent = tuple(name for name in voting_members if name not in present)
     return events.MembersAwaited(

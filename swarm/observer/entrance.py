@@ -79,25 +79,25 @@ class Entrance:
     seeds: list[PeerId]
     """Those of the invite's nodes that answered."""
     caller: Caller
-    known: dict[PeerId, wire.Announcement]
+    announcements: dict[PeerId, wire.Announcement]
     """The peers that `look` has found in the DHT."""
     records: Store
     """The store for a `VisitorChain`, with the records that earlier visits from this machine have verified."""
     _transport: LibP2PTransport
     _dht: DHT
 
-    async def look(self) -> None:
+    async def read_dht(self) -> None:
         """Read the DHT, and add its valid announcements to `known`."""
         for entry in await self._dht.announcements():
             announcement = read_announcement(entry, self.run, unix_s())
             if announcement is not None:
-                self.known[announcement.peer] = announcement
+                self.announcements[announcement.peer] = announcement
 
-    def member(self, peer: PeerId) -> str:
+    def member_of(self, peer: PeerId) -> str:
         """Return the member that admitted a peer, or "" if the peer is not known."""
-        if peer not in self.known:
+        if peer not in self.announcements:
             return ""
-        return passports.decode(self.known[peer].passport).payload.member
+        return passports.decode(self.announcements[peer].passport).payload.member
 
     async def ask(self, peer: PeerId, request: wire.Frame, expected: type[F], limit_s: float = ASK_LIMIT_S) -> F | None:
         """Send a request to a peer, and return its answer, or None if it gives none of the expected type."""
@@ -138,10 +138,10 @@ class Entrance:
         """Connect to those of the peers that are known. For one that is not dialable, connect to its relays."""
         targets: set[PeerId] = set()
         for peer in peers:
-            if peer in self.known:
-                announcement = self.known[peer]
+            if peer in self.announcements:
+                announcement = self.announcements[peer]
                 targets.update([announcement.peer] if announcement.dialable else announcement.relays)
-        address_lists = (addresses_of(self.known[peer]) for peer in targets if peer in self.known)
+        address_lists = (addresses_of(self.announcements[peer]) for peer in targets if peer in self.announcements)
         await asyncio.gather(*(try_connect(self._transport, addresses) for addresses in address_lists if addresses))
 
 

@@ -79,11 +79,11 @@ class ObservedChain(StoredChain):
         """Take back the records after a position, and report that as a switch to another chain."""
         if position.round < self.position.round:
             self._chain_number += 1
-            self._on_observation(seen.Parted(chain=self._chain_number, round=position.round))
+            self._on_observation(seen.ChainSwitch(chain=self._chain_number, round=position.round))
         super().cut(position)
 
 
-def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.Decided:
+def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.RecordSeen:
     """Turn a verified record into an observation. `chain` is the number of the observer's current chain."""
     value = decided.value
     roster = decided.roster
@@ -104,7 +104,7 @@ def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.Decided:
         )
         for index, (participant, weight) in enumerate(zip(roster.participants, roster.weights, strict=True))
     )
-    return seen.Decided(
+    return seen.RecordSeen(
         round=value.round,
         chain=chain,
         attempt=roster.ballot.attempt,

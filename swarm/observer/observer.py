@@ -34,12 +34,12 @@ from swarm.telemetry.seen import Remark, Seen
 
 async def observe(
     joins: Sequence[Multiaddr],
-    take: Callable[[Seen], None],
+    on_observation: Callable[[Seen], None],
     *,
     run_id: str | None = None,
     passport: Path | None = None,
     identity: Path | None = None,
-    looks: int | None = None,
+    polls: int | None = None,
 ) -> None:
     """Watch the run at the addresses `joins`, and pass every observation to `take`.
 
@@ -84,19 +84,19 @@ async def observe(
         watcher: Watcher | None = None
         dht = await network.join_dht(lambda: run if watcher is None else watcher.run_now, seeds, is_dialable=False)
         trust = "as the invite or --run-id asked" if run_id else "trusted because it was found there: --run-id pins it"
-        take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
+        on_observation(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
         watcher = Watcher(
             run=run,
             caller=Caller(request_only_transport(relayed, ledger, min_release(run.charter)), hello),
             dht=dht,
             entries=seeds,
-            take=take,
+            take=on_observation,
             wall_clock=unix_s,
             connect=connect,
             may_relay=bool(passport_bytes),
         )
         relayed.announced = lambda: watcher.announced
-        await watcher.keep_watching(looks)
+        await watcher.keep_watching(polls)
 
     key_context = fresh_identity() if identity is None else contextlib.nullcontext(identity)
     with key_context as key:

@@ -58,7 +58,7 @@ class Recovery:
         self._entrance = entrance
         self._run = entrance.run
         self._seeds = [peer for peer in entrance.seeds if peer not in without]
-        self._announced = {peer: entry for peer, entry in entrance.known.items() if peer not in without}
+        self._announced = {peer: entry for peer, entry in entrance.announcements.items() if peer not in without}
         self._report = report
         self._chain = VisitorChain(entrance.run.genesis, entrance.caller, report, entrance.records)
 
@@ -91,7 +91,7 @@ class Recovery:
             term=next_term(self._run, voters.term),
             round_number=position.round,
             record=position.digest.hex(),
-            voting_peers=[(self._entrance.member(peer), peer) for peer in new_voters],
+            voting_peers=[(self._entrance.member_of(peer), peer) for peer in new_voters],
             witnesses=sorted(voters.witnesses.intersection(statuses).difference(new_voters)),
         )
 
@@ -189,7 +189,7 @@ class Recovery:
 
     def _rank(self, peer: PeerId, position: ChainPosition) -> tuple[bool, bool, int, PeerId]:
         """Return a sort key that prefers members' peers, then those that hold the state, then more rounds served."""
-        is_volunteer = self._entrance.member(peer) in ("", OPEN_MEMBER)
+        is_volunteer = self._entrance.member_of(peer) in ("", OPEN_MEMBER)
         is_behind = self._chain.source_peers[peer].head != position.round
         service = dict(position.voter_set.service).get(peer, 0)
         return is_volunteer, is_behind, -service, peer

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.clock import WallClock
-from swarm.telemetry.seen import Logged, Remark, RunSeen, Seen
+from swarm.telemetry.seen import LoggedEvent, Remark, RunSeen, Seen
 
 
 def run_seen(run_id: str, charter: Charter, at: float) -> RunSeen:
@@ -25,14 +25,14 @@ def run_seen(run_id: str, charter: Charter, at: float) -> RunSeen:
     )
 
 
-def make_remarker(take: Callable[[Seen], None], wall_clock: WallClock) -> Callable[[str, str], None]:
+def make_remarker(on_observation: Callable[[Seen], None], wall_clock: WallClock) -> Callable[[str, str], None]:
     """Return a function that passes a subject and a text to `take` as a `Remark`, but only if the text has changed."""
     last_texts: dict[str, str] = {}
 
     def remark(subject: str, text: str) -> None:
         if last_texts.get(subject, "") != text:
             last_texts[subject] = text
-            take(Remark(subject=subject, at=wall_clock(), text=text))
+            on_observation(Remark(subject=subject, at=wall_clock(), text=text))
 
     return remark
 
@@ -40,8 +40,8 @@ def make_remarker(take: Callable[[Seen], None], wall_clock: WallClock) -> Callab
 class PeerEvents:
     """An adapter that labels one peer's events with its id, and passes them on as observations."""
 
-    def __init__(self, take: Callable[[Seen], None]) -> None:
-        self._on_observation = take
+    def __init__(self, on_observation: Callable[[Seen], None]) -> None:
+        self._on_observation = on_observation
         self._peer = ""
         self._pending: list[events.Stamped] = []
 
@@ -52,5 +52,5 @@ class PeerEvents:
         self._pending.append(stamped)
         if self._peer:
             for pending in self._pending:
-                self._on_observation(Logged(peer=self._peer, at=pending.at, event=pending.event))
+                self._on_observation(LoggedEvent(peer=self._peer, at=pending.at, event=pending.event))
             self._pending.clear()

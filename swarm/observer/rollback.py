@@ -94,7 +94,7 @@ class Rollback:
         """Prepare the visit. `report` receives the current activity, for a progress display."""
         self._run = entrance.run
         self._entrance = entrance
-        self._announced = entrance.known
+        self._announced = entrance.announcements
         self._report = report
         self._chain = VisitorChain(self._run.genesis, entrance.caller, report, entrance.records)
         self._peers_to_ask: list[PeerId] = []
@@ -119,18 +119,18 @@ class Rollback:
         return self._chain.end.voter_set.witnesses
 
     @property
-    def rate(self) -> float:
+    def peak_lr(self) -> float:
         """The peak learning rate under the newest rules."""
         return self._run.charter.training.inner_lr
 
-    def rate_in(self, round_number: int) -> float:
+    def peak_lr_in(self, round_number: int) -> float:
         """Return the peak learning rate with which a round's updates were trained.
 
         That is the rate after the previous round, because an amendment in this round's record came too late.
         """
         return self._chain.position(max(0, round_number - 1)).rules.charter.training.inner_lr
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Verify the chain, and collect the bans and amendments. Raises NetworkError if no peer answers."""
         dialable = [peer for peer, announcement in self._announced.items() if announcement.dialable]
         furthest = sorted(self._announced, key=lambda peer: self._announced[peer].round)[-1:]
@@ -211,7 +211,7 @@ class Rollback:
             term=next_term(self._run, chain.voters.term),
             round_number=state.round,
             record=chain.position(state.round).digest.hex(),
-            voting_peers=[(self._entrance.member(state.holder), state.holder)],
+            voting_peers=[(self._entrance.member_of(state.holder), state.holder)],
             witnesses=sorted(self.witnesses.intersection(chain.source_peers) - {state.holder}),
         )
         last_restart_epoch = 0 if chain.restart is None else chain.restart.epoch
@@ -393,7 +393,7 @@ class Rollback:
 
     def _rank(self, peer: PeerId) -> tuple[bool, bool, int, PeerId]:
         """Return a sort key that prefers members' peers, then auxiliary ones, then those with more rounds served."""
-        is_volunteer = self._entrance.member(peer) == OPEN_MEMBER
+        is_volunteer = self._entrance.member_of(peer) == OPEN_MEMBER
         is_auxiliary = self._announced[peer].phase == "auxiliary"
         service = dict(self._chain.end.voter_set.service).get(peer, 0)
         return is_volunteer, not is_auxiliary, -service, peer

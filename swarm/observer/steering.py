@@ -78,7 +78,7 @@ class Steering:
         """Prepare the visit. `report` receives the current activity, for a progress display."""
         self._entrance = entrance
         self._genesis = entrance.run.genesis
-        self._announced = entrance.known
+        self._announced = entrance.announcements
         self._report = report
         self._chain = VisitorChain(self._genesis, entrance.caller, self._report_chain_progress, entrance.records)
         self._document_store = DocumentStore(MemoryStore())
@@ -105,7 +105,7 @@ class Steering:
         """The term that the next restart must have. Terms number the restarts, and the highest one wins."""
         return next_term(self._genesis, self._chain.voters.term)
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Find the newest record, and the documents that are not committed yet. Raises NetworkError if none answers."""
         await self._update_chain()
         if not self._chain.source_peers:
@@ -122,7 +122,7 @@ class Steering:
         for _, decided in walk_stored_chain(self._genesis, self._chain.record, first):
             for participant in decided.roster.participants:
                 members[participant.peer] = participant.member
-        return members | {peer: self._entrance.member(peer) for peer in self._announced}
+        return members | {peer: self._entrance.member_of(peer) for peer in self._announced}
 
     async def names(self) -> tuple[dict[PeerId, str], bool]:
         """Return the peers' names on the run's page, and whether all nodes that keep these names have answered."""

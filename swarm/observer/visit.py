@@ -96,7 +96,7 @@ class ModelDownload:
         self._announced = frozenset[PeerId]()
         """The peers that have an entry in the DHT."""
 
-    async def look(self, peers: Sequence[PeerId], announced_round: int, announced: Collection[PeerId] = ()) -> None:
+    async def read_dht(self, peers: Sequence[PeerId], announced_round: int, announced: Collection[PeerId] = ()) -> None:
         """Ask some peers how far the run has come.
 
         Args:
@@ -281,8 +281,8 @@ async def _download_with_retries(
 ) -> DownloadedBase:
     for attempts_left in reversed(range(_ATTEMPTS)):
         peers = await _dial_some_peers(entrance, attempts_left)
-        announced_round = max((announcement.round - 1 for announcement in entrance.known.values()), default=0)
-        await download.look(list(dict.fromkeys([*peers, *entrance.seeds])), announced_round, entrance.known)
+        announced_round = max((announcement.round - 1 for announcement in entrance.announcements.values()), default=0)
+        await download.look(list(dict.fromkeys([*peers, *entrance.seeds])), announced_round, entrance.announcements)
         try:
             return await download.take(round_number)
         except NetworkError:
@@ -292,7 +292,9 @@ async def _download_with_retries(
     raise AssertionError("the last attempt returns or raises")
 
 
-async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, progress: Callable[[int], None]) -> None:
+async def fetch_frozen_weights(
+    invite: Invite, visitor: Visitor, folder: CorpusFolder, progress: Callable[[int], None]
+) -> None:
     """Visit a run, and download the frozen weights that a folder, which has been checked, still lacks.
 
     Args:
@@ -322,9 +324,9 @@ async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, p
 
 async def _dial_some_peers(entrance: Entrance, salt: int) -> list[PeerId]:
     """Read the DHT, and dial and return the most advanced peer and a sample of others, which depends on `salt`."""
-    await entrance.look()
+    await entrance.read_dht()
     own_id = entrance.caller.peer_id
-    announced = entrance.known
+    announced = entrance.announcements
     present = [peer for peer, entry in announced.items() if entry.phase != "leaving" and peer != own_id]
     furthest = sorted(present, key=lambda peer: announced[peer].round)[-1:]
     peers = [*furthest, *sample_peers(present, MAX_SOURCES, f"{own_id}/{salt}")]

@@ -41,7 +41,7 @@ from swarm.telemetry import seen, warnings
 from swarm.text.escaping import printable
 from swarm.versioning import serialization
 
-LOOK_EVERY_S = 2.0
+POLL_EVERY_S = 2.0
 DOCUMENTS_EVERY = 15
 """The number of polls between two requests for amendments and revocations. Each request goes to another peer."""
 MAX_ASKED = 32
@@ -70,7 +70,7 @@ class Watcher:
     dht: DHT
     entries: Sequence[PeerId]
     """The nodes that are polled besides the peers in the DHT."""
-    take: Callable[[seen.Seen], None]
+    on_observation: Callable[[seen.Seen], None]
     """Receives the observations."""
     wall_clock: WallClock
     connect: Callable[[PeerId, Sequence[str]], Awaitable[None]]
@@ -89,10 +89,10 @@ class Watcher:
         self.announced: dict[PeerId, wire.Announcement] = {}
         """The latest announcement of each peer."""
         self._dialled: dict[PeerId, tuple[str, ...]] = {}
-        self._remark = make_remarker(self.take, self.wall_clock)
+        self._remark = make_remarker(self.on_observation, self.wall_clock)
         self._rules = self.run.rules
         """The rules under which the announcements were checked."""
-        self.take(run_seen(self.run.id, self.run.charter, float(self.run.charter.run.created)))
+        self.on_observation(run_seen(self.run.id, self.run.charter, float(self.run.charter.run.created)))
 
     @property
     def run_now(self) -> Run:
@@ -101,15 +101,15 @@ class Watcher:
         open_round = position.round + 1 if position.round else None
         return self.run.under(in_force_now(position.rules, self._document_store.held, open_round))
 
-    async def keep_watching(self, looks: int | None = None) -> None:
+    async def keep_watching(self, polls: int | None = None) -> None:
         """Poll the run this many times, or by default until the task is cancelled."""
-        numbers = count() if looks is None else range(looks)
+        numbers = count() if polls is None else range(polls)
         for number in numbers:
             if number:
-                await asyncio.sleep(LOOK_EVERY_S)
-            await self.look(number)
+                await asyncio.sleep(POLL_EVERY_S)
+            await self.poll(number)
 
-    async def look(self, number: int = 0) -> None:
+    async def poll(self, number: int = 0) -> None:
         """Poll the run once: read the DHT, and ask a sample of peers, which depends on `number`, for their figures."""
         if number % DOCUMENTS_EVERY == 0:
             await self._fetch_documents(number // DOCUMENTS_EVERY)
@@ -167,7 +167,7 @@ class Watcher:
             return
 
         if run.charter != self._rules.charter:
-            self.take(run_seen(run.id, run.charter, now_s))
+            self.on_observation(run_seen(run.id, run.charter, now_s))
         self._rules = run.rules
         for peer, announcement in list(self.announced.items()):
             passport = passports.decode(announcement.passport)
@@ -193,7 +193,7 @@ class Watcher:
             announcement = read_announcement(data, run, now_s)
             if announcement is not None and self.announced.get(announcement.peer) != announcement:
                 self.announced[announcement.peer] = announcement
-                self.take(_announcement_to_seen(announcement, now_s))
+                self.on_observation(_announcement_to_seen(announcement, now_s))
         await asyncio.gather(*(self._dial(peer, entry) for peer, entry in self.announced.items() if entry.dialable))
 
     async def _dial(self, peer: PeerId, announcement: wire.Announcement) -> None:
@@ -249,16 +249,16 @@ class Watcher:
         self._heads[peer] = answer.head
         self._releases[peer] = answer.release or serialization.FIRST_RELEASE
         if answer.summary is not None:
-            self.take(self._read_summary(peer, answer.summary))
+            self.on_observation(self._read_summary(peer, answer.summary))
 
     def _report_fault(self, peer: PeerId, fault: str) -> None:
         self._remark(f"peer {peer}", f"{peer[-6:]} sent something invalid: {_safe_text(fault)}")
 
     def _on_chain_change(self, observation: seen.Seen) -> None:
-        if isinstance(observation, seen.Parted):
+        if isinstance(observation, seen.ChainSwitch):
             text = f"the swarm went over to another chain after round {observation.round}: watched from there"
             self._remark("chain", text)
-        self.take(observation)
+        self.on_observation(observation)
 
     def _report_chain_warnings(self) -> None:
         """Warn of what the records show: a sole voter, peers barred from averaging, or a held-out loss gone wrong."""
@@ -279,7 +279,7 @@ class Watcher:
             alarm = warnings.loss_stalled(*astuple(stall))
         self._remark("held-out loss", alarm)
 
-    def _read_summary(self, peer: PeerId, sealed: wire.Sealed) -> seen.Told:
+    def _read_summary(self, peer: PeerId, sealed: wire.Sealed) -> seen.PeerSummary:
         """Verify a peer's signed figures, and remark on its problems. Raises ProtocolError if they are not valid."""
         summary = wire.unseal(sealed, wire.Summary)
         if sealed.author != peer or summary.run_id != self.run.id:
@@ -313,15 +313,15 @@ def _announcement_to_seen(announcement: wire.Announcement, now_s: float) -> seen
     )
 
 
-def summary_to_seen(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
+def summary_to_seen(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.PeerSummary:
     """Turn a peer's summary into an observation. Raises ProtocolError if its figures are impossible."""
     _check_summary(summary)
-    parts = {part.round: convert(part, seen.RoundPart, from_attributes=True) for part in summary.rounds}
+    parts = {part.round: convert(part, seen.RoundFigures, from_attributes=True) for part in summary.rounds}
     links = tuple(
         seen.Recipient(peer=_safe_text(link.peer), region=_safe_text(link.region), bytes=link.bytes)
         for link in summary.links
     )
-    return seen.Told(
+    return seen.PeerSummary(
         peer=peer,
         at=now_s,
         round=summary.round,

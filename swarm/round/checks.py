@@ -238,8 +238,8 @@ class MeanChecks:
                 rms = await compute(4 * elements, measure_rms, run.result_codec, data, elements)
             await yielder.after(0 if digest in known_rms else elements)
 
-            min_rms = limits.least_rms(chunk, bitmap)
-            max_rms = limits.most_rms(chunk, bitmap)
+            min_rms = limits.min_rms(chunk, bitmap)
+            max_rms = limits.max_rms(chunk, bitmap)
             max_quantised_rms = MAX_QUANTISATION_GROWTH * max_rms * _ROUNDING
             fault = describe_length_fault(chunk, rms, min_rms / _ROUNDING, max_quantised_rms)
             if not fault:

@@ -46,7 +46,7 @@ _VERSION_FLAG = 1
 _PATH_BENEATH = 1
 
 
-class Rules(NamedTuple):
+class AccessRules(NamedTuple):
     """The paths that a process may use, each including everything below it. Paths that do not exist are ignored."""
 
     run: tuple[str, ...] = ()
@@ -81,7 +81,7 @@ def abi() -> int:
         raise
 
 
-def make_ruleset(rules: Rules) -> int:
+def make_ruleset(rules: AccessRules) -> int:
     """Return a descriptor of the rules for `restrict_self`. It closes when a program is executed. Raises OSError."""
     version = abi()
     if version < MIN_ABI:

@@ -252,7 +252,7 @@ def _restrict_files(spec: Spec, entered: Namespaces, missing: dict[str, str]) ->
 
     # Without a view, /tmp and /dev/shm are the host's, where the program could leave data for others to pick up.
     private_temporary = view.TEMPORARY if entered.has_view else ()
-    rules = landlock.Rules(
+    rules = landlock.AccessRules(
         run=spec.run,
         read=(*spec.read, *spec.files, "/proc"),
         write=(*spec.write, *private_temporary),

@@ -14,7 +14,7 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules, SignedDocument, decode, digest_of
-from swarm.charter.holdings import Equivocation, Rejected, Taken, find_outvoted, in_force_for, judge, newest_of
+from swarm.charter.holdings import Accepted, Equivocation, Rejected, find_outvoted, in_force_for, judge, newest_of
 from swarm.charter.revocation import describe_scope
 from swarm.storage.store import Store
 
@@ -52,7 +52,7 @@ class DocumentStore:
             made_progress = False
             for data in list(pending):
                 match judge(rules, self.held, data):
-                    case Taken():
+                    case Accepted():
                         del pending[data]
                         self._accept(data)
                         accepted.append(data)

@@ -18,7 +18,18 @@ from msgspec.structs import replace
 
 from swarm import events
 from swarm.telemetry import warnings
-from swarm.telemetry.seen import Announced, Decided, Logged, Parted, Recipient, Remark, RoundPart, RunSeen, Seen, Told
+from swarm.telemetry.seen import (
+    Announced,
+    ChainSwitch,
+    LoggedEvent,
+    PeerSummary,
+    Recipient,
+    RecordSeen,
+    Remark,
+    RoundFigures,
+    RunSeen,
+    Seen,
+)
 
 KEPT_ROUNDS = 240
 KEPT_PEERS = 4096
@@ -29,7 +40,7 @@ _content_key = msgspec.json.Encoder(order="deterministic").encode
 """A sort key that depends only on a value's content."""
 
 
-class Stamp(msgspec.Struct, frozen=True):
+class TimedValue(msgspec.Struct, frozen=True):
     """A value, and the time at which it was true."""
 
     at: float
@@ -40,7 +51,7 @@ class PeerFacts(msgspec.Struct, frozen=True):
     """What is known about one peer: the latest value of every field, and counts of events in its own log."""
 
     seen_at: float = 0.0
-    latest: dict[str, Stamp] = {}
+    latest: dict[str, TimedValue] = {}
     """The latest value of each field.
 
     The fields are region, member, phase, round, tokens_per_s, loss, held_out, isolation, reach, bytes_by_kind, links,
@@ -57,7 +68,7 @@ class PeerFacts(msgspec.Struct, frozen=True):
 class RoundFacts(msgspec.Struct, frozen=True):
     """What is known about one round, which may be committed or still open."""
 
-    decided: Decided | None = None
+    record: RecordSeen | None = None
     """The verified record."""
     peers: tuple[str, ...] = ()
     """The roster according to a log, for use as long as there is no record."""
@@ -69,7 +80,7 @@ class RoundFacts(msgspec.Struct, frozen=True):
     accepting: float | None = None
     """The weight of the votes for a model that the members rejected. `rejecting` has that of the votes against it."""
     rejecting: float | None = None
-    parts: dict[str, RoundPart] = {}
+    figures: dict[str, RoundFigures] = {}
     """Each peer's own figures for the round, such as its timings and its loss."""
     is_empty: bool = False
     """Whether a log reports a record without updates."""
@@ -82,7 +93,7 @@ class Facts(msgspec.Struct, frozen=True):
     peers: dict[str, PeerFacts] = {}
     rounds: dict[int, RoundFacts] = {}
     remarks: dict[str, Remark] = {}
-    parted: dict[int, int] = {}
+    fork_rounds: dict[int, int] = {}
     """For each fork that the observer has switched to, by its number, the last round shared with the previous chain."""
     rollbacks: dict[int, tuple[float, int]] = {}
     """For each rollback, by its number (term), the time of its first report, and the round that it went back to."""
@@ -94,15 +105,15 @@ def apply(facts: Facts, seen: Seen) -> Facts:
         case RunSeen():
             newest_run = max(facts.run or seen, seen, key=lambda run: (run.at, _content_key(run)))
             return replace(facts, run=newest_run)
-        case Logged():
+        case LoggedEvent():
             return _apply_event(facts, seen)
         case Announced():
             return _update_peer(facts, **msgspec.structs.asdict(seen))
-        case Decided():
+        case RecordSeen():
             return _apply_record(facts, seen)
-        case Parted():
-            return replace(facts, parted=facts.parted | {seen.chain: seen.round})
-        case Told():
+        case ChainSwitch():
+            return replace(facts, fork_rounds=facts.fork_rounds | {seen.chain: seen.round})
+        case PeerSummary():
             return _apply_summary(facts, seen)
         case Remark():
             previous = facts.remarks.get(seen.subject, seen)
@@ -110,16 +121,16 @@ def apply(facts: Facts, seen: Seen) -> Facts:
             return replace(facts, remarks=facts.remarks | {seen.subject: newest_remark})
 
 
-def _apply_record(facts: Facts, record: Decided) -> Facts:
+def _apply_record(facts: Facts, record: RecordSeen) -> Facts:
     known = facts.rounds.get(record.round, RoundFacts())
-    newest = max(known.decided or record, record, key=lambda decided: (decided.chain, _content_key(decided)))
-    facts = _set_round(facts, record.round, replace(known, decided=newest))
+    newest = max(known.record or record, record, key=lambda decided: (decided.chain, _content_key(decided)))
+    facts = _set_round(facts, record.round, replace(known, record=newest))
     for participant in record.participants:  # a record has no time, so any other statement about the peer wins
         facts = _update_peer(facts, participant.peer, 0.0, region=participant.region, member=participant.member)
     return facts
 
 
-def _apply_event(facts: Facts, logged: Logged) -> Facts:
+def _apply_event(facts: Facts, logged: LoggedEvent) -> Facts:
     at = logged.at
     peer = logged.peer
     event = logged.event
@@ -149,29 +160,29 @@ def _apply_event(facts: Facts, logged: Logged) -> Facts:
 
         # The course of a round.
         case events.UpdateReady():
-            part = RoundPart(at=at, loss=finite(event.loss), tokens=event.tokens)
+            part = RoundFigures(at=at, loss=finite(event.loss), tokens=event.tokens)
             facts = _merge_part(facts, event.round, peer, part)
             return _update_peer(facts, peer, at, loss=finite(event.loss), phase="ready")
         case events.AttemptStarted():
             return _merge_round(facts, event.round, attempt=event.attempt)
         case events.RosterReady():
-            return _merge_part(facts, event.round, peer, RoundPart(at=at, form_s=event.form_s))
+            return _merge_part(facts, event.round, peer, RoundFigures(at=at, form_s=event.form_s))
         case events.Reduced():
-            return _merge_part(facts, event.round, peer, RoundPart(at=at, reduce_s=event.reduce_s))
+            return _merge_part(facts, event.round, peer, RoundFigures(at=at, reduce_s=event.reduce_s))
         case events.RoundCommitted() | events.RoundRejected():
             return _apply_commit(facts, peer, at, event)
         case events.RoundEmpty():
             facts = _merge_round(facts, event.round, peers=event.peers, attempt=event.attempt, is_empty=True)
-            facts = _merge_part(facts, event.round, peer, RoundPart(at=at, committed=True))
+            facts = _merge_part(facts, event.round, peer, RoundFigures(at=at, committed=True))
             return _update_peer(facts, peer, at, round=event.round)
         case events.HeldOutLoss():
             if event.round:
-                facts = _merge_part(facts, event.round, peer, RoundPart(at=at, held_out=event.loss))
+                facts = _merge_part(facts, event.round, peer, RoundFigures(at=at, held_out=event.loss))
             return _update_peer(facts, peer, at, held_out=event.loss, held_out_round=event.round)
         case events.BytesOut():
             links = tuple(Recipient(peer=link.peer, region=link.region, bytes=link.bytes) for link in event.sent_to)
             facts = _update_peer(facts, peer, at, bytes_by_kind=event.by_kind, links=links)
-            part = RoundPart(at=at, inside_bytes=event.inside_bytes, across_bytes=event.across_bytes)
+            part = RoundFigures(at=at, inside_bytes=event.inside_bytes, across_bytes=event.across_bytes)
             return _merge_part(facts, event.round, peer, part) if links else facts
         case events.RolledBack():
             report = (at, event.round)
@@ -192,7 +203,7 @@ def _apply_event(facts: Facts, logged: Logged) -> Facts:
             return _update_peer(facts, peer, at)
 
 
-def _remark_for(logged: Logged) -> Remark | None:
+def _remark_for(logged: LoggedEvent) -> Remark | None:
     """Return the warning that an event raises or withdraws, or None if it is not that kind of event.
 
     A remark replaces the previous one with the same subject, so one with an empty text withdraws the warning.
@@ -242,11 +253,11 @@ def _apply_commit(facts: Facts, peer: str, at: float, event: events.RoundCommitt
         facts = _merge_round(facts, event.round, contributors=event.trained, voters=event.voters)
     else:
         facts = _merge_round(facts, event.round, accepting=event.accepting, rejecting=event.rejecting)
-    facts = _merge_part(facts, event.round, peer, RoundPart(at=at, committed=True, seconds=event.seconds))
+    facts = _merge_part(facts, event.round, peer, RoundFigures(at=at, committed=True, seconds=event.seconds))
     return _update_peer(facts, peer, at, round=event.round, phase="training")
 
 
-def _apply_summary(facts: Facts, summary: Told) -> Facts:
+def _apply_summary(facts: Facts, summary: PeerSummary) -> Facts:
     facts = _update_peer(
         facts,
         summary.peer,
@@ -281,7 +292,7 @@ def _update_peer(facts: Facts, peer: str, at: float, **fields: object) -> Facts:
         old = latest.get(name)
         # Of two values from the same instant the larger content wins, so that their order does not matter.
         if old is None or at > old.at or (at == old.at and _content_key(value) > _content_key(old.value)):
-            latest = latest | {name: Stamp(at, value)}
+            latest = latest | {name: TimedValue(at, value)}
     updated = replace(known, seen_at=max(known.seen_at, at), latest=latest)
     return replace(facts, peers=facts.peers | {peer: updated})
 
@@ -302,16 +313,16 @@ def _merge_round(facts: Facts, number: int, **fields: object) -> Facts:
     return _set_round(facts, number, replace(known, **merged))
 
 
-def _merge_part(facts: Facts, number: int, peer: str, part: RoundPart) -> Facts:
+def _merge_part(facts: Facts, number: int, peer: str, part: RoundFigures) -> Facts:
     """Merge a peer's figures into a round. Known values stay known, and of two values the larger wins."""
     known = facts.rounds.get(number, RoundFacts())
-    old_part = known.parts.get(peer, part)
-    fields = {name: _larger(getattr(old_part, name), getattr(part, name)) for name in RoundPart.__struct_fields__}
+    old_part = known.figures.get(peer, part)
+    fields = {name: _larger(getattr(old_part, name), getattr(part, name)) for name in RoundFigures.__struct_fields__}
     # The time of a part is that of its commit, and until then that of its newest value.
     commit_times = [version.at for version in (old_part, part) if version.committed]
     if commit_times:
         fields["at"] = min(commit_times)
-    facts = _set_round(facts, number, replace(known, parts=known.parts | {peer: replace(part, **fields)}))
+    facts = _set_round(facts, number, replace(known, figures=known.figures | {peer: replace(part, **fields)}))
     return _update_peer(facts, peer, part.at)
 
 
@@ -323,12 +334,12 @@ def _set_round(facts: Facts, number: int, round_facts: RoundFacts) -> Facts:
     return replace(facts, rounds=rounds)
 
 
-def record_of(facts: Facts, number: int) -> Decided | None:
+def record_of(facts: Facts, number: int) -> RecordSeen | None:
     """Return the record of a round, or None if there is none or the observer has left its chain before that round."""
-    record = facts.rounds[number].decided
+    record = facts.rounds[number].record
     if record is None:
         return None
-    is_void = any(chain > record.chain and number > last_shared for chain, last_shared in facts.parted.items())
+    is_void = any(chain > record.chain and number > last_shared for chain, last_shared in facts.fork_rounds.items())
     return None if is_void else record
 
 

@@ -1,6 +1,6 @@
 """Defines the *observations*, which are everything that can be learnt about a swarm and the input of `facts.py`.
 
-Local event logs produce `Logged`, and an observer on the network produces the others. Each observation is either true
+Local event logs produce `LoggedEvent`, and an observer on the network produces the others. Each observation is either true
 for good, or has the time `at` at which it was true, in Unix seconds on its author's clock. Their order therefore does
 not matter. Nothing is verified here, because the code that makes an observation has already done that.
 """
@@ -29,7 +29,7 @@ class RunSeen(_Seen, frozen=True, kw_only=True):
     """The countries of each region."""
 
 
-class Logged(_Seen, frozen=True, kw_only=True):
+class LoggedEvent(_Seen, frozen=True, kw_only=True):
     """One line of a peer's event log."""
 
     peer: str
@@ -64,7 +64,7 @@ class Participant(msgspec.Struct, frozen=True, kw_only=True):
     """Whether its update went into the mean of at least one chunk."""
 
 
-class Decided(_Seen, frozen=True, kw_only=True):
+class RecordSeen(_Seen, frozen=True, kw_only=True):
     """A verified commit record."""
 
     round: int
@@ -76,7 +76,7 @@ class Decided(_Seen, frozen=True, kw_only=True):
     voters: int
     state_digest: str
     chain: int = 0
-    """The number of times that the observer had switched to another fork (`Parted`) when it saw this record."""
+    """The number of times that the observer had switched to another fork (`ChainSwitch`) when it saw this record."""
     accepting: float | None = None
     rejecting: float | None = None
     """The weights of the members' votes on quality if they rejected the round's model, and otherwise None."""
@@ -84,7 +84,7 @@ class Decided(_Seen, frozen=True, kw_only=True):
     """Whether this is a record without updates."""
 
 
-class Parted(_Seen, frozen=True, kw_only=True):
+class ChainSwitch(_Seen, frozen=True, kw_only=True):
     """The observer has switched to another chain, which forks off after `round`. The old later records are void."""
 
     chain: int
@@ -99,7 +99,7 @@ class Recipient(msgspec.Struct, frozen=True, kw_only=True):
     bytes: int
 
 
-class RoundPart(msgspec.Struct, frozen=True, kw_only=True):
+class RoundFigures(msgspec.Struct, frozen=True, kw_only=True):
     """One peer's figures for one round. Unknown values are None."""
 
     at: float
@@ -119,7 +119,7 @@ class RoundPart(msgspec.Struct, frozen=True, kw_only=True):
     tokens: int = 0
 
 
-class Told(_Seen, frozen=True, kw_only=True):
+class PeerSummary(_Seen, frozen=True, kw_only=True):
     """The figures that a peer reports about itself to an observer. See `view.PeerRow` for their meanings."""
 
     peer: str
@@ -136,7 +136,7 @@ class Told(_Seen, frozen=True, kw_only=True):
     lost: int
     epsilon: float | None
     delta: float
-    rounds: dict[int, RoundPart]
+    rounds: dict[int, RoundFigures]
     links: tuple[Recipient, ...]
 
 
@@ -149,5 +149,5 @@ class Remark(_Seen, frozen=True, kw_only=True):
     """The sentence, or "" to withdraw the previous one."""
 
 
-Seen = RunSeen | Logged | Announced | Decided | Parted | Told | Remark
+Seen = RunSeen | LoggedEvent | Announced | RecordSeen | ChainSwitch | PeerSummary | Remark
 """Any observation."""

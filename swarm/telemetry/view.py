@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from swarm.telemetry.facts import Facts, PeerFacts, RoundFacts, record_of, reported_digests, value_of
-from swarm.telemetry.seen import Decided, RoundPart, RunSeen
+from swarm.telemetry.seen import RecordSeen, RoundFigures, RunSeen
 
 SHOWN_ROUNDS = 120
 SHOWN_LINKS = 24
@@ -52,7 +52,7 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     member: str
     state: str
     """One of "training", "ready" (it has an update), "auxiliary", "joining", "leaving", "stopped" and "silent"."""
-    tells: bool = msgspec.field(name="tells")
+    reports_figures: bool = msgspec.field(name="tells")
     """Whether the peer reports more than the DHT and the records show, namely traffic, refusals and isolation."""
     round: int
     tokens_per_s: float
@@ -87,7 +87,7 @@ class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
     committed: bool
     verified: bool
     """Whether a record with a quorum's signatures was checked here."""
-    apart: bool = msgspec.field(name="apart")
+    states_differ: bool = msgspec.field(name="apart")
     """Whether peers report different states for this round, which must never happen."""
     at: float
     attempt: int
@@ -133,7 +133,7 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
 
     peers: int
     live: int
-    telling: int = msgspec.field(name="telling")
+    reporting_peers: int = msgspec.field(name="telling")
     """The number of peers that report their own figures. Only they are in the counts below."""
     tokens_per_s: float
     sent_bytes: int
@@ -206,7 +206,7 @@ def _latest_traffic(facts: Facts) -> dict[str, _Traffic]:
     """Return each peer's running totals as of the newest round for which it has reported them."""
     traffic = dict.fromkeys(facts.peers, _Traffic())
     for number in sorted(facts.rounds):
-        for peer, part in facts.rounds[number].parts.items():
+        for peer, part in facts.rounds[number].figures.items():
             if part.inside_bytes is not None and part.across_bytes is not None:
                 traffic[peer] = _Traffic(number, part.inside_bytes, part.across_bytes)
     return traffic
@@ -224,7 +224,7 @@ def _totals(facts: Facts, peers: Sequence[PeerRow], traffic: dict[str, _Traffic]
     return Totals(
         peers=len(peers),
         live=len(live),
-        telling=sum(1 for row in peers if row.tells),
+        reporting_peers=sum(1 for row in peers if row.reports_figures),
         tokens_per_s=sum(row.tokens_per_s for row in live),
         sent_bytes=sum(row.sent_bytes for row in peers),
         inside_bytes=sum(totals.inside_bytes for totals in traffic.values()),
@@ -249,7 +249,7 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
         region=value_of(facts, "region", str, "") or UNPLACED,
         member=value_of(facts, "member", str, ""),
         state="silent" if is_silent else phase,
-        tells=not _SELF_REPORTED_FIELDS.isdisjoint(facts.latest),
+        reports_figures=not _SELF_REPORTED_FIELDS.isdisjoint(facts.latest),
         round=value_of(facts, "round", int, 0),
         tokens_per_s=0.0 if is_silent else float(value_of(facts, "tokens_per_s", float, 0.0)),
         loss=value_of(facts, "loss", float, None),
@@ -282,13 +282,13 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
         if known.digests and not digests:  # the round was rolled back, and has not been repeated yet
             continue
 
-        parts = known.parts.values()
+        parts = known.figures.values()
         held_out_losses = [part.held_out for part in parts if part.held_out is not None]
         row = RoundRow(
             round=number,
             committed=bool(digests) or any(part.committed for part in parts),
             verified=False,
-            apart=len(digests) > 1,
+            states_differ=len(digests) > 1,
             at=min((part.at for part in parts if part.committed), default=0.0),
             attempt=known.attempt,
             peers=len(known.peers),
@@ -301,7 +301,7 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
             tokens=sum(part.tokens for part in parts),
             inside_bytes=inside_bytes,
             across_bytes=across_bytes,
-            loss=_losses_by_region(known.parts, region_of),
+            loss=_losses_by_region(known.figures, region_of),
             held_out=sum(held_out_losses) / len(held_out_losses) if held_out_losses else None,
             state_digest=min(digests, default=""),
             is_empty=known.is_empty,
@@ -311,7 +311,7 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
         yield row if record is None else _with_record(row, record)
 
 
-def _with_record(row: RoundRow, record: Decided) -> RoundRow:
+def _with_record(row: RoundRow, record: RecordSeen) -> RoundRow:
     """Return a row in which the figures of a verified record replace those that peers have reported."""
     return msgspec.structs.replace(
         row,
@@ -337,7 +337,7 @@ def _round_traffic(number: int, known: RoundFacts, earlier: dict[str, _Traffic])
     inside_bytes = 0
     across_bytes = 0
     is_known = False
-    for peer, part in known.parts.items():
+    for peer, part in known.figures.items():
         if part.inside_bytes is None or part.across_bytes is None:
             continue
         previous = earlier.get(peer, _Traffic())
@@ -351,7 +351,7 @@ def _round_traffic(number: int, known: RoundFacts, earlier: dict[str, _Traffic])
     return (inside_bytes, across_bytes) if is_known else (None, None)
 
 
-def _losses_by_region(parts: dict[str, RoundPart], region_of: dict[str, str]) -> dict[str, float]:
+def _losses_by_region(parts: dict[str, RoundFigures], region_of: dict[str, str]) -> dict[str, float]:
     """Return each region's mean loss, weighted by tokens."""
     weighted_sums = defaultdict[str, float](float)
     weights = defaultdict[str, float](float)
@@ -376,7 +376,7 @@ def _region_rows(
     for name in names:
         rows = [row for row in peers if row.region == name]
         live = [row for row in rows if _is_live(row)]
-        has_reports = any(row.tells for row in rows)
+        has_reports = any(row.reports_figures for row in rows)
         losses = [row.loss[name] for row in rounds if name in row.loss]
         yield RegionRow(
             name=name,

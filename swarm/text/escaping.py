@@ -5,7 +5,7 @@ import re
 import shlex
 from pathlib import PurePath
 
-SPELLING = re.compile(
+SPACES_AND_JOINERS = re.compile(
     "[\u00a0\u2000-\u200a\u202f\u3000]"  # spaces of French, Mongolian and Japanese
     "|[\u180e\u200b-\u200d\u2060]"  # they part or join letters: Mongolian, Khmer, Persian, Indic scripts, emoji
     "|(?<=\U0001f3f4)[\U000e0030-\U000e007a]{3,6}\U000e007f"  # the tags of a flag such as Scotland's
@@ -19,7 +19,7 @@ def is_printable(text: str) -> bool:
     """Return whether a text in any script is free of control characters, escapes and marks that change direction."""
     if text.isprintable():
         return True
-    without_spelling = SPELLING.sub("", text)
+    without_spelling = SPACES_AND_JOINERS.sub("", text)
     return _RECENT_CHARACTERS.sub("", without_spelling).isprintable()
 
 

@@ -38,7 +38,7 @@ def apparmor() -> None:
 def unmapped() -> None:
     """Ubuntu once more, with a real user namespace in which no ids can be mapped. Landlock denies all of /proc."""
     others = tuple(str(path) for path in Path("/").iterdir() if path.name != "proc")
-    landlock.restrict_self(landlock.make_ruleset(landlock.Rules(run=("/",), write=others)))
+    landlock.restrict_self(landlock.make_ruleset(landlock.AccessRules(run=("/",), write=others)))
 
 
 def mask_proc() -> None:

@@ -40,7 +40,7 @@ def test_observer_sees_verified_rounds_without_being_a_peer(fleet: Fleet, tmp_pa
 
         wait_for("figures of all three and a verified round", has_everything)
         seen = shown.view()
-        assert not any(row.apart for row in seen.rounds)
+        assert not any(row.states_differ for row in seen.rounds)
         assert {row.region for row in seen.peers} == {"eu", "asia"}
         assert len(seen.peers) == 3
         assert any(line["kind"] == "observed" for line in fleet["ada"].ledger())

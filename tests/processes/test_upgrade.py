@@ -283,7 +283,7 @@ def observe(words: Sequence[object], command: Sequence[str], told: str, telling:
         def is_shown() -> bool:
             with suppress(TimeoutError):  # it is still starting on a busy machine
                 view = shown.view()
-                return told in " ".join(view.remarks) and view.totals.telling >= telling
+                return told in " ".join(view.remarks) and view.totals.reporting_peers >= telling
             return False
 
         wait_for(f"the figures of {telling} peers, and the remark {told!r}", is_shown)

@@ -18,7 +18,7 @@ async def main() -> None:
     address, key, passport, peers = sys.argv[1:]
     source = Source(address, None, run_id=None, passport=Path(passport), identity=Path(key))
     watching = asyncio.create_task(source.watch())
-    while source.scene.view.totals.telling < int(peers):
+    while source.scene.view.totals.reporting_peers < int(peers):
         changed = asyncio.create_task(source.scene.changed.wait())
         await asyncio.wait((watching, changed), return_when=asyncio.FIRST_COMPLETED)
         if watching.done():

@@ -243,7 +243,7 @@ class Story:
 
         def measuring(inspector: Inspector, chunk: int, taken: ClosedSum, *more: Any) -> ClosedSum:
             if taken.counted:
-                most = inspector.limits.most_rms(chunk, inspector.roster.bitmap(taken.counted))
+                most = inspector.limits.max_rms(chunk, inspector.roster.bitmap(taken.counted))
                 self._shares.append(rms_of(taken.values_n) / most)
             return bounded(inspector, chunk, taken, *more)
 

@@ -73,7 +73,7 @@ async def visit(sim: Simulation, number: int = FOUNDER, through: int = 0) -> Rol
     if sim.network.is_alive(peer_identity(number).peer_id):
         sim.network.kill(peer_identity(number).peer_id)
     found = Rollback(entrance_of(sim, caller_of(sim, number), through), lambda text: None)
-    await found.look()
+    await found.refresh()
     return found
 
 

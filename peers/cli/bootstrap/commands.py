@@ -41,7 +41,7 @@ from swarm.storage.disk import replace_file
 from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
-    from bootstrap.node import Entrance
+    from bootstrap.node import ListeningReport
     from swarm.corpora.folder import CorpusFolder
 
 
@@ -318,7 +318,7 @@ class _InviteAnnouncer:
     as_json: bool
     _has_announced: bool = field(default=False, init=False)
 
-    def announce(self, entrance: "Entrance") -> None:
+    def announce(self, entrance: "ListeningReport") -> None:
         """Save and print the invite."""
         from peers.cli.bootstrap.role import explain_unreachable
 
@@ -363,7 +363,7 @@ class _InviteAnnouncer:
         }
         print_result(document, "\n".join(lines), as_json=self.as_json)
 
-    def _describe_services(self, entrance: "Entrance") -> str:
+    def _describe_services(self, entrance: "ListeningReport") -> str:
         if entrance.serves_state_0:
             services = ["serves the charter and the initial weights"]
         elif self.is_second_server:

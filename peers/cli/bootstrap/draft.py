@@ -6,7 +6,7 @@ A *draft* is a charter that is still waiting for the keys and signatures of its 
 import hashlib
 from contextlib import AbstractAsyncContextManager
 
-from bootstrap.node import offered_by
+from bootstrap.node import invite_addresses
 from bootstrap.signing import collect_signatures
 from peers.cli.bootstrap.role import explain_unreachable
 from peers.cli.output import print_message, print_result
@@ -24,7 +24,7 @@ async def serve_draft(
     """Print an invitation for each member, and collect their signatures until the draft is a signed charter."""
     async with open_network as network:
         peer_id = network.transport.peer_id
-        offered = offered_by(peer_id, await network.transport.addresses(), network.outside)
+        offered = invite_addresses(peer_id, await network.transport.addresses(), network.outside)
         # The run has no id before its charter is complete, so the hash of this node's id stands in for it.
         invite = Invite(hashlib.sha256(peer_id.encode()).hexdigest(), offered.addresses[:MAX_ADDRESSES])
         invitations = {

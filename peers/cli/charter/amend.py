@@ -48,7 +48,7 @@ def new(
     print_result(
         _amendment_fields(unsigned, rules) | {"file": str(out)},
         f"epoch {unsigned.amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"
-        f"next: {rules.threshold} of {len(rules.voters)} members run `tapestry charter amend sign {shell_word(out)} "
+        f"next: {rules.threshold} of {len(rules.member_keys)} members run `tapestry charter amend sign {shell_word(out)} "
         f"--charter {shell_word(charter)} --identity KEY`, and one of their peers gets it into its STATE/governance",
         as_json=json,
     )
@@ -99,6 +99,6 @@ def _amendment_fields(signed: SignedAmendment, rules: Rules) -> dict[str, str | 
         "from_round": amendment.from_round,
         "digest": amendment_digest(amendment),
         "reason": amendment.reason,
-        "signatures": len(amendment_signers(signed, rules.voters)),
+        "signatures": len(amendment_signers(signed, rules.member_keys)),
         "threshold": rules.threshold,
     }

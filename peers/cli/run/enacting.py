@@ -24,7 +24,7 @@ async def open_steering(visit: Visit) -> "Steering":
     from swarm.observer.steering import Steering
 
     steering = Steering(visit.entrance, visit.report)
-    await steering.look()
+    await steering.refresh()
     if 0 < steering.end.rules.last_round <= steering.end.round:
         raise StateError(
             f"the run has finished with round {steering.end.round}: `tapestry export` takes its model, and "

@@ -125,7 +125,7 @@ async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
 
 def _where_to_get_the_model(visit: Visit) -> str:
     """Return advice on getting the model after the end. A consortium's server is no auxiliary peer, so it has none."""
-    announced = visit.entrance.known
+    announced = visit.entrance.announcements
     if any(announced[seed].phase == "auxiliary" for seed in visit.entrance.seeds if seed in announced):
         return "`tapestry bootstrap --stay` continues to give the model to `tapestry export` and to peers that were off"
     return (

@@ -119,7 +119,7 @@ async def leave_run(visit: Visit) -> Outcome:
     key = visit.key.peer_id
     rules = steering.rules
     name = next(member.name for member in rules.charter.members if member.key == key)
-    if len(rules.voters) == 1:  # `rules.voters` are the members' keys, and not the peers that vote on rounds
+    if len(rules.member_keys) == 1:  # `rules.voters` are the members' keys, and not the peers that vote on rounds
         raise StateError("you are the only member: `tapestry run finish` ends the run")
 
     voter_set = steering.end.voter_set
@@ -134,7 +134,7 @@ async def leave_run(visit: Visit) -> Outcome:
     document = SignedRevocation(revocation=Revocation(run_id=rules.run_id, key=key, reason=LEAVES))
     await steering.deliver([proposal.encode(proposal.add_signature(document, rules, visit.key))])
 
-    outcome = Outcome({"run_id": rules.run_id, "left": name, "members": len(rules.voters) - 1})
+    outcome = Outcome({"run_id": rules.run_id, "left": name, "members": len(rules.member_keys) - 1})
     outcome.add(f"{name} has left the run. Its peers end, and keep the model, the records and their ledgers")
     outcome.add(*_consequences_of_leaving(rules, key))
     return outcome
@@ -142,7 +142,7 @@ async def leave_run(visit: Visit) -> Outcome:
 
 def _consequences_of_leaving(rules: Rules, key: PeerId) -> list[str]:
     lines: list[str] = []
-    if isinstance(rules.charter.aggregation, SecureSum) and len(rules.voters) <= SECURE_MEMBERS:
+    if isinstance(rules.charter.aggregation, SecureSum) and len(rules.member_keys) <= SECURE_MEMBERS:
         lines.append("secure sums need three members, so training pauses until the others invite a new one")
 
     # A founder stays a founder after leaving, since a restart is verified against the founding charter alone.

@@ -107,7 +107,7 @@ async def open_rollback(visit: Visit) -> "Rollback":
     from swarm.observer.rollback import Rollback
 
     client = Rollback(visit.entrance, visit.report)
-    await client.look()
+    await client.refresh()
     return client
 
 
@@ -146,10 +146,10 @@ async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_ra
         # If the learning rate was raised after that round, lower it again first. Otherwise the first round after the
         # rollback would repeat the damage.
         if not keep_rate:
-            earlier_rate = client.rate_in(restart.round)
-            if earlier_rate < client.rate:
+            earlier_rate = client.peak_lr_in(restart.round)
+            if earlier_rate < client.peak_lr:
                 epoch = await _lower_rate(visit, earlier_rate, outcome)
-                await client.look()
+                await client.refresh()
                 restart = replace(restart, epoch=max(restart.epoch, epoch))
 
         signed = await sign_or_propose(visit, [SignedRestart(restart=restart)], visit.entrance.run.rules)
@@ -178,10 +178,10 @@ async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int:
     from swarm.observer.steering import Steering
 
     steering = Steering(visit.entrance, visit.report)
-    await steering.look()
+    await steering.refresh()
     rules = steering.rules
     current_rate = rules.charter.training.inner_lr
-    if visit.key.peer_id not in rules.voters or steering.awaits_amendment or current_rate <= rate:
+    if visit.key.peer_id not in rules.member_keys or steering.awaits_amendment or current_rate <= rate:
         return 0
 
     change = f"the learning rate goes back from {current_rate:g} to {rate:g}"
@@ -226,7 +226,7 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
         "committed": committed,
         "lost_rounds": lost_rounds,
         "lost_tokens": lost_tokens,
-        "inner_lr": client.rate,
+        "inner_lr": client.peak_lr,
     }
     return Outcome(fields, lines)
 
@@ -234,12 +234,12 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
 def _rate_warnings(client: "Rollback", round_number: int) -> list[str]:
     """Return a warning if the learning rate is higher than it was in the restored round, or at the run's start."""
     remedy = "`tapestry run set INVITE --identity KEY --inner-lr X` lowers it"
-    rate = client.rate
-    rate_then = client.rate_in(round_number)
+    rate = client.peak_lr
+    rate_then = client.peak_lr_in(round_number)
     if rate > rate_then:
         return [f"warning: the raised learning rate of {rate:g} stays, and that round had {rate_then:g}: {remedy}"]
 
-    first_rate = client.rate_in(0)
+    first_rate = client.peak_lr_in(0)
     if rate > first_rate:  # A raise may have come shortly before its damage showed.
         return [f"the learning rate had risen from {first_rate:g} to {rate:g} before that round: {remedy}"]
     return []

@@ -296,7 +296,7 @@ def _check_rate(rate: float, current_rules: Rules) -> None:
     epoch_rules: Rules | None = current_rules
     while epoch_rules is not None:
         highest = max(highest, epoch_rules.charter.training.inner_lr)
-        epoch_rules = epoch_rules.before
+        epoch_rules = epoch_rules.previous
 
     max_rate = float(f"{_MAX_RISE_FACTOR * highest:g}")  # Rounded as it is printed, so that this value is accepted.
     if rate > max_rate:

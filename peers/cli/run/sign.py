@@ -101,7 +101,7 @@ async def find_open_proposal(typed_id: str, visit: Visit) -> tuple[list[proposal
     from swarm.observer.steering import Steering
 
     steering = Steering(visit.entrance, visit.report)  # Not `open_steering`, as a rollback may follow a run's end.
-    await steering.look()
+    await steering.refresh()
     rules = steering.rules
     key = visit.key.peer_id
     board = await fetch_board(visit, rules, steering.next_term)

@@ -82,14 +82,14 @@ class Visit:
         All commands choose the same nodes, and so see each other's proposals at once.
         """
         entrance = self.entrance
-        online = [peer for peer, entry in entrance.known.items() if entry.dialable and entry.phase != "leaving"]
+        online = [peer for peer, entry in entrance.announcements.items() if entry.dialable and entry.phase != "leaving"]
         member_peers = sorted(peer for peer in online if entrance.member(peer) != OPEN_MEMBER)
         return list(dict.fromkeys((*entrance.seeds, *member_peers[:_MAX_MEMBER_BOARDS])))
 
     @property
     def servers(self) -> list[PeerId]:
         """The members' auxiliary peers that are online."""
-        auxiliary = [peer for peer, entry in self.entrance.known.items() if entry.phase == "auxiliary"]
+        auxiliary = [peer for peer, entry in self.entrance.announcements.items() if entry.phase == "auxiliary"]
         return sorted(peer for peer in auxiliary if self.entrance.member(peer) != OPEN_MEMBER)
 
 
@@ -120,7 +120,7 @@ def visit_run(
 
         async def enter_and_work(network: Network) -> T:
             entrance = await enter(network, decoded_invite, Visitor(visitor_key_file, issue_passport))
-            await entrance.look()
+            await entrance.read_dht()
             return await work(Visit(entrance, key, encode(decoded_invite), progress.report))
 
         progress.report("looking for the run")
@@ -135,9 +135,9 @@ def should_ask(*, yes: bool) -> bool:
 def check_member(run: "Run", key: PeerId) -> None:
     """Raise a `CharterError` unless this key may sign amendments and revocations."""
     name = run.charter.run.name
-    if not run.rules.voters:
+    if not run.rules.member_keys:
         raise CharterError(f"run {name} has no members, so nobody can change its rules: found another run")
-    if key not in run.rules.voters:
+    if key not in run.rules.member_keys:
         raise CharterError(f"{key} is no member of run {name}: give --identity with the founder's or a member's key")
 
 

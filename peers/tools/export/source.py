@@ -129,14 +129,14 @@ class BaseFetcher:
     def _download_frozen_weights(
         self, source: Path | Invite, folder: CorpusFolder, on_progress: Callable[[int], None]
     ) -> None:
-        from swarm.observer.visit import fetch_frozen
+        from swarm.observer.visit import fetch_frozen_weights
 
         own_state = None if isinstance(source, Path) else self._find_own_state(source)
         is_peer_running = own_state is not None and state_folders.is_in_use(own_state)
         if isinstance(source, Path) or is_peer_running:
             raise NetworkError("other peers give them through the run's invite, while this machine's peer is stopped")
         with self._visitor(own_state) as visitor:
-            run_until_signal(fetch_frozen(source, visitor, folder, on_progress))
+            run_until_signal(fetch_frozen_weights(source, visitor, folder, on_progress))
 
     def _find_own_state(self, invite: Invite) -> Path | None:
         """Return the state folder in which `tapestry join` keeps a passport for this run, unless a key was given."""

@@ -128,12 +128,12 @@ class Mirror:
     async def _update(self, entrance: Entrance, chain: VisitorChain) -> None:
         """Fetch new records, governance documents and names. Raises NetworkError if nobody answers."""
         run = entrance.run.genesis
-        announcements = entrance.known
+        announcements = entrance.announcements
         if monotonic_s() >= self._next_dht_read_s:
             self._next_dht_read_s = monotonic_s() + max(_MIN_DHT_INTERVAL_S, run.charter.training.round_seconds)
             announcements.clear()
             with suppress(TimeoutError, OSError):
-                await entrance.look()  # fills `announcements` again
+                await entrance.read_dht()  # fills `announcements` again
                 self._has_trainers = any(entry.phase in ("training", "ready") for entry in announcements.values())
                 if announcements:
                     self._extended_invite = with_servers(self._invite, announcements)

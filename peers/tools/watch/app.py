@@ -165,7 +165,7 @@ def headline(view: Overview, name: str) -> Text:
         f"{totals.live} of {totals.peers} peers live",
         f"{totals.tokens_per_s:,.0f} tokens/s",
     ]
-    if totals.telling and "across" not in view.unused:
+    if totals.reporting_peers and "across" not in view.unused:
         parts.append(f"{format_bytes(totals.inside_bytes)} inside regions")
         parts.append(f"{format_bytes(totals.across_bytes)} across borders")
     if totals.refused:
@@ -194,8 +194,8 @@ def peer_cells(row: PeerRow, name: str) -> list[Text]:
         _right(f"{row.tokens_per_s:,.0f}"),
         _right(format_number(row.loss)),
         Text(row.isolation or UNKNOWN),
-        _right(format_bytes(row.sent_bytes) if row.tells else UNKNOWN),
-        _right(str(row.refused) if row.tells else UNKNOWN),
+        _right(format_bytes(row.sent_bytes) if row.reports_figures else UNKNOWN),
+        _right(str(row.refused) if row.reports_figures else UNKNOWN),
         _right(format_number(row.epsilon, 2)),
         _right(format_age(row.seen_s_ago)),
     ]
@@ -259,7 +259,7 @@ def round_cells(row: RoundRow) -> list[Text]:
 
 
 def _record_cell(row: RoundRow) -> Text:
-    if row.apart:
+    if row.states_differ:
         return Text("bases differ", "bold red")
     if row.rejecting is not None:
         return Text(f"rejected, {row.rejecting:g} to {row.accepting or 0:g}", "yellow")

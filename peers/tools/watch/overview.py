@@ -75,7 +75,7 @@ def _unused_columns(live: View, names: dict[str, str]) -> tuple[str, ...]:
         unused.append("member")
     if len(regions) <= 1:
         unused += ["region", "regions", "inside", "across"]
-    if not live.totals.telling:  # no peer reports its own figures to this observer
+    if not live.totals.reporting_peers:  # no peer reports its own figures to this observer
         unused += ["loss", "isolation", "sent", "refused"]
     if live.totals.epsilon is None:
         unused.append("ε")

@@ -38,7 +38,7 @@ from swarm.storage.name_registry import load_names
 from swarm.sync.client import ChainClient
 from swarm.sync.folder import folder_source
 from swarm.telemetry.facts import Facts, apply
-from swarm.telemetry.seen import Announced, Logged, RunSeen, Seen
+from swarm.telemetry.seen import Announced, LoggedEvent, RunSeen, Seen
 from swarm.telemetry.view import SILENT_AFTER_S
 
 OWN_KEY_WARNING = (
@@ -160,7 +160,7 @@ class Scene:
 
     def take(self, seen: Seen) -> None:
         """Add one observation."""
-        if isinstance(seen, Logged):
+        if isinstance(seen, LoggedEvent):
             self._last_event_s = max(self._last_event_s, seen.at)
         self._facts = apply(self._facts, seen)
         self.changed.fire()
@@ -223,7 +223,7 @@ class Source:
 
         self._remark("doing", f"looking for {self.name}: this takes some seconds, on a busy machine a minute")
         await observer.observe(
-            self._joins, self._take, run_id=self._run_id, passport=self._passport, identity=self._identity, looks=polls
+            self._joins, self._take, run_id=self._run_id, passport=self._passport, identity=self._identity, polls=polls
         )
 
     async def _follow_figures(self) -> None:

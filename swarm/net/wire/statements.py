@@ -176,9 +176,9 @@ class MeanMade(Frame, frozen=True):
     """The digest of the mean's bytes and its contributors."""
     rms: float
     """The root mean square of the encoded mean."""
-    least_rms: float = msgspec.field(name="least_rms")
+    min_rms: float = msgspec.field(name="least_rms")
     """The minimum that `rms` may be, which follows from the last record and the roster."""
-    most_rms: float = msgspec.field(name="most_rms")
+    max_rms: float = msgspec.field(name="most_rms")
     """The maximum that `rms` may be, which follows in the same way."""
     products: bytes = b""
     """The digest of the `products` in the `Sum` or `ChunkResult` that carries this statement, if it has any."""

@@ -95,4 +95,4 @@ def _verify_sealed(sealed: wire.Sealed, run: Run) -> tuple[wire.Announcement, Pa
     return entry, verdict.passport
 
 
-_verify_cached = AuthorCache(_verify_sealed, authors=wire.MAX_PEERS, each=_CACHED_PER_PEER)
+_verify_cached = AuthorCache(_verify_sealed, max_authors=wire.MAX_PEERS, results_per_author=_CACHED_PER_PEER)

@@ -57,12 +57,12 @@ def _credential_files(settings: NodeConfig) -> list[str]:
     return [path for path in paths if path is not None]
 
 
-def rules(settings: NodeConfig, temporary: Path) -> landlock.Rules:
+def rules(settings: NodeConfig, temporary: Path) -> landlock.AccessRules:
     """Return the access that a node with these settings needs."""
     own_files = _credential_files(settings)
     if settings.charter is not None:
         own_files.append(str(Path(settings.charter).with_suffix("")) + ".state0.safetensors")
-    return landlock.Rules(
+    return landlock.AccessRules(
         run=places.python_paths(),
         read=(*_SYSTEM_SETTINGS, resolver_settings(), *own_files),
         write=(settings.state, str(temporary), _SEMAPHORES),

@@ -27,7 +27,7 @@ from swarm.net.audited import AuditedStream
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.telemetry.facts import Facts, PeerFacts, apply, value_of
-from swarm.telemetry.seen import Logged, Recipient
+from swarm.telemetry.seen import LoggedEvent, Recipient
 from swarm.versioning import serialization
 
 MIN_INTERVAL_S = 0.5
@@ -68,7 +68,7 @@ class PeerStatus:
     def see(self, at: float, event: events.AnyEvent) -> None:
         """Update the figures with an event that happened at Unix time `at`."""
         me = self._identity.peer_id
-        facts = apply(self._facts, Logged(peer=me, at=at, event=event))
+        facts = apply(self._facts, LoggedEvent(peer=me, at=at, event=event))
         recent = sorted(facts.rounds)[-ROUNDS_KEPT:]
         self._facts = msgspec.structs.replace(facts, rounds={number: facts.rounds[number] for number in recent})
 

@@ -112,7 +112,7 @@ def confine(readable: Sequence[str]) -> None:
     """Prevent this process from opening any other file and from signalling other processes, if there is Landlock."""
     if landlock.abi() < landlock.MIN_ABI:
         return
-    rules = landlock.Rules(read=tuple(readable), use=("/dev/null", "/dev/urandom"), without_others=True)
+    rules = landlock.AccessRules(read=tuple(readable), use=("/dev/null", "/dev/urandom"), without_others=True)
     ruleset = landlock.make_ruleset(rules)
     landlock.restrict_self(ruleset)
     os.close(ruleset)

@@ -29,7 +29,7 @@ from swarm.sovereignty.files.data_folder import (
     metadata_keyword,
 )
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
-from swarm.sovereignty.files.patterns import Owned, Patterns, normalise_name
+from swarm.sovereignty.files.patterns import DatasetPattern, Patterns, normalise_name
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
 from swarm.sovereignty.reasons import Reason
@@ -114,7 +114,7 @@ def _named_endings(policy: Policy) -> set[str]:
 
 
 def _skip_unless_named(
-    file: DataFile, matching: Collection[Owned], script_sees_folder: bool, script_endings: Collection[str]
+    file: DataFile, matching: Collection[DatasetPattern], script_sees_folder: bool, script_endings: Collection[str]
 ) -> LeftOut | None:
     """Leave out a card or a document that no pattern names explicitly (rules 5 and 6), or else return None.
 
@@ -139,7 +139,7 @@ def _skip_unless_named(
 
 
 def _label_file(
-    file: DataFile, matching: Collection[Owned], policy: Policy, hints: Sequence[str]
+    file: DataFile, matching: Collection[DatasetPattern], policy: Policy, hints: Sequence[str]
 ) -> LabelledFile | LeftOut:
     """Assign a file to the one data set that covers it, leave it out, or refuse it (rules 2, 4 and 5)."""
     indices = sorted({index for index, _ in matching})

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from itertools import chain
 
-Owned = tuple[int, str]
+DatasetPattern = tuple[int, str]
 """The index of the data set that owns a pattern, and the pattern."""
 _ENDING = re.compile(r"(?:\.[A-Za-z]{1,8}|\.[Bb][Zz]2){1,2}\Z")
 _MAX_ENDING_LENGTH = 18
@@ -30,9 +30,9 @@ class Patterns:
 
     def __init__(self, patterns_by_owner: Sequence[Sequence[str]]) -> None:
         # Patterns without wildcards are looked up in dictionaries, because a policy may list very many files by name.
-        self._by_exact_path: dict[str, list[Owned]] = defaultdict(list)
-        self._by_normalised_path: dict[str, list[Owned]] = defaultdict(list)
-        self._wildcards: list[tuple[Owned, re.Pattern[str], re.Pattern[str]]] = []
+        self._by_exact_path: dict[str, list[DatasetPattern]] = defaultdict(list)
+        self._by_normalised_path: dict[str, list[DatasetPattern]] = defaultdict(list)
+        self._wildcards: list[tuple[DatasetPattern, re.Pattern[str], re.Pattern[str]]] = []
 
         for owner, patterns in enumerate(patterns_by_owner):
             for pattern in patterns:
@@ -50,12 +50,12 @@ class Patterns:
         spelling_counts = Counter(normalise_name(path) for path in _with_folders(names))
         matching = {name: frozenset(self._match(name, spelling_counts)) for name in names}
 
-        used: set[Owned] = set().union(*matching.values())
+        used: set[DatasetPattern] = set().union(*matching.values())
         all_patterns = list(chain.from_iterable(self._by_exact_path.values()))
         all_patterns += [owned for owned, _, _ in self._wildcards]
         return PatternMatches(matching, tuple(owned for owned in all_patterns if owned not in used))
 
-    def _match(self, name: str, spelling_counts: Counter[str]) -> Iterator[Owned]:
+    def _match(self, name: str, spelling_counts: Counter[str]) -> Iterator[DatasetPattern]:
         """Yield the patterns that match a name. `spelling_counts` has the number of paths with each normalised form."""
         for path in _path_and_parents(name):
             # A pattern that names a folder does not cover what is hidden below it.
@@ -79,7 +79,7 @@ class Patterns:
 class PatternMatches:
     """The patterns that match each name, and the patterns that match nothing."""
 
-    def __init__(self, matching: Mapping[str, frozenset[Owned]], unused: Sequence[Owned]) -> None:
+    def __init__(self, matching: Mapping[str, frozenset[DatasetPattern]], unused: Sequence[DatasetPattern]) -> None:
         self.matching = matching
         self.unused = unused
 

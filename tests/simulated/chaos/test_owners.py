@@ -67,7 +67,7 @@ def hiding() -> ExitStack:
     def signed(self: Inspector, mean: Mean) -> Mean:
         made = self._statement(mean)
         return msgspec.structs.replace(
-            mean, made=wire.seal(self.identity, msgspec.structs.replace(made, rms=made.most_rms))
+            mean, made=wire.seal(self.identity, msgspec.structs.replace(made, rms=made.max_rms))
         )
 
     stack = ExitStack()

@@ -145,7 +145,7 @@ def test_an_observer_sees_verified_records_and_figures() -> None:
     async def script(door: Watched) -> None:
         seen = await door.look(credentials(door.run.charter))
         assert seen.head == 3
-        assert all(row.verified and not row.apart for row in seen.rounds)
+        assert all(row.verified and not row.states_differ for row in seen.rounds)
         assert all(row.votes is not None and row.votes >= 2 for row in seen.rounds)
         host = next(row for row in seen.peers if row.peer == HOST.peer_id)
         assert (host.isolation, host.refused) == ("confined", 1)

@@ -18,7 +18,7 @@ from swarm.charter.signing import run_id
 from swarm.observer.observed_chain import KEPT_ROUNDS, ObservedChain
 from swarm.sync.client import ChainClient
 from swarm.telemetry.facts import Facts, apply
-from swarm.telemetry.seen import Decided, Parted, Seen
+from swarm.telemetry.seen import ChainSwitch, RecordSeen, Seen
 from swarm.telemetry.view import View, view
 from tests.governing import amendment
 from tests.simulated.home import context
@@ -142,13 +142,13 @@ def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> Non
         engine.restart((restart(sim, last_committed, 0, 0, 1),))
         await sim.until_round(sim.committed(2) + 2, 0, 1)
         await watching.until_level(sim, 0)
-        (parted,) = [each for each in watching.told if isinstance(each, Parted)]
+        (parted,) = [each for each in watching.told if isinstance(each, ChainSwitch)]
         assert parted.round == last_committed
         assert watching.chain.position.voter_set.term == 1
         new = digests(sim, 0)
         assert new[last_committed] != old[last_committed]
         assert [row.state_digest for row in watching.seen.rounds] == new
-        assert not any(row.apart for row in watching.seen.rounds)
+        assert not any(row.states_differ for row in watching.seen.rounds)
         await watching.ask(sim, 2)  # a peer that is still on the old chain convinces no observer
         await watching.ask(sim, 2)
         assert [row.state_digest for row in watching.seen.rounds] == new
@@ -167,7 +167,7 @@ def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
         context(sim, 0).replica.receive_restarts((restart(sim, last_committed, 0, 0),))
         await sim.until_round(watching.chain.position.round + 1, 0)
         assert not await watching.follow(giving(records_of(sim, 0), most=1))
-        assert [each.round for each in watching.told if isinstance(each, Parted)] == [last_committed]
+        assert [each.round for each in watching.told if isinstance(each, ChainSwitch)] == [last_committed]
 
     played(script, make_charter(3))
 
@@ -189,7 +189,7 @@ def test_observer_follows_the_heavier_side_of_a_partition() -> None:
         for _ in range(6):
             await watching.ask(sim, 0)
         assert [row.state_digest for row in watching.seen.rounds] == heavier
-        assert sum(isinstance(each, Parted) for each in watching.told) == 1
+        assert sum(isinstance(each, ChainSwitch) for each in watching.told) == 1
 
     played(script, msgspec.structs.replace(make_charter(5), quorum=Quorum(kind="available")))
 
@@ -225,7 +225,7 @@ def test_old_records_are_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
             < len(watching.told)
             == sim.committed(0)
         )
-        assert all(isinstance(each, Decided) for each in watching.told)
+        assert all(isinstance(each, RecordSeen) for each in watching.told)
 
     monkeypatch.setattr("swarm.observer.observed_chain.KEPT_ROUNDS", 3)
     assert KEPT_ROUNDS > MOST

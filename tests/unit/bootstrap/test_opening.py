@@ -81,7 +81,7 @@ class Place:
 
     async def begins(self, peer: Identity) -> tuple[int, PeerId]:
         """The restart's term and first peer, as the bootstrap node tells them to a peer that arrives."""
-        documents = await self.opening.hand_over(peer.peer_id, "open", self.present)
+        documents = await self.opening.appoint(peer.peer_id, "open", self.present)
         newest = read_restarts(documents, self.run)
         return newest.term, newest.peers[0]
 
@@ -108,7 +108,7 @@ def test_the_first_peer_begins_the_run_and_the_next_one_joins_it(place: Place) -
 def test_a_peer_behind_nat_waits_for_one_that_others_can_dial(place: Place) -> None:
     async def scenario() -> None:
         place.shows(FIRST, dialable=False)
-        assert await place.opening.hand_over(FIRST.peer_id, "open", place.present) == ()
+        assert await place.opening.appoint(FIRST.peer_id, "open", place.present) == ()
         assert await place.begins(SECOND) == (1, SECOND.peer_id)
         assert await place.begins(FIRST) == (1, SECOND.peer_id)
 
@@ -148,7 +148,7 @@ def test_peer_waiting_for_one_that_has_left_is_told_to_begin(place: Place) -> No
         async def look() -> list[wire.Announcement]:
             return place.present
 
-        keeping = asyncio.create_task(place.opening.keep(look, place.tell))
+        keeping = asyncio.create_task(place.opening.watch(look, place.tell))
         await asyncio.sleep(POLL_EVERY_S + 1)
         ((peer, documents),) = place.told
         assert peer == SECOND.peer_id
@@ -180,7 +180,7 @@ def test_opening_key_is_not_recreated_after_the_opening_has_ended(place: Place) 
         opened = place.open()
         assert opened is not None
         place.opening = opened
-        await asyncio.wait_for(opened.keep(_nobody, place.tell), POLL_EVERY_S)
+        await asyncio.wait_for(opened.watch(_nobody, place.tell), POLL_EVERY_S)
         await asyncio.sleep(2 * ARRIVING_S)
         assert not place.has_key
         assert await place.begins(SECOND) == (1, FIRST.peer_id)
@@ -199,21 +199,21 @@ def test_other_runs_begin_with_the_peers_that_their_founders_named(tmp_path: Pat
 def test_the_records_of_an_old_run_are_kept_only_when_it_cannot_begin_anew(place: Place) -> None:
     old = place.opening
     both = sorted([FIRST.peer_id, SECOND.peer_id])
-    new = Opening(Run(without_older_peers(place.run.charter)), place.store, old.key, old.sink)
+    new = Opening(Run(without_older_peers(place.run.charter)), place.store, old.key_file, old.sink)
     place.shows(FIRST, YOUNG_ROUNDS)
     place.shows(SECOND, YOUNG_ROUNDS + 1)
-    assert old.with_final_records(place.present) == [SECOND.peer_id]
-    assert new.with_final_records(place.present) == both
+    assert old.peers_with_final_records(place.present) == [SECOND.peer_id]
+    assert new.peers_with_final_records(place.present) == both
     old.end()
-    assert old.with_final_records(place.present) == both
+    assert old.peers_with_final_records(place.present) == both
 
 
 def test_a_key_that_cannot_be_removed_is_named_once(place: Place) -> None:
-    place.opening.key.unlink()
-    place.opening.key.mkdir()  # not even root can unlink a folder
+    place.opening.key_file.unlink()
+    place.opening.key_file.mkdir()  # not even root can unlink a folder
     place.opening.end()
     place.opening.end()
     (note,) = place.notes
     assert isinstance(note, events.Note)
     assert note.is_warning
-    assert str(place.opening.key) in note.text
+    assert str(place.opening.key_file) in note.text

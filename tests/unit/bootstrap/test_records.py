@@ -1,7 +1,7 @@
 """A plain bootstrap node keeps the verified records of the best chain that it has seen."""
 
 from benchmarks.memory_network import run_virtual
-from bootstrap.node import follow
+from bootstrap.node import adopt_records
 from swarm.chain.run import Run
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
@@ -14,7 +14,7 @@ def test_node_follows_a_peer_and_switches_to_the_winning_chain() -> None:
         run = Run(lost.charter)
         store = MemoryStore()
         chain = StoredChain(run, store)
-        await follow(chain, context(lost, 1).peer.caller, lost.peers[0].id)
+        await adopt_records(chain, context(lost, 1).peer.caller, lost.peers[0].id)
         first = store.load_record(1)
         assert first is not None
         await end(lost)
@@ -23,7 +23,7 @@ def test_node_follows_a_peer_and_switches_to_the_winning_chain() -> None:
         for _ in range(2):
             await more_rounds(won, 2)
             head = won.committed(0)
-            await follow(chain, context(won, 1).peer.caller, won.peers[0].id)
+            await adopt_records(chain, context(won, 1).peer.caller, won.peers[0].id)
             assert chain.position.round >= head
             assert chain.position.digest == won.decided(0, chain.position.round).digest
         assert store.load_record(1) != first

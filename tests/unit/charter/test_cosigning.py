@@ -65,6 +65,6 @@ def test_passports_and_amendments_take_one_spelling_as_in_the_first_release() ->
     rules = Run(CHARTER).rules
     document = decode(amendment(rules, (ADA, BO), reason="as agreed"))
     assert isinstance(document, SignedAmendment)
-    assert amendment_signers(document, rules.voters) == {ADA.peer_id, BO.peer_id}
+    assert amendment_signers(document, rules.member_keys) == {ADA.peer_id, BO.peer_id}
     other = msgspec.structs.replace(document, signatures=respelled(document.signatures))
-    assert not amendment_signers(other, rules.voters)
+    assert not amendment_signers(other, rules.member_keys)

@@ -244,8 +244,8 @@ def test_rules_in_force_do_not_depend_on_the_order_of_documents(order: list[int]
 def test_equivocation_gaps_and_forgeries_are_told_apart() -> None:
     first = amendment(GENESIS, ALL)
     second = amendment(GENESIS, ALL, reason="another one")
-    assert holdings.judge(GENESIS, (), first) == holdings.Taken(first)
-    assert holdings.judge(GENESIS, (first,), first) == holdings.Known()
+    assert holdings.judge(GENESIS, (), first) == holdings.Accepted(first)
+    assert holdings.judge(GENESIS, (first,), first) == holdings.AlreadyKnown()
     found = holdings.judge(GENESIS, (first,), second)
     assert isinstance(found, holdings.Equivocation)
     assert found.both == {key.peer_id for key in ALL}

@@ -372,7 +372,7 @@ def test_set_rate_keeps_the_ratios_between_learning_rates(
 
 
 def test_the_runs_limits_apply_to_what_a_schedule_sets(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
-    step = OuterStep(weight_decay_share=0.5, most_inner_lag=1.0)
+    step = OuterStep(weight_decay_share=0.5, max_inner_lag=1.0)
     node.send(Base(1, outer_step=step))
     inner = torch.optim.AdamW(model.parameters())
     used = []

@@ -174,4 +174,4 @@ def test_neither_a_huge_claim_nor_unreported_tokens_move_the_limit_on_inner_mome
     tokens = 8 * CHARTER.training.batch_size * CHARTER.training.sequence_length
     run = Run(replace(CHARTER, training=replace(CHARTER.training, inner_steps=8, fragments=1)))
     claims = [tokens] * 8, [tokens] * 7 + [32 * tokens], [8] * 8
-    assert len({next_step(run, None, 1, 8, each).most_inner_lag for each in claims}) == 1
+    assert len({next_step(run, None, 1, 8, each).max_inner_lag for each in claims}) == 1

@@ -37,7 +37,7 @@ def change(days: int = 1) -> SignedAmendment:
 
 def post(board: Board, document: proposal.Document, member: int) -> None:
     key = MEMBER_KEYS[member]
-    board.take([board.statement_for([proposal.add_signature(document, RULES, key)], key)])
+    board.merge([board.statement_for([proposal.add_signature(document, RULES, key)], key)])
 
 
 def test_proposal_survives_a_restart_until_it_expires_or_is_outdated(tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ def test_proposal_survives_a_restart_until_it_expires_or_is_outdated(tmp_path: P
 def test_a_signature_from_a_file_joins_the_others_and_a_false_one_does_not() -> None:
     board = board_at()
     post(board, change(), 0)
-    board.take([wire.seal(key, wire.Endorsed(id_of([change()]), ("0" * 128,))) for key in (THIRD, STRANGER)])
+    board.merge([wire.seal(key, wire.Endorsed(id_of([change()]), ("0" * 128,))) for key in (THIRD, STRANGER)])
     assert proposal.count_missing_signatures(board.with_signatures([change()]), RULES) == 2
     post(board, proposal.add_signature(change(), RULES, SECOND), 0)
     assert proposal.count_missing_signatures(board.with_signatures([change()]), RULES) == 1
@@ -67,8 +67,8 @@ def test_a_signature_from_a_file_joins_the_others_and_a_false_one_does_not() -> 
 def test_members_have_a_limit_of_open_proposals_and_strangers_can_post_none() -> None:
     board = board_at()
     data = proposal.encode(proposal.add_signature(change(), RULES, FIRST))
-    board.take([wire.seal(STRANGER, wire.Proposed(data, CREATED_S + 1)), wire.seal(STRANGER, INVITED)])
-    board.take(
+    board.merge([wire.seal(STRANGER, wire.Proposed(data, CREATED_S + 1)), wire.seal(STRANGER, INVITED)])
+    board.merge(
         [wire.seal(FIRST, wire.Proposed(data, CREATED_S + 2 * VALID_S)), wire.seal(FIRST, replace(INVITED, run_id=""))]
     )
     assert not board.proposals()
@@ -86,7 +86,7 @@ def test_an_invitation_becomes_a_proposal_for_the_first_key_that_accepts() -> No
 
     board = board_at()
     assert answer(3) == UNKNOWN
-    board.take([wire.seal(FIRST, INVITED)])
+    board.merge([wire.seal(FIRST, INVITED)])
     assert answer(3) != USED == answer(4)
     post(board, *board.proposals()[0].documents, 1)
     assert answer(3) == wire.Signing((("m0", "here"), ("m1", "signed"), ("m2", "here")))
@@ -125,6 +125,6 @@ def test_no_statement_of_a_member_breaks_the_board(which: int, field: int, value
     statements[which] = replace(statements[which], **{fields[field % len(fields)].name: value})
     board = board_at()
     post(board, change(2), 1)
-    board.take([wire.seal(FIRST, each) for each in statements])
+    board.merge([wire.seal(FIRST, each) for each in statements])
     lines = [*describe_invitations(board), *(describe_proposal(each, RULES) for each in board.proposals())]
     assert any("not signed yet: m0, m2" in line for line in lines)

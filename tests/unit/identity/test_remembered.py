@@ -12,14 +12,14 @@ def test_document_is_verified_once_and_an_authors_oldest_is_evicted() -> None:
         judged.append(value)
         return 2 * value
 
-    remembered = AuthorCache(double, authors=2, each=2)
+    remembered = AuthorCache(double, max_authors=2, results_per_author=2)
     assert [remembered("a", value) for value in (1, 1, 2, 1, 3, 2)] == [2, 2, 4, 2, 6, 4]
     assert judged == [1, 2, 3, 2], "2 was a's oldest when 3 came"
 
 
 def test_least_recently_used_author_is_evicted() -> None:
     judged: list[str] = []
-    remembered = AuthorCache(judged.append, authors=2, each=1)
+    remembered = AuthorCache(judged.append, max_authors=2, results_per_author=1)
     for author in ("a", "b", "a", "c", "a", "b"):
         remembered(author, author)
     assert judged == ["a", "b", "c", "b"]
@@ -32,7 +32,7 @@ def test_refusals_are_not_cached() -> None:
         judged.append(value)
         raise ValueError(value)
 
-    remembered = AuthorCache(refuse, authors=2, each=2)
+    remembered = AuthorCache(refuse, max_authors=2, results_per_author=2)
     for _ in range(2):
         with pytest.raises(ValueError):
             remembered("a", 7)
@@ -41,7 +41,7 @@ def test_refusals_are_not_cached() -> None:
 
 def test_idle_authors_are_forgotten_while_active_ones_stay() -> None:
     judged: list[str] = []
-    remembered = AuthorCache(judged.append, authors=4096, each=2)
+    remembered = AuthorCache(judged.append, max_authors=4096, results_per_author=2)
     for number in range(200):
         remembered(f"gone {number}", "once")
         for _ in range(20):

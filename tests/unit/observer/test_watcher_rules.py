@@ -14,7 +14,7 @@ from swarm.charter.manifest import Member, Region
 from swarm.charter.passport import issue
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.observer.watcher import DOCUMENTS_EVERY, LOOK_EVERY_S, Watcher
+from swarm.observer.watcher import DOCUMENTS_EVERY, POLL_EVERY_S, Watcher
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
@@ -91,7 +91,7 @@ class Watch:
     async def look(self, times: int = 3) -> View:
         for _ in range(times):
             await self.watcher.look(next(self._numbers))
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_EVERY_S)
         return view(reduce(apply, self.told, Facts()), wall_clock())
 
 

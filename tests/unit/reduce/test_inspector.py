@@ -118,7 +118,7 @@ def test_the_charters_rate_bounds_the_first_round_and_any_history() -> None:
     rate = run.charter.training.inner_lr
     grown = MeanLimits(run, roster, Lengths()).after([ALL] * 4, [5.0] * 4)
     for before in (Lengths(), grown):
-        assert MeanLimits(run, roster, before).most_rms(0, ALL) == pytest.approx(MAX_REACHES * 100 * rate)
+        assert MeanLimits(run, roster, before).max_rms(0, ALL) == pytest.approx(MAX_REACHES * 100 * rate)
 
 
 def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:

@@ -3,19 +3,19 @@
 from pathlib import Path
 
 from swarm import events
-from swarm.telemetry.seen import Logged
+from swarm.telemetry.seen import LoggedEvent
 
 BEGAN_AT = 1_790_000_000.0
 PEERS = {"12D3KooWada": ("eu", "ada"), "12D3KooWbob": ("eu", "bo"), "12D3KooWcyn": ("asia", "cy")}
 ROUNDS = 4
 
 
-def story(rounds: int = ROUNDS) -> list[Logged]:
+def story(rounds: int = ROUNDS) -> list[LoggedEvent]:
     """All three logs, in the order of their events."""
-    observed: list[Logged] = []
+    observed: list[LoggedEvent] = []
 
     def tell(peer: str, at: float, event: events.AnyEvent) -> None:
-        observed.append(Logged(peer=peer, at=BEGAN_AT + at, event=event))
+        observed.append(LoggedEvent(peer=peer, at=BEGAN_AT + at, event=event))
 
     for peer, (region, member) in PEERS.items():
         tell(peer, 0.0, _started(peer, region, member))
@@ -34,7 +34,7 @@ def story(rounds: int = ROUNDS) -> list[Logged]:
     return observed
 
 
-def spent() -> Logged:
+def spent() -> LoggedEvent:
     """The first peer's log entry about its privacy budget. Nothing in the story itself is private."""
     event = events.PrivacySpent(
         round=4,
@@ -47,10 +47,10 @@ def spent() -> Logged:
         steps=4,
         accountant="rdp",
     )
-    return Logged(peer="12D3KooWada", at=BEGAN_AT + 60.0, event=event)
+    return LoggedEvent(peer="12D3KooWada", at=BEGAN_AT + 60.0, event=event)
 
 
-def write_logs(folder: Path, told: list[Logged]) -> Path:
+def write_logs(folder: Path, told: list[LoggedEvent]) -> Path:
     """A folder with one state folder for each peer."""
     for seen in told:
         home = folder / seen.peer

@@ -92,7 +92,7 @@ def test_optimizers_follow_the_run_like_the_built_in_trainers(tmp_path: Path) ->
     with running(tmp_path, Engine(model, optimizers), lambda: rates.append(groups[1]["lr"])) as gateway:
         for share, lag in ((0.25, 2.0), (0.5, 100.0), (1.0, None)):
             gateway.train(0.1, 0.2, share=share, lag=lag)
-            apply_outer_step_limits(expected, SimpleNamespace(weight_decay_share=share, most_inner_lag=lag))
+            apply_outer_step_limits(expected, SimpleNamespace(weight_decay_share=share, max_inner_lag=lag))
             assert all(group.items() <= other.items() for group, other in zip(groups, expected, strict=True))
         gateway.ask("train", **TRAIN | {"first_step": 5}, rates=[0.3, 0.4])
         gateway.until(lambda: gateway.status["steps"] == 7)

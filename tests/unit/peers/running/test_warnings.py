@@ -14,13 +14,13 @@ from peers.tools.watch.app import as_text
 from peers.tools.watch.overview import overview
 from swarm import events
 from swarm.telemetry.facts import Facts, apply
-from swarm.telemetry.seen import Logged
+from swarm.telemetry.seen import LoggedEvent
 
 ALONE = events.VotersChanged(round=1, voters=("server",))
 
 
 def watched(*story: events.AnyEvent) -> str:
-    logged = (Logged(peer="ada", at=1.0 + at, event=event) for at, event in enumerate(story))
+    logged = (LoggedEvent(peer="ada", at=1.0 + at, event=event) for at, event in enumerate(story))
     return as_text(overview(reduce(apply, logged, Facts()), None, 9.0), "run")
 
 

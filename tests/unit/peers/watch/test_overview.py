@@ -11,7 +11,7 @@ from peers.tools.page.figures import Figures
 from peers.tools.page.markup import INDEX, render_files
 from peers.tools.watch.app import WatchApp, as_text
 from peers.tools.watch.source import Scene, Source
-from swarm.telemetry.seen import Announced, Decided, Remark
+from swarm.telemetry.seen import Announced, RecordSeen, Remark
 from tests.unit.peers.page.made_up import HOSTILE, figures
 
 
@@ -46,7 +46,7 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
     assert scene.view.remarks == ()
     scene.figures = replace(sound, state="finished", better=sound.curve[1])
     assert "round 4 was better" in as_text(scene.view, "run")
-    scene.take(Decided(round=901, attempt=1, leader="", participants=(), votes=(), voters=1, state_digest=""))
+    scene.take(RecordSeen(round=901, attempt=1, leader="", participants=(), votes=(), voters=1, state_digest=""))
     assert scene.view.remarks == ("the observer's",)
 
 

@@ -14,7 +14,7 @@ from peers.tools.watch.source import OWN_KEY_WARNING, Logs, Source
 from swarm import events
 from swarm.errors import NetworkError, UsageError
 from swarm.events.tail import LOG_NAME
-from swarm.telemetry.seen import Announced, Decided, Remark, RunSeen, Seen
+from swarm.telemetry.seen import Announced, RecordSeen, Remark, RunSeen, Seen
 from tests.simulation import peer_identity
 from tests.unit.peers.lineage.folders import make_state
 from tests.unit.telemetry.story import BEGAN_AT, PEERS, ROUNDS, spent, story, write_logs
@@ -81,11 +81,13 @@ def test_without_a_terminal_the_present_state_is_plain_text(options: tuple[str, 
 def test_watch_once_exits_and_reports_a_failure_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(1).peer_id}"
 
-    async def observe(join: object, take: Callable[[Seen], None], *, looks: int | None, **credentials: object) -> None:
-        assert looks is not None
+    async def observe(
+        join: object, on_observation: Callable[[Seen], None], *, polls: int | None, **credentials: object
+    ) -> None:
+        assert polls is not None
         regions = {"eu": ("DE", "FR"), "world": tuple("ABCDEFGHI")}
         words = {"run_id": "", "name": "a\x1b[2J", "admission": "member"}
-        take(RunSeen(at=1.0, min_contributors=3, parameters=1, regions=regions, **words))
+        on_observation(RunSeen(at=1.0, min_contributors=3, parameters=1, regions=regions, **words))
 
     async def fail(joins: list[object], take: object, **credentials: object) -> None:
         raise NetworkError(f"cannot reach {joins[0]}")
@@ -124,13 +126,15 @@ def test_view_shows_its_status_until_it_is_connected(tmp_path: Path, monkeypatch
         words = {"region": "eu", "member": "ada", "phase": "training", "reach": "direct"}
         return Announced(peer=peer, at=2.0, round=1, tokens_per_s=1.0, **words)
 
-    async def observe(join: object, take: Callable[[Seen], None], **credentials: object) -> None:
+    async def observe(join: object, on_observation: Callable[[Seen], None], **credentials: object) -> None:
         (doing,) = source.scene.view.remarks
         assert doing.startswith(f"looking for {address}")
-        take(RunSeen(at=1.0, run_id="ab", name="x", admission="member", min_contributors=3, parameters=1, regions={}))
-        take(announced(1))
+        on_observation(
+            RunSeen(at=1.0, run_id="ab", name="x", admission="member", min_contributors=3, parameters=1, regions={})
+        )
+        on_observation(announced(1))
         assert source.scene.view.remarks == ()
-        take(announced(0))
+        on_observation(announced(0))
         assert source.scene.view.remarks == (OWN_KEY_WARNING,)
 
     monkeypatch.setattr("swarm.observer.observer.observe", observe)
@@ -179,10 +183,10 @@ def test_records_beside_a_log_are_verified_from_the_charter(tmp_path: Path) -> N
     last = (state / "records" / "000000003").read_bytes()
     (state / "records" / "000000003").unlink()
     asyncio.run(logs.read())
-    assert [each.round for each in seen if isinstance(each, Decided)] == [1, 2]
+    assert [each.round for each in seen if isinstance(each, RecordSeen)] == [1, 2]
     (state / "records" / "000000003").write_bytes(last)
     asyncio.run(logs.read())
-    assert [each.round for each in seen if isinstance(each, Decided)] == [1, 2, 3]
+    assert [each.round for each in seen if isinstance(each, RecordSeen)] == [1, 2, 3]
     assert not any(isinstance(each, Remark) and "are invalid" in each.text for each in seen)
 
 
@@ -203,7 +207,7 @@ def test_invalid_records_are_reported_and_not_shown(tmp_path: Path) -> None:
     (state / "records" / "000000001").write_bytes(data)
     seen: list[Seen] = []
     asyncio.run(Logs(state, seen.append).read())
-    assert not any(isinstance(each, Decided) for each in seen)
+    assert not any(isinstance(each, RecordSeen) for each in seen)
     assert any(isinstance(each, Remark) and "are invalid" in each.text for each in seen)
 
 
