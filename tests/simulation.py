@@ -170,13 +170,13 @@ class FakeTrainer:
         """The loss of a base; None for a trainer without held-out data."""
 
     def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
+        self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         if self._head is not None:
             self._head.release()
         self._head = head.pin()
         coming = self._coming = asyncio.get_running_loop().create_future()
-        if seconds == 0.0 or (keeps and self._has_stepped):
+        if seconds == 0.0 or (keeps_steps and self._has_stepped):
             self._hand_over()
         elif not (self.goes_on and self._is_stepping):
             self._step = asyncio.create_task(self._make_step())

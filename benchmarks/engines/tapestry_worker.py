@@ -52,7 +52,7 @@ class VectorTrainer:
         """Set while the engine waits for an update."""
 
     def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
+        self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         self._pending = asyncio.get_running_loop().create_future()
         self.began.set()

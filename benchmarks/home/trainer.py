@@ -75,7 +75,7 @@ class _Request:
     since_s: float
     seconds: float | None
     """The update is due this long after `since_s`: at once with 0, and after the charter's steps with None."""
-    keeps: bool
+    keeps_steps: bool
     """Whether the trainer keeps the steps that it has made since its last update."""
     update: asyncio.Future[Update]
     is_urgent: bool = False
@@ -105,10 +105,12 @@ class SimulatedTrainer:
         self._round = 0
 
     def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
+        self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> asyncio.Future[Update]:
         update = asyncio.get_running_loop().create_future()
-        self._newest_request = _Request(head.round + 1, head.base_N[:].copy(), monotonic_s(), seconds, keeps, update)
+        self._newest_request = _Request(
+            head.round + 1, head.base_N[:].copy(), monotonic_s(), seconds, keeps_steps, update
+        )
         self._inbox.append(self._newest_request)
         self._changed.fire()
         return update
@@ -156,11 +158,11 @@ class SimulatedTrainer:
 
         # A trainer that keeps its steps copies only the fragments that have changed since its last base.
         copied_fragments = self._training.fragments
-        if request.keeps and self._round:
+        if request.keeps_steps and self._round:
             copied_fragments = min(copied_fragments, abs(request.round - self._round))
         await asyncio.sleep(copied_fragments * self._copy_s)
         self._round = request.round
-        if not request.keeps:
+        if not request.keeps_steps:
             self._steps = 0
             self._session.open_tokens = 0
             self._updates.drop_steps()

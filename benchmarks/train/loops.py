@@ -294,7 +294,7 @@ def _stand_in_node(model: Any, rounds: int) -> Generator[tuple[TrainerEnd, Share
                     case TrainerHello():
                         send(Base(1))
                     case UpdateMade() as update if update.round < rounds:
-                        send(Base(update.round + 1, keeps=True))
+                        send(Base(update.round + 1, keeps_steps=True))
                     case UpdateMade():
                         send(Stop(rounds, "measured"))
                         return

@@ -235,7 +235,7 @@ class Gateway:
         # Unless the node lets the job keep its steps (`base.keeps`), it is admitted anew, and loads the whole base.
         # A job that has not stepped yet is exempt. Otherwise one whose load outlasts a round would load forever.
         is_unstepped = self._weights is not None and not self._weights.had_rates and base.round > previous.round
-        keeps_weights = base.keeps or (is_unstepped and not base.is_fresh)
+        keeps_weights = base.keeps_steps or (is_unstepped and not base.is_fresh)
         if not keeps_weights:
             self._weights = None
         if self.folder.job is None and not previous.round:

@@ -78,7 +78,7 @@ class LastSteps:
         self.settle(base.account)
         if base.is_final:
             self._updates_left = 0
-        if self._unsent and not base.keeps:  # this base discards the steps that are in no update yet
+        if self._unsent and not base.keeps_steps:  # this base discards the steps that are in no update yet
             self.give_up(_NOT_COUNTED)
 
     def next_update(self, round_number: int, account: Account) -> int | None:

@@ -525,7 +525,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         # The first rank's next message lets the node free the previous base, so no rank may still be reading that.
         self._ranks.wait()
         # `base.keeps` says that the steps since the last update survive on the new base.
-        if not (base.keeps and self.steps):
+        if not (base.keeps_steps and self.steps):
             self._start_counting()
 
         is_first_base = not self._round
@@ -557,7 +557,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
         # With several fragments, even a trainer that has waited holds unsent steps in the other fragments.
         has_unsent_steps = self.steps > 0 or (self._round > 0 and self._fragments.count > 1)
-        if base.keeps and has_unsent_steps and not self.sums_gradients:
+        if base.keeps_steps and has_unsent_steps and not self.sums_gradients:
             changed_fragments = self._fragments.changed(self._round, base.round - 1)
             self._buffers.read()
             self._inner_steps.follow(self._base_N, changed_fragments)

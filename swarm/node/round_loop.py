@@ -56,7 +56,7 @@ class TrainerRounds:
         self,
         ctx: Context,
         trainer: Trainer,
-        left: SavedResidual,
+        saved: SavedResidual,
         presence: Presence,
         checkpoints: Checkpoints,
         state_server: StateServer,
@@ -73,11 +73,11 @@ class TrainerRounds:
         self._state_server = state_server
 
         spent_round = ctx.aggregator.masks.spent_before
-        left = _discard_if_unusable(ctx, left, spent_round)
-        self._residual = left.residual
+        saved = _discard_if_unusable(ctx, saved, spent_round)
+        self._residual = saved.residual
         self._residual.statistics = ctx.run.charter.model.statistics
         self.updates = UpdateTracker(
-            ctx.replica.rulebook, ctx.me, trainer, left.residual, ctx.sink, left.carried_tokens
+            ctx.replica.rulebook, ctx.me, trainer, saved.residual, ctx.sink, saved.carried_tokens
         )
         # On an unchanged base, the trainer could make the spent update again, so the open round counts as spent too.
         self.updates.set_spent_round(ctx.round if _is_base_unchanged_since(ctx, spent_round) else spent_round)
@@ -213,17 +213,17 @@ class TrainerRounds:
         return offer
 
 
-def _discard_if_unusable(ctx: Context, left: SavedResidual, spent_round: int) -> SavedResidual:
+def _discard_if_unusable(ctx: Context, saved: SavedResidual, spent_round: int) -> SavedResidual:
     """Return the saved residual, or an empty one if the saved one is too old or must not be sent again."""
     # A residual that was in a secure sum which may have been unmasked must never enter a second one.
-    is_spent = spent_round > left.round
-    is_too_old = left.carried_tokens and ctx.head.round - left.round >= max_missed_rounds(ctx.run)
+    is_spent = spent_round > saved.round
+    is_too_old = saved.carried_tokens and ctx.head.round - saved.round >= max_missed_rounds(ctx.run)
     if not is_spent and not is_too_old:
-        return left
+        return saved
 
-    if left.carried_tokens:
+    if saved.carried_tokens:
         reason = SPENT if is_spent else TOO_OLD
-        ctx.sink(events.UpdateLate(round=ctx.round, tokens=left.carried_tokens, kept=False, reason=reason))
+        ctx.sink(events.UpdateLate(round=ctx.round, tokens=saved.carried_tokens, kept=False, reason=reason))
     return SavedResidual(Residual(ctx.run.fragments, ctx.replica.store.chunks))
 
 
@@ -278,8 +278,8 @@ class RoundLoop:
     async def train(self, trainer: Trainer, on_round_end: Callable[[], None]) -> None:
         """Take part in rounds with a trainer's updates."""
         ctx = self.ctx
-        left = await self.checkpoints.restore_residual(ctx.head)
-        training = TrainerRounds(ctx, trainer, left, self.presence, self.checkpoints, self.state_server)
+        saved = await self.checkpoints.restore_residual(ctx.head)
+        training = TrainerRounds(ctx, trainer, saved, self.presence, self.checkpoints, self.state_server)
         self.training = training
         self._drop_work_after_rollback(training)
 

@@ -243,11 +243,11 @@ class LookupTransport:
     Streams that are opened at the same moment share one query.
     """
 
-    def __init__(self, below: Transport, presence: Presence) -> None:
-        self._inner = below
-        self.peer_id = below.peer_id
-        self.reads = below.reads
-        self.measure = below.measure
+    def __init__(self, inner: Transport, presence: Presence) -> None:
+        self._inner = inner
+        self.peer_id = inner.peer_id
+        self.reads = inner.reads
+        self.measure = inner.measure
         self._presence = presence
         self._next_lookup: _Lookup | None = None
         self._tasks: set[asyncio.Task[None]] = set()

@@ -49,7 +49,7 @@ class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
     def __init__(self, settings: NodeConfig, data: Sequence[Path]) -> None:
         """Start the process and its inspection. The caller must hold the state folder's lock."""
         super().__init__(settings, data, make_shared_fd())
-        self._order(Look(waits=False))
+        self._send_order(Look(waits=False))
 
     def found(self) -> Findings:
         """Wait for the result of the last order.
@@ -70,7 +70,7 @@ class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
 
     def wait_for_passport(self) -> Findings:
         """Wait until a member has admitted this peer. Errors are those of `found`."""
-        self._order(Look(waits=True))
+        self._send_order(Look(waits=True))
         return self.found()
 
     def __exit__(self, *_: object) -> None:

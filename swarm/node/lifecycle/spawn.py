@@ -101,10 +101,10 @@ class Child:
         assert self.process.stdin is not None
         self._is_node = True
         with suppress(BrokenPipeError), self.process.stdin:
-            self._order(Become(msgspec.structs.replace(settings, **self._parent_fields)))
+            self._send_order(Become(msgspec.structs.replace(settings, **self._parent_fields)))
         return self.process
 
-    def _order(self, order: Look | Become) -> None:
+    def _send_order(self, order: Look | Become) -> None:
         assert self.process.stdin is not None
         with suppress(BrokenPipeError):  # The process has ended, and its output explains why.
             self.process.stdin.write(msgspec.json.encode(order) + b"\n")

@@ -81,7 +81,7 @@ async def forward_figures(settings: messages.Settings, control: socket.socket) -
             match message:
                 case messages.Tell(figures):
                     for reporter in reporters:
-                        reporter.tell(figures)
+                        reporter.send_figures(figures)
                 case messages.Answer(may_go):
                     node.answer(may_go)
                 case messages.End():

@@ -50,7 +50,7 @@ class Author:
 class Client(Protocol):
     """The client for one service's HTTP interface."""
 
-    async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
+    async def send_figures(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
         """Send the figures of some rounds, one item of `lines` each. After an error, the same may be passed again.
 
         Raises:
@@ -68,7 +68,7 @@ class Client(Protocol):
 class HeartbeatClient(Protocol):
     """A client whose service needs heartbeats, because it takes a long silence for a crash."""
 
-    async def stay(self, web: AuditedWeb) -> None:
+    async def send_heartbeat(self, web: AuditedWeb) -> None:
         """Send a heartbeat. Errors are those of `Client.tell`."""
         ...
 
@@ -87,7 +87,7 @@ class Reporter:
         self._is_unreachable = False
         self._sending: asyncio.Task[bool] | None = None
 
-    def tell(self, figures: Figures) -> None:
+    def send_figures(self, figures: Figures) -> None:
         """Queue a round's figures."""
         if not self._is_refused:
             self._waiting.append(figures)
@@ -114,7 +114,7 @@ class Reporter:
             if self._is_refused:
                 continue
             try:
-                await self._client.stay(self._web)
+                await self._client.send_heartbeat(self._web)
             except WebLostError:
                 pass  # If the outage lasts, sending the next figures will report it.
             except WebRefusedError as error:
@@ -138,7 +138,7 @@ class Reporter:
         """Send the oldest queued figures, and return whether they have arrived."""
         batch = list(islice(self._waiting, MAX_BATCH))
         try:
-            await self._client.tell(self._web, batch)
+            await self._client.send_figures(self._web, batch)
         except WebLostError as error:
             if not self._is_unreachable and not self._is_refused:
                 self._note(f"figures for {self._name} wait: {error}")

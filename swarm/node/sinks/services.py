@@ -76,7 +76,7 @@ class MetricsProcess:
     def pid(self) -> int:
         return self._process.pid
 
-    def tell(self, figures: Figures) -> None:
+    def send_figures(self, figures: Figures) -> None:
         """Have a round's figures sent to every service."""
         self._control.grant()
         self._send(Tell(figures))
@@ -122,7 +122,7 @@ class Services:
         self._keys = take_keys(os.environ)
         self._gate: Gate | None = None
         self._permits: list[Permit] = []
-        self._tally = FiguresCollector()
+        self._collector = FiguresCollector()
         self.process: MetricsProcess | None = None
         """The metrics process, which runs only if a service is permitted."""
 
@@ -155,9 +155,9 @@ class Services:
         """Add an event to the current round's figures, and send them once they are complete."""
         if self._gate is None or self.process is None:
             return
-        figures = self._tally.see(unix_s(), event, with_loss=self._gate.may_export_loss)
+        figures = self._collector.see(unix_s(), event, with_loss=self._gate.may_export_loss)
         if figures is not None:
-            self.process.tell(figures)
+            self.process.send_figures(figures)
 
     async def close(self) -> None:
         """Give the queued figures a short time to be sent, and end the metrics process."""

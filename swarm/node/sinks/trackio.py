@@ -37,7 +37,7 @@ class Trackio:
             self._headers = {"Authorization": f"Bearer {key}"} if is_space else {"x-trackio-write-token": key}
         self._id = blake3.blake3(f"{author.run_id}/{author.peer}".encode()).hexdigest()[:_NAME_CHARACTERS]
 
-    async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
+    async def send_figures(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
         """Send the figures of some rounds (see `Client.tell`)."""
         if self._is_space and self._hf_token is None:
             raise WebRefusedError("a Hugging Face Space wants a token that may write to it: set HF_TOKEN")

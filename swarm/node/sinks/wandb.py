@@ -71,7 +71,7 @@ class Wandb:
         self._line_count = 0
         """The number of history lines that the server has."""
 
-    async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
+    async def send_figures(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
         """Send the figures of some rounds (see `Client.tell`), after opening the W&B run if necessary."""
         if not self._stream_path:
             await self._open_run(web)
@@ -84,7 +84,7 @@ class Wandb:
         await self._post_to_stream(web, {"files": files, "uploaded": []})
         self._line_count += len(lines)
 
-    async def stay(self, web: AuditedWeb) -> None:
+    async def send_heartbeat(self, web: AuditedWeb) -> None:
         """Send an empty request, because W&B shows a run as crashed after a few minutes of silence."""
         if self._stream_path:
             await self._post_to_stream(web, {})

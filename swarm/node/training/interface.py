@@ -29,7 +29,7 @@ class Trainer(Protocol):
     """The source of updates. Every inner step is in at most one update."""
 
     def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
+        self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         """Start training for the round after `head`, and return the future update. Call `release` first.
 

@@ -240,7 +240,7 @@ class NodeEnd:
     # --- messages to the trainer --------------------------------------------------------------------------------------
 
     def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
+        self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         """Send the trainer the base of `head` in the background, and return the future update."""
         self._round = head.round + 1
@@ -251,7 +251,7 @@ class NodeEnd:
             round=self._round,
             seconds=seconds,
             lr_decay=head.rules.lr_decay,
-            keeps=keeps,
+            keeps_steps=keeps_steps,
             is_fresh=is_fresh,
             since_s=None if seconds is None or charter.training.waits else process_s(),
             inner_lr=charter.training.inner_lr if is_amended else None,

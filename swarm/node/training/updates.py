@@ -145,7 +145,7 @@ class UpdateTracker:
         seconds = self._budget.seconds(is_late=is_late, has_carried=self.carried_into(round_number) > 0)
         # `keeps` reapplies the trainer's uncounted steps to the new base, and `is_fresh` resets its optimizer.
         self._requested = self._trainer.begin(
-            head, seconds, keeps=steps is StepsFate.KEPT, is_fresh=steps is StepsFate.DIVERGED
+            head, seconds, keeps_steps=steps is StepsFate.KEPT, is_fresh=steps is StepsFate.DIVERGED
         )
         self._requested_round = round_number
         self._apply(states.TrainerAsked())

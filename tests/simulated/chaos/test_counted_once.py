@@ -80,9 +80,9 @@ class SteppingTrainer:
                 self._goes_on.clear()
 
     def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
+        self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
-        if not keeps:
+        if not keeps_steps:
             self._made_N[:] = self._steps = 0
         coming = self._coming = asyncio.get_running_loop().create_future()
         self._round = head.round + 1

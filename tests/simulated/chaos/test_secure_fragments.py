@@ -52,14 +52,14 @@ class Marking(FakeTrainer):
         self._weights = InnerSteps(tensor_spans({"z": self._z_N}), swarm.base_zero(), self._fragments)
 
     def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
+        self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
-        if keeps and self._round:
+        if keeps_steps and self._round:
             self._weights.follow(head.base_N[:].copy(), self._fragments.changed(self._round, head.round))
         else:
             self._weights.begin(head.base_N[:].copy())
         self._round = head.round + 1
-        return super().begin(head, seconds, keeps=keeps, is_fresh=is_fresh)
+        return super().begin(head, seconds, keeps_steps=keeps_steps, is_fresh=is_fresh)
 
     def made(self, head: Head) -> Update:
         self._z_N[self._number * BATCHES + self._swarm.position[self._number] :: CHUNK] -= MOVE

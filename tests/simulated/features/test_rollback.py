@@ -86,9 +86,9 @@ def test_rollback_succeeds_while_half_of_the_peers_are_offline(monkeypatch: pyte
     fresh = set[FakeTrainer]()
     begin = FakeTrainer.begin
 
-    def watched(trainer: FakeTrainer, *given: object, keeps: bool = False, is_fresh: bool = False) -> object:
-        fresh.update([trainer] if is_fresh and not keeps else [])
-        return begin(trainer, *given, keeps=keeps, is_fresh=is_fresh)
+    def watched(trainer: FakeTrainer, *given: object, keeps_steps: bool = False, is_fresh: bool = False) -> object:
+        fresh.update([trainer] if is_fresh and not keeps_steps else [])
+        return begin(trainer, *given, keeps_steps=keeps_steps, is_fresh=is_fresh)
 
     monkeypatch.setattr(FakeTrainer, "begin", watched)
 

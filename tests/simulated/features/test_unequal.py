@@ -58,14 +58,14 @@ class PacedTrainer:
         self._began_s = self._based_s = 0.0
 
     def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
+        self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         assert self._task is None or self._task.done()
         self._head = head.pin()
         self._seconds = seconds
         self._based_s = monotonic_s()
         self._is_wanted = False
-        if not (keeps and self._tokens):
+        if not (keeps_steps and self._tokens):
             self._tokens = 0
             self._began_s = monotonic_s()
         coming = self._coming = asyncio.get_running_loop().create_future()

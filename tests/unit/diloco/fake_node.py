@@ -115,7 +115,7 @@ class FakeNode:
         bases = [base_N]
         while True:
             self.put(bases[-1])
-            self.send(Base(len(bases), keeps=True, account=Account(len(bases) - 1, 0, 30.0), **orders))
+            self.send(Base(len(bases), keeps_steps=True, account=Account(len(bases) - 1, 0, 30.0), **orders))
             if isinstance(self.hear(), Idle):
                 return bases
             bases.append(bases[-1] - self.shared.update_F[:] / 2)

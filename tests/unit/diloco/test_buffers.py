@@ -149,7 +149,7 @@ def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(t
 
 def test_waiting_trainer_drops_the_statistics_of_a_discarded_update(run: Founded) -> None:
     with closing((loop := Loop(run, training=Training(inner_steps=2, fragments=2))).node):
-        loop.optimizer.handed_over = lambda: loop.node.send(Base(1, keeps=True))
+        loop.optimizer.handed_over = lambda: loop.node.send(Base(1, keeps_steps=True))
         loop.step(100, 60)
     assert (loop.model.norm.running_mean[0], loop.model.norm.running_var[0]) == (0, 1)
 
@@ -163,7 +163,7 @@ def test_an_outer_step_that_overshoots_leaves_no_negative_variance(run: Founded,
 def test_a_late_peer_adds_its_bias_to_the_new_base_but_not_its_statistics(run: Founded, loop: Loop) -> None:
     with closing((other := Loop(run)).node):
         loop.node.put(run.base_N - other.update(3, 0.1))
-    loop.node.send(Base(2, keeps=True))
+    loop.node.send(Base(2, keeps_steps=True))
     loop.step(4, 0.2)
     assert loop.optimizer.evaluate_base(_buffers) == [3, 0.01, 2 / 8]
     assert _buffers(loop.model) == [4, 0.04, 3 / 8]

@@ -123,7 +123,7 @@ def test_replicas_keep_equal_corrections_when_a_new_base_arrives_mid_round() -> 
         optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, Training(inner_steps=9), ranks=ranks)
         move(model, np.full(ELEMENTS, RATE, np.float32))
         node.put(second_N)
-        node.send(Base(2, keeps=True))
+        node.send(Base(2, keeps_steps=True))
         optimizer.count_step()
         held.append(vector_of(model))
         node.close()

@@ -131,11 +131,11 @@ def test_gradient_mode_with_outer_adamw_is_adamw_on_mean_gradients(model: nn.Mod
     np.testing.assert_allclose(vector_of(model), vector_of(alone), rtol=2e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("keeps", [False, True])
+@pytest.mark.parametrize("keeps_steps", [False, True])
 @pytest.mark.parametrize("steps_before", [0, 1, 2, 3])
 @pytest.mark.parametrize("training", [DILOCO, GRADIENT], ids=["diloco", "gradient"])
 def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
-    model: nn.Module, node: FakeNode, training: Training, steps_before: int, keeps: bool
+    model: nn.Module, node: FakeNode, training: Training, steps_before: int, keeps_steps: bool
 ) -> None:
     """Inner steps that are kept stay on top of the next base, and no step is in two updates."""
     old_N, new_N = np.full((2, node.elements), [[0.125], [0.25]], np.float32)
@@ -155,7 +155,7 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
             is_sent.set()
         assert node.hear() == Released()
         node.put(new_N)
-        node.send(Base(2, keeps=keeps))
+        node.send(Base(2, keeps_steps=keeps_steps))
         updates.append(node.hear_update())
         node.stop(new_N, 2)
 
@@ -172,7 +172,7 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
             step += 1
     (last,) = [message for message in node.heard if isinstance(message, UpdateMade)][-1:]
     made = [2.0**-number for number in range(step)]
-    lost = 0 if keeps else steps_before + 1  # the release is read after the step that it came in
+    lost = 0 if keeps_steps else steps_before + 1  # the release is read after the step that it came in
     given = [made[:3], made[3:6]] if steps_before == 3 else [made[lost : lost + 3]]
     assert (last.round, last.steps) == (2, 3)
     for update_N, steps in zip(updates, given, strict=True):
@@ -201,7 +201,7 @@ def test_every_fragment_is_averaged_in_its_turn(model: nn.Module, node: FakeNode
                 base_N[there] = number
             if number < 9:
                 node.put(base_N)
-                node.send(Base(number + 1, keeps=True))
+                node.send(Base(number + 1, keeps_steps=True))
         node.stop(base_N, 9)
 
     with Script(script):
@@ -237,7 +237,7 @@ def test_non_waiting_trainer_puts_every_step_in_exactly_one_update(
             updates.append(node.hear_update())
             assert go_on.acquire(timeout=60)
             node.put(base_N)
-            node.send(Base(number, keeps=True))
+            node.send(Base(number, keeps_steps=True))
         updates.append(node.hear_update())
         node.stop(bases[-1], 4)
 
@@ -273,7 +273,7 @@ def test_a_fragment_that_is_asked_for_again_has_only_new_steps(model: nn.Module,
     def script() -> None:
         node.hear()
         for number in (1, 1, 2):
-            node.send(Base(number, keeps=True))
+            node.send(Base(number, keeps_steps=True))
             moved.append(node.hear_update()[0])
         node.stop(np.zeros(node.elements, np.float32), 2)
 
@@ -609,7 +609,7 @@ def test_trainer_told_to_continue_trains_for_the_next_round_and_scores_between_s
         scored.append(node.hear())
         updates.append(node.shared.update_F[:].copy())
         node.put(base_N)
-        node.send(Base(2, keeps=True))
+        node.send(Base(2, keeps_steps=True))
         updates.append(node.hear_update())
         node.stop(base_N, 1)
 
@@ -786,7 +786,7 @@ def test_timed_round_has_less_time_left_if_its_base_arrived_mid_step(
     optimizer.least_tokens = 1
     for step in range(3):
         if step == 1:
-            node.send(Base(2, 9.0, keeps=True, tokens=120, since_s=clock[0] + 1))
+            node.send(Base(2, 9.0, keeps_steps=True, tokens=120, since_s=clock[0] + 1))
         assert optimizer.tokens_left is None, "no batch is cut"
         clock[0] += 4.0
         optimizer.report(tokens=40, loss=1.0)
@@ -828,7 +828,7 @@ def test_a_slow_trainer_scores_each_pass_and_the_final_model(
     for number in (2, 4, 5, 8, 9):
         score()
         node.put(number)
-        node.send(Base(number, 0.0, keeps=True, is_final=number == 9))
+        node.send(Base(number, 0.0, keeps_steps=True, is_final=number == 9))
         train(model, optimizer, 1)
     assert scored == [1, *due]
 

@@ -94,7 +94,7 @@ def test_each_fragment_gets_its_last_update(model: nn.Module, node: FakeNode, tm
     def script() -> None:
         node.hear()
         for number in (1, 2, 3):
-            node.send(Base(number, keeps=True, account=Account(number - 1, 0, 30.0)))
+            node.send(Base(number, keeps_steps=True, account=Account(number - 1, 0, 30.0)))
             if node.hear() != Idle(is_idle=True):
                 assert node.shared.update_F[:].any()
 
@@ -114,10 +114,10 @@ def test_a_late_last_update_goes_into_the_next_round_or_is_reported(
         node.hear_update()
         node.send(Release())
         assert node.hear() == Released()
-        node.send(Base(2, keeps=True, account=Account(0, carried, 30.0)))
+        node.send(Base(2, keeps_steps=True, account=Account(0, carried, 30.0)))
         if carried:
             assert not node.hear_update().any(), "the node adds what it carries"
-            node.send(Base(3, keeps=True, account=Account(2, 0, 30.0)))
+            node.send(Base(3, keeps_steps=True, account=Account(2, 0, 30.0)))
 
     with Script(script), run:
         train(model, run.wrap(model, BareDescent(model)), 2)

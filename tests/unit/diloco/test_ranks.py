@@ -53,7 +53,7 @@ def converse(node: FakeNode, training: Training) -> list[np.ndarray]:
     assert isinstance(node.hear(), TrainerHello)
     for number in range(1, ROUNDS + 1):
         node.put(base_N)
-        node.send(Base(number, keeps=number > 1))
+        node.send(Base(number, keeps_steps=number > 1))
         fragment = fragments.of_round(number)
         updates.append(node.hear_update()[: fragments.grid(fragment).elements])
         for there, here in fragments.chunk_slices(fragment):

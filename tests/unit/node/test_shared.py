@@ -86,7 +86,7 @@ def test_pause_just_before_a_new_base_keeps_the_trainers_previous_base() -> None
         first = await asyncio.to_thread(trainer.receive)
         assert isinstance(first, Base)
         end.pause()
-        end.begin(head, keeps=True)
+        end.begin(head, keeps_steps=True)
         assert await asyncio.to_thread(trainer.receive) == Release()
         assert isinstance(await asyncio.to_thread(trainer.receive), Base)
         trainer.send(Released())

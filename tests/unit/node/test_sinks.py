@@ -172,13 +172,13 @@ def test_requests_that_arrive_match_the_ledger(stand_in: StandIn, kept: Kept) ->
     address = parse_address(stand_in.address)
     web = AuditedWeb(HttpWeb(address), into(kept.ledger))
 
-    async def tell() -> None:
+    async def send_figures() -> None:
         for client in (Wandb("loom", AUTHOR, KEY), Trackio("loom", AUTHOR, KEY)):
-            await client.tell(web, [round_of(1), round_of(2)])
-            await client.tell(web, [round_of(3)])
+            await client.send_figures(web, [round_of(1), round_of(2)])
+            await client.send_figures(web, [round_of(3)])
             await client.end(web)
 
-    asyncio.run(tell())
+    asyncio.run(send_figures())
     assert len(stand_in.received) == 6
     expected = [(blake3.blake3(each.on_record).hexdigest(), len(each.on_record)) for each in stand_in.received]
     assert [(entry["digest"], entry["bytes"]) for entry in kept.entries()] == expected
@@ -200,7 +200,7 @@ def test_restarted_peer_resumes_its_wandb_run(stand_in: StandIn) -> None:
     address = parse_address(stand_in.address)
     web = AuditedWeb(HttpWeb(address), into(Ledger(None, lambda: 0.0)))
     for _ in range(2):
-        asyncio.run(Wandb("loom", AUTHOR, KEY).tell(web, [round_of(41)]))
+        asyncio.run(Wandb("loom", AUTHOR, KEY).send_figures(web, [round_of(41)]))
     assert len({each.json["variables"]["name"] for each in stand_in.at("/graphql")}) == 1
     assert stand_in.at("/file_stream")[0].json["files"]["wandb-history.jsonl"]["offset"] == 40
     assert stand_in.history()[0]["_step"] == 40
@@ -226,7 +226,7 @@ def test_error_response_of_a_service_raises_and_is_not_followed(
 ) -> None:
     stand_in.status, stand_in.answer = status, answer
     with pytest.raises(error, match=words):
-        asyncio.run(Wandb("loom", AUTHOR, KEY).tell(HttpWeb(parse_address(stand_in.address)), [round_of(1)]))
+        asyncio.run(Wandb("loom", AUTHOR, KEY).send_figures(HttpWeb(parse_address(stand_in.address)), [round_of(1)]))
     assert not stand_in.at("/elsewhere"), "no redirect is followed"
 
 
@@ -262,7 +262,7 @@ def test_heartbeats_keep_a_wandb_run_alive_during_a_long_round(stand_in: StandIn
             task.cancel()
             reporter = Reporter("it", client, web, lambda _: None)
             task = asyncio.create_task(reporter.run())
-            reporter.tell(round_of(1))
+            reporter.send_figures(round_of(1))
             await asyncio.sleep(100)
             task.cancel()
             sent = [post.body for post in posted]
@@ -281,7 +281,7 @@ def test_a_space_gets_a_hugging_face_token_and_other_servers_do_not(monkeypatch:
     for address in ("https://some-team-loom.hf.space/", "https://metrics.example/"):
         monkeypatch.setenv("TRACKIO_SERVER_URL", address)
         client = client_of(Service(kind="trackio", project="loom", address=address), AUTHOR)
-        asyncio.run(client.tell(web, [round_of(1)]))
+        asyncio.run(client.send_figures(web, [round_of(1)]))
     space, own = posted
     assert json.loads(space.body)["kwargs"]["hf_token"] == "hf_x"
     assert space.headers == {"Authorization": "Bearer hf_x"}
@@ -292,7 +292,7 @@ def test_a_space_gets_a_hugging_face_token_and_other_servers_do_not(monkeypatch:
     monkeypatch.setenv("TRACKIO_SERVER_URL", "https://some-team-loom.hf.space/")
     without = client_of(Service(kind="trackio", project="loom", address="https://some-team-loom.hf.space/"), AUTHOR)
     with pytest.raises(WebRefusedError, match="HF_TOKEN"):
-        asyncio.run(without.tell(web, [round_of(1)]))
+        asyncio.run(without.send_figures(web, [round_of(1)]))
 
 
 class Flaky:
@@ -304,7 +304,7 @@ class Flaky:
         self.asked = 0
         self.ended = False
 
-    async def tell(self, web: object, lines: list[Figures]) -> None:
+    async def send_figures(self, web: object, lines: list[Figures]) -> None:
         self.asked += 1
         if self.error is not None:
             raise self.error
@@ -332,7 +332,7 @@ def test_unavailable_service_gets_the_queued_metrics_when_it_returns() -> None:
         task = asyncio.create_task(reporter.run())
         client.error = WebLostError("nobody there")
         for number in range(MAX_WAITING + 5):
-            reporter.tell(round_of(number))
+            reporter.send_figures(round_of(number))
         await asyncio.sleep(3600)
         assert 5 < client.asked < 20, "at growing intervals"
         client.error = None
@@ -355,7 +355,7 @@ def test_a_service_that_refuses_is_asked_once() -> None:
         task = asyncio.create_task(reporter.run())
         client.error = WebRefusedError("no such key")
         for number in range(3):
-            reporter.tell(round_of(number))
+            reporter.send_figures(round_of(number))
             await asyncio.sleep(1)
         assert not task.done(), "a refusal ends nothing but itself"
         task.cancel()

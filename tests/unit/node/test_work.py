@@ -79,11 +79,11 @@ class Stepper:
         self._coming.set_result(Update(made_N, 10 * int(np.count_nonzero(made_N)), 10.0, step_s))
 
     def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
+        self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         timed = "" if seconds is None else f" for {seconds:.0f} s"
-        self.asked.append(f"begin {head.round}{timed}{' keeping' if keeps else ''}{' fresh' if is_fresh else ''}")
-        if not keeps:
+        self.asked.append(f"begin {head.round}{timed}{' keeping' if keeps_steps else ''}{' fresh' if is_fresh else ''}")
+        if not keeps_steps:
             self._made_N[:] = 0
         self._coming = asyncio.get_running_loop().create_future()
         return self._coming

@@ -137,7 +137,7 @@ def test_the_job_has_the_runs_warm_up_and_an_amended_rate(tmp_path: Path) -> Non
 def test_a_rollback_sets_the_weights_and_resets_the_optimizer(site: Site, job: Counting) -> None:
     job.optimizer.state[job.model.bias] = {"momentum_buffer": None}
     site.base_N[:], site.round = 7, 0
-    assert a_round(site, keeps=False, is_fresh=True) == {2}
+    assert a_round(site, keeps_steps=False, is_fresh=True) == {2}
     assert set(flatten_parameters(job.model)) == {5}
     assert not job.optimizer.state
 
@@ -338,7 +338,7 @@ def test_slow_load_survives_a_round_but_not_a_stop(site: Site, tmp_path: Path, s
             assert not site.thread.is_alive()
             may_end.set()
             return
-        site.begin(keeps=False)
+        site.begin(keeps_steps=False)
         may_end.set()
         assert set(site.update()) == {2}
         assert set(flatten_parameters(job.model)) == {3}

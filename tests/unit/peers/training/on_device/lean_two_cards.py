@@ -83,7 +83,7 @@ def test_replicas_load_a_new_base_in_the_middle_of_a_mode_fallback() -> None:
             weight.data = corrected.values(weight).view(weight.shape).to(weight.device)
             corrected.attach(weight, None)
         node.put(1.1 * base_N)
-        node.send(Base(2, keeps=True))
+        node.send(Base(2, keeps_steps=True))
         optimizer.idle(1.0)
     assert vector_of(step.model) == pytest.approx(stepped_N + 0.1 * base_N, abs=1e-5)
     assert len(set(RANKS.gather(vector_of(step.model).tobytes()))) == 1
