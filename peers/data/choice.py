@@ -73,7 +73,7 @@ def select_data(folder: Path, policy: Path | None, *, script_sees_folder: bool =
 
     Args:
         policy: the policy file, if it is not the folder's own.
-        shows_all: whether the user's own script trains. It sees the whole folder, so all of it must be for training.
+        script_sees_folder: whether the user's own script trains, so that the whole folder must be for training.
 
     Raises:
         UsageError: the folder or the policy file does not exist.

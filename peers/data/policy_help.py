@@ -43,7 +43,7 @@ def data_patterns(folder: Path, *, script_sees_folder: bool = False) -> tuple[st
     """Return a glob pattern for each suffix among a folder's data files. Data set cards and metadata add none.
 
     Args:
-        shows_all: whether the user's own script trains. Files in formats that Tapestry cannot read then count too.
+        script_sees_folder: whether the user's own script trains, which may read formats that Tapestry cannot.
 
     Raises:
         DataError: the folder cannot be listed, or holds no data. The message names the files that it does hold.

@@ -186,7 +186,7 @@ def trainer_config(
         own_trainer=bool(command),
         is_gateway=options.cluster is not None,
         is_shared=options.is_shared,
-        has_dp=has_dp,
+        is_private=has_dp,
         dp=None if text is None else text.dp,
     )
 

@@ -211,7 +211,7 @@ def ask_for_labels(folder: Path, country: str | None, *, script_sees_folder: boo
 
     Args:
         country: The default answer for the text's country, if one is known.
-        shows_all: Whether the user's own script trains, which sees files of all formats.
+        script_sees_folder: Whether the user's own script trains, which sees files of all formats.
     """
     if folder.is_dir() and has_terminal():
         try:

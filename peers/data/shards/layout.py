@@ -173,7 +173,7 @@ class Shard:
     Attributes:
         tokens_T: all tokens, memory-mapped.
         ends_D: the offset at which each document ends.
-        has_copy_D: whether each document is marked as having a duplicate.
+        has_duplicate_D: whether each document is marked as having a duplicate.
     """
 
     def __init__(self, path: Path) -> None:

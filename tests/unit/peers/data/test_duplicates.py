@@ -129,7 +129,7 @@ def test_interrupted_packing_remembers_earlier_documents(
         write_rows(text / f"{name}.jsonl", [f"<{draw.randrange(90)}>" for _ in range(30)])
     whole = pack(text, tmp_path / "whole", *given)
     assert (len(set(texts(tmp_path / "whole"))) == whole["documents"]) == bool(option)
-    for owner, name, call in ((Journal, "keep", 2), (Journal, "keep", 4), (writing._Shards, "mark_copies", 1)):
+    for owner, name, call in ((Journal, "keep", 2), (Journal, "keep", 4), (writing._Shards, "mark_duplicates", 1)):
         out = tmp_path / str(call)
         assert interrupted(owner, name, call, FULL, text, out, *given)
         again = pack(text, out, *given)
