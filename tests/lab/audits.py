@@ -17,7 +17,7 @@ from benchmarks.harness import current_commit, fingerprint
 from swarm import events
 from tests.lab.languages.updates import fortunes
 from tests.processes.processes import done
-from tests.processes.test_audits import audited_run
+from tests.processes.spot_checked_run import audited_run
 from tests.summary import write_summary
 
 

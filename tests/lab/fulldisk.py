@@ -33,9 +33,9 @@ from swarm.charter import files
 from swarm.storage.store import KEPT_SNAPSHOTS, snapshot_rounds
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import MODEL, Credentials
+from tests.processes.founded_run import Founded
 from tests.processes.on_files import IN_FILES
 from tests.processes.processes import Peer, wait_for
-from tests.processes.test_found import Founded
 
 SMALL = "cy"
 OTHERS = ("ada", "bo")

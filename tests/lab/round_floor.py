@@ -36,7 +36,7 @@ from swarm.vector.digest import Buffer, chunk_bytes, chunk_digest
 from swarm.vector.kernels import kernels
 from swarm.vector.outer import NesterovRule
 from tests.extensions import compile_into
-from tests.processes.test_upgrade import RELEASE_0_9, install
+from tests.processes.old_release import RELEASE_0_9, install
 from tests.summary import write_summary
 
 PEERS = 4

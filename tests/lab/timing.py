@@ -19,8 +19,8 @@ from swarm.charter import manifest
 from swarm.net.invite import Invite, encode
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import Credentials, write_data
+from tests.processes.namespace_support import filled
 from tests.processes.processes import Peer, descendants, is_alive, tapestry, wait_for
-from tests.processes.test_wan import filled
 
 BEYOND_IMPORTS_S = 10.0
 """Seconds to join beside imports and one round."""

@@ -2,26 +2,13 @@
 
 from contextlib import ExitStack
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
 from benchmarks.python_reference import reference_pages
 from swarm import events
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import Peer, digests_of, done
-from tests.processes.test_found import Founded
-
-
-def audited_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:
-    """The server, and the PCs."""
-    (write_data(folder / "text", "ada") / "text.txt").write_text(text)
-    done("corpus", "pack", folder / "text", "--out", folder / "packed", "--vocabulary", 512)
-    # With the usual chunks so small a model has one, and the server sees no update unless it owns that.
-    chunks = patch("peers.founding.presets.usual_chunk_elements", return_value=16_384)
-    with chunks, patch.dict(MODEL, hidden_size=64, intermediate_size=512):
-        run = Founded(folder, stack, "--corpus", folder / "packed", "--tokens", "1B", "--sequence-length", 64)
-    return [run.bootstrap(), *(run.join(name) for name in ("ada", "bo", "cy", "di"))]
+from tests.processes.processes import digests_of
+from tests.processes.spot_checked_run import audited_run
 
 
 @pytest.mark.timeout(900)

@@ -5,11 +5,9 @@ from pathlib import Path
 
 from swarm import events
 from tests.pages import START, blocks
-from tests.paths import ROOT
 from tests.processes.processes import done
 from tests.processes.reader import Reader
 
-EXAMPLE = ROOT / "examples/cluster_job.py"
 PAGE = START / "cluster.md"
 
 

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from swarm import events
+from tests.command_line import tapestry
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, wait_for
-from tests.unit.peers.data.test_packed_conversations import numbered, turns, write
-from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.unit.peers.data.conversation_files import numbered, turns, write
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint
 

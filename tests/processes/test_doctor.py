@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 from tests.processes.conftest import LOOPBACK
+from tests.processes.own_script import Place
 from tests.processes.processes import Running, tapestry, wait_for
-from tests.processes.test_own_script import Place
 
 NOBODY = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"
 

@@ -12,11 +12,11 @@ from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import decode
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+from tests.command_line import tapestry
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
 from tests.processes.processes import STAND_IN, Peer, Running, digests_of, entrance_of
 from tests.unit.peers.export.ground import make_chat_model, told
-from tests.unit.peers.leaving.test_bundle import tapestry
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from tests.faulty_owner import RealFault
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL
+from tests.processes.founded_run import Founded
 from tests.processes.processes import STAND_IN, Peer, digests_of, tapestry, wait_for
-from tests.processes.test_found import Founded
 
 
 def said(peer: Peer) -> str:

@@ -14,12 +14,12 @@ from peers.running.supervisor import OUTPUT
 from peers.tools.lineage.base import verify_base
 from swarm import events
 from swarm.charter import files
+from tests.command_line import tapestry
 from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, wait_for
 from tests.unit.corpora.weights import flip
-from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 Start = Callable[..., Peer]

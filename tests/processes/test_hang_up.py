@@ -9,8 +9,8 @@ from pathlib import Path
 
 from swarm import events
 from tests.processes.conftest import LOOPBACK
+from tests.processes.founded_run import Founded
 from tests.processes.processes import STAND_IN, Peer, done, in_process, wait_for
-from tests.processes.test_found import Founded
 
 
 def close_terminal_after(kind: type[events.Event], state: Path, command: str, *words: object) -> Peer:

@@ -16,9 +16,9 @@ from swarm import events
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL
+from tests.processes.member_texts import COUNTRIES, write_text
 from tests.processes.processes import Peer, done, entrance_of, in_process, wait_for
-from tests.processes.test_library import VISION
-from tests.processes.test_secure_steering import COUNTRIES, write_text
+from tests.processes.vision_example import VISION
 
 Start = Callable[..., Peer]
 FOUND = ("found", "run", "--name=r", "--config=model.json", "--sequence-length=32", "--inner-steps=2")

@@ -23,10 +23,10 @@ from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
 from tests.processes.processes import LIMIT_S, Running, done, in_process, wait_for
 from tests.processes.reader import Reader
+from tests.processes.vision_example import VISION
 
 EXAMPLE = str(Path(__file__).parents[2] / "examples" / "plain_pytorch.py")
 FSDP_EXAMPLE = str(Path(__file__).parents[2] / "examples" / "fsdp.py")
-VISION = str(Path(__file__).parents[2] / "examples" / "vision.py")
 PLAIN = (sys.executable, EXAMPLE)
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", FSDP_EXAMPLE)
 ROUNDS = 4

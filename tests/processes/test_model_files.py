@@ -10,11 +10,11 @@ from safetensors.torch import load_file
 
 from peers.data.shards.layout import Shard
 from swarm import events
+from tests.command_line import tapestry
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import Peer, Running, wait_for
-from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.architectures import BOS, make_model
 
 Train = Callable[..., Peer]

@@ -10,8 +10,8 @@ import msgspec
 from swarm import events
 from swarm.telemetry.view import View
 from tests.lab.nat import GUESTS, PUBLIC, Natted, natted, together
+from tests.processes.namespace_support import refusal_expected_where_impossible
 from tests.processes.processes import STAND_IN, wait_for
-from tests.processes.test_wan import refusal_expected_where_impossible
 
 _ROUNDS = 3
 

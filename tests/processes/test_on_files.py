@@ -10,9 +10,9 @@ import pytest
 
 from swarm import events
 from tests.processes.credentials import MODEL
+from tests.processes.founded_run import Founded
 from tests.processes.on_files import IN_FILES, vector_files
 from tests.processes.processes import ENVIRONMENT, Peer, digests_of, wait_for
-from tests.processes.test_found import Founded
 
 _WIDE = MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 2, "max_position_embeddings": 256}
 """It has several chunks."""

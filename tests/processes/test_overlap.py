@@ -3,7 +3,7 @@
 from benchmarks.overlap.measure import measure
 from benchmarks.overlap.rows import ScaledRun
 from tests.long import LAB
-from tests.processes.test_wan import refusal_expected_where_impossible
+from tests.processes.namespace_support import refusal_expected_where_impossible
 
 
 @LAB

@@ -12,11 +12,11 @@ import pytest
 from peers.tools.lineage.base import verify_base
 from peers.tools.lineage.weights import holds_base
 from swarm import events
+from tests.command_line import tapestry
 from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, wait_for
-from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "peft_lora.py"

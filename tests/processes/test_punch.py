@@ -17,8 +17,8 @@ from swarm.net.nat.punch import Punch, give_lane, open_lane
 from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import Stream, StreamLostError
 from swarm.versioning import serialization
-from tests.processes.test_wan import refusal_expected_where_impossible
-from tests.unit.net.test_stripes import lossy  # noqa: F401
+from tests.processes.namespace_support import refusal_expected_where_impossible
+from tests.unit.net.lossy_link import lossy  # noqa: F401
 
 _RATE_BPS = 50_000_000
 OPENER = 0

@@ -4,8 +4,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from swarm import events
+from tests.processes.founded_run import Founded
 from tests.processes.processes import done, in_process
-from tests.processes.test_found import Founded
 
 
 def test_founder_recovers_the_run_after_losing_the_server(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 from peers.training.state.files import STATE_FILE
 from swarm import events
 from swarm.identity.key import Identity
+from tests.processes.founded_run import Founded
 from tests.processes.processes import digests_of, done, in_process
-from tests.processes.test_found import Founded
 
 PAST = 6
 """A checkpoint that only the auxiliary peer still has in round 20."""

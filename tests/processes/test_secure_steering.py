@@ -10,31 +10,17 @@ from typing import Any
 
 import pytest
 
-from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL
+from tests.processes.member_texts import COUNTRIES, PRIVATE, write_text
 from tests.processes.processes import Peer, digests_of, done, entrance_of
 
-COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES"}
-PRIVATE = "berlin"
 AUXILIARY = "helper"
 """A second machine of Berlin, without a trainer."""
 STEPS = 4
 _KEEPING = ("--no-trainer", "--checkpoints", 1000)
 """Rounds continue while members sign a rollback, so its checkpoint must be kept however fast they are."""
-_POLICY = """version = 2
-
-[[dataset]]
-name = "reference"
-files = ["*.txt"]
-label = "sovereign"
-residency = "{country}"
-licence = "PSF-2.0"
-language = "en"
-uses = ["shared-base"]
-"""
-_PRIVACY = 'privacy = "dp"\n[dp]\nepsilon = 8.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n'
 
 
 class Consortium:
@@ -80,16 +66,6 @@ class Consortium:
         peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command)
         self._stack.callback(peer.kill)
         return peer
-
-
-def write_text(name: str) -> Path:
-    """A third of Python's language reference."""
-    folder = Path(f"{name}-text")
-    folder.mkdir()
-    pages = reference_pages()[list(COUNTRIES).index(name) :: len(COUNTRIES)]
-    (folder / "text.txt").write_text("\n".join(pages), "utf-8")
-    (folder / "policy.toml").write_text(_POLICY.format(country=COUNTRIES[name]) + _PRIVACY * (name == PRIVATE))
-    return folder
 
 
 @pytest.fixture

@@ -5,19 +5,18 @@ import re
 import signal
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from swarm import events
-from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
+from tests.processes.founded_run import Founded
 from tests.processes.processes import STAND_IN, Peer, Running, digests_of, wait_for
-from tests.processes.test_found import Founded
+from tests.processes.slurm_job import SCRIPT, Job
 
-SCRIPT = ROOT / "deploy/slurm/peer.sbatch"
 WARNING = signal.Signals["SIG" + re.findall(r"^#SBATCH --signal=B:(\w+)@", SCRIPT.read_text(), re.MULTILINE)[0]]
 
 
@@ -47,22 +46,6 @@ class Cluster:
         started = Job(self.home / f".local/state/tapestry/slurm-c-{job}", *words, command=command)
         self._stack.callback(started.kill)
         return started
-
-
-class Job(Peer):
-    """The script chooses command and state folder."""
-
-    def __init__(self, state: Path, *words: object, command: tuple[str, ...]) -> None:
-        self.state = state
-        self._events = state / "events.jsonl"
-        self._seen = []
-        self._from_bytes = self._events.stat().st_size if self._events.exists() else 0
-        Running.__init__(self, *words, command=command)
-
-    def kill(self) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(self.pid, signal.SIGKILL)
-        self.process.wait()
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from swarm.sovereignty.sessions import read_sessions
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL, write_data
+from tests.processes.founded_run import Founded
 from tests.processes.processes import Peer, digests_of, done, entrance_of, in_process, wait_for
-from tests.processes.test_found import Founded
 
 
 @LAB

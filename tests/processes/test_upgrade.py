@@ -4,14 +4,10 @@ With `round_seconds`, peers of both releases share rounds. Without it they share
 on. The releases are taken from git. Where the history is missing, as in an archive of the sources, tests are skipped.
 """
 
-import compileall
-import io
 import os
 import shlex
 import shutil
 import signal
-import subprocess
-import tarfile
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
@@ -26,42 +22,17 @@ from swarm.telemetry.warnings import not_upgraded
 from swarm.versioning import serialization
 from tests.compat.released.stored import FIRST
 from tests.compat.released.stored_runs import INVITE, SERVER, StoredRun
-from tests.extensions import CAN_COMPILE, compile_into
 from tests.lab.screens.swarm import Dashboard, observer_credentials
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
 from tests.processes.credentials import Credentials
+from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, install
 from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of, is_alive, wait_for
 
-ROOT = Path(__file__).parents[2]
-KERNELS = Path("swarm/vector/_kernels.c")
-RELEASE_0_8 = "7b796c8"
-RELEASE_0_9 = "4de837a"
 RELEASE_0_10 = "ba25376"
 FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")
 """The script has no `.py`, so that refactoring tools leave its imports of the first release's modules alone."""
 NAMES = ("ada", "bo", "cy")
-MEMFD_CREATE = "import ctypes, os\nos.memfd_create = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 1)\n"
-"""Releases before 0.9 need this function, which conda-forge's Python lacks. The flag is MFD_CLOEXEC."""
-
-
-def install(commit: str, folder: Path, *more: str) -> Sequence[str]:
-    """Unpacks a release, with `more` of its files. Returns its command `tapestry`."""
-    archived = subprocess.run(
-        ["git", "-C", ROOT, "archive", commit, "swarm", "peers", "bootstrap", "benchmarks", *more],
-        capture_output=True,
-        check=False,
-    )
-    if archived.returncode:
-        pytest.skip(f"the history of commit {commit} is not here: {archived.stderr.decode().strip()}")
-    with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as sources:
-        sources.extractall(folder, filter="data")
-    if commit in (FIRST, RELEASE_0_8) and not hasattr(os, "memfd_create"):
-        (folder / "sitecustomize.py").write_text(MEMFD_CREATE)
-    if CAN_COMPILE:  # or every process would import torch
-        compile_into(folder / KERNELS.parent, folder / KERNELS, "-ffp-contract=off")
-    compileall.compile_dir(folder, quiet=1)  # once, instead of in every process
-    return ("env", f"PYTHONPATH={folder}", *COMMAND)
 
 
 @pytest.fixture

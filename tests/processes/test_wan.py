@@ -7,12 +7,9 @@ line.
 
 import os
 import select
-import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Generator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -20,41 +17,15 @@ import pytest
 from benchmarks.harness import BenchError
 from benchmarks.wan import lab, measure, probe
 from benchmarks.wan.lab import Lab
-from benchmarks.wan.namespace import TUN_DEVICE
-from benchmarks.wan.probe import Transfer
 from benchmarks.wan.scenarios import Scenario
-from benchmarks.wan.topology import SUPER_PACKET_BYTES, Border, Host, Topology
+from benchmarks.wan.topology import Border, Host, Topology
 from swarm.errors import NetworkError
 from swarm.sandbox.kernel import system_call
+from tests.processes.namespace_support import _is_possible, filled, refusal_expected_where_impossible
 from tests.processes.processes import LIMIT_S
 
 _MBIT = 1_000_000
 _ROUND_TRIP_S = 0.04
-
-
-def _is_possible(*, nat: bool = False) -> bool:
-    """Asks the system itself, not the code under test."""
-    made = subprocess.run(["unshare", "--net", "true"], capture_output=True, check=False)
-    path = os.pathsep.join((os.environ.get("PATH", ""), *lab.TOOL_FOLDERS))
-    has_tools = all(shutil.which(tool, path=path) for tool in ("ip", "tc", *(["nft"] if nat else [])))
-    return made.returncode == 0 and has_tools and os.access(TUN_DEVICE, os.R_OK | os.W_OK)
-
-
-@contextmanager
-def refusal_expected_where_impossible(*, nat: bool = False) -> Generator[None]:
-    """The network is built, or the lab names the missing tool or right in one line. Routers with NAT need one tool
-    more.
-    """
-    if _is_possible(nat=nat):
-        yield
-        return
-    with pytest.raises(BenchError, match=r"^no network can be built here: .+|^`\w+` is not installed: .+package \w+$"):
-        yield
-
-
-def filled(carried_bytes: int, rate_bps: int, transfer: Transfer) -> float:
-    """Share of a link's capacity in that time that was used. A full bucket at the start adds to the capacity."""
-    return carried_bytes / (rate_bps / 8 * transfer.seconds + SUPER_PACKET_BYTES)
 
 
 def test_no_link_exceeds_its_configured_rate() -> None:

@@ -7,7 +7,7 @@ from benchmarks.wan import state_measure
 from benchmarks.wan.scenarios import StateScenario
 from benchmarks.wan.topology import Host, Topology
 from tests.long import LAB
-from tests.processes.test_wan import refusal_expected_where_impossible
+from tests.processes.namespace_support import refusal_expected_where_impossible
 
 _MBIT = 1_000_000
 _MB = 1_000_000

@@ -16,7 +16,7 @@ from typer.main import get_command
 
 from peers.cli.app import app
 
-DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
+DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 UNITS = sorted((DEPLOY / "systemd").glob("*.service"))
 NEEDED_NAMESPACES = {"user", "mnt", "pid", "net", "ipc", "uts"}
 NEEDED_CALLS = {"unshare", "mount", "umount2", "pivot_root", "mount_setattr", "seccomp", "clone", "clone3", "setns"}

@@ -1,20 +1,18 @@
 """Rules for all modules together: permitted imports, clock reads, sources of secrets, and public names."""
 
-import ast
 import json
 import re
 import subprocess
 import sys
-from dataclasses import dataclass
-from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import grimp
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-SHIPPED = sorted(path for name in ("swarm", "peers", "bootstrap", "benchmarks") for path in (ROOT / name).rglob("*.py"))
+from tests.paths import ROOT
+from tests.source_files import SHIPPED, name_of, read
+
 HIVEMIND_ADAPTERS = {"swarm/net/libp2p.py", "swarm/net/dht/node.py"}
 HEAVY = ("torch", "hivemind", "transformers", "matplotlib")
 WAITS_AND_CLOCKS = {
@@ -50,43 +48,6 @@ PUBLIC = {
     "NetworkError",
     "ProtocolError",
 }
-
-
-def name_of(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
-
-
-@dataclass(frozen=True)
-class Source:
-    """The names that one source file imports, accesses and calls."""
-
-    imports: frozenset[str]
-    """Top-level names of everything it imports."""
-    attributes: tuple[tuple[str | None, str, int], ...]
-    """For each `owner.name`: the owner if that is a plain name, the name, and the line."""
-    calls: tuple[tuple[str, int], ...]
-    """Plain names that are called, and the line."""
-
-
-@cache
-def read(path: Path) -> Source:
-    """Parses a file, once for all rules that look at it."""
-    imports: set[str] = set()
-    attributes: list[tuple[str | None, str, int]] = []
-    calls: list[tuple[str, int]] = []
-    for node in ast.walk(ast.parse(path.read_text())):
-        match node:
-            case ast.Import(names):
-                imports.update(alias.name.split(".")[0] for alias in names)
-            case ast.ImportFrom(module=str(module), level=0):
-                imports.add(module.split(".")[0])
-            case ast.Attribute(value=owner, attr=name):
-                attributes.append((owner.id if isinstance(owner, ast.Name) else None, name, node.lineno))
-            case ast.Call(func=ast.Name(id=name)):
-                calls.append((name, node.lineno))
-            case _:
-                pass
-    return Source(frozenset(imports), tuple(attributes), tuple(calls))
 
 
 def test_guards_find_the_shipped_modules() -> None:

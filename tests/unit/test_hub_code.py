@@ -15,7 +15,8 @@ import pytest
 from swarm.errors import ModelError
 from swarm.runtime.hub_code import NO_HUB_KERNELS, disable_hub_kernels_by_default
 from swarm.sandbox.start import Scratch, start_sandboxed
-from tests.unit.test_guard import ROOT, SHIPPED, name_of
+from tests.paths import ROOT
+from tests.source_files import SHIPPED, name_of
 
 LOADS_NO_CODE = ("GenerationConfig", "PeftModel")
 """Classes whose `from_pretrained` reads only settings or tensors."""

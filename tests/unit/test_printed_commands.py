@@ -18,7 +18,7 @@ from peers.terminal.wrapping import print_line
 from swarm.identity.key import Identity
 from swarm.text.escaping import one_line, shell_word
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PROGRAMS = "tapestry|chmod|chown|rm|mv|cp|ln|mkdir|sudo|systemctl|ssh|scp|rsync|iconv|unzip|ocrmypdf|pip install"
 COMMAND = re.compile(
     rf"\b(?:{PROGRAMS}) [^`\n]*"  # up to the end of its line

@@ -21,7 +21,7 @@ from swarm.net import wire
 from swarm.sovereignty.signed import TreeHead
 from swarm.versioning import serialization
 from tests.unit.charter import samples
-from tests.unit.charter.test_restart import GOOD as RESTART
+from tests.unit.charter.restarts import GOOD as RESTART
 from tests.unit.state.samples import make_chain, small_charter
 
 MADE = make_chain(Run(small_charter()), 1)[0]

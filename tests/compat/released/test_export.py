@@ -6,8 +6,8 @@ import numpy as np
 
 from peers.models.weights import flatten_parameters, load_model
 from swarm.storage.shared_base import EXPORT
+from tests.command_line import tapestry
 from tests.compat.released.stored import PEERS, Stored
-from tests.unit.peers.leaving.test_bundle import tapestry
 
 
 def test_an_export_has_the_weights_that_the_release_wrote(stored: Stored, tmp_path: Path) -> None:

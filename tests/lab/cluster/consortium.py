@@ -28,10 +28,10 @@ from swarm.charter import files
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import Archive
 from tests.lab.continued.texts import LICENCES
+from tests.processes.cluster_example import EXAMPLE
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL
 from tests.processes.processes import Peer, Running, descendants, digests_of, done, entrance_of, wait_for
-from tests.processes.test_cluster import EXAMPLE
 from tests.summary import report_bars
 
 COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES", "rome": "IT"}

@@ -17,7 +17,7 @@ from tests.hosts import table
 from tests.lab.consortium.tutorial import PATH, value_of
 from tests.lab.proxy.world import CAMPUS, ON_443, OPEN, SERVER, WITH_LOGIN, Network
 from tests.processes.processes import COMMAND, Peer
-from tests.processes.test_slurm import SCRIPT, Job
+from tests.processes.slurm_job import SCRIPT, Job
 
 _CLUSTER = OPEN + 1
 TOPOLOGY = Topology(hosts=(Host(rate_bps=10**9),) * (_CLUSTER + 1), round_trip_s=0.03)

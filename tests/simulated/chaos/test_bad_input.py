@@ -26,11 +26,10 @@ from swarm.reduce.reduction import Reduction
 from swarm.round.deadlines import AdaptiveDeadlines, Phase
 from swarm.storage.head import Head
 from tests.long import LONG, lab_after, long_after
-from tests.simulated.chaos.test_rogue_voices import Rogue, ctx_of, until
+from tests.simulated.chaos.bad_frames import HONEST, NAN_BF16, ROGUE, first_scale, four
+from tests.simulated.chaos.rogue import Rogue, ctx_of, until
 from tests.simulation import CREATED_S, FakeTrainer, SimPeer, Simulation, make_charter, peer_identity
 
-ROGUE = 3
-HONEST = (0, 1, 2)
 Misdeed = Callable[[Attempt, AuditedStream, Sequence[int]], Awaitable[None]]
 
 
@@ -51,16 +50,6 @@ def with_data(change: Callable[[bytearray], bytes | bytearray]) -> Misdeed:
         await send(attempt, stream, chunks[0], bytes(change(body(attempt, chunks[0]))))
 
     return misdeed
-
-
-def first_scale(bits: int) -> Callable[[bytearray], bytearray]:
-    """The scale of the first block replaced (little-endian bfloat16)."""
-
-    def change(data: bytearray) -> bytearray:
-        data[:2] = bits.to_bytes(2, "little")
-        return data
-
-    return change
 
 
 def first_float(value: float) -> Callable[[bytearray], bytearray]:
@@ -102,7 +91,6 @@ async def a_sum_for_others(attempt: Attempt, stream: AuditedStream, chunks: Sequ
     await stream.send(forged, permit)  # pyright: ignore
 
 
-NAN_BF16 = 0x7FC0
 INF_BF16 = 0x7F80
 SCALE_1E38_BF16 = 0x7E96
 NOT_FINITE = "not finite or out of range"
@@ -159,13 +147,6 @@ def test_invalid_part_is_refused_and_the_round_continues_without_it(name: str, m
 
     with memoised():
         run_virtual(main())
-
-
-async def four(codec: str = "int8") -> Simulation:
-    sim = Simulation(make_charter(4, codec=codec, chunk_elements=150, ceiling_s=10.0), seed=1)
-    for number in (*HONEST, ROGUE):
-        await sim.start(number)
-    return sim
 
 
 async def check_without_rogue(sim: Simulation, *, least: int = 4) -> None:

@@ -12,8 +12,8 @@ from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
-from tests.simulated.chaos.test_bad_input import HONEST, NAN_BF16, ROGUE, first_scale, four
-from tests.simulated.chaos.test_rogue_voices import Rogue, ctx_of, until
+from tests.simulated.chaos.bad_frames import HONEST, NAN_BF16, ROGUE, first_scale, four
+from tests.simulated.chaos.rogue import Rogue, ctx_of, until
 from tests.simulation import Simulation, make_charter, peer_identity
 
 

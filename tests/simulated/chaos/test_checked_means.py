@@ -18,8 +18,8 @@ from swarm.reduce.inspector import Inspector
 from swarm.reduce.reduction import Reduction
 from tests.faulty_owner import Fault, faulty_owners
 from tests.long import LONG
-from tests.simulated.chaos.test_hardware import victim
-from tests.simulated.chaos.test_owners import named, owned, warned
+from tests.simulated.chaos.owner_reports import named, owned, warned
+from tests.simulated.chaos.victims import victim
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds
 from tests.simulation import Simulation, clocked, make_charter
 

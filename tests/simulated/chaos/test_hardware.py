@@ -12,13 +12,9 @@ from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.storage.head import Head, Successor, compute_successor
 from swarm.vector.outer import OuterStep
+from tests.simulated.chaos.victims import victim
 from tests.simulated.home import ROUND_S, context, counted, end, flip_bit, home_run, more_rounds, voters
 from tests.simulation import Simulation, clocked, make_charter
-
-
-def victim(sim: Simulation, *, leads: bool) -> int:
-    leader = context(sim, 0).ballot(1).leader
-    return next(number for number, peer in sim.peers.items() if (peer.id == leader) == leads)
 
 
 def named(sim: Simulation) -> set[str]:

@@ -27,8 +27,8 @@ from swarm.round.scorer import Scorer
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
-from tests.simulated.chaos.test_quality import charter, falls, rises
-from tests.simulated.chaos.test_rogue_voices import ctx_of, three_peers
+from tests.simulated.chaos.quality_votes import charter, falls, rises
+from tests.simulated.chaos.rogue import ctx_of, three_peers
 from tests.simulation import Simulation, peer_identity
 
 ROUNDS = 5

@@ -16,12 +16,12 @@ from swarm.chain.committee import barred_owners
 from swarm.chain.owner_statements import BARRED_ROUNDS
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
-from swarm.reduce.inspector import Inspector, Mean, rms_of
+from swarm.reduce.inspector import Inspector, Mean
 from swarm.round.checks import MeanChecks
-from swarm.storage.stored_chain import Archive
 from tests.faulty_owner import Fault, faulty_owners
 from tests.long import LAB
-from tests.simulated.chaos.test_hardware import victim
+from tests.simulated.chaos.owner_reports import named, owned, result_lengths, warned
+from tests.simulated.chaos.victims import victim
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
 
@@ -32,33 +32,10 @@ def fault() -> Iterator[Fault]:
         yield made
 
 
-def named(sim: Simulation, number: int) -> set[str]:
-    return {event.peer for event in sim.peers[number].of(events.OwnerRefused)}
-
-
-def warned(sim: Simulation, number: int, words: str) -> bool:
-    return any(note.is_warning and words in note.text for note in sim.peers[number].of(events.Note))
-
-
-def result_lengths(sim: Simulation, number: int, round_number: int) -> list[float]:
-    decided = sim.decided(number, round_number)
-    run = sim.run_info.of_round(round_number)
-    archive = Archive(run, sim.peers[number].store)
-    chunks = range(len(decided.value.chunk_digests))
-    results = [data for chunk in chunks if (data := archive.result(decided.value, decided.digest, chunk))]
-    return [rms_of(run.result_codec.decode(data, run.grid.length(chunk))) for chunk, data in enumerate(results)]
-
-
 def is_sound(sim: Simulation, number: int, first: int) -> bool:
     """Whether the committed results from a round on are as long as the simulated trainers' updates."""
     found = [rms for each in range(first, sim.committed(number) + 1) for rms in result_lengths(sim, number, each)]
     return bool(found) and all(0.005 < rms < 0.2 for rms in found)
-
-
-def owned(sim: Simulation, number: int) -> int:
-    reduction = context(sim, number).aggregator.reduction
-    assert reduction is not None
-    return reduction.plan.root.owned[reduction.index]
 
 
 def hiding() -> ExitStack:

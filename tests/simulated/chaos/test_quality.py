@@ -1,7 +1,6 @@
 """Tests of the quality floor under faults: a rejection is an ordinary record, and all peers keep the same base."""
 
 import asyncio
-from collections.abc import Callable
 
 import msgspec
 import numpy as np
@@ -13,35 +12,13 @@ from swarm.chain.position import ChainPosition
 from swarm.chain.quality import tally
 from swarm.chain.records import Record, Value, read_value, value_digest
 from swarm.chain.voter_set import VoterSet
-from swarm.charter.manifest import Charter, QualityVotes
+from swarm.charter.manifest import QualityVotes
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from tests.long import LONG
+from tests.simulated.chaos.quality_votes import RULE, charter, falls, rises, swarm
 from tests.simulation import Simulation, make_charter, peer_identity
-
-RULE = QualityVotes(tolerance_percent=1.0)
-
-
-def charter(peers: int, rule: QualityVotes = RULE, *, members: int = 12, witnesses: tuple[PeerId, ...] = ()) -> Charter:
-    return msgspec.structs.replace(make_charter(peers, members=members, witnesses=witnesses), quality=rule)
-
-
-def falls(base_N: np.ndarray) -> float:
-    """A loss that the made-up updates lower: they shrink the base."""
-    return float(np.dot(base_N, base_N))
-
-
-def rises(base_N: np.ndarray) -> float:
-    return 1e6 / falls(base_N)
-
-
-async def swarm(scores: dict[int, Callable[[np.ndarray], float | None]], made: Charter, *, seed: int = 3) -> Simulation:
-    sim = Simulation(made, seed=seed)
-    sim.scores.update(scores)
-    for number in range(len(made.genesis.peers)):
-        await sim.start(number)
-    return sim
 
 
 def test_rejected_candidate_keeps_the_base_and_uses_up_its_round_number() -> None:

@@ -7,7 +7,7 @@ from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm.reduce.owner import Owner
 from tests.simulated.chaos.late_threads import late_threads
-from tests.simulated.chaos.test_speakers import WHERE
+from tests.simulated.chaos.regions import WHERE
 from tests.simulation import Simulation, make_charter
 
 

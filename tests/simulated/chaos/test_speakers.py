@@ -11,9 +11,9 @@ from swarm import events
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
 from swarm.sovereignty.permit import Denied
+from tests.simulated.chaos.regions import WHERE
 from tests.simulation import Simulation, make_charter, peer_identity
 
-WHERE = ("DE", "DE", "DE", "JP", "JP", "JP")
 ROGUE = 5
 ROUNDS = 4
 Word = Callable[[Reduction, int, bytes], wire.Sum | wire.GetReduced]

@@ -17,7 +17,7 @@ from peers.cli.run.set_ import SetOptions, set_values, upload_corpus
 from peers.cli.run.visit import Outcome, Visit
 from swarm import events
 from swarm.charter import proposal
-from swarm.charter.manifest import Charter, Governance, QualityVotes, SecureSum
+from swarm.charter.manifest import Charter, QualityVotes
 from swarm.compat.charters import without_older_peers
 from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.net import wire
@@ -30,10 +30,11 @@ from swarm.telemetry.warnings import not_upgraded
 from tests.long import LONG
 from tests.simulated.chaos.checks import check_bugs, check_records, check_replay
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.chaos.test_secure_sums import Tap, watch_spending
+from tests.simulated.chaos.secure_tap import Tap, watch_spending
+from tests.simulated.features.secure_runs import rounds_of_updates, secure
 from tests.simulated.home import context, counted, end, until, voters
 from tests.simulated.steering import FOUNDER, command, roll_back, signed, visit
-from tests.simulation import CREATED_S, REGIONS, FakeTrainer, Simulation, clocked, make_charter, peer_identity
+from tests.simulation import CREATED_S, FakeTrainer, Simulation, clocked, make_charter, peer_identity
 
 MEMBERS = (0, 1, 2)
 AUXILIARY = 3
@@ -45,25 +46,11 @@ def _simulated_date() -> Iterator[None]:
         yield
 
 
-def secure(ceiling_s: float = 10.0) -> Charter:
-    rule = SecureSum(block_elements=64, initial_rms=0.1)
-    made = make_charter(3, members=3, aggregation=rule, regions=REGIONS[:1], ceiling_s=ceiling_s)
-    return replace(made, governance=Governance(amend_threshold=2))
-
-
 async def started(charter: Charter) -> Simulation:
     sim = Simulation(charter, seed=1)
     for number in MEMBERS:
         await sim.start(number)
     return sim
-
-
-async def rounds_of_updates(sim: Simulation, count: int, number: int = 0, within_s: float = 120.0) -> None:
-    peer = sim.peers[number]
-    wanted = len(peer.of(events.RoundCommitted)) + count
-    async with asyncio.timeout(within_s):
-        while len(peer.of(events.RoundCommitted)) < wanted:  # noqa: ASYNC110 - virtual time
-            await asyncio.sleep(0.1)
 
 
 def _read(file: Path) -> bytes:

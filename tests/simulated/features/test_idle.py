@@ -11,7 +11,7 @@ from peers.gateway.folder import SILENT_AFTER_S
 from swarm import events
 from swarm.charter.manifest import MEASURED_DEADLINES, SecureSum
 from tests.long import LONG, lab_after
-from tests.simulated.features.test_any_run import rounds_of_updates
+from tests.simulated.features.secure_runs import rounds_of_updates
 from tests.simulated.home import end, until
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 

@@ -20,7 +20,7 @@ from swarm.storage.head import Head
 from swarm.vector.grid import Vector
 from tests.faulty_owner import faulty_owners
 from tests.long import LAB, LONG
-from tests.simulated.chaos.test_owners import named, owned, result_lengths, warned
+from tests.simulated.chaos.owner_reports import named, owned, result_lengths, warned
 from tests.simulated.home import context, counted, end
 from tests.simulated.lengths import FRAGMENTS, INNER_LR, Fleet, Story, Walker
 from tests.simulation import FakeTrainer, Simulation, make_charter

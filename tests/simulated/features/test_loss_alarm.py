@@ -1,27 +1,17 @@
 """A jump of the held-out loss reaches every peer and every observer through the commit records."""
 
 import asyncio
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.charter.manifest import Corpus, Data
+from swarm.charter.manifest import Data
 from tests.long import LONG
-from tests.simulated.features.test_observatory import Watched
-from tests.simulated.home import ROUND_S, context, end, more_rounds
+from tests.simulated.features.observed_swarm import Watched
+from tests.simulated.features.scoring import TEXT, score
+from tests.simulated.home import ROUND_S, end, more_rounds
 from tests.simulation import Simulation, clocked, make_charter
-
-TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
-
-
-async def score(sim: Simulation, number: int, loss_of: Callable[[int], float]) -> None:
-    while True:
-        ctx = context(sim, number)
-        scored = ctx.head.round - 1  # a slow trainer's score comes after the next commit
-        sim.peers[number].engine.training.scored(scored, loss_of(scored))
-        await asyncio.sleep(0.5)
 
 
 @LONG

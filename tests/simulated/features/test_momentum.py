@@ -17,7 +17,7 @@ from swarm.vector.outer import OuterStep
 from tests.governing import amendment
 from tests.long import LONG
 from tests.simulated.chaos.checks import check_bugs, check_replay
-from tests.simulated.chaos.test_quality import charter, falls, swarm
+from tests.simulated.chaos.quality_votes import charter, falls, swarm
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until
 from tests.simulated.steering import roll_back
 from tests.simulation import MEMBER_KEYS, REGIONS, FakeTrainer, Simulation, adaptive, clocked, make_charter

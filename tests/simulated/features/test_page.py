@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -25,24 +25,13 @@ from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import amendment, revocation
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.features.test_loss_alarm import score
-from tests.simulated.features.test_steering import end
-from tests.simulated.home import ROUND_S, context, counted, home_run, more_rounds, until
+from tests.simulated.features.scoring import score
+from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until
 from tests.simulated.steering import command, signed
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
 
 TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
 NOW_S = CREATED_S + 5000
-
-
-@pytest.fixture(autouse=True)
-def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Virtual time does not wait for a thread."""
-
-    async def at_once(work: Callable[..., object], *given: object, **named: object) -> object:
-        return work(*given, **named)
-
-    monkeypatch.setattr(asyncio, "to_thread", at_once)
 
 
 class Named:

@@ -20,10 +20,10 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.memory_store import MemoryStore
-from tests.simulated.features.test_page import without_threads as without_threads
+from tests.simulated.features.inline_threads import without_threads as without_threads
 from tests.simulated.steering import _InMemory
 from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter
-from tests.unit.peers.export.test_taking_home import VISITOR, played, visitor
+from tests.unit.peers.export.visitor import VISITOR, played, visitor
 
 NOTICE = "This page may be out of date"
 

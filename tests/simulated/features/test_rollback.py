@@ -1,7 +1,6 @@
 """Tests that a founder can roll a run with timed rounds back, and that every peer ends on one chain."""
 
 import asyncio
-from collections.abc import Callable
 from unittest.mock import patch
 
 import numpy as np
@@ -12,7 +11,6 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.restarts import ballot_term
 from swarm.charter import epochs, proposal
-from swarm.charter.restart import Restart
 from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.errors import NetworkError, StateError
 from swarm.node.training.update_states import TAKEN_BACK
@@ -20,26 +18,16 @@ from swarm.observer.rollback import GoneError
 from swarm.observer.visit import ModelDownload
 from swarm.round.acceptor import Acceptor
 from swarm.round.polling import receive_documents
-from swarm.storage.history import History, bytes_needed_to_vote
+from swarm.storage.history import bytes_needed_to_vote
 from swarm.storage.resume import Restorer
 from swarm.sync.partial import Target
 from tests.long import LAB, LONG
 from tests.simulated.chaos import checks
 from tests.simulated.chaos.interrupt import say_goodbye
+from tests.simulated.features.followers import all_follow, start_auxiliary
 from tests.simulated.home import ROUND_S, context, counted, more_rounds, voters
 from tests.simulated.steering import FOUNDER, OTHER_FOUNDER, caller_of, roll_back, signed, visit
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, clocked, make_charter, peer_identity
-
-_PLENTY_BYTES = 10**9
-
-
-async def start_auxiliary(
-    sim: Simulation, number: int = 0, states: int = 8, free_bytes: Callable[[], int] = lambda: _PLENTY_BYTES
-) -> None:
-    peer = sim._machine(number)
-    peer.store.kept_snapshots, peer.store.keeps_initial_state = 2, True
-    history = History(sim.run_info, peer.store, states * sim.run_info.state_bytes, free_bytes, peer.see)
-    await sim.start(number, trains=False, history=history)
 
 
 async def long_run(trainers: int, rounds: int = 20, round_s: float = ROUND_S) -> Simulation:
@@ -50,25 +38,6 @@ async def long_run(trainers: int, rounds: int = 20, round_s: float = ROUND_S) ->
         await sim.start(number)
     await sim.until_round(rounds, within_s=2 * rounds * round_s + 60)
     return sim
-
-
-async def all_follow(sim: Simulation, winner: Restart) -> None:
-    """Waits until all living trainers count in the winner's term, and checks that one model remains."""
-    living = [number for number in sim.peers if sim.is_alive(number)]
-    engines = [sim.peers[number].engine for number in living]
-    term = ballot_term(sim.run_info, winner)
-    every_s = sim.charter.training.round_seconds / 20
-    async with asyncio.timeout(40 * sim.charter.training.round_seconds):
-        while not all(engine and engine.ctx and engine.ctx.voter_set.term == term for engine in engines):  # noqa: ASYNC110
-            await asyncio.sleep(every_s)
-        trainers = {number for number in living if sim.peers[number].trains}
-        while sim.committed(living[0]) <= winner.round or counted(sim, living[0]) != trainers:  # noqa: ASYNC110
-            await asyncio.sleep(every_s)
-    await sim.finish()
-    assert not sim.errors or all("no longer admits" in str(error) for error in sim.errors)
-    last = min(map(sim.committed, living))
-    assert len({sim.decided(number, last).digest for number in living}) == 1
-    assert sim.decided(living[0], winner.round + 1).value.previous.hex() == winner.record
 
 
 def govern(sim: Simulation, document: proposal.Document) -> None:

@@ -24,6 +24,7 @@ from swarm.round import handover
 from swarm.round.polling import receive_documents
 from tests.governing import amendment, changed
 from tests.long import LAB, LONG
+from tests.simulated.features.run_end import has_ended
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
 from tests.simulated.steering import command, visitor_id
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
@@ -33,11 +34,6 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_c
 def _simulated_date() -> Iterator[None]:
     with patch("peers.cli.run.finish.unix_s", lambda: CREATED_S), patch("peers.cli.run.set_.unix_s", lambda: CREATED_S):
         yield
-
-
-def has_ended(sim: Simulation, number: int) -> bool:
-    task = sim.peers[number].task
-    return task is not None and task.done() and task.result() is None
 
 
 def refusal_of(sim: Simulation, number: int) -> str:

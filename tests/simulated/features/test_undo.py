@@ -25,9 +25,9 @@ from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import changed
 from tests.long import LONG
-from tests.simulated.features.test_any_run import secure
-from tests.simulated.features.test_loss_alarm import TEXT
-from tests.simulated.features.test_steering import has_ended
+from tests.simulated.features.run_end import has_ended
+from tests.simulated.features.scoring import TEXT
+from tests.simulated.features.secure_runs import secure
 from tests.simulated.home import ROUND_S, context, end, home_run, more_rounds, until
 from tests.simulated.steering import command
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter

@@ -4,58 +4,28 @@ import asyncio
 import json
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from typer.testing import CliRunner
 
 from benchmarks.home import charters, day
 from benchmarks.home.disk import Disk
 from benchmarks.home.figures import are_counted_within
-from benchmarks.home.links import RELAYED, HostLink
+from benchmarks.home.links import RELAYED
 from benchmarks.home.log import Log, Session
-from benchmarks.home.network import HomeNetwork
 from benchmarks.home.scale import Scale
 from benchmarks.memory_network import run_virtual
-from peers.cli.app import app
 from peers.founding.useful_size import predict_useful_size
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.transport import Stream, StreamLostError
+from swarm.net.transport import StreamLostError
 from tests.long import LAB, LONG
+from tests.unit.benchmarks.home_runs import CHARTER, HIDDEN, OPEN, OTHER, PIECE, PIECE_S, PUBLIC, bench, three_pcs
 
-PUBLIC = day.Setup(
-    peers=50, days=1, seed=0, up_mbit=20, down_mbit=100, server_mbit=1000, nat_share=0.8, night_share=0.8
-)
-CHARTER = charters.with_our_keys(charters.founded_charter(10**9, 20), 0)
-OPEN, HIDDEN, OTHER = map(PeerId, ("open", "hidden", "other"))
 OF_A_DAY = ("other_disk_bytes_per_day", "owner_disk_bytes_per_day", "written_bytes_per_day")
-PIECE = wire.encode(wire.StateChunk(0, bytes(1024)))
-PIECE_S = 8 * 4e9 / 128 / (0.94 * 20e6)
-
-
-def bench(*words: str) -> Any:
-    return CliRunner().invoke(app, ["bench", "home", *words])
-
-
-async def three_pcs(arrivals_s: list[float]) -> HomeNetwork:
-    async def note(stream: Stream) -> None:
-        while True:
-            await stream.receive(wire.MAX_CONTROL_BYTES)
-            arrivals_s.append(monotonic_s())
-
-    links = {
-        peer: HostLink(day.Host(kind="steady", up_bps=20e6, down_bps=100e6, is_dialable=peer == OPEN))
-        for peer in (OPEN, HIDDEN, OTHER)
-    }
-    network = HomeNetwork(0, Scale(CHARTER, 3), links)
-    for peer in links:
-        await network.plug_in(peer).serve(note)
-    return network
 
 
 @pytest.mark.parametrize(

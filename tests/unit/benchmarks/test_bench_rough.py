@@ -25,8 +25,8 @@ from swarm.net import wire
 from swarm.net.transport import Stream, StreamLostError
 from swarm.reduce.judge import Judge
 from swarm.telemetry import warnings
-from tests.unit.benchmarks.test_bench_home import CHARTER, HIDDEN, OPEN, OTHER, PIECE, PIECE_S, PUBLIC, bench, three_pcs
-from tests.unit.benchmarks.test_swarm_size import STORED
+from tests.unit.benchmarks.home_runs import CHARTER, HIDDEN, OPEN, OTHER, PIECE, PIECE_S, PUBLIC, bench, three_pcs
+from tests.unit.benchmarks.stored_results import STORED
 
 ROUGH = replace(PUBLIC, rough=True, servers=2)
 PC = day.Host(kind="steady", up_bps=20e6, down_bps=100e6)

@@ -1,7 +1,5 @@
 """`tapestry bench home` counts the PCs that were on, and judges the day of the decay."""
 
-from pathlib import Path
-
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -10,11 +8,11 @@ from benchmarks.home import charters, report
 from benchmarks.home.figures import Document, Level, SwarmSize, judge_decay, swarm_size
 from benchmarks.home.log import Session
 from peers.founding.useful_size import predict_useful_size
+from tests.unit.benchmarks.stored_results import STORED
 
 ENOUGH = replace(
     predict_useful_size(charters.founded_charter(10**9, 20)), gpus=80, peers_by_batch=80, gpus_by_outer_steps=800
 )
-STORED = Path(__file__).parents[3] / "benchmarks/results/home/rules-0.8/home.json"
 
 
 def test_pcs_that_take_turns_are_not_on_at_once() -> None:

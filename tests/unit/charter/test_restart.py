@@ -6,28 +6,15 @@ import pytest
 from swarm.charter.restart import (
     MAX_RESTART_BYTES,
     MAX_TERM,
-    Restart,
     SignedRestart,
     decode,
     encode,
     sign_restart,
     verify_restart,
 )
-from swarm.charter.signing import run_id
 from swarm.errors import CharterError
 from tests.unit.charter import samples
-
-CHARTER = samples.charter()
-GOOD = Restart(
-    run_id=run_id(CHARTER), term=1, round=7, record="c" * 64, peers=tuple(peer.peer_id for peer in samples.PEERS[:2])
-)
-
-
-def signed(payload: Restart = GOOD, signers: int = 2) -> SignedRestart:
-    made = SignedRestart(restart=payload)
-    for founder in samples.FOUNDERS[:signers]:
-        made = sign_restart(made, CHARTER, founder)
-    return made
+from tests.unit.charter.restarts import CHARTER, GOOD, signed
 
 
 def test_enough_founders_make_it_valid_and_signing_twice_counts_once() -> None:

@@ -13,7 +13,7 @@ from swarm.errors import CharterError, UsageError
 from swarm.governance.invitations import admission_amendment
 from swarm.net import invite
 from tests.simulation import MEMBER_KEYS, make_charter
-from tests.unit.governance.test_draft import ANYWHERE, STRANGER, Node
+from tests.unit.governance.draft_node import ANYWHERE, STRANGER, Node
 
 
 def test_edited_invitation_file_is_read_unless_it_names_an_unknown_country(tmp_path: Path) -> None:

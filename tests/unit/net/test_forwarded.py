@@ -16,7 +16,7 @@ from swarm.net.transport import StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Kind, Permit
-from tests.unit.net.test_relayed import BO, CY, ENTRIES, HUB, MALLORY, PLENTY, RUN, SECRET, Fleet, Node, entry, run
+from tests.unit.net.relay_network import BO, CY, ENTRIES, HUB, MALLORY, PLENTY, RUN, SECRET, Fleet, Node, entry, run
 
 DEE = MALLORY
 

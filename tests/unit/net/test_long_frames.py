@@ -7,7 +7,7 @@ import pytest
 
 from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import Stream, StreamLostError
-from tests.unit.net.test_lanes import THERE, Door, run, said
+from tests.unit.net.lane_server import THERE, Door, run, said
 
 LONG = random.Random(0).randbytes(4 * 2**20)
 

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from swarm.errors import NetworkError
-from swarm.identity.key import Identity
 from swarm.net.addresses import tcp_address
 from swarm.net.nat.dialback import DialledBack
 from swarm.net.tcp import port as ports
@@ -17,14 +16,10 @@ from swarm.net.tcp.lane import Lane
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamLostError
 from swarm.node.discovery.network import open_network
+from tests.unit.net.keys import key
 
 HOSTS = ("127.0.0.1", "::1")
 BOTH = [tcp_address(host, 0) for host in HOSTS]
-
-
-def key(path: Path) -> Path:
-    Identity.load_or_make(path)
-    return path
 
 
 @pytest.mark.parametrize("host", HOSTS)

@@ -11,28 +11,10 @@ from swarm.clock import monotonic_s
 from swarm.net.tcp import lane, lanes, pipe, rates, stripes
 from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import StreamLostError
-from tests.unit.net.test_lanes import HOST, THERE, Door, port_of, run
+from tests.unit.net.lane_server import HOST, THERE, Door, port_of, run
 
 FRAME_BYTES = 300_000
 pytestmark = pytest.mark.usefixtures("lossy")
-
-
-@pytest.fixture
-def lossy(monkeypatch: pytest.MonkeyPatch) -> None:
-    writable = stripes._writable
-    is_full = dict[socket.socket, bool]()
-
-    def every_other_time(sockets: dict[int, socket.socket]) -> list[int]:
-        first = next(iter(sockets.values()))
-        is_full[first] = not is_full.get(first)
-        return [] if is_full[first] else writable(sockets)
-
-    monkeypatch.setattr(lane, "is_distant", lambda _: True)
-    monkeypatch.setattr(lane, "select_bbr", lambda _: False)
-    monkeypatch.setattr(stripes, "is_window_small", lambda _: True)
-    monkeypatch.setattr(stripes, "is_loss_limited", lambda _: True)
-    monkeypatch.setattr(stripes, "_writable", every_other_time)
-    monkeypatch.setattr(stripes, "_DOUBLE_EVERY_S", 0.0)
 
 
 async def echoed(door: Door, stream: Any, count: int = stripes.MAX_STRIPES) -> Any:

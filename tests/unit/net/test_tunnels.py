@@ -18,7 +18,7 @@ from swarm.net.transport import Stream, StreamLostError
 from swarm.node.discovery import network
 from swarm.node.discovery.network import open_network
 from tests.simulation import peer_identity
-from tests.unit.net.test_port import key
+from tests.unit.net.keys import key
 
 LOOPBACK = "127.0.0.1"
 NOBODY = peer_identity(0).peer_id

@@ -29,6 +29,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from tests.lab.ecosystem.stand_in import StandIn
 from tests.long import LONG
+from tests.paths import ROOT
 from tests.processes.processes import is_alive
 from tests.unit.state.samples import small_charter
 
@@ -253,7 +254,7 @@ asyncio.run(run())
 
 @LONG
 def test_the_process_ends_when_its_node_is_killed(tmp_path: Path) -> None:
-    root = Path(__file__).parents[3]
+    root = ROOT
     with subprocess.Popen([sys.executable, "-c", _NODE, str(tmp_path)], stdout=subprocess.PIPE, cwd=root) as node:
         assert node.stdout is not None
         pid = int(node.stdout.readline())

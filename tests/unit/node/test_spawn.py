@@ -11,9 +11,9 @@ from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import NodeProcess
 from tests.long import LONG
+from tests.paths import ROOT
 
 SOMEBODY = Identity.generate().peer_id
-_ROOT = Path(__file__).parents[3]
 _AS_A_MODULE = re.compile(r'sys\.executable,\s*(.*?)"-m"')
 
 
@@ -52,7 +52,7 @@ def test_every_module_is_started_without_the_working_folder_on_its_path() -> Non
     started = [
         options
         for package in ("swarm", "peers", "bootstrap", "benchmarks")
-        for file in (_ROOT / package).rglob("*.py")
+        for file in (ROOT / package).rglob("*.py")
         for options in _AS_A_MODULE.findall(file.read_text())
     ]
     assert len(started) >= 5

@@ -45,7 +45,7 @@ from swarm.storage.residual import Residual
 from swarm.vector.stored import int8_slot_bytes
 from tests.simulation import make_charter, peer_identity
 from tests.unit.state.samples import zero_head
-from tests.unit.vector.test_kept import full_store
+from tests.unit.vector.full_store import full_store
 
 ME = peer_identity(0).peer_id
 N = 600

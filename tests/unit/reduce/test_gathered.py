@@ -11,7 +11,7 @@ from swarm.net.wire import ChunkResult
 from swarm.reduce.attempt import ChunkResults, check_requested
 from swarm.vector.chunk_store import ChunkStore
 from tests.unit.round.crew import RUN, roster_of
-from tests.unit.vector.test_kept import full_store
+from tests.unit.vector.full_store import full_store
 
 ROSTER = roster_of((1, 1, 1))
 LAST = RUN.grid.chunks - 1

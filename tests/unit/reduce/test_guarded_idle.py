@@ -1,43 +1,29 @@
 """Tests of guards when peers train different rows, as with other languages, rare experts or frozen layers."""
 
-from collections.abc import Sequence
-
 import numpy as np
 import pytest
 
 from swarm.charter.manifest import Training
 from swarm.diloco.algorithm import all_reduce
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.guarded_sum import MAX_MEDIAN_LENGTHS, Merged
+from swarm.reduce.guarded_sum import MAX_MEDIAN_LENGTHS
 from swarm.reduce.judge import Judge, Peaks
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
-from tests.unit.reduce.test_guarded_sum import CODEC, LENGTH, ME, merging, part
+from tests.unit.reduce.guarded_sums import CODEC, LENGTH, ME, merging, part
+from tests.unit.reduce.idle_parts import ZEROS, left_out, merge
 from tests.unit.round.crew import RUN, roster_of
 
-ZEROS = np.zeros(LENGTH, np.float32)
 DECAY = part(99, 0.003)
 ROWS = np.arange(LENGTH) // 16
 IDLE = pytest.mark.parametrize("idle_n", [ZEROS, DECAY], ids=["zeros", "weight decay"])
-
-
-def merge(judge: Judge, parts: Sequence[Vector], private: int | None = None) -> Merged:
-    updates = merging(judge, len(parts))
-    for number, x_n in enumerate(parts):
-        updates.add_part(PeerId(f"p{number}"), CODEC.encode(x_n), 1, may_be_noise=number == private)
-    return updates.merge()
 
 
 def after_a_busy_chunk(last_length: float = 1.0) -> Judge:
     judge = Judge()
     merge(judge, [part(0), part(1), part(2, last_length)])
     return judge
-
-
-def left_out(parts: Sequence[Vector], judge: Judge | None = None) -> set[PeerId]:
-    judge = judge or Judge()
-    return {peer for _ in range(20) for peer in merge(judge, parts).left_out}
 
 
 def touching(seed: int, rows_n: np.ndarray) -> Vector:

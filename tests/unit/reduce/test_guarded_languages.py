@@ -8,8 +8,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.judge import Judge, structure_score
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Vector
-from tests.unit.reduce.test_guarded_idle import ZEROS, left_out, merge
-from tests.unit.reduce.test_guarded_sum import LENGTH, part, rounds_with
+from tests.unit.reduce.guarded_sums import LENGTH, part, rounds_with
+from tests.unit.reduce.idle_parts import ZEROS, left_out, merge
 
 
 def uneven(x_n: Vector, width: int = 128) -> Vector:

@@ -17,25 +17,10 @@ from swarm.reduce.guarded_sum import MAX_MEDIAN_LENGTHS, GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.codec import make_codec
-from swarm.vector.floats import Float32Codec
 from swarm.vector.grid import Grid, Vector
 from tests.long import example_count
+from tests.unit.reduce.guarded_sums import CODEC, LENGTH, ME, merging, part, rounds_with
 from tests.unit.round.crew import RUN, roster_of
-
-LENGTH = 4096
-CODEC = Float32Codec()
-ME = PeerId("me")
-
-
-def part(seed: int, length: float = 1.0, common: float = 0.0) -> Vector:
-    """A random direction, mixed with the direction that all updates share."""
-    own, shared = (np.random.default_rng(one).standard_normal(LENGTH) for one in (seed + 1, 0))
-    mixed = own + common * shared
-    return (length * mixed / np.linalg.norm(mixed)).astype(np.float32)
-
-
-def merging(judge: Judge | None = None, weight: int = 8) -> GuardedSum:
-    return GuardedSum(CODEC, judge or Judge(), weight, np.full(LENGTH, np.nan, np.float32))
 
 
 def merged(parts: Sequence[Vector], weights: Sequence[int] | None = None) -> Vector:
@@ -93,19 +78,6 @@ def test_honest_owners_in_a_large_swarm_are_not_clipped() -> None:
         averaged = all_reduce(grid, codecs[0], x_PN, round_number, judges, codecs[1])
         residuals = list(averaged.residuals_MF)
     assert messages == []
-
-
-def rounds_with(judge: Judge, rogue: float, rounds: int, common: float) -> frozenset[PeerId]:
-    """The last of six peers gives its update times `rogue`. Returns the peers that are left out in the end."""
-    left_out = frozenset[PeerId]()
-    for round_number in range(rounds):
-        updates = merging(judge)
-        for number in range(6):
-            x_n = part(100 * round_number + number, 1, common)
-            data = CODEC.encode(x_n * np.float32(rogue) if number == 5 else x_n)
-            updates.add_part(PeerId(f"p{number}"), data, 1)
-        left_out = updates.merge().left_out
-    return left_out
 
 
 def test_peer_that_contradicts_all_others_is_excluded_until_it_agrees() -> None:

@@ -10,43 +10,16 @@ from peers.founding.pacing import with_codec
 from swarm.chain.committee import PROVEN_ROUNDS, barred_owners, refused_owners, service_after, unproven_volunteers
 from swarm.chain.lengths import MAX_REACHES, Lengths, MeanLimits, lengths_agree
 from swarm.chain.owner_statements import BARRED_ROUNDS, MAX_REFUSED, convicted_owners, read_statements
-from swarm.chain.roster import Participant, Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.inspector import Inspector, WrongMeanError, stated_length
+from swarm.reduce.inspector import WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import OwnerLimits, ReducePlan
 from swarm.round.checks import Suspects
-from tests.simulation import clocked, make_charter, peer_identity
-
-KEYS = tuple(map(peer_identity, range(4)))
-IDS = tuple(key.peer_id for key in KEYS)
-RUN = Run(clocked(make_charter(1, elements=2048)))
-USUAL = (0.01, 0.01, 0.01, 1e-7)
-"""The last chunk is idle."""
-
-
-def roster_of(round_number: int = 9, tokens: int = 1024, statements: tuple[wire.Sealed, ...] = ()) -> Roster:
-    """Four volunteers. The last one cannot be dialled."""
-    participants = tuple(Participant(peer, "open", "", True, peer != IDS[3], tokens) for peer in IDS)
-    return Roster(
-        round_number, wire.Ballot(1, IDS[0]), participants, (1,) * 4, bytes([round_number % 256]), (), statements
-    )
-
-
-ROSTER = roster_of()
-ALL = ROSTER.bitmap(range(4))
-BEFORE = MeanLimits(RUN, ROSTER, Lengths()).after([ALL] * 4, USUAL)
-
-
-def inspector(number: int, run: Run = RUN, roster: Roster = ROSTER, seen: list | None = None) -> Inspector:
-    statements = [] if seen is None else seen
-    limits = MeanLimits(run, roster, BEFORE)
-    return Inspector(
-        run, roster, ReducePlan(roster, 4, 2), limits, KEYS[number], lambda sealed, _: statements.append(sealed)
-    )
+from tests.simulation import make_charter
+from tests.unit.reduce.inspectors import ALL, BEFORE, IDS, KEYS, ROSTER, RUN, USUAL, inspector, roster_of
 
 
 def result(rms: float, chunk: int = 0, by: int = 1) -> wire.ChunkResult:

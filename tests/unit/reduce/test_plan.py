@@ -8,31 +8,11 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
-from swarm.identity.peer_id import PeerId
-from swarm.net import wire
 from swarm.reduce import plan as planning
 from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Group, ReducePlan, interleave, owner_shares
 from tests.long import example_count
-
-BALLOT = wire.Ballot(1, PeerId("p0"))
-MBIT = 1_000_000
-
-
-def roster_of(
-    regions: Sequence[str],
-    *,
-    undialable: frozenset[int] = frozenset(),
-    rates_bps: Sequence[int] = (),
-    number: int = 1,
-) -> Roster:
-    rates = rates_bps or (0,) * len(regions)
-    participants = tuple(
-        Participant(PeerId(f"p{n:04}"), f"m{n}", region, True, n not in undialable, 0, rates[n], rates[n])
-        for n, region in enumerate(regions)
-    )
-    return Roster(number, BALLOT, participants, (1,) * len(participants))
+from tests.unit.reduce.rosters import MBIT, roster_of
 
 
 def leaves(group: Group) -> list[Group]:

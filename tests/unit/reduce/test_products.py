@@ -20,7 +20,7 @@ from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.grid import Vector
 from tests.long import example_count
-from tests.unit.reduce.test_inspector import IDS, ROSTER, RUN, inspector
+from tests.unit.reduce.inspectors import IDS, ROSTER, RUN, inspector
 
 CHECKED = with_needs(replace(RUN.charter, aggregation=Mean(guarded=True, checked=True)))
 LENGTH = RUN.grid.length(0)

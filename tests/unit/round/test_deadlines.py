@@ -11,7 +11,7 @@ from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines
 from swarm.reduce.plan import ReducePlan
 from swarm.round.deadlines import HEADROOM, Phase, reduce_limit_s, scaled_deadlines
 from tests.simulation import make_charter
-from tests.unit.reduce.test_plan import MBIT, roster_of
+from tests.unit.reduce.rosters import MBIT, roster_of
 
 PEERS = 4
 VECTORS = 1.5

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarm.sandbox import levels, view
-from tests.unit.sandbox.test_ways_out import HERE, start_one
+from tests.unit.sandbox.launch import HERE, start_one
 
 BY_NETWORK = {"tcp", "tcp6", "udp", "interfaces"}
 BY_FILES = {

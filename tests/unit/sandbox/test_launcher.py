@@ -12,7 +12,7 @@ import pytest
 
 from swarm.sandbox import launcher, levels
 from tests.processes.processes import is_alive, wait_for
-from tests.unit.sandbox.test_ways_out import HERE, start_one
+from tests.unit.sandbox.launch import HERE, start_one
 
 LIMIT_S = 30.0
 

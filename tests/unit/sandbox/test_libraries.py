@@ -7,7 +7,7 @@ import pytest
 
 from swarm.sandbox import levels
 from tests.long import LONG, long_after
-from tests.unit.sandbox.test_ways_out import HERE, start_one
+from tests.unit.sandbox.launch import HERE, start_one
 
 
 @LONG

@@ -16,9 +16,8 @@ import pytest
 
 from swarm.sandbox import landlock, levels
 from tests.long import LONG
+from tests.unit.sandbox.launch import HERE, LIMIT_S, start_one
 
-HERE = Path(__file__).parent
-LIMIT_S = 400
 WAYS_OUT_WITHOUT_PRIVILEGE = {
     *("tcp", "udp", "dns", "tcp6", "netlink", "unix socket by path", "unix socket by abstract name", "datagram pair"),
     *("unix socket in the data", "unix socket in the data by a link", "datagram pair connected anew"),
@@ -61,38 +60,6 @@ class Place:
         if not Path(self.targets["beside"]).exists():
             outcomes.pop("making a file outside", None)  # a file made inside an overlay stays there
         return {"told": reported, "code": code, "errors": errors, "came_of": outcomes}
-
-
-def start_one(
-    folder: Path,
-    name: str,
-    words: list[str],
-    absent: dict[str, int] | None = None,
-    required: str = levels.NONE,
-    within: tuple[str, ...] = (),
-    **more: object,
-) -> list:
-    """Starts a command below a launcher; `within` is a command line that starts the launcher's own parent."""
-    asked = {
-        "command": words,
-        "data": [str(folder / "data")],
-        "scratch": str(folder / name),
-        "programs": [str(HERE)],
-        "required": required,
-        "absent": absent or {},
-        "more": more,
-    }
-    with open(os.devnull, "rb") as extra:
-        os.set_inheritable(extra.fileno(), True)
-        done = subprocess.run(
-            [*within, sys.executable, str(HERE / "start_one.py"), json.dumps(asked)],
-            capture_output=True,
-            text=True,
-            timeout=LIMIT_S,
-            close_fds=False,
-        )
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout.splitlines()[1])
 
 
 @pytest.fixture(scope="module")

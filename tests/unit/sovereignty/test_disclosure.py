@@ -6,7 +6,7 @@ import pytest
 
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from tests.unit.peers.cli.test_cli_audit import tapestry
+from tests.unit.peers.cli.command_line import tapestry
 from tests.unit.sovereignty.ledgers import ADA, BO, Machine
 
 NONE_LEFT = "None of this machine's text has left"

@@ -5,39 +5,16 @@ import numpy as np
 import pytest
 
 from swarm.chain.committee import choose_committee, service_after, unproven_volunteers
-from swarm.chain.participant import Participant
-from swarm.chain.roster import Roster
 from swarm.charter.manifest import Quorum
 from swarm.charter.rules import check_charter
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
-from swarm.net.wire import Ballot
 from swarm.reduce.delivery import AuxiliaryResidual
 from swarm.reduce.plan import OwnerLimits, ReducePlan
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Fragments, Grid
 from tests.simulation import clocked, make_charter
-
-
-def roster_of(*kinds: str) -> Roster:
-    """Build a roster of peers "0", "1" and so on. Each of `kinds` lists one peer's traits, such as "member nat"."""
-    participants = tuple(
-        Participant(
-            peer=PeerId(str(number)),
-            member="founder" if "member" in kind else "open",
-            region="",
-            contributes="auxiliary" not in kind,
-            dialable="nat" not in kind,
-            tokens=1,
-            up_bps=10**9 if "auxiliary" in kind else 10**6 if "slow" in kind else 20 * 10**6,
-            down_bps=10**9,
-            is_auxiliary="auxiliary" in kind,
-            is_part_time="hours" in kind,
-            leaves="leaves" in kind,
-        )
-        for number, kind in enumerate(kinds)
-    )
-    return Roster(1, Ballot(1, PeerId("0")), participants, (1,) * len(participants))
+from tests.unit.state.committee_rosters import roster_of
 
 
 @pytest.mark.parametrize(

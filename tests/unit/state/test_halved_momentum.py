@@ -27,7 +27,7 @@ from swarm.sync.partial import DownloadStore, Target
 from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.digest import chunk_bytes, state_digest
 from tests.simulated.chaos import checks
-from tests.simulated.features.test_rollback import all_follow, start_auxiliary
+from tests.simulated.features.followers import all_follow, start_auxiliary
 from tests.simulated.steering import roll_back
 from tests.simulation import Simulation, base_zero, clocked, make_charter
 from tests.unit.state.samples import keep, make_chain

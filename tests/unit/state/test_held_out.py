@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import reduce
 from itertools import accumulate, pairwise
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -16,8 +15,8 @@ from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from tests.paths import RESULTS
 
-RESULTS = Path(__file__).parents[3] / "benchmarks/results"
 REAL = json.loads((RESULTS / "faults/alarms.json").read_text())
 
 

@@ -1,27 +1,15 @@
 """Chunks kept in int8: each value comes back within a hundredth."""
 
-import os
-import tempfile
-from pathlib import Path
-
 import numpy as np
 import pytest
 
 from swarm.errors import ProtocolError, StateError
-from swarm.vector.chunk_store import Backing, ChunkStore
+from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Grid
 from swarm.vector.stored import Int8Chunks, int8_slot_bytes
+from tests.unit.vector.full_store import full_store
 
 GRID = Grid(700, 256)
-
-
-def full_store(size_bytes: int) -> ChunkStore:
-    """A store whose file takes no write."""
-    with tempfile.NamedTemporaryFile() as file:
-        descriptor = os.open(file.name, os.O_RDONLY)
-    store = ChunkStore(size_bytes, Backing(descriptor, Path("full")))
-    os.close(descriptor)
-    return store
 
 
 def test_a_chunk_that_the_disk_refuses_is_zeros() -> None:

@@ -18,7 +18,7 @@ from swarm.vector.fallback import outer as plain_outer
 from swarm.vector.fallback.outer import Mean
 from swarm.vector.grid import Quantised, Vector
 from tests.extensions import CAN_COMPILE, TARGETS, built_for, compile_into, source_of
-from tests.unit.vector.test_outer import FIXTURE, fixture, inputs, make_rules
+from tests.unit.vector.outer_cases import FIXTURE, fixture, inputs, make_rules
 
 IS_COMPILED = outer.loops is not plain_outer
 RULES = {"descend": (1, 1), "nesterov": (2, 3), "adamw": (3, 8)}

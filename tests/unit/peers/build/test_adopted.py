@@ -14,9 +14,9 @@ from peers.tools.exit.contents import BundleFile
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.history import read_run
 from swarm.errors import LineageError
+from tests.command_line import tapestry
 from tests.long import LONG
 from tests.unit.peers.build.ground import ROUNDS, Member, make_state
-from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.lineage.folders import ME
 from tests.unit.peers.models.checkpoints import make_checkpoint
 

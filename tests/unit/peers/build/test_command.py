@@ -7,9 +7,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from peers.machine.accelerator import Device, cpu
 from peers.machine.drivers import AcceleratorError
 from peers.machine.sandbox_level import SandboxChoice
@@ -19,17 +17,9 @@ from peers.tools.build.manifest import read_manifest, write_manifest
 from peers.tools.build.sources import policy_digests
 from swarm.errors import StateError
 from swarm.storage.policies import kept_policies, policy_path
+from tests.unit.peers.build.command_line import tapestry
 from tests.unit.peers.build.ground import OTHER, OWN, Member
 from tests.unit.peers.build.records import record, stage, used, weights
-
-
-def tapestry(*words: object, code: int = 0) -> str:
-    result = CliRunner().invoke(app, ["build", *(str(word) for word in words)])
-    assert result.exit_code == code, result.output
-    if code:
-        assert result.stderr.startswith("tapestry: "), result.stderr
-        assert result.stderr.count("\n") == 1, result.stderr
-    return result.stderr if code else result.stdout
 
 
 @pytest.fixture

@@ -13,19 +13,10 @@ from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, is_sovereign
 from peers.tools.build.manifest import read_manifest
 from swarm.sandbox.levels import NONE
 from tests.long import LONG
+from tests.unit.peers.build.command_line import tapestry
 from tests.unit.peers.build.ground import OWN, Member, text
-from tests.unit.peers.build.test_command import tapestry
+from tests.unit.peers.build.recipes import RECIPE
 from tests.unit.peers.lineage.folders import ME
-
-RECIPE = f"""version = 1
-[[stage]]
-stage = "cpt"
-data = ["{OWN}"]
-steps = 6
-batch_size = 2
-sequence_length = 64
-learning_rate = 0.01
-"""
 
 
 @LONG

@@ -25,9 +25,9 @@ from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sandboxed import WorkerOutcome
 from peers.tools.build.stages import run_stage
 from swarm.errors import PolicyError, UsageError
+from tests.unit.peers.build.command_line import tapestry
 from tests.unit.peers.build.ground import OWN, ROUNDS, Member, text
 from tests.unit.peers.build.records import GOOD, score, stage, used, weights
-from tests.unit.peers.build.test_command import tapestry
 
 
 @pytest.fixture

@@ -15,12 +15,12 @@ from peers.tools.build.recipe import read_recipe
 from swarm.errors import DataError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB
+from tests.unit.peers.build.command_line import tapestry
 from tests.unit.peers.build.ground import OWN, Member
+from tests.unit.peers.build.recipes import RECIPE
 from tests.unit.peers.build.records import record, stage
-from tests.unit.peers.build.test_command import tapestry
-from tests.unit.peers.build.test_end_to_end import RECIPE
 from tests.unit.peers.export.ground import told
-from tests.unit.peers.export.test_eval_tasks import ROWS, described
+from tests.unit.peers.export.tasks import ROWS, described
 
 SCORE = TaskScore(
     n=1,

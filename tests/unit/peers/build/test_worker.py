@@ -43,7 +43,7 @@ from tests.simulated_device import KIND, Card, Machine
 from tests.unit.peers.build.disk import Disk
 from tests.unit.peers.build.ground import Member
 from tests.unit.peers.build.records import weights
-from tests.unit.peers.export.test_stopping import base_model
+from tests.unit.peers.export.base_model import base_model
 from tests.unit.peers.models.checkpoints import make_checkpoint
 from tests.unit.peers.models.operations import Operations
 

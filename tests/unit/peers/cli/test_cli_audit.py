@@ -5,24 +5,13 @@ import re
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from swarm.sovereignty import statements
 from tests.governing import changed
 from tests.simulation import CREATED_S, make_charter
+from tests.unit.peers.cli.command_line import tapestry
 from tests.unit.peers.lineage.folders import make_state
 from tests.unit.sovereignty.ledgers import ADA, BO, Machine
-
-
-def tapestry(*words: object, code: int = 0) -> tuple[str, str]:
-    """Runs a command; its stdout and stderr. A failure is one line on stderr."""
-    result = CliRunner().invoke(app, ["audit", *map(str, words)])
-    assert result.exit_code == code, result.output
-    if code:
-        assert result.stderr.startswith("tapestry: ")
-        assert result.stderr.count("\n") == 1
-    return result.stdout, result.stderr
 
 
 @pytest.fixture

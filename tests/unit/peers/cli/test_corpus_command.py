@@ -15,17 +15,8 @@ from peers.data.shards import writing as packing
 from peers.data.shards.layout import Shard, ShardWriter
 from peers.data.shards.manifest import MANIFEST_NAME, read_manifest
 from peers.data.tokens import read_tokenizer
+from tests.unit.peers.cli.corpus_folder import SET, corpus
 
-SET = """
-[[dataset]]
-name = "{name}"
-files = ["{files}"]
-label = "{label}"
-residency = "DE"
-licence = "CC0-1.0"
-language = "de"
-uses = ["shared-base"]
-"""
 LINES = "".join(f"Der Antrag {n} wird angenommen. 議長 {n}\n" for n in range(400))
 
 
@@ -42,12 +33,6 @@ def folder(tmp_path: Path) -> Path:
     (data / "b.txt").write_text("ein Satz ohne Zeilenende")
     (data / "c.jsonl").write_text('{"text": "eins"}\n{"text": ""}\n{"text": "zwei\\n"}\n')
     return data
-
-
-def corpus(*words: object, code: int = 0) -> str:
-    result = CliRunner().invoke(app, ["corpus", *map(str, words)])
-    assert result.exit_code == code, result.output
-    return result.stderr if code else result.stdout
 
 
 def test_packing_preserves_every_document(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from peers.cli.corpus import source as corpus_labels
 from peers.data.shards.sharing import describe_for_charter
 from swarm.errors import PolicyError, StateError
 from tests.long import LONG
-from tests.unit.peers.cli.test_corpus_command import SET, corpus
+from tests.unit.peers.cli.corpus_folder import SET, corpus
 from tests.unit.peers.models.stand_in_hub import REPO, stand_in_hub
 
 POLICY = Path("text/policy.toml")

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 from peers.data.policy_help import suggested_policy
-from tests.unit.peers.data.test_accounting import fill, run
-from tests.unit.peers.data.test_chat_rows import turns, written
+from tests.unit.peers.data.conversations import turns, written
+from tests.unit.peers.data.data_folder import fill, run
 from tests.unit.peers.models.chat import chat_tokenizer
 
 _LISTS = (turns("1", "2"), turns("3"), turns("4" * 40, "5"), turns("6", "7", "8", "9" * 40))

@@ -9,7 +9,7 @@ from typer.testing import CliRunner, Result
 
 from peers.cli.app import app
 from tests.lab.sizes.rows import MODELS
-from tests.unit.peers.machine.test_needs import large, written
+from tests.unit.peers.machine.charters import large, written
 
 PC = ("--gpu-gb", "12", "--memory-gb", "32")
 

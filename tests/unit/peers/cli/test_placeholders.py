@@ -22,7 +22,7 @@ from swarm.charter.rules import is_jurisdiction
 from swarm.errors import UsageError
 from swarm.net.addresses import parse_join_address
 from swarm.net.invite import decode
-from tests.unit.peers.cli.test_recommended_options import COMMANDS
+from tests.unit.peers.cli.commands import COMMANDS
 
 ROOT = Path(peers.__file__).parents[1]
 READERS: dict[str, Callable[[str], object]] = {

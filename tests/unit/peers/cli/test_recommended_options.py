@@ -5,14 +5,11 @@ An option after `tapestry x y` belongs to that command instead, and one in anoth
 
 import inspect
 import re
-from collections.abc import Iterator
 from functools import partial
-from typing import Any
 
 import pytest
-from typer.main import get_command
 
-from peers.cli.app import app
+from tests.unit.peers.cli.commands import COMMANDS
 from tests.unit.peers.cli.reachable import strings_from
 
 _READERS = ("export", "sample", "eval")
@@ -117,14 +114,6 @@ _OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*")
 _COMMAND_LINE = re.compile(r"`([a-z][^`]*)`|(tapestry [a-z][^`;\n]*)")
 
 
-def _leaves(command: Any, words: str) -> Iterator[tuple[str, Any]]:
-    if not hasattr(command, "commands"):
-        yield words.strip(), command
-    for name, below in getattr(command, "commands", {}).items():
-        yield from _leaves(below, f"{words} {name}")
-
-
-COMMANDS = dict(_leaves(get_command(app), ""))
 OPTIONS = {
     name: {"--help", *(word for each in command.params for word in (*each.opts, *each.secondary_opts))}
     for name, command in COMMANDS.items()

@@ -23,9 +23,9 @@ from peers.cluster import job
 from peers.cluster.job import Engine, Gateway, GatewayError
 from peers.models.mapped import DTYPE_NAMES
 from swarm.diloco.hyperparameters import apply_outer_step_limits
+from tests.source_files import read
 from tests.unit.peers.cluster.scripted import ScriptedGateway, assert_same_bits
 from tests.unit.peers.cluster.toy import Toy
-from tests.unit.test_guard import read
 
 SHAPES = {name: each.shape for name, each in Toy().checkpoint().items()}
 TRAIN = {"first_step": 0, "weight_decay_share": 1.0, "most_lag": None}

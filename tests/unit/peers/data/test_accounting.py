@@ -5,9 +5,7 @@ import lzma
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from peers.data.accounting import Accounting
 from peers.data.choice import select_data
 from peers.data.policy_help import suggested_policy
@@ -17,27 +15,12 @@ from swarm.errors import DataError, PolicyError, UnlabelledDataError, UsageError
 from swarm.sovereignty.files.data_folder import LeftOut, metadata_keyword
 from swarm.sovereignty.policy import read_policy
 from tests.long import LONG
-from tests.unit.peers.data.test_as_people_have_it import ARTICLES, POINTER
-from tests.unit.peers.data.test_data_choice import write_policy
-from tests.unit.peers.data.test_documents import json_lines
+from tests.unit.peers.data.data_folder import fill, run
+from tests.unit.peers.data.file_formats import json_lines
+from tests.unit.peers.data.sample_texts import ARTICLES, POINTER
 
 CARDS = ["README.md", "readme.txt", "README_de.md", "LICENSE", "LICENSE-MIT.txt", "NOTICE.txt", "SHA256SUMS.txt"]
 CARDS += ["dataset_info.json", "dataset_dict.json", "state.json", "cache-0123456789abcdef.arrow"]
-
-
-def fill(folder: Path, files: dict[str, bytes], *patterns: str) -> Path:
-    for name, data in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(data)
-    if patterns:
-        write_policy(folder, ("texts", "open", "shared-base", list(patterns)))
-    return folder
-
-
-def run(*words: object, code: int = 0) -> tuple[str, str]:
-    result = CliRunner().invoke(app, list(map(str, words)))
-    assert result.exit_code == code, result.output
-    return result.stdout, result.stderr
 
 
 def trained(folder: Path) -> list[str]:

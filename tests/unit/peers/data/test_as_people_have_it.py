@@ -14,15 +14,10 @@ from peers.data.formats import compressed
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import describe_format, documents
 from swarm.errors import DataError
-from tests.unit.peers.data.test_documents import MORE_PACKS, PACK, WRITE, arrow, json_lines, read
+from tests.unit.peers.data.file_formats import MORE_PACKS, PACK, WRITE, arrow, json_lines, read
+from tests.unit.peers.data.sample_texts import ARTICLES, POINTER
 
 PACKS = {ending: pack for ending, pack in (PACK | MORE_PACKS).items() if ending}
-POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:" + b"7" * 64 + b"\nsize 4096000\n"
-ARTICLES = (
-    '<doc id="1" url="https://example.org/1" title="Ferry">\nFerry\n\nRopes &amp; winches.\nA second line.\n\n</doc>\n'
-    '<doc id="2" url="https://example.org/2" title="Ferries">\nFerries\n\n\n\n</doc>\n'
-    '<doc id="3" url="https://example.org/3" title="Tide">\nTide\n\nIt turns.\n\n</doc>\n'
-)
 
 
 @pytest.mark.parametrize("ending", PACKS)

@@ -2,28 +2,22 @@
 
 import json
 import random
-from itertools import groupby
 from pathlib import Path
-from typing import Any
 
 import pytest
 from tokenizers import Tokenizer, normalizers
 
-from peers.data.chat import Cause, ChatTemplate, Conversation, ConversationTally, Tokens, conversation_of
+from peers.data.chat import Cause, ChatTemplate, Conversation, ConversationTally, Tokens
 from peers.data.chat.template import MAX_ANSWERS
 from peers.founding.turn_end import prepare_tokenizer
 from swarm.errors import ModelError
 from tests.long import example_count
-from tests.unit.peers.data.test_chat_rows import CALL, turns
+from tests.unit.peers.data.chat_models import MARKED, Model
+from tests.unit.peers.data.conversations import CALL, turns
 from tests.unit.peers.models.chat import CHATML, chat_tokenizer
 
 END = "<|im_end|>"
 _EACH = "{% for m in messages %}"
-MARKED = CHATML.replace(
-    "{{ '<|im_start|>' + m.role + '\\n' + m.content + '<|im_end|>\\n' }}",
-    "{{ '<|im_start|>' + m.role + '\\n' }}{% if m.role == 'assistant' %}{% generation %}{{ m.content }}<|im_end|>"
-    "{% endgeneration %}{% else %}{{ m.content }}<|im_end|>{% endif %}{{ '\\n' }}",
-)
 FORGETS = CHATML.replace("m.content", "(m.content if loop.last else m.content.split('|')[-1])")
 """Drops the reasoning of earlier answers."""
 MOVES_SYSTEM = (
@@ -31,28 +25,6 @@ MOVES_SYSTEM = (
     "{{ m.content }}[/INST]{% elif m.role == 'assistant' %} {{ m.content }}<|im_end|>{% endif %}{% endfor %}"
 )
 """Has the system prompt only while the last turn is a question."""
-
-
-class Model:
-    def __init__(self, folder: Path) -> None:
-        self.template = ChatTemplate(folder)
-        self.tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
-        self.tally = ConversationTally()
-
-    def encode(self, row: Any, longest: int = 10_000) -> Tokens | None:
-        conversation = conversation_of(row if isinstance(row, dict) else {"messages": row}, "row 1")
-        assert isinstance(conversation, Conversation)
-        return self.template.encode(conversation, longest, self.tally)
-
-    def text(self, ids: list[int]) -> str:
-        return self.tokenizer.decode(ids, skip_special_tokens=False)
-
-    def targets(self, row: Any, longest: int = 10_000) -> list[str]:
-        tokens = self.encode(row, longest)
-        assert tokens is not None
-        assert len(tokens.ids) <= longest
-        runs = groupby(zip(tokens.ids, tokens.is_target, strict=True), key=lambda pair: pair[1])
-        return [self.text([token for token, _ in run]) for is_target, run in runs if is_target]
 
 
 @pytest.mark.parametrize(

@@ -22,12 +22,10 @@ from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
 from swarm.errors import DataError
 from tests.long import LONG, example_count
-from tests.unit.peers.data.test_chat_rows import NAMES, Row, read, said, turns, written
-from tests.unit.peers.models.chat import CHATML, chat_tokenizer
+from tests.unit.peers.data.container_templates import SHOWS_ALL
+from tests.unit.peers.data.conversations import NAMES, Row, read, said, turns, written
+from tests.unit.peers.models.chat import chat_tokenizer
 
-SHOWS_ALL = "{{ tools | tojson }}" + CHATML.replace(
-    "m.content", "(m.thinking or '') + m.content + (m.tool_calls or []) | tojson"
-)
 _PIECES = ("a", "Zoë", " ", "\n", '"', "'", ",", "\\", "}\n {", "[{", "漢", "🙂", "None", "\t", "/", "array(", ";")
 _LAYOUTS = ("alpaca", "faq", "numbers", "marks", "calls", "parts", "chosen", "lists")
 

@@ -20,10 +20,10 @@ from peers.data.shards.sampler import PackedSampler
 from peers.data.tokens import read_tokenizer
 from peers.privacy.examples import ExampleReader
 from tests.long import LONG
+from tests.unit.peers.data.interruptions import FULL, interrupted
 from tests.unit.peers.data.made_documents import label, pdf
 from tests.unit.peers.data.packing import contents, given_tokenizer, pack, texts, write_rows
-from tests.unit.peers.data.test_extracted_text import shown
-from tests.unit.peers.data.test_resumed_packing import FULL, interrupted
+from tests.unit.peers.data.preview import shown
 
 ALL = 'files = ["*.txt", "*.jsonl", "*.pdf"]'
 

@@ -9,13 +9,10 @@ import struct
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 from pypdf import PageObject
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from peers.data import gather
 from peers.data.documents.embedded import cut_outside_base64, without_base64
 from peers.data.documents.limits import RefusedError
@@ -25,6 +22,7 @@ from peers.data.formats.remarks import Remarks
 from swarm.errors import DataError
 from tests.unit.peers.data.made_documents import SCAN, docx, epub, label, mail, mbox, paragraph, pdf, zipped
 from tests.unit.peers.data.packing import given_tokenizer, pack, texts
+from tests.unit.peers.data.preview import shown
 
 TEXT = "Fähre\n\nFrom May on, the quay is open."
 TITLE, BODY = TEXT.split("\n\n")
@@ -48,12 +46,6 @@ def in_every_format(body: str) -> dict[str, bytes]:
 
 def read(name: str, data: bytes) -> list[str]:
     return list(gather.documents_in(io.BytesIO(data), gather.DataFile(path=name.encode()), None))
-
-
-def shown(folder: Path) -> dict[str, Any]:
-    result = CliRunner().invoke(app, ["data", "show", str(folder), "--json"])
-    assert result.exit_code == 0, result.output
-    return json.loads(result.stdout)
 
 
 @pytest.mark.parametrize("picture", [f"data:image/png;base64,{PICTURE}", WRAPPED], ids=["address", "lines"])

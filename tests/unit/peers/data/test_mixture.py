@@ -13,7 +13,7 @@ from swarm.corpora import mailbox
 from swarm.corpora.mailbox import ShardOffer
 from swarm.errors import DataError
 from swarm.node.training.link import TrainerEnd
-from tests.unit.peers.data.test_shards_provided import turn
+from tests.unit.peers.data.shard_turns import turn
 
 TRAINING = Training(batch_size=4, sequence_length=16)
 

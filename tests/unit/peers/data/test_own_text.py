@@ -11,9 +11,6 @@ from typing import NoReturn
 import pytest
 
 from peers.data.choice import select_data
-from peers.data.fingerprint import data_used, digest_of
-from peers.data.gather import DataFile
-from peers.data.handover import TrainerData
 from peers.data.shards import own
 from peers.data.shards.encoding import ByteEncoding, TokenizerEncoding
 from peers.data.shards.layout import Shard, ShardWriter
@@ -25,6 +22,7 @@ from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox import landlock
 from swarm.sovereignty.labels import Label
+from tests.unit.peers.data.own_text import POLICY, given
 from tests.unit.peers.data.packing import given_tokenizer, pack
 
 _TRY = """
@@ -36,16 +34,6 @@ for path in sys.argv[1:]:
     except OSError as error:
         print(error.errno)
 """
-POLICY = """version = 2
-[[dataset]]
-name = "letters"
-files = ["*.txt"]
-label = "private"
-residency = "DE"
-licence = "unknown"
-language = "de"
-uses = ["shared-base"]
-"""
 
 
 @pytest.fixture
@@ -56,12 +44,6 @@ def data(tmp_path: Path) -> Path:
     (folder / "a.txt").write_text("Liebe Ada, größte Mühe\n")
     (folder / "b.txt").write_text("Lieber Bo")
     return folder
-
-
-def given(data: Path, state: Path) -> TrainerData:
-    choice = select_data(data, None)
-    used = data_used(data, choice.trained, state)
-    return TrainerData(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest_of(used))
 
 
 def packed(data: Path, state: Path, tokenizer: str = "") -> tuple[Path, int]:

@@ -30,26 +30,13 @@ from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
 from swarm.errors import DataError
 from swarm.versioning import serialization
+from tests.unit.peers.data.conversation_files import numbered, turns, write
 from tests.unit.peers.data.packing import contents, pack, run
 from tests.unit.peers.models.chat import chat_tokenizer
 
 COUNT = 200
 LENGTH = 96
 OPEN = ("--licence", "CC0-1.0")
-
-
-def turns(*texts: str) -> dict[str, Any]:
-    return {"messages": [{"role": ("user", "assistant")[at % 2], "content": text} for at, text in enumerate(texts)]}
-
-
-def write(path: Path, rows: list[dict[str, Any]]) -> Path:
-    path.parent.mkdir(exist_ok=True)
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    return path.parent
-
-
-def numbered(count: int) -> list[dict[str, Any]]:
-    return [turns(f"{number}" + "?" * (number % 30), f"{number}" + "!" * (number % 7)) for number in range(count)]
 
 
 def shards_of(corpus: Path) -> list[Path]:

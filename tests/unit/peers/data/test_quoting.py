@@ -12,7 +12,7 @@ from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
 from swarm.errors import DataError
 from tests.long import example_count
-from tests.unit.peers.data.test_documents import read, table
+from tests.unit.peers.data.file_formats import read, table
 
 OVER_ROWS = ['"The tide is out.', "We can walk.", 'Bring boots."', "They went."]
 

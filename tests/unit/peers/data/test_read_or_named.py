@@ -16,9 +16,9 @@ from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.shards.vocabulary import read_vocabulary
 from swarm.errors import DataError
 from tests.long import example_count
-from tests.unit.peers.data.test_chat_rows import CALL, Row, said, turns, written
-from tests.unit.peers.data.test_containers import SHOWS_ALL
-from tests.unit.peers.data.test_own_text import POLICY, given
+from tests.unit.peers.data.container_templates import SHOWS_ALL
+from tests.unit.peers.data.conversations import CALL, Row, said, turns, written
+from tests.unit.peers.data.own_text import POLICY, given
 from tests.unit.peers.models.chat import CHATML, chat_tokenizer
 
 Q, A = turns("q", "a")

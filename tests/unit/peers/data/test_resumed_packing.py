@@ -1,6 +1,5 @@
 """`tapestry corpus pack` resumes after an interruption, and writes the same bytes."""
 
-import errno
 import json
 import os
 import random
@@ -23,6 +22,7 @@ from peers.data.shards.pack import Journal
 from peers.machine.scratch import locked
 from swarm.clock import pause_s
 from tests.long import LONG
+from tests.unit.peers.data.interruptions import FULL, interrupted
 from tests.unit.peers.data.packing import contents, given_tokenizer, pack, run, write_rows
 
 POLICY = "version = 2\n" + "".join(
@@ -30,7 +30,6 @@ POLICY = "version = 2\n" + "".join(
     'language = "de"\nuses = ["shared-base"]\n'
     for name in "ab"
 )
-FULL = OSError(errno.ENOSPC, "No space left on device")
 _KILLED = """
 import os, sys
 from peers.cli import main
@@ -61,26 +60,6 @@ def text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     write_rows(folder / "b1.jsonl", [words(8) for _ in range(25)])
     (folder / "policy.toml").write_text(POLICY)
     return folder
-
-
-def interrupted(owner: object, name: str, call: int, fault: BaseException, *words: object) -> str:
-    """Runs the command, injecting a fault after a given call of a method.
-
-    Returns its stderr, which is empty if that call never happened.
-    """
-    calls = count(1)
-    method = getattr(owner, name)
-
-    def failing(*given: object) -> None:
-        method(*given)
-        if next(calls) == call:
-            raise fault
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(owner, name, failing)
-        result = run(*words)
-    assert result.exit_code == (next(calls) > call), result.output
-    return result.stderr if result.exit_code else ""
 
 
 @LONG

@@ -8,26 +8,15 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from peers.data.shards.layout import ShardWriter
 from peers.data.shards.provided import ProvidedText
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
-from swarm.corpora.mailbox import Portion, ShardOffer, Turn
+from swarm.corpora.mailbox import Portion, ShardOffer
 from swarm.errors import DataError, NetworkError
 from swarm.node.training.link import TrainerEnd
+from tests.unit.peers.data.shard_turns import turn
 
 TRAINING = Training(batch_size=1, sequence_length=16)
-TOKENS = 200
-
-
-def turn(folder: Path, number: int, epoch: int = 0, tokens: int = TOKENS) -> Turn:
-    """Makes a shard whose tokens identify its number."""
-    path = folder / f"shard-{number}"
-    if not path.with_name(f"{path.name}.tokens.bin").exists():
-        writer = ShardWriter(path, "int32")
-        writer.add(np.full(tokens, number), ends_document=True)
-        writer.close()
-    return Turn(epoch=epoch, shard=("c", number), path=f"{path}.tokens.bin")
 
 
 def drawn(batches: Iterator[np.ndarray], count: int) -> list[int]:

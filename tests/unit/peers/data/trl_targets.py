@@ -21,7 +21,7 @@ from typing import Any
 from jinja2 import TemplateError
 from transformers import AutoTokenizer
 
-from tests.unit.peers.data.test_chat_rows import CALL, turns
+from tests.unit.peers.data.conversations import CALL, turns
 from tests.unit.peers.models.chat import chat_tokenizer
 
 TARGETS_FILE = Path(__file__).with_suffix(".json")

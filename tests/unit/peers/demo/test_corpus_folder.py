@@ -7,7 +7,7 @@ import pytest
 
 from peers.demo.text.folder import read_folder
 from swarm.errors import DataError, UsageError
-from tests.unit.peers.data.test_data_choice import write_policy
+from tests.unit.peers.data.policies import write_policy
 
 
 def write(path: Path, word: str, lines: int = 60) -> None:

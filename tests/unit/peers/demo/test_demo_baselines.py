@@ -15,7 +15,7 @@ from peers.training.step import StepOptions
 from swarm.charter.manifest import Nesterov
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import vector_of
-from tests.unit.peers.training.test_trainer_steps import CONFIG, DECAY, NEW, sampler_of, shard, trained
+from tests.unit.peers.training.small_trainer import CONFIG, DECAY, NEW, sampler_of, shard, trained
 
 __all__ = ["shard"]
 

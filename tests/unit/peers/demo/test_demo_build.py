@@ -20,7 +20,7 @@ from swarm.net.audited import DIRECTORY
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from tests.unit.peers.demo.peers import peer_of
-from tests.unit.peers.demo.test_report import ASIA, EU, LATE, SEA, Outline, document, made_up
+from tests.unit.peers.demo.sample_result import ASIA, EU, LATE, SEA, Outline, document, made_up
 
 LANGUAGES = {"eu": ("de", "fr"), "east-asia": ("ja", "ko"), "southeast-asia": ("vi", "id")}
 EVERY = [language for languages in LANGUAGES.values() for language in languages]

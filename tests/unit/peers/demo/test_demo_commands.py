@@ -24,7 +24,7 @@ from swarm.charter.signing import verify_charter
 from swarm.errors import TapestryError
 from tests.long import LONG
 from tests.unit.peers.demo.peers import peer_of
-from tests.unit.peers.demo.test_demo_privacy import texts
+from tests.unit.peers.demo.sample_texts import texts
 
 
 def test_options_become_command_line_arguments() -> None:

@@ -1,6 +1,5 @@
 """The demo under a privacy tier: how text is divided, how ledgers and events are read, and the report page."""
 
-import random
 import tomllib
 from pathlib import Path
 
@@ -20,7 +19,8 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from swarm.vector.grid import Grid
 from tests.long import LONG
-from tests.unit.peers.demo.test_report import ASIA, EU, LATE, SEA, document, made_up, readable
+from tests.unit.peers.demo.sample_result import ASIA, EU, LATE, SEA, document, made_up, readable
+from tests.unit.peers.demo.sample_texts import texts
 
 SPENT = Spending(
     unit="document",
@@ -33,21 +33,6 @@ SPENT = Spending(
     accountant="RDP",
 )
 GRID = Grid(1000, 600)
-
-
-def texts(folder: Path) -> Path:
-    """One labelled folder of text for each region of the demo."""
-    for region, language in (("eu", "de"), ("east-asia", "ja"), ("southeast-asia", "vi")):
-        home = folder / region
-        home.mkdir(parents=True)
-        letters = random.Random(region)
-        lines = ["".join(letters.choices("abcdefgh ijklmno", k=60)) for _ in range(400)]
-        (home / f"{language}.txt").write_text("\n".join(lines))
-        (home / "policy.toml").write_text(
-            'version = 2\n[[dataset]]\nname = "x"\nfiles = ["*.txt"]\nlabel = "open"\nresidency = "DE"\n'
-            f'licence = "CC0-1.0"\nlanguage = "{language}"\nuses = ["shared-base", "evaluation"]\n'
-        )
-    return folder
 
 
 @pytest.mark.parametrize("tier", [None, "dp", "secagg"])

@@ -16,9 +16,9 @@ from peers.models.hub import weight_names
 from peers.models.lora.options import Lora
 from swarm.charter.model import Model
 from swarm.corpora import frozen, model_files
+from tests.command_line import tapestry
 from tests.simulation import make_charter
 from tests.unit.peers.build.ground import ROUNDS, play
-from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 ORIGIN = f"acme/loom@{'a' * 40}"

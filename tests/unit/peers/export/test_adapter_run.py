@@ -21,13 +21,14 @@ from peers.models.weights import load_model
 from peers.provenance.statement import FROZEN_DIGEST
 from peers.tools.export.write import export_final
 from swarm.storage.store import DiskStore
+from tests.command_line import tapestry
 from tests.long import LAB, LONG
 from tests.unit.peers.build.ground import OWN, Member
 from tests.unit.peers.export.ground import ORIGIN, make_adopted, told
-from tests.unit.peers.export.test_eval import DOCUMENTS, plain_loss
-from tests.unit.peers.leaving.test_bundle import run_of, tapestry
+from tests.unit.peers.export.plain_loss import DOCUMENTS, plain_loss
+from tests.unit.peers.leaving.bundles import run_of
 from tests.unit.peers.lineage.folders import ME
-from tests.unit.peers.lineage.test_measured import labelled
+from tests.unit.peers.lineage.labelled_data import labelled
 
 pytestmark = [LONG, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")]  # peft asks for it
 

@@ -5,26 +5,23 @@ import json
 import math
 import shutil
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgspec
 import numpy as np
 import pytest
-import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.models import hub, locate
 from swarm.chain.run import Run
 from swarm.errors import ModelError
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.store import DiskStore
+from tests.command_line import tapestry
 from tests.simulation import make_charter
 from tests.unit.peers.build.ground import OTHER, Member
 from tests.unit.peers.export.ground import ORIGIN, told
-from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.unit.peers.export.plain_loss import DOCUMENTS, plain_loss
 from tests.unit.peers.lineage.folders import ME
-
-DOCUMENTS = ("The river holds\na naïve 山 stone.", "Old thread weaves über the loom.")
 
 
 @pytest.fixture
@@ -34,14 +31,6 @@ def text(tmp_path: Path) -> Path:
     (tmp_path / "text" / "b.jsonl").write_text(json.dumps({"text": DOCUMENTS[1]}))
     (tmp_path / "text" / "README.md").write_text("About this text.")
     return tmp_path / "text"
-
-
-def plain_loss(folder: Path) -> float:
-    tokenizer: Any = AutoTokenizer.from_pretrained(folder)
-    model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-    rows = [torch.tensor([tokenizer.encode(each)]) for each in DOCUMENTS]
-    losses = [model(ids, labels=ids).loss.item() for ids in rows]
-    return float(np.average(losses, weights=[ids.numel() - 1 for ids in rows]))
 
 
 def test_export_is_scored_against_its_original_model(

@@ -14,7 +14,7 @@ from peers.models.chat_scoring import first_answers
 from peers.models.reading import reading_of
 from peers.training.held_out import make_vote_scorer
 from swarm.diloco.ranks import ALONE
-from tests.unit.peers.data.test_packed_conversations import turns, write
+from tests.unit.peers.data.conversation_files import turns, write
 from tests.unit.peers.export.ground import told
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint

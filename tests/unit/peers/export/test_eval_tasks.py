@@ -16,26 +16,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from peers.models import hub
 from peers.models.lora.options import Lora
 from swarm.errors import DataError
+from tests.command_line import tapestry
 from tests.long import LAB, LONG
 from tests.unit.peers.build.ground import Member
 from tests.unit.peers.export.ground import ORIGIN, make_adopted, told
-from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.unit.peers.export.tasks import ROWS, SECRET, described
 
 pytestmark = LONG  # the harness takes seconds to import
-SECRET = "the ministry's secret"
-WORDS = ("river", "stone", "old thread", "loom", "the river holds", "weaves")
-ROWS = [
-    {"question": f"{SECRET} {n}", "choices": [WORDS[n], WORDS[n - 1], WORDS[n - 2]], "answer": n % 3} for n in range(6)
-]
-YAML = """task: quiz
-dataset_path: json
-dataset_kwargs: {data_files: {test: "exam.*l"}}
-test_split: test
-output_type: multiple_choice
-doc_to_text: "{{question}}"
-doc_to_choice: choices
-doc_to_target: answer
-"""
 LIKELIHOOD = "output_type: loglikelihood\ndoc_to_choice: null\ndoc_to_target: ' {{choices[0]}}'\n"
 WRITING = "output_type: generate_until\ngeneration_kwargs: {max_gen_toks: 3}\n"
 
@@ -62,12 +49,6 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
             monkeypatch.setattr(module, name, f"http://127.0.0.1:{closed.getsockname()[1]}")
         monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
         yield tmp_path / "cache"
-
-
-def described(exam: Path, more: str = "") -> Path:
-    path = exam.with_name("quiz.yaml")
-    path.write_text(YAML + more)
-    return path
 
 
 def plain_losses(folder: Path, prompt: str = "{} ") -> list[list[float]]:

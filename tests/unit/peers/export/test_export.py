@@ -34,11 +34,11 @@ from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.node.lifecycle import cgroup
 from swarm.vector.stored import StoredVector
+from tests.command_line import tapestry
 from tests.simulation import make_charter
 from tests.unit.peers.build.ground import ROUNDS
 from tests.unit.peers.build.records import record, stage
 from tests.unit.peers.export.ground import ORIGIN, told
-from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.lineage.folders import ME
 
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from tests.command_line import tapestry
 from tests.unit.peers.export.ground import told
-from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.chat import with_chat_template
 
 

@@ -14,11 +14,12 @@ from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.paths import IDENTITY_NAME, state_folder_for
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.node.lifecycle.state_lock import StateLock
+from tests.command_line import tapestry
 from tests.long import LONG
 from tests.simulation import peer_identity
 from tests.unit.peers.build.ground import ROUNDS
 from tests.unit.peers.export.ground import make_adopted, told
-from tests.unit.peers.leaving.test_bundle import run_of, tapestry
+from tests.unit.peers.leaving.bundles import run_of
 
 
 def invite_to(state: Path) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 from gguf import GGUFReader
-from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.data.chat import ChatTemplate
 from peers.founding.turn_end import end_token_warnings
@@ -18,34 +18,16 @@ from peers.models.lora.options import Lora
 from peers.tools.build import worker
 from peers.tools.export.gguf_file import write_gguf
 from tests import llama_cpp
+from tests.command_line import tapestry
 from tests.long import LONG
 from tests.unit.peers.export import ground
+from tests.unit.peers.export.base_model import OVER, OVER_ID, TEMPLATE, base_model
 from tests.unit.peers.export.ground import make_adopted, told
-from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.lineage.folders import ME
-from tests.unit.peers.models.chat import CHATML, chat_tokenizer
+from tests.unit.peers.models.chat import chat_tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft asks for it
-OVER, OVER_ID = "<|over|>", 4
-"""llama.cpp would know <|im_end|> by its text."""
-TEMPLATE = CHATML.replace("<|im_end|>", OVER)
 ASKED = "what is the answer?"
-
-
-def base_model(folder: Path, template: str = TEMPLATE, *, bos: bool = False, is_learnt: bool = True) -> Path:
-    """Writes "k" and the end of a turn again and again. Its settings name three other stop tokens."""
-    k = AutoTokenizer.from_pretrained(chat_tokenizer(folder, template, [OVER], bos=bos)).convert_tokens_to_ids("k")
-    shape = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    torch.manual_seed(0)
-    config = AutoConfig.for_model("llama", vocab_size=320, eos_token_id=[0, 8, 9], **shape)
-    model: Any = AutoModelForCausalLM.from_config(config)
-    embedding = model.model.embed_tokens.weight.data
-    head = model.lm_head.weight.data
-    embedding[:, 0], embedding[k, 0], head[k, 0], head[OVER_ID, 0] = 50, -50, 5, -5
-    if not is_learnt:
-        head[OVER_ID] = head[2]
-    model.save_pretrained(folder)
-    return folder
 
 
 def answer_of(folder: Path, model: Any = None) -> tuple[list[int], list[int]]:

@@ -8,35 +8,15 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
-from swarm.charter.manifest import Charter, Quorum
+from swarm.charter.manifest import Quorum
 from swarm.errors import NetworkError
-from swarm.net import wire
-from swarm.net.calls import Caller
-from swarm.node.discovery.network import request_only_transport
 from swarm.observer.visit import DownloadedBase, ModelDownload
-from swarm.sovereignty.ledger import Ledger
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
 from tests.simulated.home import until
-from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
-
-VISITOR = peer_identity(50).peer_id
-
-
-async def played(charter: Charter, rounds: int, until: int | None = None) -> Simulation:
-    sim = Simulation(charter, rounds=rounds)
-    await asyncio.gather(*map(sim.start, range(3)))
-    await sim.until_round(until or rounds)
-    return sim
-
-
-def visitor(sim: Simulation) -> ModelDownload:
-    passport = passports.issue(MEMBER_KEYS[0], sim.charter, VISITOR, "DE", CREATED_S + 10**7, CREATED_S)
-    door = request_only_transport(sim.network.transport(VISITOR), Ledger(None, lambda: 0.0))
-    caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
-    return ModelDownload(sim.run_info, caller, lambda text: None)
+from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
+from tests.unit.peers.export.visitor import VISITOR, played, visitor
 
 
 async def take(sim: Simulation, taking: ModelDownload, wanted: int | None, announced: int = 0) -> DownloadedBase:

@@ -22,7 +22,7 @@ from swarm.errors import CharterError
 from swarm.net import wire
 from swarm.round.deadlines import Phase, scaled_deadlines
 from swarm.vector.digest import LEAF_BYTES
-from tests.unit.peers.founding.test_presets import founded
+from tests.unit.peers.founding.charters import founded
 
 DENSE = 70_553_706_496
 MOE = 235_093_634_560

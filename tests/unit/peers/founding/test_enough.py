@@ -9,7 +9,7 @@ from peers.founding.hyperparameters import step_seconds
 from peers.founding.options import RunOptions
 from peers.founding.useful_size import predict_useful_size
 from swarm.charter.manifest import RateDecay
-from tests.unit.peers.founding.test_presets import founded
+from tests.unit.peers.founding.charters import founded
 
 PUBLIC = RunOptions(tokens=20 * 10**9, batch_size=32, round_seconds=300)
 

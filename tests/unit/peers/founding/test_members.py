@@ -22,8 +22,8 @@ from swarm.node.lifecycle.credentials import Credentials
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules, read_policy
 from tests.processes.credentials import MODEL
+from tests.processes.member_texts import write_text
 from tests.processes.processes import done, in_process
-from tests.processes.test_secure_steering import write_text
 from tests.simulation import make_charter
 from tests.unit.peers.models.architectures import make_model
 

@@ -15,7 +15,7 @@ from peers.founding.options import RunOptions
 from swarm.charter.manifest import DECAY_SHARE, Corpus, Data, SecureSum
 from swarm.errors import UsageError
 from tests.paths import RESULTS
-from tests.unit.peers.founding.test_presets import founded
+from tests.unit.peers.founding.charters import founded
 
 
 class Terminal(io.StringIO):

@@ -10,26 +10,10 @@ from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings, with_secure_sum_ranges
 from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
-from swarm.charter.manifest import MIN_SHARE, Charter, Genesis, Reduce, SecureSum
-from swarm.charter.rules import check_charter
+from swarm.charter.manifest import MIN_SHARE, SecureSum
 from swarm.diloco.pace import RunTokenEstimate
 from swarm.storage.tokens import count_tokens
-from tests.unit.charter import samples
-
-
-def founded(parameters: float, options: RunOptions) -> Charter:
-    draft = samples.charter()
-    draft = replace(
-        draft,
-        run=replace(draft.run, expires=draft.run.created + 90 * 86_400),
-        model=replace(draft.model, parameters=int(parameters), config_json="{}"),
-        reduce=Reduce(),
-        members=draft.members[:1],
-        genesis=Genesis(peers=draft.genesis.peers[:1]),
-    )
-    charter = with_home_link_settings(draft, options)
-    check_charter(charter)
-    return charter
+from tests.unit.peers.founding.charters import founded
 
 
 @pytest.mark.parametrize(

@@ -12,25 +12,19 @@ import tarfile
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from peers.provenance.dsse import MAX_ENVELOPE_BYTES, read_statement, seal, unseal
 from peers.provenance.statement import Lineage
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
-from peers.tools.exit.check import check_bundle
 from peers.tools.exit.contents import state_pieces
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.sign import sign_state
-from swarm.chain.run import Run
-from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
 from swarm.errors import LineageError, PassportError, StateError, TapestryError
@@ -42,31 +36,11 @@ from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
 from swarm.versioning import serialization
+from tests.command_line import tapestry
 from tests.long import LONG, example_count
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
+from tests.unit.peers.leaving.bundles import MADE_AT, check, run_of
 from tests.unit.peers.lineage.folders import ME, SECRET_NAME, write_policy
-
-MADE_AT = 1_750_000_000.0
-"""When the bundle was made."""
-
-
-def tapestry(*words: object, code: int = 0) -> str:
-    result = CliRunner().invoke(app, [str(word) for word in words])
-    assert result.exit_code == code, result.output
-    return result.stderr if code else result.stdout
-
-
-def run_of(state: Path) -> Run:
-    return Run(files.read(state / "charter.toml").charter)
-
-
-def check(data: bytes, run: str) -> None:
-    with TemporaryDirectory() as scratch:
-        bundle = Path(scratch) / "bundle.tar"
-        into = Path(scratch) / "into"
-        bundle.write_bytes(data)
-        into.mkdir()
-        check_bundle(bundle, run, (), into)
 
 
 def test_verify_reports_what_it_checked(left: Path) -> None:

@@ -44,7 +44,7 @@ from swarm.storage.tensors import safetensors_parts
 from tests.long import LONG
 from tests.simulation import peer_identity
 from tests.unit.peers.lineage.folders import ME, POLICY, ROUNDS, write_policy
-from tests.unit.peers.lineage.test_verify import flip, rewritten, signed, tapestry, with_lineage
+from tests.unit.peers.lineage.tampering import flip, rewritten, signed, tapestry, with_lineage
 
 NAME = "notes of the ministry"
 BUILD_POLICY = f"""version = 2

@@ -7,9 +7,10 @@ from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.base import verify_base
 from peers.tools.lineage.history import spans_of
 from swarm.sync.folder import verify_folder
+from tests.command_line import tapestry
 from tests.simulated.home import counted, more_rounds, voters
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
-from tests.unit.peers.leaving.test_bundle import MADE_AT, check, tapestry
+from tests.unit.peers.leaving.bundles import MADE_AT, check
 from tests.unit.peers.lineage.folders import ME, make_state
 
 

@@ -12,7 +12,7 @@ from peers.tools.lineage import cyclonedx, spdx
 from swarm.errors import LineageError
 from tests.long import LONG
 from tests.unit.peers.lineage.folders import ROUNDS, SECRET_NAME
-from tests.unit.peers.lineage.test_verify import flip, rewritten, signed, tapestry, with_lineage
+from tests.unit.peers.lineage.tampering import flip, rewritten, signed, tapestry, with_lineage
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from swarm.charter.signing import run_id
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
 from tests.unit.peers.lineage.folders import ME, Play, make_state
-from tests.unit.peers.lineage.test_verify import rewritten, signed, tapestry, with_lineage
+from tests.unit.peers.lineage.tampering import rewritten, signed, tapestry, with_lineage
 
 ELEMENTS = 600
 

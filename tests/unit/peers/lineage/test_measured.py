@@ -16,31 +16,8 @@ from swarm.charter.model import Model
 from swarm.errors import DataError, UsageError
 from tests.processes.credentials import MODEL
 from tests.simulation import make_charter
-from tests.unit.peers.data.test_packed_conversations import numbered, turns, write
-from tests.unit.peers.lineage.folders import write_policy
-
-_DATASET = """
-[[dataset]]
-name = "{name}"
-files = ["{name}.*"]
-label = "{label}"
-residency = "DE"
-licence = "CC0-1.0"
-language = "{language}"
-uses = [{uses}]
-"""
-
-
-def labelled(folder: Path, *sets: tuple[str, str, str, str]) -> Path:
-    """A data folder with a policy: name, label, language and uses of each data set."""
-    folder.mkdir()
-    for name, *_ in sets:
-        (folder / f"{name}.txt").write_text(f"some words of {name} " * 40)
-    tables = [
-        _DATASET.format(name=name, label=label, language=language, uses=uses) for name, label, language, uses in sets
-    ]
-    write_policy(folder / "policy.toml", "version = 2\n" + "".join(tables))
-    return folder
+from tests.unit.peers.data.conversation_files import numbered, turns, write
+from tests.unit.peers.lineage.labelled_data import labelled
 
 
 @pytest.fixture(scope="module")

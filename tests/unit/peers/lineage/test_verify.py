@@ -9,14 +9,12 @@ from pathlib import Path
 import msgspec
 import pytest
 from blake3 import blake3
-from typer.testing import CliRunner
 
 import swarm
-from peers.cli.app import app
 from peers.privacy.account import ACCOUNT, Account, accountant_name, epsilon_of
 from peers.provenance import dsse
 from peers.provenance import statement as statements
-from peers.provenance.statement import Parent, Stage, Statement
+from peers.provenance.statement import Parent, Stage
 from peers.provenance.statement import installed_code as code_of_this_program
 from peers.tools.lineage.sign import WATERMARK_ACCOUNTANT
 from swarm.errors import LineageError
@@ -29,30 +27,7 @@ from swarm.storage.tensors import safetensors_parts
 from swarm.version import running_version
 from tests.simulation import ELEMENTS, base_zero
 from tests.unit.peers.lineage.folders import ME, ROUNDS, SECRET_NAME, make_state
-
-
-def tapestry(*words: object, code: int = 0) -> str:
-    result = CliRunner().invoke(app, [str(word) for word in words])
-    assert result.exit_code == code, result.output
-    return result.stderr if code else result.stdout
-
-
-def signed(state: Path, key: Path, *more: str) -> Path:
-    tapestry("lineage", "sign", "--state", state, "--identity", key, *more)
-    return state / "shared-base" / "statement.dsse.json"
-
-
-def rewritten(file: Path, change: Callable[[Statement], Statement], by: Identity = ME) -> None:
-    """Changes a statement and signs it anew."""
-    _, payload = dsse.read_envelope(file)
-    file.write_bytes(dsse.seal(statements.encode(change(statements.decode(payload, "here"))), by))
-
-
-def with_lineage(**fields: object) -> Callable[[Statement], Statement]:
-    def change(statement: Statement) -> Statement:
-        return msgspec.structs.replace(statement, predicate=msgspec.structs.replace(statement.predicate, **fields))
-
-    return change
+from tests.unit.peers.lineage.tampering import flip, rewritten, signed, tapestry, with_lineage
 
 
 def test_the_encoding_that_is_signed_is_that_of_the_dsse_protocol() -> None:
@@ -152,12 +127,6 @@ REFUSED: dict[str, tuple[Callable[[Path], object], str]] = {
     ),
     "another checkpoint": (lambda state: flip(state / "snapshots" / "000000000", -1), "is not the state its quorum"),
 }
-
-
-def flip(path: Path, at: int) -> None:
-    data = bytearray(path.read_bytes())
-    data[at] ^= 1
-    path.write_bytes(data)
 
 
 def change_text(path: Path, old: str, new: str) -> None:

@@ -17,23 +17,11 @@ from swarm.sandbox import levels
 from tests.long import LONG
 from tests.processes.credentials import Credentials
 from tests.simulated_device.nvml import SimulatedNvml
+from tests.unit.peers.machine.fake_machine import CUDA, machine, refused
 
-CUDA = frozenset({"CUDA"})
 ROCM = frozenset({"ROCm"})
 GPU = Device("cuda", "Accelerator 9", 2**34, ("fp32", "bf16"))
 STARTED = SandboxResult(0, levels.CONFINED, "all walls", msgspec.json.encode(GPU).decode() + "\n", "")
-
-
-def refused() -> SandboxResult:
-    return SandboxResult(1, levels.NONE, "", "", "a warning\ntapestry-cause: no device: OS call failed\n")
-
-
-def machine(root: Path, *names: str) -> Path:
-    """A file system with these files."""
-    for name in names:
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).touch()
-    return root
 
 
 def never(choice: DeviceChoice) -> SandboxResult:

@@ -25,7 +25,7 @@ from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, LARGE, MEMORY_BAR_BYTE
 from tests.lab.adapter_memory.tracker import peak_bytes
 from tests.lab.sizes.rows import TOLERANCE
 from tests.long import LONG
-from tests.unit.peers.machine.test_needs import large
+from tests.unit.peers.machine.charters import large
 from tests.unit.peers.models.architectures import make_model
 
 GB = 10**9

@@ -15,7 +15,7 @@ from swarm.node.lifecycle import driver_errors
 from swarm.node.lifecycle.spawn import read_cause
 from swarm.sandbox.levels import CONFINED, NONE
 from tests.simulated_device.nvml import NvmlCard, SimulatedNvml
-from tests.unit.peers.machine.test_accelerator import CUDA, machine
+from tests.unit.peers.machine.fake_machine import CUDA, machine
 
 RELOAD = "`sudo modprobe -r nvidia_uvm && sudo modprobe nvidia_uvm`, or restart the machine"
 LINUX = ("dev/nvidia0", "dev/nvidiactl", "dev/nvidia-uvm")

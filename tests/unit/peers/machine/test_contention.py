@@ -13,7 +13,7 @@ from peers.machine import contention
 from peers.machine.contention import Contention
 from peers.machine.nvml import Load
 from tests.simulated_device.nvml import NvmlCard, SimulatedNvml
-from tests.unit.peers.machine.test_battery import MOUSE, PLUGGED, UNPLUGGED, battery, write_supplies
+from tests.unit.peers.machine.power_supplies import MOUSE, PLUGGED, UNPLUGGED, battery, write_supplies
 
 MIB = 2**20
 CARD = 8192 * MIB

@@ -24,7 +24,7 @@ from swarm.node.lifecycle.cgroup import vector_budget_bytes
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.storage.placement import IN_FILES, IN_MEMORY, PLACEMENTS
 from tests.lab.sizes.cases import CASES, Case
-from tests.unit.peers.machine.test_needs import large, written
+from tests.unit.peers.machine.charters import large, written
 
 GB = 10**9
 BILLION, THREE, SEVEN = (Case(like, 0, 0, "lean").charter for like in ("a plain 1.0 B", "Llama-3.2-3B", "Llama-2-7B"))

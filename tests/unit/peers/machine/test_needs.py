@@ -17,28 +17,13 @@ from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.doctor.finding import Verdict
 from peers.tools.doctor.needs import plan_here, with_options
 from peers.tools.doctor.needs import run_findings as doctor_needs
-from swarm.charter import files
 from swarm.charter.manifest import MEASURED_DEADLINES, AdamW, Charter, Nesterov, QualityVotes, Reduce, Training
-from swarm.charter.model import Model
 from swarm.charter.sizes import part_bytes
 from swarm.errors import DeviceError
 from swarm.vector.codec import make_codec
 from tests.lab.sizes.rows import ROWS
-from tests.unit.charter import samples
-from tests.unit.peers.running.test_checks import JOIN
-
-BILLION = 10**9
-
-
-def large(parameters: int = BILLION, config_json: str = "") -> Charter:
-    model = Model(config_json=config_json, parameters=parameters, schema_digest="a" * 64, state_digest="b" * 64)
-    return msgspec.structs.replace(samples.charter(), model=model)
-
-
-def written(folder: Path, charter: Charter) -> Path:
-    path = folder / "charter.toml"
-    files.write(path, samples.signed_charter(charter, *samples.FOUNDERS[:2]))
-    return path
+from tests.unit.peers.machine.charters import BILLION, large, written
+from tests.unit.peers.running.command_lines import JOIN
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from peers.tools.doctor.finding import Finding, Verdict
 from swarm.errors import DeviceError
 from tests.long import LONG
 from tests.simulated_device.nvml import NvmlCard, SimulatedNvml
-from tests.unit.peers.machine.test_accelerator import refused
+from tests.unit.peers.machine.fake_machine import refused
 
 CAPABILITIES = {"K80": 37, "GTX 980": 52, "P100": 60, "GTX 1080": 61, "V100": 70, "T4": 75}
 CAPABILITIES |= {"Orin": 87, "RTX 4090": 89, "H100": 90, "RTX 5090": 120}

@@ -30,7 +30,7 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import import_initial_weights
 from swarm.storage.resume import read_initial_weights
 from swarm.storage.store import DiskStore
-from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.command_line import tapestry
 from tests.unit.peers.models.architectures import BOS, CONFIGS, EOS, make_model
 
 TEXT = "Am Hafen zählte sie die Boote."

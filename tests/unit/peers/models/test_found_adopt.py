@@ -18,7 +18,7 @@ from peers.models.files import files_of, licence_in
 from swarm.charter import files
 from swarm.corpora import model_files
 from swarm.identity.key import Identity
-from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.command_line import tapestry
 from tests.unit.peers.models.architectures import BOS, CONFIGS, EOS, make_model
 from tests.unit.peers.models.chat import CHATML, with_chat_template
 

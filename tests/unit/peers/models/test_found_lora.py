@@ -18,7 +18,7 @@ from swarm.charter.model import check_vector
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.vector.flatten import schema, schema_digest
-from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.command_line import tapestry
 from tests.unit.peers.models.architectures import make_model
 
 

@@ -25,9 +25,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.vector.flatten import gather
+from tests.command_line import tapestry
 from tests.lab.privacy.sums import SecureMeans
 from tests.long import LONG
-from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.checkpoints import make_checkpoint
 from tests.unit.peers.privacy.fixed import fixed_entropy
 

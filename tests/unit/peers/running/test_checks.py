@@ -22,9 +22,8 @@ from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.unit.charter import samples
 from tests.unit.peers.lineage.folders import save_checkpoint
+from tests.unit.peers.running.command_lines import JOIN, PEER
 
-JOIN = f"/ip4/127.0.0.1/tcp/1/p2p/{samples.PEERS[1].peer_id}"
-PEER = samples.PEERS[0]
 OTHER = samples.STRANGER
 
 

@@ -34,10 +34,10 @@ from swarm.sovereignty.permit import Kind
 from swarm.vector.grid import Grid
 from tests.simulated.acceptance.papers import table
 from tests.unit.charter import samples
-from tests.unit.peers.machine.test_needs import large, written
-from tests.unit.peers.running.test_checks import PEER
-from tests.unit.peers.running.test_joining import INVITE
-from tests.unit.peers.running.test_options import WAYS_IN
+from tests.unit.peers.machine.charters import large, written
+from tests.unit.peers.running.command_lines import PEER
+from tests.unit.peers.running.samples import INVITE
+from tests.unit.peers.running.ways_to_start import WAYS_IN
 
 CHARTER = replace(large(), model=replace(large().model, config_json='{"model_type": "llama"}'))
 LINE = f"{INVITE} --cluster folder --data site/text"

@@ -34,9 +34,9 @@ from swarm.node.lifecycle.preflight_process import Findings
 from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.simulated.acceptance.papers import table, write_data
 from tests.unit.charter import samples
-from tests.unit.peers.machine.test_needs import large, written
-from tests.unit.peers.running.test_checks import JOIN, PEER
-from tests.unit.peers.running.test_joining import INVITE
+from tests.unit.peers.machine.charters import large, written
+from tests.unit.peers.running.command_lines import JOIN, PEER
+from tests.unit.peers.running.samples import INVITE
 
 CHARTER = with_needs(msgspec.structs.replace(large(), training=Training(waits=False, round_seconds=300.0)))
 WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["invite", "address"])

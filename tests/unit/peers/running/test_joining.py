@@ -24,18 +24,10 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Region
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.errors import CharterError, DeviceError, StateError, UsageError
-from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.preflight import check_not_ended
 from swarm.node.lifecycle.preflight_process import Findings
-from tests.unit.charter import samples
-from tests.unit.peers.machine.test_needs import written
-
-ME = samples.PEERS[0].peer_id
-OTHER = samples.PEERS[1].peer_id
-CHARTER = msgspec.structs.replace(
-    samples.charter(),
-    regions=(Region(name="eu", jurisdictions=("DE", "FR")), Region(name="asia", jurisdictions=("JP",))),
-)
+from tests.unit.peers.machine.charters import written
+from tests.unit.peers.running.samples import CHARTER, INVITE, ME, OTHER, committed, estimated, samples_started
 
 
 def system(root: Path, zone: str) -> Path:
@@ -72,12 +64,6 @@ def test_worldwide_run_accepts_a_machine_with_no_known_country(tmp_path: Path) -
     found = jurisdiction.guess_jurisdiction(charter, (), system(tmp_path, "UTC"), {"LANG": "C.UTF-8"})
     assert found is not None
     assert found.code == UNNAMED_JURISDICTION
-
-
-def estimated(found: Findings) -> str:
-    device = Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",))
-    planned = PlannedPeer(resources=Resources(memory_bytes=10**11))
-    return "\n".join(by_invite.estimate_lines(PeerOptions(state=Path("/state")), CHARTER, found, device, planned))
 
 
 def test_too_small_machine_is_refused_with_a_remedy(tmp_path: Path) -> None:
@@ -143,12 +129,6 @@ def test_traffic_estimate_depends_on_role_peers_and_round_length(
     assert ("open TCP port 24000" in text) == (how == "behind NAT")
 
 
-def committed(number: int, *peers: str) -> events.RoundCommitted:
-    return events.RoundCommitted(
-        round=number, attempt=1, peers=peers, contributors=peers, voters=2, state_digest="", seconds=1.0
-    )
-
-
 def test_contribution_is_counted_once_and_survives_restarts(tmp_path: Path) -> None:
     def node_life(tally: Totals, first: int) -> None:
         def see(event: events.AnyEvent) -> None:
@@ -168,20 +148,6 @@ def test_contribution_is_counted_once_and_survives_restarts(tmp_path: Path) -> N
     assert again.contribution == Totals(tmp_path).contribution == Contribution(rounds=2, tokens=220, bytes=1400)
     (tmp_path / "given.json").write_text("torn")
     assert Totals(tmp_path).contribution == Contribution()
-
-
-def samples_started() -> events.NodeStarted:
-    return events.NodeStarted(
-        peer=ME,
-        run_id="",
-        region="eu",
-        member="open",
-        address="",
-        min_contributors=1,
-        electors=1,
-        witnesses=0,
-        admission="open",
-    )
 
 
 def shown(tmp_path: Path, *story: tuple[float, events.AnyEvent], is_terminal: bool = False) -> list[str]:
@@ -247,9 +213,6 @@ def test_starting_the_peer_again_ends_a_pause(tmp_path: Path) -> None:
     assert not pausing.is_paused(tmp_path)
     assert pausing.is_idle(tmp_path)
     assert not pausing.resume(tmp_path)
-
-
-INVITE = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{OTHER}",)))
 
 
 @pytest.mark.parametrize(

@@ -21,11 +21,10 @@ from swarm.node.lifecycle.preflight_process import Findings
 from swarm.sovereignty.policy import read_policy
 from tests.simulated.acceptance.papers import table, write_data
 from tests.unit.charter import samples
-from tests.unit.peers.machine.test_needs import written
-from tests.unit.peers.running.test_checks import JOIN, PEER
-from tests.unit.peers.running.test_joining import INVITE
-
-WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["invite", "address"])
+from tests.unit.peers.machine.charters import written
+from tests.unit.peers.running.command_lines import PEER
+from tests.unit.peers.running.samples import INVITE
+from tests.unit.peers.running.ways_to_start import WAYS_IN
 
 
 @pytest.fixture(params=["join", "peer"])

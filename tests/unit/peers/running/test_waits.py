@@ -16,7 +16,7 @@ from swarm.node.lifecycle.startup import Startup
 from swarm.node.training.messages import Busy, FromTrainer, Warned
 from swarm.node.training.reports import Reports
 from swarm.telemetry.warnings import CLOCK_AGREES
-from tests.unit.peers.running.test_joining import ME, OTHER, committed, estimated, samples_started
+from tests.unit.peers.running.samples import ME, OTHER, committed, estimated, samples_started
 
 CHARTER = events.CharterReady(path="", run_id="", parameters=1, trust="pinned")
 STATE = events.StateReady(round=0, digest="", source="disk", bytes_received=0, seconds=0.0)

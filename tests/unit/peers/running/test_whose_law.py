@@ -14,7 +14,7 @@ from peers.running.screen import Screen
 from peers.running.totals import Totals
 from swarm.charter.manifest import Charter, Region
 from swarm.errors import UsageError
-from tests.unit.peers.running.test_joining import CHARTER, INVITE, ME
+from tests.unit.peers.running.samples import CHARTER, INVITE, ME
 
 
 def with_codes(*codes: str) -> Charter:

@@ -29,8 +29,8 @@ from tests.long import LAB, LONG, lab_after
 from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, rounds, vector_of
-from tests.unit.peers.data.test_own_text import POLICY, given
-from tests.unit.peers.training.test_trainer_steps import CONFIG as UNTIED
+from tests.unit.peers.data.own_text import POLICY, given
+from tests.unit.peers.training.small_trainer import CONFIG as UNTIED
 
 CONFIG = json.dumps(json.loads(UNTIED) | {"tie_word_embeddings": True})
 TRAINING = Training(inner_steps=3, batch_size=4, sequence_length=24, recipe=Recipe(max_grad_norm=0.5))

@@ -1,109 +1,22 @@
 """The built-in trainer's inner steps, with a node played by a thread."""
 
-import json
 from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
 
-from peers.data.shards.layout import ShardWriter
-from peers.data.shards.sampler import PackedSampler
-from peers.machine.device import Device
 from peers.models.loss import causal_loss
 from peers.models.model import build
 from peers.running.messages import describe_event
-from peers.training.feed import Feed
-from peers.training.inner_loop import SkippedSteps, run_inner_loop
-from peers.training.state.inner_state import InnerState
-from peers.training.step import InnerStep
+from peers.training.inner_loop import SkippedSteps
 from swarm import events
-from swarm.charter.manifest import RateDecay, Recipe, Training
-from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.node.training.messages import Base, Busy, FromTrainer, Skipped
+from swarm.node.training.messages import Busy
 from swarm.vector.flatten import named_parameters, scatter
-from swarm.vector.outer import OuterStep
-from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
-
-CONFIG = json.dumps(
-    {
-        "model_type": "llama",
-        "vocab_size": 256,
-        "hidden_size": 16,
-        "intermediate_size": 24,
-        "num_hidden_layers": 1,
-        "num_attention_heads": 2,
-        "num_key_value_heads": 2,
-    }
-)
-CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
-OLD = Training(inner_steps=4, batch_size=3, sequence_length=24)
-NEW = msgspec.structs.replace(
-    OLD,
-    recipe=Recipe(beta2=0.95, decays_vectors=False, max_grad_norm=0.5, warmup_steps=6),
-)
-DECAY = RateDecay(from_round=2, rounds=1)
-ROUNDS = 2
-
-
-class Node(FakeNode):
-    """Keeps the trainer's reports about its setup apart, and tells the trainer when the rate falls."""
-
-    said: list[str]
-    decay: RateDecay
-    is_adaptive = False
-
-    def give_base(self, round_number: int, base_N: np.ndarray) -> None:
-        self.put(base_N)
-        step = OuterStep(inner_lr_factor=1.25, weight_decay_share=0.5**round_number) if self.is_adaptive else None
-        self.send(Base(round_number, lr_decay=self.decay, outer_step=step))
-
-    def hear(self) -> FromTrainer:
-        while isinstance(message := super().hear(), Skipped):
-            self.said.append(f"{message.steps} left out")
-        return message
-
-
-def halve(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:
-    return (base_N - 0.5 * update_N).astype(np.float32)
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Path:
-    writer = ShardWriter(tmp_path / "text", "uint8")
-    writer.add(np.random.default_rng(1).integers(97, 123, 5_000), ends_document=True)
-    writer.close()
-    return tmp_path / "text"
-
-
-def sampler_of(shard: Path) -> PackedSampler:
-    return PackedSampler([shard], OLD.batch_size, OLD.sequence_length, seed=5)
-
-
-def trained(
-    training: Training, shard: Path, folder: Path, *, is_adaptive: bool = False
-) -> tuple[list[np.ndarray], list[str]]:
-    """The updates of the built-in trainer, and its reports."""
-    model = build(CONFIG, seed=2)
-    node = Node(vector_of(model).size)
-    node.said, node.decay = [], RateDecay() if training == OLD else DECAY
-    node.is_adaptive = is_adaptive
-    updates: list[np.ndarray] = []
-    base_N = vector_of(model)
-    with Script(lambda: updates.extend(rounds(node, base_N, ROUNDS, halve))):
-        try:
-            step = InnerStep(model, training, CPU, on_change=lambda _, reason: node.said.append(reason))
-            kept = InnerState(folder, model, step.inner, "these")
-            optimizer = SwarmOptimizer(model, step.inner, node.trainer, node.shared, training)
-            with Feed(sampler_of(shard).batches(), CPU) as feed:
-                run_inner_loop(optimizer, step, feed, node.trainer, kept)
-        finally:
-            node._trainer_socket.close()  # a trainer that failed is not waited for
-    node.close()
-    return updates, node.said
+from tests.unit.diloco.fake_node import vector_of
+from tests.unit.peers.training.small_trainer import CONFIG, NEW, OLD, ROUNDS, halve, sampler_of, trained
 
 
 def test_only_the_first_step_reports_its_share(shard: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

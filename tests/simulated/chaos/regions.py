@@ -1,0 +1,3 @@
+"""The regions of the peers in tests of borders."""
+
+WHERE = ("DE", "DE", "DE", "JP", "JP", "JP")
