@@ -34,7 +34,7 @@ class DataSelection:
     """The files that the Shared Base is trained on."""
     held_out: tuple[labelling.LabelledFile, ...]
     """The files on which a proposed model is scored, if members vote on its quality."""
-    silent: tuple[str, ...]
+    unscored_datasets: tuple[str, ...]
     """The names of the evaluation data sets that are not scored, because their policy forbids a vote based on them."""
     left_out: tuple[LeftOut, ...]
     """The files that are neither trained on nor scored on."""
@@ -108,7 +108,7 @@ def select_by_policy(folder: Path, rules: Policy, *, script_sees_folder: bool = 
         rules=rules,
         trained=trained,
         held_out=held_out,
-        silent=tuple(sorted(without_votes)),
+        unscored_datasets=tuple(sorted(without_votes)),
         left_out=tuple(file for file in left_out if not _is_corpus_metadata(file.path)),
         hints=tuple(hints),
         folder=folder,

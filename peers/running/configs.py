@@ -314,7 +314,7 @@ class OwnText:
         screen.show_data_selection(selection)
         with show_progress(screen.console, "reading the data", selection.size_bytes) as progress:
             used = data_used(self._data, selection.trained, self._state, progress)
-        for name in selection.silent:
+        for name in selection.unscored_datasets:
             screen.print(f"no quality votes rest on {name}: it is private or under a privacy tier")
 
         held_out = [restrictions_of(file.dataset, policy.isolation) for file in selection.held_out]

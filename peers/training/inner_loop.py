@@ -223,7 +223,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
         report_held_out_loss()
 
     def at_base() -> None:
-        for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
+        for sentence in sampler.warnings:  # the run's shards are opened one by one, in the feed's thread
             warn_once(sentence)
         if step.may_compile and ranks.broadcast(step.compiler.is_due):
             with suppress(NoMemoryError):  # the next step waits for memory

@@ -51,7 +51,7 @@ class Convention:
     """A regular expression that matches the targets of one of the assistant's turns."""
     keeps_reasoning: bool = False
     """Whether each answer appears as it does when it is the last turn, that is, with its reasoning."""
-    hidden: str = ""
+    reasoning_end: str = ""
     """The string that ends the reasoning, if the template would drop everything before it from every answer."""
 
     def spans(self, text: str) -> list[Span]:
@@ -69,7 +69,7 @@ _DEEPSEEK = Convention(
     r"<\uff5c(?:Assistant|tool\u2581outputs\u2581end)\uff5c>.*?"
     r"(?:<\uff5cend\u2581of\u2581sentence\uff5c>|(?=<\uff5ctool\u2581outputs\u2581begin\uff5c>)|\Z)"
 )
-_DEEPSEEK_R1 = Convention(_DEEPSEEK.pattern, hidden="</think>")
+_DEEPSEEK_R1 = Convention(_DEEPSEEK.pattern, reasoning_end="</think>")
 _GLM = Convention(r"(?<=<\|assistant\|>).*?<\|(?:user|observation)\|>")
 _GPT_OSS = Convention(
     r"(?:<\|start\|>assistant<\|channel\|>analysis.*?<\|end\|>)?<\|start\|>assistant.*?<\|(?:end|return|call)\|>"
@@ -238,15 +238,15 @@ class AnswerFinder:
         """Return the text that TRL's training template would render."""
         if convention.keeps_reasoning:
             return "".join(piece for piece, _ in self._pieces_by_prefixes(turns, assistant_turns, tools))
-        if not convention.hidden:
+        if not convention.reasoning_end:
             return self._render_with_end(turns, tools)
 
         # Disguise the end of the reasoning while rendering, so that the template keeps what comes before it.
         disguised = [dict(turn) for turn in turns]
         for turn in disguised:
             if turn["content"]:
-                turn["content"] = turn["content"].replace(convention.hidden, _PLACEHOLDER)
-        return self._render_with_end(disguised, tools).replace(_PLACEHOLDER, convention.hidden)
+                turn["content"] = turn["content"].replace(convention.reasoning_end, _PLACEHOLDER)
+        return self._render_with_end(disguised, tools).replace(_PLACEHOLDER, convention.reasoning_end)
 
     def _render_with_end(self, turns: Sequence[Turn], tools: Tools) -> str:
         """Render the turns, and append the token that ends the last one if the template leaves it to the next turn."""

@@ -126,7 +126,9 @@ class ChatTemplate:
         """Whether the model has a chat template. Without one, only conversations of the form "plain" can be encoded."""
         return bool(self._source.template)
 
-    def encode(self, conversation: Conversation, longest: int, tally: ConversationTally | None = None) -> Tokens | None:
+    def encode(
+        self, conversation: Conversation, max_tokens: int, tally: ConversationTally | None = None
+    ) -> Tokens | None:
         """Return a conversation's tokens, or None if it is skipped. Several threads may call this at once.
 
         Args:
@@ -138,7 +140,7 @@ class ChatTemplate:
         """
         where = conversation.where
         try:
-            tokens, cause = self._encode_to_fit(conversation, longest)
+            tokens, cause = self._encode_to_fit(conversation, max_tokens)
         except RefusedError as error:
             tokens = None
             cause = Cause.REFUSED

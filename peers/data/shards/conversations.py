@@ -69,7 +69,7 @@ class Conversations:
         self.held_out = _Sequences(np.concatenate(held_out_spans), length, 0, self._read)
 
     @property
-    def sentences(self) -> list[str]:
+    def warnings(self) -> list[str]:
         """Warnings that count the conversations that are cut or skipped."""
         remedy = f"the run's context is {self._length:,} tokens: shorten them, or found a run with longer sequences"
         return [f"{line} of {self.count:,}; {remedy}" for line in self._too_long.anonymous_lines]
@@ -102,7 +102,7 @@ def length_warnings(folder: Path, length: int) -> list[str]:
     corpus = read_manifest(folder)
     shards = [folder / shard.name for shard in corpus.shards if shard.targets]
     conversations = Conversations(shards, length, 0, lru_cache(1)(open_tokens_file))
-    return [f"corpus {corpus.name}: {sentence}" for sentence in conversations.sentences]
+    return [f"corpus {corpus.name}: {sentence}" for sentence in conversations.warnings]
 
 
 def open_tokens_file(path: Path) -> OpenFile:

@@ -43,9 +43,9 @@ class Mixture:
         self._shares = self._read_shares()
 
     @property
-    def sentences(self) -> list[str]:
+    def warnings(self) -> list[str]:
         """Warnings about data that is cut or skipped, in the shards drawn from so far."""
-        return [sentence for corpus in self._shares for sentence in corpus.sentences]
+        return [sentence for corpus in self._shares for sentence in corpus.warnings]
 
     def await_first(self, end: TrainerEnd) -> Path:
         """Wait for a shard of every corpus, and return the folder of one. Raises NetworkError or DataError.

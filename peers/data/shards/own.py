@@ -109,7 +109,7 @@ def packed_text(
 
     remedy = "mend or remove those rows, which `tapestry data show --tokenizer MODEL` finds"
     chat_warnings = [f"{line}; {remedy}" for line in packing.chat_tally.anonymous_lines]
-    for sentence in (*packing.remarks.anonymous_lines, *chat_warnings, *end.tally.sentences(encoding.separator)):
+    for sentence in (*packing.remarks.anonymous_lines, *chat_warnings, *end.tally.warnings(encoding.separator)):
         warn(sentence)
     tell_owner([*packing.remarks.lines, *packing.chat_tally.lines])
     return folder

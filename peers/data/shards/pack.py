@@ -286,7 +286,7 @@ def _pack(
     digest = tokenizer_digest_of(tokenizer_folder)
     corpus = write_manifest_and_policy(journal.corpus, packing, end, rules, name=options.name, tokenizer=digest)
 
-    notes = [*packing.chat_tally.lines, *end.tally.sentences(packing.encoding.separator)]
+    notes = [*packing.chat_tally.lines, *end.tally.warnings(packing.encoding.separator)]
     if end.file < len(files):
         later_files = len(files) - end.file - 1
         omitted = f", and leaves out {format_count(later_files, 'later file')}" if later_files else ""

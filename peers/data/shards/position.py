@@ -46,32 +46,32 @@ class PackTally(msgspec.Struct, frozen=True, kw_only=True):
         """The estimated fraction of the text that the tokenizer loses."""
         return self.lost_bytes / max(1, self.text_bytes)
 
-    def sentences(self, separator: str) -> list[str]:
+    def warnings(self, separator: str) -> list[str]:
         """Return a sentence for each way in which the tokens differ from the text."""
-        sentences: list[str] = []
+        warnings: list[str] = []
         if self.unscored:
-            sentences.append(
+            warnings.append(
                 f"held-out documents that are not scored, since they have a duplicate: {self.unscored:,}; if no others "
                 "remain, there is no held-out loss until you drop duplicates"
             )
         if self.separators:
-            sentences.append(
+            warnings.append(
                 f"{separator} occurs {format_count(self.separators, 'time')} in plain text files, and ends a document "
                 "there; in rows it stays text"
             )
         if self.idle_ends:
-            sentences.append(
+            warnings.append(
                 f"{END} occurs {format_count(self.idle_ends, 'time')} in plain text files, and stays text: to end "
                 f"documents there, replace it with this tokenizer's {separator}"
             )
         if self.lost_bytes or self.unknown_tokens:
             share = _format_percent(100 * self.lost_share)
             unknown = f" ({format_count(self.unknown_tokens, 'unknown token')})" if self.unknown_tokens else ""
-            sentences.append(
+            warnings.append(
                 f"the tokenizer loses {share} of the text{unknown}: it lacks, drops or normalises characters, and a "
                 "model cannot learn those"
             )
-        return sentences
+        return warnings
 
 
 def _format_percent(percent: float) -> str:

@@ -93,7 +93,7 @@ class ProvidedText:
     ) -> None:
         """Read the mailbox in `scratch`. `starts` receives the start of every drawn sequence, or None for chat data."""
         self._starts = starts
-        self.sentences: list[str] = []
+        self.warnings: list[str] = []
         """Warnings about data that is cut or skipped. They come from the first shards that have any."""
         self._scratch = scratch
         self._training = training
@@ -229,8 +229,8 @@ class ProvidedText:
         portion = None if is_repeat else turns[0].portion
         seed = self._seed_for(turns[0].epoch, portion, is_repeat=is_repeat)
         sampler = PackedSampler(paths, self._training.batch_size, self._training.sequence_length, seed)
-        if not self.sentences:
-            self.sentences = [f"in shards of the run's text: {sentence}" for sentence in sampler.sentences]
+        if not self.warnings:
+            self.warnings = [f"in shards of the run's text: {sentence}" for sentence in sampler.warnings]
 
         # A portion is the range from `start` to `stop` out of the shards' `tokens`, which is scaled here to a range of
         # the shuffled sequences. Other shards are read completely.

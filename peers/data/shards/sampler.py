@@ -81,7 +81,7 @@ class PackedSampler:
         text_paths = {shard.path for shard in self._text_shards}
         chat_paths = [path for path in shards if path not in text_paths]
         self._conversations = Conversations(chat_paths, sequence_length, seed, self._open_file)
-        self.sentences = self._conversations.sentences
+        self.warnings = self._conversations.warnings
         """Warnings about data that is cut or skipped."""
 
         tokens = int(self._ends_S[-1]) if self._text_shards else 0
@@ -92,12 +92,12 @@ class PackedSampler:
             self._text_sequences = max(1, tokens // sequence_length - 1)
         elif self._text_shards or not chat_paths:
             subject = "the text beside the conversations is left out: it" if chat_paths else "all text together"
-            self.sentences.append(f"{subject} has {tokens:,} tokens; a training sequence needs {sequence_length + 1:,}")
+            self.warnings.append(f"{subject} has {tokens:,} tokens; a training sequence needs {sequence_length + 1:,}")
 
         self.count = self._text_sequences + len(self._conversations.trained)
         """The number of sequences in an epoch."""
         if not self.count:
-            raise TooShortError("; ".join(self.sentences))
+            raise TooShortError("; ".join(self.warnings))
         spare_tokens = tokens - self._text_sequences * sequence_length
         self._first_cut_choices = max(1, min(sequence_length, spare_tokens))
         """The number of offsets at which an epoch's first sequence may begin."""

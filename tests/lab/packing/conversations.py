@@ -67,7 +67,7 @@ def index(sizes_C: NDArray[np.int64], folder: Path) -> dict[str, Any]:
     sampler = PackedSampler(shards, 1, LENGTHS[-1], seed=1)
     kept, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert not sampler.sentences
+    assert not sampler.warnings
     return {"conversations": _SHARDS * _A_SHARD, "cpu_s": cpu_s, "kept_bytes": kept, "peak_bytes": peak}
 
 

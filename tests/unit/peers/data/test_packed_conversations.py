@@ -96,7 +96,7 @@ def test_each_conversation_is_whole_and_comes_once_an_epoch_or_is_held_out(corpu
     text_bL = first[~begins_document(first)[:, 0]]
     assert len(text_bL) == 1000 // LENGTH - 1
     assert np.array_equal(text_bL, ids_of(text_bL))
-    assert not sampler.sentences
+    assert not sampler.warnings
 
 
 def test_restarted_sampler_resumes_at_its_position(corpus: Path) -> None:
@@ -122,9 +122,9 @@ def test_long_conversations_are_cut_or_skipped_at_the_runs_context(tmp_path: Pat
     sampler = PackedSampler(shards_of(out), 1, 40, seed=1)
     first, cut, last = sorted(answers(epoch_of(sampler), out))
     assert (first, set(cut), last) == ("1<|im_end|>", {"3"}, "5<|im_end|>")
-    assert len(sampler.sentences) == 3
-    assert all(": 1 of 4; " in each and "shorten" in each for each in sampler.sentences)
-    assert length_warnings(out, 40) == [f"corpus data: {each}" for each in sampler.sentences]
+    assert len(sampler.warnings) == 3
+    assert all(": 1 of 4; " in each and "shorten" in each for each in sampler.warnings)
+    assert length_warnings(out, 40) == [f"corpus data: {each}" for each in sampler.warnings]
     assert not length_warnings(out, 200)
     assert len(answers(epoch_of(PackedSampler(shards_of(out), 1, 200, seed=1)), out)) == 4
     with pytest.raises(DataError, match=r"prompt alone fills the context.*: 4 of 4; .* is 3 tokens"):
@@ -161,8 +161,8 @@ def test_a_run_provides_conversations_with_shared_held_out_ones(corpus: Path, tm
     assert len(held) >= 5
     assert len(set(drawn)) > 100
     assert not {each for each in held if "<" in each} & set(drawn)
-    assert text.sentences
-    assert all("of 200" in each for each in text.sentences)
+    assert text.warnings
+    assert all("of 200" in each for each in text.warnings)
 
 
 def test_a_limit_of_tokens_keeps_whole_conversations(tmp_path: Path, tokenizer: Path) -> None:
