@@ -169,7 +169,7 @@ class Usage:
         simulated = daily.DailyCosts(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic)
 
         link_bps = self.accounts[peers[0]].link.host.up_bps
-        estimate = daily.PeerInRun(charter=charter, company=mix, is_dialable=is_dialable, setup=PC, link_bps=link_bps)
+        estimate = daily.PeerInRun(charter=charter, run_peers=mix, is_dialable=is_dialable, setup=PC, link_bps=link_bps)
         round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds
         return CostComparison(simulated, estimate.daily(round_s))
 

@@ -4,8 +4,8 @@ A *preflight* process first fetches the charter, counts the peers and measures t
 `ask_to_join` turns its findings into a short summary for the user. If the user agrees, that process becomes the node.
 
 A volunteer only states its *jurisdiction*, the country whose law applies to it. Any other peer waits for a member to
-sign its passport. The `PlannedPeer` that is passed around predicts what a run needs on this machine: its `choices` are
-the trainer's settings, and its `room` is the machine's resources.
+sign its passport. The `PlannedPeer` that is passed around predicts what a run needs on this machine: its `setup` are
+the trainer's settings, and its `resources` are the machine's.
 """
 
 import asyncio

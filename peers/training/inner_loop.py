@@ -116,7 +116,7 @@ def run_inner_loop(
 
     def save_state() -> None:
         count_skipped_steps()
-        failure = keeper.keep(optimizer.round, optimizer.steps)
+        failure = keeper.save_if_due(optimizer.round, optimizer.steps)
         if failure:
             step.report(failure)
 
@@ -153,7 +153,9 @@ def run_inner_loop(
             skips_checked_s = process_s()
 
     if waiter.has_stepped:
-        keeper.keep(optimizer.round, optimizer.steps, is_last=True)  # the node is gone, so a failure is not reported
+        keeper.save_if_due(
+            optimizer.round, optimizer.steps, is_last=True
+        )  # the node is gone, so a failure is not reported
 
 
 def _report_first_step_progress(step: InnerStep, end: TrainerEnd) -> list[RemovableHandle]:

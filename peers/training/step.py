@@ -49,7 +49,7 @@ from peers.training.compiling import TINY_PARAMETERS, StepCompiler, compile_as_o
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.inner_optimizer import Updater, inner_optimizer, trained_parameters
 from peers.training.lean.optimizer import step_down
-from peers.training.lean.stepping import MAX_UNROUNDED_TERMS
+from peers.training.lean.stepping import PLAIN_TERMS
 from peers.training.lean.weights import make_lean
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.sharding import shard
@@ -179,7 +179,7 @@ class InnerStep:
                 reason = "each rank has a part of the model" if self.options.is_sharded else "the layers are streamed"
                 return f"steps are not compiled, since {reason}"
             self._make_states()
-            return self.compiler.attempt()
+            return self.compiler.compile_if_faster()
 
         return self._run_with_fallback(compile_if_possible)
 
@@ -380,8 +380,8 @@ class InnerStep:
         ]
         has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
         # The linear layers of `summing.py` add straight into their gradients. They cannot round stochastically, which
-        # bf16 gradients need in a sum of more than `MAX_UNROUNDED_TERMS` micro-batches.
-        adds_plainly = self.memory_mode == "float32" or self.rows <= MAX_UNROUNDED_TERMS * micro_batch
+        # bf16 gradients need in a sum of more than `PLAIN_TERMS` micro-batches.
+        adds_plainly = self.memory_mode == "float32" or self.rows <= PLAIN_TERMS * micro_batch
         may_sum_in_place = has_spare_memory and has_cublas and adds_plainly
         return compile_by_layer(loss, self.model, linear_layers if may_sum_in_place else ())
 

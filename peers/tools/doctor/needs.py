@@ -4,8 +4,8 @@ For a given run, they report whether it fits and what a day in it costs. Without
 fits in each *memory mode*, which is the way in which the trainer holds the model. A node's *placement* says whether it
 keeps its vectors in memory or in files.
 
-The predictions themselves come from `peers.machine`. A `PlannedPeer` has the machine's resources in `room`, and the
-trainer's setup in `choices`.
+The predictions themselves come from `peers.machine`. A `PlannedPeer` has the machine's resources in `resources`, and
+the trainer's setup in `setup`.
 """
 
 from collections.abc import Iterator, Sequence

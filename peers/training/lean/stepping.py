@@ -34,7 +34,7 @@ _STAGED_BYTES = 4
 
 An element needs 7: two for its gradient, three for its weight, and two for AdamW's moments.
 """
-MAX_UNROUNDED_TERMS = 64
+PLAIN_TERMS = 64
 """The number of micro-batches whose bfloat16 gradients are summed without stochastic rounding."""
 
 
@@ -131,7 +131,7 @@ class GradientSums:
     """Adds up the bfloat16 gradients of many micro-batches on one device.
 
     A sum that is rounded to nearest loses terms below 1/512 of itself, so in a long batch it stops growing. Stochastic
-    rounding loses nothing on average, but takes six operations instead of one, so it begins only after `MAX_UNROUNDED_TERMS`.
+    rounding loses nothing on average, but takes six operations instead of one, so it begins only after `PLAIN_TERMS`.
     """
 
     def __init__(self, device: Device) -> None:
@@ -151,10 +151,10 @@ class GradientSums:
     def adding(self, parameters: Iterable[Tensor], terms: int) -> Generator[None]:
         """Wrap a backward pass that adds to gradients which are already sums of `terms` terms.
 
-        From `MAX_UNROUNDED_TERMS` on, the bfloat16 sums are hidden from autograd, and a hook adds each new gradient to them.
+        From `PLAIN_TERMS` on, the bfloat16 sums are hidden from autograd, and a hook adds each new gradient to them.
         """
         totals: dict[Tensor, Tensor] = {}
-        if terms >= MAX_UNROUNDED_TERMS:
+        if terms >= PLAIN_TERMS:
             for parameter in parameters:
                 if parameter.grad is not None and parameter.dtype == torch.bfloat16:
                     totals[parameter] = parameter.grad

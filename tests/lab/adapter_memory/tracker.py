@@ -25,7 +25,7 @@ def peak_bytes(case: Case) -> int:
     assert sum(each.numel() for each in model.parameters() if each.requires_grad) == charter.model.parameters
     with (
         FakeTensorMode(allow_non_fake_inputs=True),
-        patch.object(frozen, "MOVED_AT_ONCE", 2**40),  # thousands of pieces would only take time
+        patch.object(frozen, "MOVE_PIECE_ELEMENTS", 2**40),  # thousands of pieces would only take time
         patch.object(frozen, "forget_pages"),
     ):
         fake_weights(model)

@@ -70,7 +70,7 @@ def step_of(case: Case) -> Generator[InnerStep]:
         frozen.freeze(model)
         add_adapter(model, TRACKED[0].charter.model.adapter)
         weights = FrozenWeights(model, AdapterLayout(case.frozen, case.precision, uses_checkpointing=True), card)
-    with _FAKE, METER, patch.object(frozen, "MOVED_AT_ONCE", 2**40), patch.object(frozen, "forget_pages"):
+    with _FAKE, METER, patch.object(frozen, "MOVE_PIECE_ELEMENTS", 2**40), patch.object(frozen, "forget_pages"):
         if case.memory_mode == "float32":
             with torch.device("cuda"):
                 fake_weights(model)

@@ -68,11 +68,16 @@ def test_non_open_text_requires_a_trainer_without_network(host: Host, tmp_path: 
 
 @LONG
 def test_sandbox_level_never_goes_below_what_the_policy_requires(tmp_path: Path) -> None:
-    demands = OPEN | {"required": FILTERED, "ranks": 2}
+    demands = OPEN | {"policy_level": FILTERED, "ranks": 2}
     two, typed, more, typed_more, findings = outcomes(
         "docker",
         tmp_path,
-        *(demands, demands | {"typed": NONE}, OPEN | {"required": NAMESPACES}, OPEN | {"typed": CONFINED}),
+        *(
+            demands,
+            demands | {"user_level": NONE},
+            OPEN | {"policy_level": NAMESPACES},
+            OPEN | {"user_level": CONFINED},
+        ),
         {"doctor": True},
     )
     assert (two["level"], two["ranks"]) == (FILTERED, 1)
@@ -87,7 +92,7 @@ def test_sandbox_level_never_goes_below_what_the_policy_requires(tmp_path: Path)
 
 @LONG
 def test_a_typed_level_is_the_one_that_the_trainer_gets(tmp_path: Path) -> None:
-    found = outcomes("plain", tmp_path, *(OTHER | {"typed": level} for level in levels.LADDER))
+    found = outcomes("plain", tmp_path, *(OTHER | {"user_level": level} for level in levels.LADDER))
     assert [(each["level"], each["highest"]) for each in found] == [(level, level) for level in levels.LADDER]
 
 
@@ -97,7 +102,7 @@ def test_driver_that_starts_in_no_sandbox_needs_open_text_or_consent(tmp_path: P
     of_open, of_other, agreed, on_cpu, findings = outcomes(
         "plain",
         tmp_path,
-        *(OPEN, OTHER, OTHER | {"typed": NONE}, OTHER | {"kind": "cpu"}, {"doctor": True}),
+        *(OPEN, OTHER, OTHER | {"user_level": NONE}, OTHER | {"kind": "cpu"}, {"doctor": True}),
         DRIVER_READS=needed,
     )
     assert of_open["level"] == agreed["level"] == NONE
@@ -121,7 +126,9 @@ def test_a_broken_driver_is_not_blamed_on_the_sandbox(tmp_path: Path) -> None:
 
 
 def test_host_without_a_sandbox_trains_non_open_text_only_with_consent(tmp_path: Path) -> None:
-    of_open, of_other, agreed = outcomes("no-seccomp", tmp_path, OPEN | {"ranks": 2}, OTHER, OTHER | {"typed": NONE})
+    of_open, of_other, agreed = outcomes(
+        "no-seccomp", tmp_path, OPEN | {"ranks": 2}, OTHER, OTHER | {"user_level": NONE}
+    )
     assert of_open["level"] == agreed["level"] == NONE
     assert of_open["ranks"] == 2
     assert re.match("PolicyError: this text needs a trainer without network.*--sandbox none", of_other)

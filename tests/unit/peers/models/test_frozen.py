@@ -114,7 +114,7 @@ def test_autograd_keeps_no_converted_weights(name: str, form: FrozenFormat, tmp_
 def test_frozen_matrices_use_16_bits_whatever_the_stored_dtype(
     stored: torch.dtype, held: torch.dtype, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(frozen, "MOVED_AT_ONCE", 192)
+    monkeypatch.setattr(frozen, "MOVE_PIECE_ELEMENTS", 192)
     for path in make_checkpoint(tmp_path).glob("*.safetensors"):
         save_file({key: each.to(stored) for key, each in load_file(path).items()}, path, {"format": "pt"})
     model = load_frozen(tmp_path)
@@ -129,8 +129,8 @@ def test_frozen_matrices_use_16_bits_whatever_the_stored_dtype(
 def test_converting_weights_in_pieces_gives_the_same_gradients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     adapter = adapter_for(make_model("llama", tmp_path))
     wanted = gradients_of(load_adapted(tmp_path, adapter, "nf4"))
-    monkeypatch.setattr(frozen, "MOVED_AT_ONCE", 192)
-    monkeypatch.setattr(frozen_layers, "CONVERTED_AT_ONCE", 1000)
+    monkeypatch.setattr(frozen, "MOVE_PIECE_ELEMENTS", 192)
+    monkeypatch.setattr(frozen_layers, "CONVERSION_PIECE_ELEMENTS", 1000)
     torch.testing.assert_close(gradients_of(copy.deepcopy(load_adapted(tmp_path, adapter, "nf4"))), wanted)
 
 

@@ -203,6 +203,6 @@ def test_a_gateways_sandbox_counts_for_site_at_most(reached: str, demanded: str,
 
 
 def test_any_sandbox_meets_a_policy_that_says_site() -> None:
-    assert choose_level(cpu(), 1, AllowedLevels(is_open=True, required="site"), ()).level not in ("none", "site")
+    assert choose_level(cpu(), 1, AllowedLevels(is_open=True, policy_level="site"), ()).level not in ("none", "site")
     with pytest.raises(UsageError, match='demands isolation "site"'):
-        choose_level(cpu(), 1, AllowedLevels(is_open=True, required="site", typed="none"), ())
+        choose_level(cpu(), 1, AllowedLevels(is_open=True, policy_level="site", user_level="none"), ())

@@ -138,7 +138,7 @@ def test_saved_state_of_torchs_muon_is_resumed(tmp_path: Path) -> None:
     released = torch.optim.Muon(matrices, lr=MUON.inner_lr, weight_decay=0.1, adjust_lr_fn="match_rms_adamw")
     for number in range(5):
         step(old, released, number)
-    assert not InnerState(tmp_path, old, released, "these").keep(7, 5)
+    assert not InnerState(tmp_path, old, released, "these").save_if_due(7, 5)
     new.load_state_dict(old.state_dict())
     inner = inner_optimizer(new, MUON)
     assert InnerState(tmp_path, new, inner, "these").start_message == "the inner optimizer resumes from round 7"
@@ -180,7 +180,7 @@ def test_8_bit_embedding_state_from_an_earlier_release_is_resumed(tmp_path: Path
     released = AdamW8bit(old.parameters(), lr=PLAIN.inner_lr, weight_decay=PLAIN.inner_weight_decay)
     step(old, released, 1)
     assert released.state[old.get_parameter("model.embed_tokens.weight")]["state2"].dtype == torch.uint8
-    assert not InnerState(tmp_path, old, released, "these").keep(7, 1)
+    assert not InnerState(tmp_path, old, released, "these").save_if_due(7, 1)
     new.load_state_dict(old.state_dict())
     inner = inner_optimizer(new, PLAIN, "8bit")
     assert InnerState(tmp_path, new, inner, "these").start_message == "the inner optimizer resumes from round 7"
@@ -199,7 +199,7 @@ def test_restart_resumes_the_optimizer_state_exactly(training: Training, states:
     assert not kept.start_message
     for number in range(3):
         step(whole, inner, number)
-    assert not kept.keep(7, 3)
+    assert not kept.save_if_due(7, 3)
     restarted = llama()
     restarted.load_state_dict(whole.state_dict())
     again = inner_optimizer(restarted, training, states)
@@ -218,7 +218,7 @@ def test_mismatched_or_damaged_state_is_dropped_and_reported(tmp_path: Path) -> 
     def left() -> None:
         inner = inner_optimizer(model, ADAMW)
         step(model, inner, 1)
-        assert not InnerState(tmp_path, model, inner, "these").keep(1, 1)
+        assert not InnerState(tmp_path, model, inner, "these").save_if_due(1, 1)
 
     def found(made: str = "these") -> str:
         inner = inner_optimizer(model, ADAMW)
@@ -273,17 +273,17 @@ def test_saving_takes_at_most_a_fiftieth_of_the_time_and_a_full_disk_is_reported
     inner = inner_optimizer(model, ADAMW)
     step(model, inner, 1)
     kept = InnerState(tmp_path, model, inner, "these")
-    assert not kept.keep(1, 1)
-    assert not kept.keep(2, 1)
+    assert not kept.save_if_due(1, 1)
+    assert not kept.save_if_due(2, 1)
     assert written == 1
     now_s += 149.0
-    kept.keep(3, 1)
+    kept.save_if_due(3, 1)
     assert written == 1
     now_s += 2.0
-    assert "No space left" in kept.keep(4, 1)
+    assert "No space left" in kept.save_if_due(4, 1)
     assert written == 2
     now_s += 500.0
-    assert not kept.keep(5, 1) and written == 2, "a trainer may not complain all the time"
+    assert not kept.save_if_due(5, 1) and written == 2, "a trainer may not complain all the time"
 
 
 def test_large_state_is_saved_at_intervals_across_restarts_and_at_the_end(
@@ -301,7 +301,7 @@ def test_large_state_is_saved_at_intervals_across_restarts_and_at_the_end(
         nonlocal now_s
         now_s = at_s
         before = path.exists() and path.read_bytes()
-        assert not kept.keep(int(at_s), 1, is_last=is_last)
+        assert not kept.save_if_due(int(at_s), 1, is_last=is_last)
         return (path.exists() and path.read_bytes()) != before
 
     kept = InnerState(tmp_path, model, inner, "these", pause_s=1000.0)

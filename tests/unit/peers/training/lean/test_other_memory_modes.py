@@ -40,7 +40,7 @@ def test_restart_in_another_memory_mode_resumes_the_optimizer(
     first, second = (made(form, training_with(optimizer)) for form in (old, new))
     for seed in range(4):
         step_randomly(*first, seed)
-    assert not InnerState(tmp_path, *first, old).keep(7, 4)
+    assert not InnerState(tmp_path, *first, old).save_if_due(7, 4)
     assert (
         InnerState(tmp_path, *second, new, convertible_digests=[old]).start_message
         == "the inner optimizer resumes from round 7"
@@ -56,7 +56,7 @@ def test_lean_restart_resumes_bit_for_bit(optimizer: str, tmp_path: Path) -> Non
     step_randomly(*first, 0)
     for group, other in zip(first[1].param_groups, second[1].param_groups, strict=True):
         group["lr"] = other["lr"]
-    assert not InnerState(tmp_path, *first, "these").keep(7, 1)
+    assert not InnerState(tmp_path, *first, "these").save_if_due(7, 1)
     with safe_open(tmp_path / STATE_FILE, "pt") as file:
         assert json.loads(file.metadata()["about"])["made_with"] != "these", "a release must not take it for its own"
     assert "resumes" in InnerState(tmp_path, *second, "these").start_message
@@ -64,7 +64,7 @@ def test_lean_restart_resumes_bit_for_bit(optimizer: str, tmp_path: Path) -> Non
 
 
 def test_a_state_of_other_shapes_is_dropped(tmp_path: Path) -> None:
-    assert not InnerState(tmp_path, *made("full", training_with("adamw")), "these").keep(1, 1)
+    assert not InnerState(tmp_path, *made("full", training_with("adamw")), "these").save_if_due(1, 1)
     larger = made("lean", training_with("adamw"), intermediate_size=200)
     assert "is damaged" in InnerState(tmp_path, *larger, "these").start_message
 

@@ -54,12 +54,12 @@ def test_optimizer_state_converts_from_lean_replicas_to_shards_and_back(tmp_path
     again = lean_step(TRAINING)
     lean(OURS_BL)
     right = first_moments_of(lean.model, lean.inner)
-    assert not InnerState(folder, lean.model, lean.inner, "these", RANKS).keep(3, 1)
+    assert not InnerState(folder, lean.model, lean.inner, "these", RANKS).save_if_due(3, 1)
     RANKS.wait()
     parts = ShardedInnerState(folder, cut.model, cut.inner, "these", RANKS)
     assert "resumes from round 3" in parts.start_message
     assert distance(flat(cut.inner.state[each]["exp_avg"] for each in cut.model.parameters()), right) == 0
-    assert not parts.keep(4, 1)
+    assert not parts.save_if_due(4, 1)
     RANKS.wait()
     assert "resumes from round 4" in InnerState(folder, again.model, again.inner, "these", RANKS).start_message
     assert distance(first_moments_of(again.model, again.inner), right) < 0.02

@@ -225,7 +225,7 @@ def test_saved_optimizer_state_is_loaded_without_any_free_memory(tmp_path: Path)
     step = step_on(CARD)
     again = step_on(CARD)
     step(TOKENS_BL)
-    assert not InnerState(tmp_path, step.model, step.inner, "").keep(1, 1)
+    assert not InnerState(tmp_path, step.model, step.inner, "").save_if_due(1, 1)
     again.updater.make_states()
     leave(0)
     assert "resumes from round 1" in InnerState(tmp_path, again.model, again.inner, "").start_message
@@ -360,7 +360,7 @@ def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.
 
 @pytest.mark.parametrize("when", ["in a step", "at the start"])
 def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.models.lora.frozen.MOVED_AT_ONCE", 2**13)
+    monkeypatch.setattr("peers.models.lora.frozen.MOVE_PIECE_ELEMENTS", 2**13)
     tokens_BL = TOKENS_BL[:1]
     messages = list[str]()
     wanted = float(adapter_step_on(cpu(), AdapterLayout("nf4", "bf16", uses_checkpointing=True))(tokens_BL))

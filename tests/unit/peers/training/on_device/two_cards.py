@@ -240,7 +240,7 @@ def test_shards_of_a_kept_state_are_loaded_without_a_second_copy(tmp_path: Path)
     step = step_on(CARDS, PARTS)
     again = step_on(CARDS, PARTS)
     step(OURS_BL)
-    assert not ShardedInnerState(folder, step.model, step.inner, "", RANKS).keep(1, 1)
+    assert not ShardedInnerState(folder, step.model, step.inner, "", RANKS).save_if_due(1, 1)
     again.updater.make_states()
     leave(1000)
     assert "resumes from round 1" in ShardedInnerState(folder, again.model, again.inner, "", RANKS).start_message
