@@ -5,7 +5,7 @@ No charter pins such code, and a sandboxed trainer could not even fetch it. Ther
 - *Kernels* come through the `kernels` package. transformers swaps them into a model's layers by default, and fetches
   one whenever a config names it. bitsandbytes fetches one when it is imported on some CPUs. This module stops them.
 - *Remote code* is named by a config's `auto_map`. It runs only with `trust_remote_code`, for which transformers prompts
-  by default. So every call that loads a model passes False, which `tests/unit/test_hub_code.py` checks.
+  by default. So every call that loads a model passes False, which `tests/unit/project/test_hub_code.py` checks.
 """
 
 import os

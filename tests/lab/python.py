@@ -24,8 +24,8 @@ from tests.processes.processes import COMMAND, Peer, digests_of, entrance_of, wa
 
 ROUNDS = 5
 TESTS = (
-    "tests/unit/test_installing.py",
-    "tests/unit/test_guard.py",
+    "tests/unit/project/test_installing.py",
+    "tests/unit/project/test_source_rules.py",
     "tests/unit/state",  # reference counts decide whether a step may overwrite a vector
     "tests/unit/vector",
     "tests/unit/net",  # asyncio and uvloop

@@ -20,9 +20,9 @@ from swarm.errors import CharterError, ProtocolError
 from swarm.net import wire
 from swarm.sovereignty.signed import TreeHead
 from swarm.versioning import serialization
+from tests.unit.chain.samples import make_chain, small_charter
 from tests.unit.charter import samples
 from tests.unit.charter.restarts import GOOD as RESTART
-from tests.unit.state.samples import make_chain, small_charter
 
 MADE = make_chain(Run(small_charter()), 1)[0]
 VALUE = wire.decode(MADE.encoded, Value)

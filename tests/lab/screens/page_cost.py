@@ -19,7 +19,7 @@ from swarm.chain.position import ChainPosition
 from swarm.net import wire
 from swarm.storage.store import DiskStore
 from tests.simulation import CREATED_S, peer_identity
-from tests.unit.state.compact_rosters import RUN, Table
+from tests.unit.chain.compact_rosters import RUN, Table
 
 PARTICIPANTS = 1000
 PEERS = 5000

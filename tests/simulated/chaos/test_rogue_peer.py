@@ -18,7 +18,7 @@ from swarm.net.transport import StreamLostError
 from swarm.round.acceptor import AcceptorState
 from swarm.round.context import Context
 from tests.simulation import FakeTrainer, SimPeer, Simulation, peer_identity
-from tests.unit.state.samples import join_of, make_chain, passport_of, small_charter, zero_head
+from tests.unit.chain.samples import join_of, make_chain, passport_of, small_charter, zero_head
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 1)

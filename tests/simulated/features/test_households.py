@@ -17,7 +17,7 @@ from swarm.errors import ProtocolError
 from swarm.round.followers import group_by_address
 from tests.simulated.home import ROUND_S, end, home_run, more_rounds, voters
 from tests.simulation import REGIONS, clocked, make_charter
-from tests.unit.state.committee_rosters import roster_of
+from tests.unit.chain.committee_rosters import roster_of
 
 
 def charter(*, spread: bool = True) -> Charter:

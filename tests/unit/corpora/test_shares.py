@@ -13,7 +13,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.tokens import Claims, read_claims
 from tests.lab.epochs import SWARMS, reads
 from tests.long import LONG
-from tests.unit.state.samples import make_chain, small_charter
+from tests.unit.chain.samples import make_chain, small_charter
 
 RUN = "a" * 64
 SHARD_TOKENS = 200

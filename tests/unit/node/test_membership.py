@@ -12,7 +12,7 @@ from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.memory_store import MemoryStore
 from tests.governing import revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
-from tests.unit.state.samples import small_charter
+from tests.unit.chain.samples import small_charter
 
 RUN = Run(small_charter())
 PEER = peer_identity(1).peer_id

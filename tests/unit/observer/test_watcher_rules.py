@@ -20,8 +20,8 @@ from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
 from tests.governing import amendment, changed, revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
-from tests.unit.node.doors import NOW_S, Door, caller, wall_clock
-from tests.unit.state.samples import make_round, small_charter, zero_head
+from tests.unit.chain.samples import make_round, small_charter, zero_head
+from tests.unit.node.discovery.bootstrap_stand_in import NOW_S, Door, caller, wall_clock
 
 RUN = Run(small_charter())
 FLEET = [peer_identity(number) for number in range(3)]

@@ -13,7 +13,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
 from tests.long import example_count
-from tests.unit.state.samples import small_charter
+from tests.unit.chain.samples import small_charter
 
 RUN = Run(small_charter())
 BALLOT = wire.Ballot(1, PeerId("p0"))

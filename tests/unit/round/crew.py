@@ -18,7 +18,7 @@ from swarm.round.outcome import Offer
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Permit
-from tests.unit.state.samples import small_charter
+from tests.unit.chain.samples import small_charter
 
 RUN = Run(small_charter())
 BALLOT = wire.Ballot(1, PeerId("p0"))

@@ -5,7 +5,7 @@ from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.round.followers import FollowerConnection, Followers
 from tests.simulation import peer_identity
-from tests.unit.state.samples import join_of, small_charter, zero_head
+from tests.unit.chain.samples import join_of, small_charter, zero_head
 
 RUN = Run(small_charter())
 BALLOT = wire.Ballot(1, peer_identity(0).peer_id)

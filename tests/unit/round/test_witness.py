@@ -13,7 +13,7 @@ from swarm.round.witness import Elsewhere, Witness
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from tests.simulation import peer_identity
-from tests.unit.state.samples import MadeRound, make_chain, small_charter, vote_for
+from tests.unit.chain.samples import MadeRound, make_chain, small_charter, vote_for
 
 RUN = Run(small_charter(witnesses=1))
 FIRST, SECOND = make_chain(RUN, 2)

@@ -12,7 +12,7 @@ from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.clock import unix_s
 from tests.governing import changed
 from tests.simulation import MEMBER_KEYS, peer_identity
-from tests.unit.state.samples import small_charter
+from tests.unit.chain.samples import small_charter
 
 MEMBERS = MEMBER_KEYS[:3]
 PEER = peer_identity(1).peer_id

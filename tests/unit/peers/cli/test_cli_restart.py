@@ -16,7 +16,7 @@ from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.storage.store import DiskStore
 from tests.governing import amendment, changed
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
-from tests.unit.state.samples import MadeRound, make_chain, make_round, small_charter, zero_head
+from tests.unit.chain.samples import MadeRound, make_chain, make_round, small_charter, zero_head
 
 CHARTER = small_charter()
 RUN = Run(CHARTER)

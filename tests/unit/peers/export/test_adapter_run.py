@@ -24,9 +24,9 @@ from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
 from tests.unit.peers.build.ground import OWN, Member
+from tests.unit.peers.exit.bundles import run_of
 from tests.unit.peers.export.ground import ORIGIN, make_adopted, told
 from tests.unit.peers.export.plain_loss import DOCUMENTS, plain_loss
-from tests.unit.peers.leaving.bundles import run_of
 from tests.unit.peers.lineage.folders import ME
 from tests.unit.peers.lineage.labelled_data import labelled
 

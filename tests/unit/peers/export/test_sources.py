@@ -18,8 +18,8 @@ from tests.command_line import tapestry
 from tests.long import LONG
 from tests.simulation import peer_identity
 from tests.unit.peers.build.ground import ROUNDS
+from tests.unit.peers.exit.bundles import run_of
 from tests.unit.peers.export.ground import make_adopted, told
-from tests.unit.peers.leaving.bundles import run_of
 
 
 def invite_to(state: Path) -> str:

@@ -10,7 +10,7 @@ from swarm.sync.folder import verify_folder
 from tests.command_line import tapestry
 from tests.simulated.home import counted, more_rounds, voters
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
-from tests.unit.peers.leaving.bundles import MADE_AT, check
+from tests.unit.peers.exit.bundles import MADE_AT, check
 from tests.unit.peers.lineage.folders import ME, make_state
 
 

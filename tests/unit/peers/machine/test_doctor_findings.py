@@ -21,7 +21,7 @@ from swarm.node.lifecycle.paths import default_state
 from swarm.sandbox import levels
 from tests.governing import amendment, changed
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
-from tests.unit.node.doors import Door, caller
+from tests.unit.node.discovery.bootstrap_stand_in import Door, caller
 
 
 def test_too_little_memory_is_an_error() -> None:
