@@ -111,7 +111,7 @@ class Entrance:
     async def follow(self, chain: VisitorChain, peers: Sequence[PeerId]) -> None:
         """Bring a chain up to date from those of the peers that answer."""
         await self.dial(peers)
-        await chain.look(peers)
+        await chain.query_peers(peers)
         await chain.update()
 
     async def names(self, chain: VisitorChain, previous: NameRegistries) -> NameRegistries:

@@ -90,7 +90,7 @@ async def observe(
             caller=Caller(request_only_transport(relayed, ledger, min_release(run.charter)), hello),
             dht=dht,
             entries=seeds,
-            take=on_observation,
+            on_observation=on_observation,
             wall_clock=unix_s,
             connect=connect,
             may_relay=bool(passport_bytes),

@@ -96,14 +96,16 @@ class ModelDownload:
         self._announced = frozenset[PeerId]()
         """The peers that have an entry in the DHT."""
 
-    async def read_dht(self, peers: Sequence[PeerId], announced_round: int, announced: Collection[PeerId] = ()) -> None:
+    async def query_peers(
+        self, peers: Sequence[PeerId], announced_round: int, announced: Collection[PeerId] = ()
+    ) -> None:
         """Ask some peers how far the run has come.
 
         Args:
             announced_round: the last committed round according to the DHT.
             announced: the peers that have an entry there.
         """
-        await self.chain.look(peers)
+        await self.chain.query_peers(peers)
         self._announced = frozenset(announced)
         self._claimed_round = max([announced_round, *(status.head for status in self.chain.source_peers.values())])
         for peer, status in self.chain.source_peers.items():
@@ -114,7 +116,7 @@ class ModelDownload:
             if observed is not None:
                 self._claimed_round = max(self._claimed_round, observed.head)
 
-    async def take(self, round_number: int | None) -> DownloadedBase:
+    async def fetch(self, round_number: int | None) -> DownloadedBase:
         """Download the Shared Base after a round, or with None, the newest one on the best chain.
 
         Raises:
@@ -282,9 +284,11 @@ async def _download_with_retries(
     for attempts_left in reversed(range(_ATTEMPTS)):
         peers = await _dial_some_peers(entrance, attempts_left)
         announced_round = max((announcement.round - 1 for announcement in entrance.announcements.values()), default=0)
-        await download.look(list(dict.fromkeys([*peers, *entrance.seeds])), announced_round, entrance.announcements)
+        await download.query_peers(
+            list(dict.fromkeys([*peers, *entrance.seeds])), announced_round, entrance.announcements
+        )
         try:
-            return await download.take(round_number)
+            return await download.fetch(round_number)
         except NetworkError:
             if not attempts_left:
                 raise

@@ -101,7 +101,7 @@ class VisitorChain(ChainClient):
             return "most of the run's voters do not answer"
         return ""
 
-    async def look(self, peers: Sequence[PeerId]) -> None:
+    async def query_peers(self, peers: Sequence[PeerId]) -> None:
         """Ask peers for their heads and their restarts. Those that answer become the source peers."""
         self.source_peers = {}
         await asyncio.gather(*map(self._query, peers))

@@ -123,7 +123,7 @@ def describe_proven_fault(statement: wire.MeanMade) -> str:
     if not is_proof(statement):
         return ""
     chunk = statement.chunk
-    length_fault = describe_length_fault(chunk, statement.rms, statement.least_rms, statement.most_rms)
+    length_fault = describe_length_fault(chunk, statement.rms, statement.min_rms, statement.max_rms)
     if length_fault:
         return length_fault
     return f"for chunk {chunk} is not the mean of the updates: their agreement is {statement.agreement:.2f}, not 1"
@@ -178,7 +178,7 @@ class Inspector:
         mean_n = closed.values_n
         length_per_rms = math.sqrt(mean_n.size)
         rms = rms_of(mean_n)
-        max_rms = self.limits.most_rms(chunk, bitmap)
+        max_rms = self.limits.max_rms(chunk, bitmap)
 
         # A mean that is far longer than its updates is this machine's own fault. Scaling it down would hide that.
         plausible_rms = MAX_QUANTISATION_GROWTH * closed.length_of_updates / length_per_rms
@@ -202,7 +202,7 @@ class Inspector:
         if true_mean_n is not None:
             _keep_agreement(true_mean_n, mean_n, codec or self.run.result_codec, max_rms)
 
-        if min(rms, max_rms) < _MAX_QUANTISATION_SHRINKAGE * self.limits.least_rms(chunk, bitmap):
+        if min(rms, max_rms) < _MAX_QUANTISATION_SHRINKAGE * self.limits.min_rms(chunk, bitmap):
             return ClosedSum(frozenset(), np.zeros_like(mean_n))
         return closed
 
@@ -330,8 +330,8 @@ class Inspector:
             is_sum=is_sum,
             digest=digest,
             rms=rms,
-            least_rms=self.limits.least_rms(mean.chunk, mean.contributors),
-            most_rms=MAX_QUANTISATION_GROWTH * self.limits.most_rms(mean.chunk, mean.contributors),
+            min_rms=self.limits.min_rms(mean.chunk, mean.contributors),
+            max_rms=MAX_QUANTISATION_GROWTH * self.limits.max_rms(mean.chunk, mean.contributors),
             products=chunk_digest(mean.products) if mean.products else b"",
             agreement=self._agreement(mean) if run.checks_means and rms > ZERO_RMS else 1.0,
         )

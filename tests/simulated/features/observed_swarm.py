@@ -85,7 +85,7 @@ class Watched:
             caller=self.caller(shown),
             dht=MemoryDHT().of(OBSERVER.peer_id),
             entries=[HOST.peer_id],
-            take=self.take,
+            on_observation=self.take,
             wall_clock=lambda: NOW_S,
             connect=connect,
         )

@@ -155,8 +155,8 @@ def test_only_sound_states_are_offered_and_exported() -> None:
         with pytest.raises(StateError, match=r"stands at round 26.*nearest: --round 25"):
             await founder.plan(40, or_earlier=True)
         download = ModelDownload(sim.run_info, caller_of(sim, OTHER_FOUNDER), print)
-        await download.look([sim.peers[0].id], 0)
-        assert np.array_equal((await download.take(6)).base_N[:], store.load_snapshot(6)[0])
+        await download.query_peers([sim.peers[0].id], 0)
+        assert np.array_equal((await download.fetch(6)).base_N[:], store.load_snapshot(6)[0])
         restart = await founder.plan(6)
         store.load_snapshot(6)[0][7] += 1
         with pytest.raises(GoneError, match="Nothing was changed"):
@@ -274,7 +274,7 @@ def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
         revocation = Revocation(run_id=sim.run_info.id, key=restart.peers[0], peer=restart.peers[0], reason="broken")
         document = proposal.add_signature(SignedRevocation(revocation=revocation), sim.run_info.rules, MEMBER_KEYS[0])
         context(sim, 1).replica.rulebook.document_store.hold([epochs.encode(document)])
-        await founder.look()
+        await founder.refresh()
         with pytest.raises(NetworkError, match="away or banned"):
             await founder.deliver(signed(sim, restart))
         assert sim.peers[3].id not in (await founder.plan(4)).peers

@@ -83,14 +83,14 @@ class Watch:
             caller=caller(network, OBSERVER, wire.Hello(run.id, shown)),
             dht=self.dht.of(OBSERVER.peer_id),
             entries=[HOST.peer_id],
-            take=self.told.append,
+            on_observation=self.told.append,
             wall_clock=wall_clock,
             connect=lambda peer, addresses: asyncio.sleep(0),
         )
 
     async def look(self, times: int = 3) -> View:
         for _ in range(times):
-            await self.watcher.look(next(self._numbers))
+            await self.watcher.poll(next(self._numbers))
             await asyncio.sleep(POLL_EVERY_S)
         return view(reduce(apply, self.told, Facts()), wall_clock())
 

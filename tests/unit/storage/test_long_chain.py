@@ -321,7 +321,7 @@ def test_a_fork_is_not_taken_if_the_chain_has_moved_meanwhile() -> None:
 
 async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> VisitorChain:
     visitor = VisitorChain(RUN, crowd.caller(), lambda text: None, store)
-    await visitor.look(donors)
+    await visitor.query_peers(donors)
     await visitor.update()
     return visitor
 

@@ -20,8 +20,8 @@ from tests.unit.peers.export.visitor import VISITOR, played, visitor
 
 
 async def take(sim: Simulation, taking: ModelDownload, wanted: int | None, announced: int = 0) -> DownloadedBase:
-    await taking.look([peer.id for peer in sim.peers.values()], announced)
-    return await taking.take(wanted)
+    await taking.query_peers([peer.id for peer in sim.peers.values()], announced)
+    return await taking.fetch(wanted)
 
 
 def test_recent_rounds_download_exactly_and_unavailable_ones_are_reported() -> None:
@@ -89,11 +89,11 @@ def test_bootstrap_node_without_records_does_not_present_round_0_as_the_newest()
         # This node is no voter, so it knows as little as a consortium's bootstrap node.
         server = await sim.start_witness(7)
         taking = visitor(sim)
-        await taking.look([server.id], 0)
+        await taking.query_peers([server.id], 0)
         with pytest.raises(NetworkError, match=r"may not know how far.*STATE/final-model.*--round 0"):
-            await taking.take(None)
+            await taking.fetch(None)
         with pytest.raises(NetworkError, match=r"no peer answers.*state folder"):
-            await taking.take(2)
+            await taking.fetch(2)
         await sim.finish()
 
     run_virtual(main())
@@ -105,12 +105,12 @@ def test_peer_that_missed_the_start_does_not_present_round_0_as_the_newest() -> 
         late = await sim.start(0)
         taking = visitor(sim)
         await until(lambda: late.of(events.StateReady))
-        await taking.look([late.id], 0)
+        await taking.query_peers([late.id], 0)
         with pytest.raises(NetworkError, match=r"voters do not answer.*--round 0"):
-            await taking.take(None)
-        assert np.array_equal((await taking.take(0)).base_N[:], sim.base_zero())
-        await taking.look([late.id], 0, announced=[peer_identity(1).peer_id])
-        taken = await taking.take(None)
+            await taking.fetch(None)
+        assert np.array_equal((await taking.fetch(0)).base_N[:], sim.base_zero())
+        await taking.query_peers([late.id], 0, announced=[peer_identity(1).peer_id])
+        taken = await taking.fetch(None)
         assert (taken.position.round, taken.doubt) == (0, ""), "no round can have been committed without both"
         await sim.finish()
 
@@ -125,8 +125,8 @@ def test_round_from_a_peer_that_was_offline_comes_with_a_warning() -> None:
         sim.network.partition([late.id, VISITOR], [peer.id for peer in others])
         await sim.until_round(5, 1, 2)
         taking = visitor(sim)
-        await taking.look([late.id], 0)
-        stale = await taking.take(None)
+        await taking.query_peers([late.id], 0)
+        stale = await taking.fetch(None)
         assert stale.position.round == sim.committed(0) < 5
         assert f"round {stale.position.round} may not be the newest" in stale.doubt
         assert "final-model" in stale.doubt
@@ -142,9 +142,9 @@ def test_records_of_an_earlier_visit_show_that_a_node_lags() -> None:
         taking = visitor(sim)
         await take(sim, taking, None)
         later = ModelDownload(sim.run_info, taking._caller, lambda text: None, taking.chain.stored.store)
-        await later.look([server.id], 0)
+        await later.query_peers([server.id], 0)
         with pytest.raises(NetworkError, match="has seen round 2"):
-            await later.take(None)
+            await later.fetch(None)
         assert later.chain.has_only_bootstrap_nodes
         assert later.chain.cached_round == 2
         await sim.finish()
