@@ -173,7 +173,7 @@ def export(
     from peers.tools.lineage.verify import verify as verify_statement
 
     render_summary = eu_summary.json_document if out.suffix == ".json" else eu_summary.markdown
-    renderers = {"spdx": spdx.document, "cyclonedx": cyclonedx.json_fields, "eu-summary": render_summary}
+    renderers = {"spdx": spdx.document, "cyclonedx": cyclonedx.document, "eu-summary": render_summary}
     render = renderers[arguments.parse_choice(form, list(renderers), "--format")]
     arguments.require_new_file(out)
 
