@@ -1,1 +1,0 @@
-"""Properties of voting, codecs and weights, tested on generated input."""
