@@ -256,7 +256,7 @@ def check_elsewhere(left: Path, folder: Path, *before: str) -> None:
     folder.mkdir()
     run = run_of(left / "state").id
     command = [*before, sys.executable, "-m", "peers", "exit", "verify", str(left / "bundle.tar"), "--run-id", run]
-    root = str(Path(__file__).parents[4])
+    root = str(Path(__file__).parents[5])
     environment = {"PATH": os.environ["PATH"], "HOME": str(folder), "PYTHONPATH": root, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

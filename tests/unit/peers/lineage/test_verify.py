@@ -238,7 +238,7 @@ def test_privacy_spent_comes_from_the_account_if_the_watermark_is_lower(
 
 
 def test_a_statement_names_the_program_by_a_digest_over_its_sources(state: Path, key: Path) -> None:
-    root = Path(__file__).parents[4]
+    root = Path(__file__).parents[5]
     tree = blake3()
     for path in sorted([*(root / "swarm").rglob("*.py")]) + sorted([*(root / "peers").rglob("*.py")]):
         data = path.read_bytes()
