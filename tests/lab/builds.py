@@ -27,10 +27,10 @@ from peers.tools.build.sources import policy_digests
 from swarm.sandbox.levels import NETWORK_NAMESPACE
 from swarm.storage.policies import kept_policies
 from tests.processes.processes import Running, command_line, descendants, is_alive, tapestry, wait_for
-from tests.unit.peers.build.ground import OWN, ROUNDS, Member, make_state, text
-from tests.unit.peers.build.wire import Wire, move_there
-from tests.unit.peers.lineage.folders import ME
 from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.tools.build.ground import OWN, ROUNDS, Member, make_state, text
+from tests.unit.peers.tools.build.wire import Wire, move_there
+from tests.unit.peers.tools.lineage.folders import ME
 
 ANSWERS = "answers"
 CHAT = "conversations"

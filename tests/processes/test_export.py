@@ -16,7 +16,7 @@ from tests.command_line import tapestry
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
 from tests.processes.processes import STAND_IN, Peer, Running, digests_of, entrance_of
-from tests.unit.peers.export.ground import make_chat_model, told
+from tests.unit.peers.tools.export.ground import make_chat_model, told
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from swarm.storage.memory_store import MemoryStore
 from tests.simulated.features.inline_threads import without_threads as without_threads
 from tests.simulated.steering import _InMemory
 from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter
-from tests.unit.peers.export.visitor import VISITOR, played, visitor
+from tests.unit.peers.tools.export.visitor import VISITOR, played, visitor
 
 NOTICE = "This page may be out of date"
 

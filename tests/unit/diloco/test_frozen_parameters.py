@@ -22,8 +22,8 @@ from swarm.errors import ModelError
 from swarm.vector.flatten import elements, schema, schema_digest
 from tests.long import LAB
 from tests.simulation import make_charter
-from tests.unit.peers.export.ground import model_of
 from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.tools.export.ground import model_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft reads it
 

@@ -14,7 +14,7 @@ from swarm.storage.name_registry import MAX_NAME_BYTES, NAMES_FILE, NameRegistry
 from swarm.text import display_names
 from tests.processes.processes import in_process
 from tests.simulation import peer_identity
-from tests.unit.peers.page.made_up import HOSTILE
+from tests.unit.peers.tools.page.made_up import HOSTILE
 
 RUN = "ab" * 32
 SCRIPTS = (

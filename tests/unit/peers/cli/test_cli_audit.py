@@ -10,7 +10,7 @@ from swarm.sovereignty import statements
 from tests.governing import changed
 from tests.simulation import CREATED_S, make_charter
 from tests.unit.peers.cli.command_line import tapestry
-from tests.unit.peers.lineage.folders import make_state
+from tests.unit.peers.tools.lineage.folders import make_state
 from tests.unit.sovereignty.ledgers import ADA, BO, Machine
 
 

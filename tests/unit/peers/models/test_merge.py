@@ -23,8 +23,8 @@ from peers.models.weights import load_model
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
 from tests.long import lab_after
-from tests.unit.peers.export.ground import model_of
 from tests.unit.peers.models.architectures import CONFIGS, make_model
+from tests.unit.peers.tools.export.ground import model_of
 
 _IN_CI = ("gpt2", "gpt_neox", "deepseek_v3")
 """Transposed and tied layers; renamed ones; fused experts with an adapter, and buffers in float32."""

@@ -35,9 +35,9 @@ from swarm.node.lifecycle.credentials import import_initial_weights
 from swarm.storage.resume import read_initial_weights
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
-from tests.unit.peers.build.ground import Member
-from tests.unit.peers.export.ground import told
 from tests.unit.peers.models.architectures import WITH_TOWERS, make_model
+from tests.unit.peers.tools.build.ground import Member
+from tests.unit.peers.tools.export.ground import told
 
 WEIGHTS = "model.safetensors"
 

@@ -21,8 +21,8 @@ from swarm.errors import PassportError, TapestryError
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.unit.charter import samples
-from tests.unit.peers.lineage.folders import save_checkpoint
 from tests.unit.peers.running.command_lines import JOIN, PEER
+from tests.unit.peers.tools.lineage.folders import save_checkpoint
 
 OTHER = samples.STRANGER
 

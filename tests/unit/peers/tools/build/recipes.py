@@ -1,0 +1,13 @@
+"""Sample recipes."""
+
+from tests.unit.peers.tools.build.ground import OWN
+
+RECIPE = f"""version = 1
+[[stage]]
+stage = "cpt"
+data = ["{OWN}"]
+steps = 6
+batch_size = 2
+sequence_length = 64
+learning_rate = 0.01
+"""
