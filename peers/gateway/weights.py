@@ -113,13 +113,13 @@ class JobWeights:
     def train(self, rates: Sequence[float], weight_decay_share: float = 1.0, max_lag: float | None = None) -> None:
         """Let the job make one step at each of these rates, beginning after the last step that it has reported."""
         first = self._counts_at_update.steps + self.new_work.steps
-        self.job.order("train", first_step=first, rates=rates, weight_decay_share=weight_decay_share, max_lag=max_lag)
+        self.job.order("train", first_step=first, rates=rates, weight_decay_share=weight_decay_share, most_lag=max_lag)
         self._rates_end = first + len(rates)
         self.had_rates = True
 
     def pause(self) -> None:
         """Take all rates away from the job, so that it makes no further step."""
-        self.job.order("train", first_step=0, rates=[], weight_decay_share=1.0, max_lag=None)
+        self.job.order("train", first_step=0, rates=[], weight_decay_share=1.0, most_lag=None)
         self._rates_end = 0
 
     def reset_optimizer(self) -> None:

@@ -376,11 +376,11 @@ class SpotCheckCoordinator:
             cases[peer].pending_until = roster.round + pending_rounds
         return checker, peers
 
-    def _choose_checker(self, sample: _Sample, longest_waiting: PeerId) -> PeerId | None:
+    def _choose_checker(self, sample: _Sample, overdue_peer: PeerId) -> PeerId | None:
         """Draw a free trainer from outside the household of the peer that is most overdue."""
         roster = sample.roster
         cases = self._cases
-        excluded = self._busy_checkers | self._household(roster, longest_waiting)
+        excluded = self._busy_checkers | self._household(roster, overdue_peer)
         candidates = [
             peer for peer in sample.tokens if peer not in excluded and cases[peer].not_checker_until <= roster.round
         ]
@@ -392,7 +392,7 @@ class SpotCheckCoordinator:
         if trusted:
             candidates = trusted
         # A verdict needs findings from several households, so prefer one that has not checked this peer yet.
-        used = {peer for finding in cases[longest_waiting].findings for peer in finding.household}
+        used = {peer for finding in cases[overdue_peer].findings for peer in finding.household}
         unused = [peer for peer in candidates if peer not in used]
         if unused:
             candidates = unused
