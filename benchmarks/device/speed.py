@@ -18,9 +18,9 @@ from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME, read_config
 from benchmarks.device.stepping import BOUNDARY, fill_weights, limit_memory, measure_seconds, random_documents
 from benchmarks.harness import BenchError, Machine, ProgressLog, available_memory_bytes, fingerprint
 from peers.founding.default_model import planned_run_for_config
-from peers.founding.hyperparameters import gpu_seconds
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
+from peers.founding.throughput import gpu_seconds
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device, DeviceChoice
 from peers.machine.device import probe
 from peers.machine.discovery import find

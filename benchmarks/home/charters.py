@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from benchmarks.home import day
 from peers.cli.arguments import parse_count
-from peers.founding.hyperparameters import GPU_TFLOPS
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
+from peers.machine.accelerator import GPU_TFLOPS
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter

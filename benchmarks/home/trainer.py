@@ -10,7 +10,7 @@ import numpy as np
 
 from benchmarks.home.log import Session
 from benchmarks.home.scale import Scale
-from peers.founding.hyperparameters import step_seconds
+from peers.founding.throughput import step_seconds
 from swarm.clock import monotonic_s
 from swarm.net.tasks import Signal
 from swarm.node.training.interface import Update

@@ -33,8 +33,9 @@ from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.training import Swarm
 from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.store import Corpus
-from peers.founding.hyperparameters import round_to_two_digits, step_seconds
+from peers.founding.hyperparameters import round_to_two_digits
 from peers.founding.presets import transfer_seconds
+from peers.founding.throughput import step_seconds
 from peers.machine.device import Device, DeviceChoice, probe
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Recipe, Reduce, Training
 from swarm.errors import DataError, UsageError

@@ -17,8 +17,8 @@ from peers.cli.charter.text import format_model_size
 from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.founding import corpora, expected_swarm
-from peers.founding.hyperparameters import is_for_cpus
 from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
+from peers.founding.throughput import is_for_cpus
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import format_size
 from swarm.charter import files, passport, rules

@@ -9,19 +9,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from peers.founding.hyperparameters import (
-    MIN_ROUND_S,
-    MIN_STEP_S,
+from peers.founding.hyperparameters import MIN_ROUND_S, MIN_STEP_S, round_to_two_digits
+from peers.founding.options import RunOptions
+from peers.founding.pacing import fragments_by_size, with_codec
+from peers.founding.throughput import (
     NODE_CORES,
     USUAL_CLUSTERS,
     active_parameters,
     link_seconds,
     node_seconds,
     peer_step_seconds,
-    round_to_two_digits,
 )
-from peers.founding.options import RunOptions
-from peers.founding.pacing import fragments_by_size, with_codec
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter.manifest import Charter, Deadlines, Reduce
 from swarm.charter.rules import MAX_INNER_STEPS, MAX_ROUND_S, MIN_CHUNKS_PER_FRAGMENT

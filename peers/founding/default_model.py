@@ -14,15 +14,10 @@ from typing import Literal
 
 import msgspec
 
-from peers.founding.hyperparameters import (
-    REFERENCE_PEERS,
-    TOKENS_PER_PARAMETER,
-    is_for_cpus,
-    possible_tokens,
-    usual_sequence_length,
-)
+from peers.founding.hyperparameters import TOKENS_PER_PARAMETER, usual_sequence_length
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
+from peers.founding.throughput import REFERENCE_PEERS, is_for_cpus, possible_tokens
 from peers.machine.fit import Fit, hypothetical_peer
 from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
 from swarm.charter.model import Model, text_config

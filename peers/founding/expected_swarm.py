@@ -1,6 +1,6 @@
 """Asks a founder how many machines will train, and how fast they are.
 
-`hyperparameters.py` turns the answers into tokens and steps.
+`throughput.py` and `hyperparameters.py` turn the answers into tokens and steps.
 """
 
 import dataclasses
@@ -13,8 +13,9 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from peers.founding.hyperparameters import CLUSTER_TFLOPS, CPU_TFLOPS, GPU_TFLOPS, USUAL_SWARM
 from peers.founding.options import RunOptions, option
+from peers.founding.throughput import CLUSTER_TFLOPS, USUAL_SWARM
+from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS
 from swarm.errors import UsageError
 
 _Number = TypeVar("_Number", int, float)

@@ -1,7 +1,7 @@
 """Chooses a new run's hyperparameters from the model's size, its origin and the expected swarm.
 
-The values are anchored at a billion parameters and scaled by powers of the size. The second half of the module predicts
-how long steps, links and nodes take, because the number of tokens to plan for depends on that. Nothing here does I/O.
+The values are anchored at a billion parameters and scaled by powers of the size. The number of tokens to plan for also
+depends on the speed that `throughput.py` predicts. Nothing here does I/O.
 
 A *draft* is a charter that is still being filled in, and each `with_...` function returns it with some more settings.
 `options` holds what the founder typed. A model is either new, pretrained (it has a `checkpoint_digest`), or a LoRA
@@ -16,38 +16,21 @@ from typing import Literal
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from peers.machine.accelerator import CPU_TFLOPS as CPU_TFLOPS
-from peers.machine.accelerator import GPU_TFLOPS
-from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Recipe, SecureSum, Training
-from swarm.charter.model import Model, context_of, text_config
+from peers.founding.throughput import (
+    REFERENCE_PEERS,
+    is_for_clusters,
+    is_for_cpus,
+    peer_seconds,
+    possible_tokens,
+    tokens_per_s,
+)
+from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Recipe, Training
+from swarm.charter.model import Model, context_of
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_INNER_STEPS, MAX_RUN_TOKENS
-from swarm.charter.sizes import part_bytes, result_bytes
 
 DAY_S = 86_400
-
-# The expected swarm.
-REFERENCE_PEERS = 8
-"""The size of the swarm that batches are chosen for. The schedule counts tokens, so it suits any other size too."""
-USUAL_SWARM = f"{REFERENCE_PEERS} PCs for 8 hours a day"
-"""The swarm that is assumed without `--peers`."""
-_USUAL_PEERS_AT_ONCE = REFERENCE_PEERS / 3
-CLUSTER_TFLOPS = 1000.0
-"""A peer of this speed or more is planned as a cluster."""
-USUAL_CLUSTERS = 3
-"""The number of clusters that is assumed without `--peers`."""
 SPARE_SHARE = 0.15
 """The share of time that is added to a plan. In `tapestry bench home`, downloads and outages cost 2 to 13 %."""
-
-# A node's CPU time on a 2 GHz Xeon, fitted to `tapestry bench allreduce` and to `tests.lab.cluster.nodes` with 300 M
-# parameters. Every parameter of a round has a base cost, and one that another peer owns must also be sent.
-_NODE_NS_PER_PARAMETER = 12.0
-_NODE_NS_PER_SENT_PARAMETER = 24.0
-_SECURE_CPU_FACTOR = 1.35
-NODE_CORES = 8
-_NODE_SPEED_UP = 4.0
-"""Plans assume that a node keeps half of its `NODE_CORES` busy."""
-_MASKED_BITS = 32
-"""The traffic for one parameter under secure sums: 16 bits of the update, and 16 of the sum."""
 
 # The length of a run.
 TINY_MODEL_PARAMETERS = 5_000_000
@@ -285,124 +268,6 @@ def usual_decay(rounds: int | None) -> RateDecay:
         return RateDecay()
     decay_rounds = max(1, rounds // 5)
     return RateDecay(from_round=rounds - decay_rounds + 1, rounds=decay_rounds)
-
-
-def is_for_cpus(options: RunOptions) -> bool:
-    """Return whether the expected peers are as slow as CPUs."""
-    return (options.tflops or GPU_TFLOPS) < 1
-
-
-def is_for_clusters(model: Model, options: RunOptions) -> bool:
-    """Return whether the run is planned for clusters. An adapter is small at any speed, and keeps its usual rounds."""
-    return _expects_cluster_speed(options) and not model.is_adapter
-
-
-def _expects_cluster_speed(options: RunOptions) -> bool:
-    return (options.tflops or 0) >= CLUSTER_TFLOPS
-
-
-def is_secure(charter: Charter, options: RunOptions) -> bool:
-    """Return whether the options ask for secure sums, or the charter already has them."""
-    return options.is_secure or isinstance(charter.aggregation, SecureSum)
-
-
-def peers_at_once(options: RunOptions) -> float:
-    """Return how many peers are expected to train at the same time."""
-    if options.peers:
-        return options.peers
-    return USUAL_CLUSTERS if _expects_cluster_speed(options) else _USUAL_PEERS_AT_ONCE
-
-
-def gpu_seconds(parameters: int, tokens: float) -> float:
-    """Return a gaming GPU's time for this many tokens, at six operations for each parameter and token."""
-    return 6 * parameters * tokens / (GPU_TFLOPS * 1e12)
-
-
-def step_seconds(charter: Charter) -> float:
-    """Return a gaming GPU's time for one inner step."""
-    return gpu_seconds(charter.model.all_parameters, charter.training.batch_size * charter.training.sequence_length)
-
-
-def active_parameters(model: Model) -> int:
-    """Return the parameters that compute one token, leaving out the skipped experts as far as the config shows them."""
-    config = text_config(json.loads(model.config_json or "{}"))
-
-    def size(*names: str) -> int:
-        """Return the first positive integer under these keys, or 0. Architectures differ in their names."""
-        for name in names:
-            value = config.get(name)
-            if isinstance(value, int) and value > 0:
-                return value
-        return 0
-
-    active_experts = size("num_experts_per_tok")
-    experts = size("num_experts", "num_local_experts", "n_routed_experts")
-    expert_layers = size("num_hidden_layers") - size("first_k_dense_replace")
-    expert_layers //= size("decoder_sparse_step", "interleave_moe_layer_step") or 1
-    # An expert is a gated MLP, which has three matrices.
-    parameters_per_expert = 3 * size("hidden_size") * size("moe_intermediate_size", "intermediate_size")
-
-    skipped = expert_layers * (experts - active_experts) * parameters_per_expert
-    if active_experts and 0 < skipped < model.all_parameters:
-        return model.all_parameters - skipped
-    return model.all_parameters
-
-
-def peer_seconds(model: Model, tokens: float, options: RunOptions) -> float:
-    """Return an expected peer's time for this many tokens. Clusters state their speed by the active parameters."""
-    parameters = active_parameters(model) if is_for_clusters(model, options) else model.all_parameters
-    return gpu_seconds(parameters, tokens) * (GPU_TFLOPS / (options.tflops or GPU_TFLOPS))
-
-
-def peer_step_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return an expected peer's time for one inner step."""
-    training = charter.training
-    return peer_seconds(charter.model, training.batch_size * training.sequence_length, options)
-
-
-def link_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return the time that a link needs to average the whole model once: to send an update and receive the means."""
-    # `part_bytes` and `result_bytes` are the sizes of one parameter in an update and in a mean.
-    plain_bits = 8 * (part_bytes(charter.reduce) + result_bytes(charter.reduce))
-    bits = _MASKED_BITS if is_secure(charter, options) else plain_bits
-    return bits * charter.model.parameters / (options.link_mbit * 1e6)
-
-
-def node_cpu_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return the CPU time that a node needs to average the whole model once."""
-    # Each of n peers averages 1/n of the parameters itself, and sends the rest to the others.
-    sent_share = 1 - 1 / max(2, options.peers or USUAL_CLUSTERS)
-    ns_per_parameter = _NODE_NS_PER_PARAMETER + _NODE_NS_PER_SENT_PARAMETER * sent_share
-    factor = _SECURE_CPU_FACTOR if is_secure(charter, options) else 1
-    return 1e-9 * ns_per_parameter * factor * charter.model.parameters
-
-
-def node_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return the wall-clock time of `node_cpu_seconds` on a node with `NODE_CORES` cores."""
-    return node_cpu_seconds(charter, options) / _NODE_SPEED_UP
-
-
-def waiting_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return how long trainers wait for the rounds of all fragments. PCs wait noticeably only for secure sums."""
-    if is_for_clusters(charter.model, options):
-        if options.is_secure or charter.training.waits:
-            return max(link_seconds(charter, options), node_seconds(charter, options))
-    elif is_secure(charter, options):
-        return link_seconds(charter, options)
-    return 0.0
-
-
-def tokens_per_s(charter: Charter, options: RunOptions) -> float:
-    """Return the throughput of the expected swarm."""
-    training = charter.training
-    step_s = peer_step_seconds(charter, options) + waiting_seconds(charter, options) / training.inner_steps
-    return peers_at_once(options) * training.batch_size * training.sequence_length / step_s
-
-
-def possible_tokens(charter: Charter, options: RunOptions) -> float:
-    """Return how many tokens the expected swarm can train on before the charter expires, if no trainer waits."""
-    run_s = charter.run.expires - charter.run.created
-    return peers_at_once(options) * run_s / peer_seconds(charter.model, 1, options)
 
 
 def epochs(corpora: Sequence[Corpus], tokens: int) -> list[float]:

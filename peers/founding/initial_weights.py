@@ -18,8 +18,8 @@ from peers.data.chat.source import TEMPLATE_NAME
 from peers.data.shards.manifest import TOKENIZER_FOLDER
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.data.tokens import read_tokenizer
-from peers.founding.hyperparameters import is_for_clusters
 from peers.founding.options import RunOptions
+from peers.founding.throughput import is_for_clusters
 from peers.founding.turn_end import end_token_warnings, prepare_tokenizer
 from peers.models import locate
 from peers.models.files import GENERATION_NAME, put_stop_tokens

@@ -18,10 +18,7 @@ from peers.founding.hyperparameters import (
     MIN_ROUND_S,
     MIN_STEP_S,
     TINY_MODEL_PARAMETERS,
-    is_for_clusters,
-    peer_step_seconds,
     round_to_two_digits,
-    step_seconds,
     usual_optimizer_settings,
     with_adapter_batch,
     with_hyperparameters,
@@ -29,6 +26,7 @@ from peers.founding.hyperparameters import (
 )
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec, with_pacing
+from peers.founding.throughput import is_for_clusters, peer_step_seconds, step_seconds
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter, Mean, Nesterov, Quorum, SecureSum, Training, Weights
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S

@@ -13,21 +13,15 @@ from typing import Any
 from msgspec.structs import asdict
 
 from peers.data.shards.conversations import length_warnings
-from peers.founding import clusters, expected_swarm, hyperparameters
+from peers.founding import clusters, expected_swarm, throughput
 from peers.founding.default_model import usual_memory_gb
-from peers.founding.hyperparameters import (
-    DAY_S,
-    MAX_EPOCHS,
-    TOKENS_PER_PARAMETER,
-    epochs,
-    peak_learning_rate,
-    peer_step_seconds,
-)
+from peers.founding.hyperparameters import DAY_S, MAX_EPOCHS, TOKENS_PER_PARAMETER, epochs, peak_learning_rate
 from peers.founding.options import RunOptions
 from peers.founding.presets import link_round_seconds
+from peers.founding.throughput import peer_step_seconds
 from peers.founding.useful_size import predict_useful_size
 from peers.machine import wear
-from peers.machine.accelerator import MemoryMode
+from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, MemoryMode
 from peers.machine.fit import Fit, hypothetical_peer
 from peers.machine.needs import Needs, available_memory_modes, needs_of
 from peers.machine.trainer_memory import TrainerSetup
@@ -64,7 +58,7 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
         }
         for memory_mode, needs in _needs_by_memory_mode(charter).items()
     ]
-    has_clusters = hyperparameters.is_for_clusters(charter.model, options)
+    has_clusters = throughput.is_for_clusters(charter.model, options)
     fields = {
         "recipe": hyperparameters_json(charter),
         "rungs": memory_modes,
@@ -176,23 +170,23 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[_Row]:
         rows.append(("DiLoCo", f"{steps}, outer rate {outer.lr:g}", "--inner-steps"))
     rows.append(round_row)
 
-    if hyperparameters.is_secure(charter, options):
+    if throughput.is_secure(charter, options):
         rows.append(("updates", "masked, in 16 bits; trainers wait for each round", "--secure"))
     else:
         overlap = "wait for" if training.waits else "continue during"
         rows.append(("updates", f"{charter.reduce.codec}; trainers {overlap} rounds", "--codec"))
 
-    link_s = hyperparameters.link_seconds(charter, options) / training.fragments
+    link_s = throughput.link_seconds(charter, options) / training.fragments
     rows.append(("link", f"{options.link_mbit:g} Mbit/s, busy for up to {link_s:,.1f} s a round", "--link-mbit"))
     return rows
 
 
 def plan_json(charter: Charter, options: RunOptions) -> dict[str, Any]:
     """Return the expected swarm, and the predicted days on which the rate's decay begins and ends, for `--json`."""
-    tokens_per_day = hyperparameters.tokens_per_s(charter, options) * DAY_S
+    tokens_per_day = throughput.tokens_per_s(charter, options) * DAY_S
     return {
-        "peers": hyperparameters.peers_at_once(options),
-        "tflops": options.tflops or hyperparameters.GPU_TFLOPS,
+        "peers": throughput.peers_at_once(options),
+        "tflops": options.tflops or GPU_TFLOPS,
         "assumed": [name for name, value in (("peers", options.peers), ("tflops", options.tflops)) if value is None],
         "tokens_per_day": round(tokens_per_day),
         "decay_day": (1 - DECAY_SHARE) * charter.lr_decay.tokens / tokens_per_day,
@@ -204,10 +198,10 @@ def format_plan(charter: Charter, options: RunOptions) -> list[str]:
     """Return the plan as lines, with how often the text repeats, and a remedy if the tokens do not fit the days."""
     planned = plan_json(charter, options)
     peers = options.peers
-    if not peers and planned["tflops"] >= hyperparameters.CLUSTER_TFLOPS:
-        peers = hyperparameters.USUAL_CLUSTERS
+    if not peers and planned["tflops"] >= throughput.CLUSTER_TFLOPS:
+        peers = throughput.USUAL_CLUSTERS
 
-    swarm = f"{format_count(peers, 'peer')} at once" if peers else hyperparameters.USUAL_SWARM
+    swarm = f"{format_count(peers, 'peer')} at once" if peers else throughput.USUAL_SWARM
     assumed = " and ".join(f"--{name}" for name in planned["assumed"])
     hint = f" (assumed; give {assumed} for another swarm)" if assumed else ""
     decay_start = format_duration(planned["decay_day"] * DAY_S)
@@ -228,15 +222,13 @@ def format_plan(charter: Charter, options: RunOptions) -> list[str]:
     for corpus, times in _corpora_with_epochs(charter):
         lines.append(f"  by then, corpus {corpus.name} is read {times:,.2f} times")
     if not charter.data.corpora:
-        peer_tokens = charter.lr_decay.tokens // (peers or hyperparameters.REFERENCE_PEERS)
+        peer_tokens = charter.lr_decay.tokens // (peers or throughput.REFERENCE_PEERS)
         lines.append(f"  by then, each peer reads {peer_tokens:,} tokens, and repeats its own text if that is shorter")
 
-    cpu_step_s = peer_step_seconds(charter, RunOptions(tflops=hyperparameters.CPU_TFLOPS))
+    cpu_step_s = peer_step_seconds(charter, RunOptions(tflops=CPU_TFLOPS))
     if options.tflops is None and not expected_swarm.has_gpu():
         step = f", and a CPU needs about {format_duration(cpu_step_s)} for a step" if cpu_step_s >= 1 else ""
-        lines.append(
-            f"  this machine has no GPU{step}: if CPUs will train, found with --tflops {hyperparameters.CPU_TFLOPS:g}"
-        )
+        lines.append(f"  this machine has no GPU{step}: if CPUs will train, found with --tflops {CPU_TFLOPS:g}")
     return lines
 
 
@@ -266,7 +258,7 @@ def format_auxiliary_peers(charter: Charter) -> str:
 def hyperparameter_warnings(charter: Charter, options: RunOptions) -> list[str]:
     """Return the risks of the run's hyperparameters, each with its remedy."""
     warnings = _learning_warnings(charter, options)
-    if hyperparameters.is_for_clusters(charter.model, options):
+    if throughput.is_for_clusters(charter.model, options):
         return warnings + clusters.round_warnings(charter, options)
 
     warnings += small_pc_warnings(charter, options.gpu_gb)

@@ -12,7 +12,8 @@ from typing import Literal
 
 import msgspec
 
-from peers.founding.hyperparameters import TOKENS_PER_PARAMETER, gpu_seconds, round_to_two_digits, step_seconds
+from peers.founding.hyperparameters import TOKENS_PER_PARAMETER, round_to_two_digits
+from peers.founding.throughput import gpu_seconds, step_seconds
 from swarm.charter.manifest import Charter
 
 MIN_OUTER_STEPS = 20

@@ -1,63 +1,44 @@
 """Starts a peer from an invite: shows the run and its cost, asks for consent, and obtains a jurisdiction or passport.
 
 A *preflight* process first fetches the charter, counts the peers and measures the link, without downloading the model.
-`ask_to_join` turns its findings into a short summary for the user. If the user agrees, that process becomes the node.
+`ask_to_join` shows a summary of its findings (`run_summary.py`). If the user agrees, that process becomes the node.
 
 A volunteer only states its *jurisdiction*, the country whose law applies to it. Any other peer waits for a member to
-sign its passport. The `PlannedPeer` that is passed around predicts what a run needs on this machine: its `setup` are
-the trainer's settings, and its `resources` are the machine's.
+sign its passport (`admission.py`). A `PlannedPeer` predicts what a run needs on this machine.
 """
 
 import asyncio
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
-import typer
 
 from peers.data.shards.own import copy_locations
-from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device
-from peers.machine.daily import PeerInRun, RunPeers
-from peers.machine.fit import PlannedPeer, check_fit, describe_frozen
-from peers.machine.wear import HOME_BPS
+from peers.machine.accelerator import Device
+from peers.machine.fit import PlannedPeer, check_fit
 from peers.models.hub import find_cached_snapshot
 from peers.models.initial_state_file import write_initial_state_from_weights
-from peers.models.resolver import HubSource
-from peers.running import cluster, consent, jurisdiction, messages
+from peers.running import cluster, consent
+from peers.running.admission import (
+    choose_jurisdiction,
+    encode_invite,
+    obtain_passport,
+    remember_jurisdiction,
+)
 from peers.running.messages import describe_event
-from peers.running.options import PeerOptions, monthly_bytes
-from peers.running.pausing import parse_hours
+from peers.running.options import PeerOptions
+from peers.running.run_summary import estimate_lines, summarise_run
 from peers.running.screen import Screen
-from peers.terminal.figures import format_count, format_large_number, format_mbit_s, format_percent, format_size
-from peers.terminal.wrapping import clip_to_width
 from swarm.chain.run import Run
 from swarm.charter import files
-from swarm.charter import passport as passports
-from swarm.charter.countries import code_of, format_countries, format_country
 from swarm.charter.manifest import Charter
-from swarm.charter.model import Model
-from swarm.charter.rules import UNNAMED_JURISDICTION
-from swarm.clock import unix_s
 from swarm.errors import UsageError
-from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 from swarm.node.discovery.charters import apply_documents
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
-from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Findings, PreflightProcess
-from swarm.node.training.updates import max_missed_rounds
-from swarm.sovereignty.policy import POLICY_NAME, read_policy
+from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.storage.disk import replace_file
 from swarm.storage.store import DiskStore, snapshot_rounds
-
-_MAX_MEASURABLE_BPS = 1e9
-"""A short trial cannot measure links faster than this."""
-_MIN_BPS = 8_000.0
-"""The speed that is assumed for a link that carried nothing in the trial."""
-_JURISDICTION_FILE = "jurisdiction"
-"""The file in the state folder that remembers a volunteer's answer."""
-_MAX_LISTED_JURISDICTIONS = 12
-_DAYS_PER_MONTH = 30
 
 
 def start_preflight(options: PeerOptions, node: NodeConfig) -> PreflightProcess:
@@ -124,7 +105,7 @@ def ask_to_join(
 
     replace_file(state / INVITE_NAME, [encode_invite(options).encode()])
     if country:
-        (state / _JURISDICTION_FILE).write_text(f"{country}\n")
+        remember_jurisdiction(state, country)
         node = msgspec.structs.replace(node, jurisdiction=country)
     elif options.passport is None:
         passport = obtain_passport(options, charter, findings.peer_id, preflight, screen)
@@ -147,314 +128,3 @@ def _check_options_suit_run(options: PeerOptions, charter: Charter) -> None:
         )
     if options.takes_corpora and not charter.data.corpora:
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")
-
-
-def summarise_run(
-    options: PeerOptions, charter: Charter, findings: Findings, planned: PlannedPeer
-) -> tuple[list[str], bool]:
-    """Return the summary that a user agrees to, and whether this machine would be useful to the run.
-
-    Its four lines each fit into 80 columns. They describe the run, this machine's role, its text and a month's cost.
-    """
-    model = charter.model
-    needs = planned.needs(charter)
-    peer, round_s = _predict_peer(charter, findings, planned)
-    download_bytes = _frozen_download_bytes(model, planned)
-
-    verb = "adapts" if model.is_adapter else "trains"
-    activity = f" {verb} a model of {format_large_number(model.all_parameters)} parameters"
-    if download_bytes:
-        activity += f" from {'Hugging Face' if HubSource(model.origin).hub_id else 'other peers'}"
-    elif findings.peers:
-        activity += f", on {format_count(findings.peers, 'machine')}"
-    run_line = f'"{clip_to_width(charter.run.name, 76 - len(activity))}"{activity}.'
-
-    verdict, is_fast_enough = _judge_speed(charter, findings, planned)
-    role = f"Your {'GPU' if planned.setup.on_accelerator else 'CPU'} {verdict}"
-    text_line = "Your text stays here. Updates leave, and can reveal something about it."
-    if options.takes_corpora:
-        text_line = "It trains on text that the run brings, and on none of yours."
-    elif options.no_trainer:
-        role = "This machine can help as an auxiliary peer"
-        text_line = "It averages, may vote and keeps the model."
-    elif options.cluster:
-        role = "This machine is your cluster's gateway"
-        if not options.data:
-            text_line = "Without --data, the job's text counts as open. Updates can reveal some of it."
-    role_line = f"{role}. It takes {format_size(needs.memory_bytes)} of memory."
-
-    text_bytes = 0
-    if options.takes_corpora:
-        text_bytes = min(sum(corpus.bytes for corpus in charter.data.corpora), options.data_disk * 1e9)
-    cost_line = _format_monthly_cost(
-        options, peer, round_s, one_time_bytes=download_bytes + text_bytes, disk_bytes=needs.disk_bytes + text_bytes
-    )
-
-    is_useful = is_fast_enough or options.no_trainer or options.cluster is not None
-    return [run_line, role_line, text_line, cost_line], is_useful
-
-
-def _format_monthly_cost(
-    options: PeerOptions, peer: PeerInRun, round_s: float, *, one_time_bytes: float, disk_bytes: float
-) -> str:
-    """Return a month's traffic, writes and disk space, including what is downloaded and stored only once."""
-    if not round_s:
-        traffic = format_size(sum(peer.round_bytes))
-        return f"The pace is not known yet: {traffic} of traffic a round, {format_size(disk_bytes)} of disk."
-
-    day = peer.daily(round_s)
-    active_days = _DAYS_PER_MONTH * (parse_hours(options.hours).share_of_day if options.hours else 1)
-    cap_bytes = monthly_bytes(options.monthly_gb)
-    if cap_bytes:
-        one_time_bytes = min(one_time_bytes, cap_bytes)
-        active_days = min(active_days, (cap_bytes - one_time_bytes) / day.traffic_bytes)
-
-    traffic = format_size(one_time_bytes + active_days * day.traffic_bytes)
-    writes = format_size(one_time_bytes + active_days * day.written_bytes)
-    disk = format_size(disk_bytes + active_days * day.growth_bytes)
-    return f"A month: electricity, {traffic} of traffic, {writes} of writes, {disk} of disk."
-
-
-def _judge_speed(charter: Charter, findings: Findings, planned: PlannedPeer) -> tuple[str, bool]:
-    """Return a verdict on this machine's speed, and whether it is fast enough for its updates to count.
-
-    The machine has not trained yet, so it is assumed to have the speeds with which `tapestry found` plans.
-    """
-    training = charter.training
-    setup = planned.setup
-    rank_tflops = GPU_TFLOPS if setup.on_accelerator else CPU_TFLOPS * setup.threads_of_rank
-    tflops = setup.ranks * rank_tflops
-    step_tokens = training.batch_size * training.sequence_length
-    # Training takes about six operations for each parameter and token.
-    step_s = 6 * charter.model.all_parameters * step_tokens / (tflops * 1e12)
-
-    # Both comparisons with 0 skip runs whose rounds are counted in steps, which have a `round_seconds` of 0.
-    max_step_s = (max_missed_rounds(Run(charter)) - 1) * training.round_seconds
-    if 0 < max_step_s < step_s:
-        return "is probably too slow for this run", False
-    if setup.on_accelerator:
-        return "can help", True
-
-    # A CPU adds little if its steps for one round take over two rounds, or if the others are over ten times as fast.
-    misses_rounds = 0 < 2 * training.round_seconds < step_s * training.round_steps
-    is_much_slower_than_peers = step_s * findings.tokens_per_s > 10 * step_tokens
-    verdict = "adds little" if misses_rounds or is_much_slower_than_peers else "can help"
-    return f"{verdict}, at {format_percent(tflops / GPU_TFLOPS)} of a GPU's speed", True
-
-
-def estimate_lines(
-    options: PeerOptions, charter: Charter, findings: Findings, device: Device, planned: PlannedPeer
-) -> Sequence[str]:
-    """Return the details behind the summary, which `--verbose` shows."""
-    needs = planned.needs(charter)
-    count = "" if planned.setup.ranks == 1 else f"{planned.setup.ranks} x "
-    gpu = f", {format_size(needs.accelerator_bytes)} of a GPU's memory" if needs.accelerator_bytes else ""
-    lines = [
-        f"{charter.run.name}: {format_large_number(needs.parameters)} shared parameters; {_describe_peers(findings)}",
-        f"it works with {count}{device.name}{gpu}, and {format_size(needs.disk_bytes)} of disk in {options.folder}",
-    ]
-
-    if needs.frozen is not None:
-        lines.append(describe_frozen(needs.frozen))
-    lines += _describe_frozen_download(charter.model, findings, planned)
-    if findings.reachable is not None:
-        reachability, _ = messages.describe_reachability(findings.reachable)
-        lines.append(reachability)
-    lines += _describe_traffic(*_predict_peer(charter, findings, planned))
-    if findings.up_bps:
-        lines.append(f"the link carries {_format_rate(findings.up_bps)} up and {_format_rate(findings.down_bps)} down")
-    return tuple(lines)
-
-
-def _frozen_download_bytes(model: Model, planned: PlannedPeer) -> int:
-    """Return how much of an adapter run's frozen weights this peer still has to download."""
-    if not (model.is_adapter and planned.setup.has_trainer):
-        return 0
-    local_bytes = planned.local_frozen_bytes(model)[0]
-    return model.adapter.frozen_bytes - local_bytes
-
-
-def _describe_frozen_download(model: Model, findings: Findings, planned: PlannedPeer) -> list[str]:
-    """Return a line on the download of an adapter run's frozen weights, which also says who will be asked for them."""
-    size_bytes = _frozen_download_bytes(model, planned)
-    if not size_bytes:
-        return []
-
-    source = "other peers"
-    if HubSource(model.origin).hub_id:
-        source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
-    minutes = 8 * size_bytes / max(findings.down_bps, _MIN_BPS) / 60 if findings.down_bps else 0.0
-    duration = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""
-    return [f"it downloads {format_size(size_bytes)} of {model.origin} once, from {source}{duration}"]
-
-
-def _describe_peers(findings: Findings) -> str:
-    if findings.peers:
-        who = "1 peer trains" if findings.peers == 1 else f"{findings.peers} peers train"
-        return f"{who} it, at round {findings.round}"
-    if findings.clock is not None:  # Other peers' announcements look expired, or not yet valid.
-        return "with its wrong clock, this machine cannot tell who trains"
-    progress = f"; the run is at round {findings.round}" if findings.round > 1 else ""
-    return f"nobody trains at the moment{progress}"
-
-
-def _predict_peer(charter: Charter, findings: Findings, planned: PlannedPeer) -> tuple[PeerInRun, float]:
-    """Return a model of this peer among today's peers, and the length of a round in seconds.
-
-    The length is 0 if neither the charter nor the pace of the other peers reveals it.
-    """
-    is_dialable = findings.reachable is None or findings.reachable.how not in ("behind NAT", "through a proxy")
-    others = RunPeers(trainers=findings.peers, auxiliary=findings.auxiliary, dialable=findings.dialable)
-    all_peers = others.with_new_peer(trains=planned.setup.has_trainer, is_dialable=is_dialable)
-    link_bps = max(planned.resources.link_bps or HOME_BPS, _MIN_BPS)
-    peer = PeerInRun(
-        charter=charter, run_peers=all_peers, is_dialable=is_dialable, setup=planned.setup, link_bps=link_bps
-    )
-
-    training = charter.training
-    transfer_s = 8 * max(peer.round_bytes) / link_bps if planned.resources.link_bps else 0.0
-    if training.round_seconds:
-        return peer, max(training.round_seconds, transfer_s)
-    if not findings.tokens_per_s:
-        return peer, 0.0
-
-    if training.target_tokens:
-        tokens = training.target_tokens / max(1, findings.peers)
-    else:
-        tokens = training.inner_steps * training.batch_size * training.sequence_length
-    return peer, tokens / findings.tokens_per_s + transfer_s
-
-
-def _describe_traffic(peer: PeerInRun, round_s: float) -> list[str]:
-    """Return lines on the bytes of a round, those of a day if the pace is known, and the chunks that it averages."""
-    sent, received = peer.round_bytes
-    lines = [f"{peer.peers_phrase}, it sends {format_size(sent)} and receives {format_size(received)} a round"]
-
-    if round_s:
-        day = peer.daily(round_s)
-        voting_day = replace(peer, is_voter=True).daily(round_s)
-        line = day.sentence + peer.first_day_note
-        if voting_day != day:
-            line += f"; if it comes to vote, the disk grows by {format_size(voting_day.growth_bytes)}"
-        lines.append(line)
-
-    if not peer.is_dialable:
-        return [*lines, "it owns no chunks of the all-reduce, since nobody can dial it"]
-    percent = max(1, round(100 * peer.owned_share))
-    share = f"these figures are for {percent} % of them" if peer.owned_share else "faster peers own them today"
-    return [*lines, f"it may own chunks of the all-reduce: {share}, and it carries more as peers behind NAT join"]
-
-
-def _format_rate(rate_bps: float) -> str:
-    return "more than 1 Gbit/s" if rate_bps >= _MAX_MEASURABLE_BPS else format_mbit_s(rate_bps)
-
-
-def encode_invite(options: PeerOptions) -> str:
-    assert options.invited is not None
-    return encode(Invite(options.invited.run_id, options.invited.addresses[:MAX_ADDRESSES]))
-
-
-def choose_jurisdiction(options: PeerOptions, charter: Charter, screen: Screen) -> str:
-    """Return and report a volunteer's jurisdiction, as the user has stated it or else as guessed.
-
-    Raises:
-        UsageError: It cannot be guessed, or the run does not have it.
-    """
-    code = _stated_jurisdiction(options, charter, screen)
-    reason = ""
-    if code is None:
-        guess = _guess_jurisdiction(options, charter)
-        if guess is None:
-            raise UsageError(f"say whose law applies to this machine: give --jurisdiction as {_valid_answers(charter)}")
-        code = guess.code
-        reason = f": {guess.because}"
-    screen.detail(f"the law of {format_country(code)} applies here{reason} (--jurisdiction says another)")
-    return code
-
-
-def _stated_jurisdiction(options: PeerOptions, charter: Charter, screen: Screen) -> str | None:
-    """Return the jurisdiction that is typed, remembered, or answered in a terminal, or None if a guess has to do."""
-    saved_file = options.folder / _JURISDICTION_FILE
-    has_text = options.data or options.cluster
-    # For a peer without text, the saved code may be a mere guess. That is no answer for text that is added later.
-    must_ask_again = has_text and screen.can_ask and not consent.agreement_file(options, screen).exists()
-
-    code = options.country(charter.jurisdictions)
-    if not code and saved_file.exists() and not must_ask_again:
-        code = saved_file.read_text().strip()
-    if code:
-        return _require_jurisdiction_of_run(code, "--jurisdiction", charter)
-
-    guess = _guess_jurisdiction(options, charter)
-    is_guess_enough = guess and charter.admits_volunteers and not has_text
-    if not screen.can_ask or is_guess_enough:
-        return None
-
-    default = None if guess is None else guess.code
-    if default == UNNAMED_JURISDICTION:
-        screen.print(f"{default} means that you name no country; text that must stay in a country cannot be used then")
-    question = "whose law applies here? Type a country"
-    if default:
-        question += f" [{format_country(default)}]"
-    while True:
-        answer = str(typer.prompt(question, default=default, show_default=False, err=options.as_json))
-        try:
-            code = code_of(answer, "country", charter.jurisdictions)
-            return _require_jurisdiction_of_run(code, "your country", charter)
-        except UsageError as error:
-            screen.warn([str(error)])
-
-
-def _guess_jurisdiction(options: PeerOptions, charter: Charter) -> jurisdiction.JurisdictionGuess | None:
-    datasets = read_policy(options.policy or options.data / POLICY_NAME).datasets if options.data else ()
-    residencies = [dataset.residency for dataset in datasets if dataset.residency != UNNAMED_JURISDICTION]
-    return jurisdiction.guess_jurisdiction(charter, residencies)
-
-
-def _require_jurisdiction_of_run(code: str, option: str, charter: Charter) -> str:
-    if code not in charter.jurisdictions:
-        raise UsageError(
-            f"{format_country(code)} is none of the run's jurisdictions: give {option} as {_valid_answers(charter)}"
-        )
-    return code
-
-
-def _valid_answers(charter: Charter) -> str:
-    codes = sorted(charter.jurisdictions)
-    if len(codes) <= _MAX_LISTED_JURISDICTIONS:
-        return f"one of {format_countries(codes)}"
-    return "a country's name or ISO 3166 code"
-
-
-def obtain_passport(
-    options: PeerOptions, charter: Charter, peer_id: str, preflight: PreflightProcess, screen: Screen
-) -> Path:
-    """Return the file of the passport that a member has signed for this peer, and wait for one if there is none."""
-    path = options.folder / PASSPORT_NAME
-    codes = charter.jurisdictions
-    if not _is_valid_passport(path, peer_id):
-        invite = encode_invite(options)
-        if len(codes) == 1 and options.jurisdiction is None:
-            code = codes[0]
-        else:
-            code = _stated_jurisdiction(options, charter, screen)
-        hint = " and your country for COUNTRY" if code is None else f"; it puts this machine in {format_country(code)}"
-        screen.print(f"members let peers into this run: send one this line. They type their key file for KEY{hint}")
-        screen.print(f"tapestry admit {peer_id} --invite {invite} --identity KEY --jurisdiction {code or 'COUNTRY'}")
-        screen.print("waiting until a member has typed it; Ctrl+C stops, and the same line waits on")
-        preflight.wait_for_passport()
-
-    signed_code = passports.read(path).payload.jurisdiction
-    screen.print(f"the law of {format_country(signed_code)} applies here, as the member's passport says")
-    typed_code = options.country(codes)
-    if typed_code not in (None, signed_code):
-        screen.warn([f"--jurisdiction {typed_code} has no effect: the member's passport says {signed_code}"])
-    return path
-
-
-def _is_valid_passport(path: Path, peer_id: str) -> bool:
-    """Return whether the file holds an unexpired passport for this peer. Its signature is left to the node."""
-    if not path.exists():
-        return False
-    passport = passports.read(path).payload
-    return passport.peer_id == peer_id and unix_s() < passport.expires

@@ -19,14 +19,14 @@ from rich.text import Text
 from peers.data.choice import DataSelection
 from peers.machine.sandbox_level import SandboxChoice
 from peers.running import messages
-from peers.running.messages import activity_after, describe_event, how_to_stop, replace_own_id, short_id
+from peers.running.messages import activity_after, describe_event, how_to_stop, replace_own_id
 from peers.running.totals import Totals
+from peers.running.wait_causes import WaitCauses
 from peers.terminal.figures import format_size
 from peers.terminal.wrapping import print_line
 from swarm import events
 from swarm.net.invite import Invite, encode
 from swarm.sandbox.levels import CONFINED, NONE
-from swarm.telemetry import warnings
 from swarm.text.escaping import printable
 
 _STATUS_EVERY_S = 60.0
@@ -34,82 +34,6 @@ _FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.
 """A brief screen leaves out even the warnings of these events."""
 _MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, events.IslandBegan, events.QuorumMissing)
 """After these events, a brief screen without a terminal prints its status line."""
-
-
-class WaitCauses:
-    """Tracks what a peer is waiting for.
-
-    A cause stays until an event proves that the wait is over, or until a newer cause of the same kind replaces it.
-    """
-
-    def __init__(self) -> None:
-        self._causes: dict[str, str] = {}
-        """The current cause of each kind: budget, files, trainer, quorum, peer or clock. See `Note.holds_up`."""
-        self._repeats: dict[str, str] = {}
-        """For each corpus, why its text is being repeated, or an empty string."""
-        self._has_base = False
-
-    def status_line(self, activity: str) -> str:
-        """Return the causes of the current waits, or the activity if nothing holds it up."""
-        # The node knows why files do not come, while the trainer only knows that it waits for them.
-        trainer_cause = self._first_cause("budget", "files", "trainer")
-        node_cause = self._first_cause("quorum", "peer")
-
-        parts = [node_cause, trainer_cause] if node_cause or trainer_cause else [activity]
-        # A clock may be off by minutes without harm, so it is named only beside another wait for peers.
-        if node_cause or not self._has_base:
-            parts.append(self._first_cause("clock"))
-        parts += self._repeats.values()
-        return "; ".join(part for part in parts if part)
-
-    def _first_cause(self, *kinds: str) -> str:
-        for kind in kinds:
-            if self._causes.get(kind):
-                return self._causes[kind]
-        return ""
-
-    def see(self, event: events.AnyEvent) -> None:
-        """Update the causes with an event."""
-        match event:
-            case events.Note(text=warnings.CLOCK_AGREES):
-                self._end("clock")
-            case events.Note() if event.holds_up:
-                self._causes[event.holds_up] = event.text
-            case events.ClockWrong():
-                self._causes["clock"] = warnings.clock_error(event.ahead_s)
-            case events.PrivacyBudgetSpent():
-                self._causes["budget"] = "trains no more: the privacy budget is spent"
-            case events.QuorumMissing() | events.IslandBegan():
-                missing = ", ".join(map(short_id, event.missing))
-                self._causes["quorum"] = f"round {event.round}: no quorum, waiting for voters to come back: {missing}"
-            case events.RoundAborted():
-                self._causes["peer"] = f"round {event.round}: trying again, attempt {event.attempt}: {event.reason}"
-            case events.TrainerSetUp() | events.TrainerReady() | events.TrainingProgress():
-                self._end("files", "trainer")
-            case events.UpdateReady() if event.steps:
-                self._end("files", "trainer")
-            case events.TextSupply():
-                text, _ = describe_event(event)[0]
-                self._repeats[event.corpus] = text if event.cause else ""
-            case events.ShardReady():
-                self._end("files")
-            case events.StateProgress():
-                self._end("peer")
-            case events.StateReady() | events.CaughtUp() | events.ChainSwitched() | events.Restarted():
-                self._has_base = True
-                self._end("peer", "quorum")
-            case events.RosterReady() | events.IslandEnded():
-                self._end("peer", "quorum")
-            case events.RoundCommitted() | events.RoundRejected() | events.RoundEmpty():
-                self._end("peer", "quorum")
-            case events.HandOverBegan() | events.NodeStopped():
-                self._causes.clear()
-            case _:
-                pass
-
-    def _end(self, *kinds: str) -> None:
-        for kind in kinds:
-            self._causes.pop(kind, None)
 
 
 class Screen:

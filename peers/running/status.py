@@ -43,7 +43,7 @@ def full_disk_warning(state: Path) -> str:
 def read_activity(state: Path) -> str:
     """Return the first line of a running peer's screen, by replaying the end of its event log."""
     from peers.running.messages import activity_after  # These two load slowly.
-    from peers.running.screen import WaitCauses
+    from peers.running.wait_causes import WaitCauses
 
     if pausing.is_paused(state):
         return read_idle_reason(state) or "paused"

@@ -14,19 +14,17 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
-from peers.data.handover import ReadProgress, TrainerData, clear, hand_over, take_remarks
+from peers.data.handover import ReadProgress, clear, hand_over, take_remarks
 from peers.data.tokenizer import keep_tokenizer
-from peers.machine.sandbox_level import HIGHEST, SandboxChoice
-from peers.machine.trainer_memory import TrainerSetup
 from peers.models.lora.frozen_sources import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.stall_watch import StallWatch
+from peers.running.trainer_launch import TrainerLaunch
 from peers.terminal.figures import format_size
 from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE, Launch, ProgressMonitor, StderrTail, kill_sandboxed
@@ -44,7 +42,7 @@ from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S, NodeProcess, describe_exit, read_cause
 from swarm.node.sinks.keys import KEY_VARIABLES
 from swarm.runtime.output_log import trim
-from swarm.sandbox.levels import LEVELS, NONE
+from swarm.sandbox.levels import LEVELS
 from swarm.sandbox.places import program_paths
 from swarm.sandbox.start import Scratch, start_sandboxed
 from swarm.storage.disk import disk_errors
@@ -74,55 +72,6 @@ TRAINER_SURVIVES = events.Note(
 
 class PeerError(TapestryError):
     """The node or the trainer has ended for a reason that a person must fix."""
-
-
-@dataclass(frozen=True)
-class TrainerLaunch:
-    """All that the supervisor needs to start a trainer in its sandbox."""
-
-    data_files: TrainerData
-    """The files to train on, with their policy."""
-    data: Path | None
-    """The folder that the trainer may read and the node may not; None for the run's own corpora."""
-    packed: Path | None = None
-    """The folder in which the built-in trainer keeps the text as tokens. The node may not open it either."""
-    options: TrainerSetup = field(default_factory=TrainerSetup)
-    adopted: Path | None = None
-    """The checkpoint folder that the run began from. The trainer and the state folder need its tokenizer."""
-    required: str = NONE
-    """The policy forbids training below this isolation level."""
-    sandbox: SandboxChoice = HIGHEST
-    command: Sequence[str] = ()
-    """A user's own training script, which calls `swarm.join`; empty for the built-in trainer."""
-    cluster: Path | None = None
-    """The folder of a cluster's job. Its gateway then takes the trainer's place, and may not read the data either."""
-
-    @property
-    def takes_corpora(self) -> bool:
-        """Whether the trainer reads text that the run provides."""
-        return self.data is None and self.cluster is None
-
-    @property
-    def is_built_in_on_gpu(self) -> bool:
-        """Whether our own trainer runs on an accelerator. A user's script or job may pause its steps at will."""
-        return self.options.on_accelerator and not self.command and self.cluster is None
-
-    @property
-    def hidden(self) -> tuple[Path, ...]:
-        """The folders that the node may not read."""
-        return tuple(filter(None, (self.data, self.packed, self.cluster)))
-
-    def readable(self, state: Path) -> tuple[Path, ...]:
-        """Return the paths that the trainer may read: its data or the run's corpora, and the model's files."""
-        paths: list[Path] = []
-        if not self.cluster:
-            paths.append(self.data or state / CORPORA_NAME)
-        paths += [state / MODEL_FILES, state / FROZEN]
-        if self.adopted is not None:
-            paths.append(self.adopted)
-            # The files of a hub snapshot are links that lead out of its folder.
-            paths += [path.resolve() for path in self.adopted.iterdir() if path.is_symlink() and path.is_file()]
-        return tuple(paths)
 
 
 class Peer:

@@ -22,7 +22,7 @@ from torch.utils.hooks import RemovableHandle
 
 from peers.data.handover import ReadProgress, leave_remarks
 from peers.data.shards.own import packed_text
-from peers.data.shards.provided import CorpusPosition
+from peers.data.shards.resuming import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import NoMemoryError
 from peers.machine.trainer_memory import inner_state_bytes

@@ -43,7 +43,6 @@ from peers.data.formats.fields import (
     QUESTION_FIELDS,
     REQUIRED_FIELDS_HINT,
     TURN_FIELDS,
-    FieldError,
     Row,
     format_names,
     has_chat_fields,
@@ -53,6 +52,7 @@ from peers.data.formats.fields import (
     value_at,
     with_lower_case_names,
 )
+from peers.data.formats.missing_text import FieldError
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import TEXT_FIELD, rows
 from peers.data.formats.tables import NO_HEADER

@@ -11,17 +11,10 @@ from typing import BinaryIO
 
 from peers.data.formats.cells import parse_structure
 from peers.data.formats.columns import column_rows
-from peers.data.formats.fields import (
-    UNREAD,
-    Row,
-    has_chat_fields,
-    is_null,
-    missing_text_error,
-    unread_field_remarks,
-    value_at,
-)
+from peers.data.formats.fields import UNREAD, Row, has_chat_fields, is_null, unread_field_remarks, value_at
 from peers.data.formats.json_rows import json_lines, json_values
 from peers.data.formats.lines import lines_of, text_parts
+from peers.data.formats.missing_text import missing_text_error
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.tables import csv_rows
 from peers.data.formats.wiki import wiki_rows

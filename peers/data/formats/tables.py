@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from itertools import chain
 
 from peers.data.formats.cells import json_types, sanitize
-from peers.data.formats.fields import FieldError, Row, format_names
+from peers.data.formats.fields import Row, format_names
 from peers.data.formats.lines import MAX_CHARACTERS
+from peers.data.formats.missing_text import FieldError
 from peers.data.formats.quoting import Splitter, TableLayout
 from peers.data.formats.remarks import Remark, Remarks
 from swarm.errors import DataError

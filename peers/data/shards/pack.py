@@ -1,174 +1,37 @@
 """Implements `tapestry corpus pack`, which turns documents into shards of tokens and can resume after an interruption.
 
-A *shard* is a file of tokens with an index of its documents. The corpus grows in a hidden folder beside its
-destination, together with a *journal* of the positions in the input that packing has reached. A position is written
-only after the tokens before it are on the disk. It therefore survives SIGKILL or a power cut, and stays valid as long
-as the input before it is unchanged.
+A *shard* is a file of tokens with an index of its documents. Packing takes three steps: copy or train the tokenizer,
+write the shards (`writing.py`), and write their manifest. The corpus grows in a hidden folder, and is renamed once it
+is complete. That folder also has a *journal* (`journal.py`) of the positions in the input that packing has reached.
+
+The readers of the files collect *remarks*, which are notices for the user such as the number of skipped rows.
 """
 
 import math
-import shutil
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from importlib import metadata
 from pathlib import Path
 from typing import Protocol
 
-import blake3
 import msgspec
-import numpy as np
 
 from peers.data.choice import DataSelection
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.data.shards.chat_files import ChatFile, ConversationsError, local_file
 from peers.data.shards.encoding import TokenizerEncoding
-from peers.data.shards.layout import can_resume, files_of, mark_duplicated
-from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus, shard_digest
+from peers.data.shards.journal import Journal, file_identity, journal_beside
+from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.position import PackPosition, PackTally
 from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_vocabulary, train_vocabulary
-from peers.data.shards.writing import Packing, open_shard_name, sort_by_dataset, write_manifest_and_policy, write_shards
+from peers.data.shards.writing import Packing, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.machine.scratch import empty_folder, hidden_name, locked
 from peers.terminal.figures import format_count, format_size
 from swarm.errors import DataError, StateError, UsageError
 from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.policy import Policy
-from swarm.storage.disk import read_file, replace_file, sync_folder
-
-_JOURNAL_NAME = "journal.json"
-_CORPUS_NAME = "corpus"
-_FORMAT_VERSION = 2
-"""Raise this whenever the same text gives other pieces or tokens, so that older journals are not resumed."""
-
-
-class _Kept(msgspec.Struct, frozen=True):
-    """An entry of the journal."""
-
-    position: PackPosition = msgspec.field(name="mark")
-    input_digest: str = msgspec.field(name="read")
-    """A digest of the settings and of the files up to the position. Later files may change."""
-
-
-class _Content(msgspec.Struct, frozen=True):
-    """The content of the journal's file."""
-
-    tokenizer: str
-    """The digest of the corpus's tokenizer."""
-    kept: tuple[_Kept, ...]
-    """The newest entry, then the last one in an earlier file, which stays valid if the user repairs the newer file."""
-
-
-class Journal:
-    """The positions from which the packing of one corpus can resume. Methods may raise OSError or StateError."""
-
-    def __init__(self, folder: Path, files: Sequence[TextFile], settings: object) -> None:
-        """Use the journal in `folder`. `settings` holds everything besides the files that the tokens depend on."""
-        self.corpus = folder / _CORPUS_NAME
-        """The folder of the growing corpus."""
-        self._path = folder / _JOURNAL_NAME
-        self._content = _Content("", ())
-        self._input_digests = [_digest([_FORMAT_VERSION, metadata.version("tokenizers"), settings])]
-        """A hash chain whose entry n covers the settings and the first n files."""
-        for text in files:
-            self._input_digests.append(_digest([self._input_digests[-1], *file_identity(text)]))
-
-    @property
-    def has_work(self) -> bool:
-        """Whether any position has been stored."""
-        return self._path.exists()
-
-    def resume(self) -> PackPosition | None:
-        """Return the newest valid position, and delete all work after it. If there is none, start an empty corpus."""
-        try:
-            content = msgspec.json.decode(read_file(self._path) or b"", type=_Content)
-        except msgspec.DecodeError:
-            content = _Content("", ())
-
-        if tokenizer_digest_of(self.corpus / TOKENIZER_FOLDER) == content.tokenizer:
-            for index, entry in enumerate(content.kept):
-                position = entry.position
-                if entry.input_digest == self._input_digest(position) and self._has_intact_shards(position):
-                    self._write(_Content(content.tokenizer, content.kept[index:]))
-                    self._remove_later_files(position)
-                    return position
-
-        self.discard()
-        self.corpus.mkdir(mode=0o700)
-        return None
-
-    def keep(self, position: PackPosition) -> None:
-        """Store a position. The tokenizer and all tokens before the position must already be on the disk."""
-        tokenizer = self._content.tokenizer or tokenizer_digest_of(self.corpus / TOKENIZER_FOLDER)
-        newest = _Kept(position, self._input_digest(position))
-        in_earlier_files = [entry for entry in self._content.kept if entry.position.file < position.file]
-        self._write(_Content(tokenizer, (newest, *in_earlier_files[:1])))
-
-    def discard(self) -> None:
-        """Delete the journal and the unfinished corpus."""
-        empty_folder(self._path.parent)
-
-    def _write(self, content: _Content) -> None:
-        replace_file(self._path, [msgspec.json.encode(content)], mode=0o600)
-        self._content = content
-
-    def _input_digest(self, position: PackPosition) -> str:
-        files_begun = position.file + 1 if position.pieces else position.file
-        return self._input_digests[min(files_begun, len(self._input_digests) - 1)]
-
-    def _has_intact_shards(self, position: PackPosition) -> bool:
-        """Return whether the disk has all tokens before a position. This removes any marks of duplicates."""
-        try:
-            # Duplicates are marked last, which changes the digests, and the interruption may have come during that.
-            for shard in position.shards:
-                mark_duplicated(self.corpus / shard.name, shard.documents, np.empty(0, np.int64))
-            if any(shard_digest(self.corpus, shard.name) != shard.digest for shard in position.shards):
-                return False
-            if not position.open_tokens:
-                return True
-            path = self.corpus / open_shard_name(position)
-            return can_resume(path, position.tokens_are, position.open_tokens, position.open_documents)
-        except FileNotFoundError:
-            return False
-
-    def _remove_later_files(self, position: PackPosition) -> None:
-        names = [shard.name for shard in position.shards]
-        if position.open_tokens:
-            names.append(open_shard_name(position))
-        needed = {self.corpus / TOKENIZER_FOLDER}
-        for name in names:
-            needed.update(files_of(self.corpus / name))
-        for path in set(self.corpus.iterdir()) - needed:
-            path.unlink()
-
-
-@contextmanager
-def journal_beside(out: Path, files: Sequence[TextFile], settings: object) -> Generator[Journal]:
-    """Lock and yield the journal of the corpus `out`. Its folder remains only if packing fails with work worth keeping.
-
-    Raises:
-        StateError: another process is writing `out`.
-    """
-    folder = hidden_name(out)
-    with locked(folder, f"another `tapestry corpus pack` is writing {out}"):
-        journal = Journal(folder, files, settings)
-        try:
-            yield journal
-            journal.discard()
-        finally:
-            if not journal.has_work:
-                shutil.rmtree(folder, ignore_errors=True)
-
-
-def file_identity(text: TextFile) -> tuple[object, ...]:
-    """Return everything about a file that its tokens depend on."""
-    return text.file, text.size_bytes, text.stamp
-
-
-def _digest(content: object) -> str:
-    return blake3.blake3(msgspec.json.encode(content)).hexdigest()
+from swarm.storage.disk import sync_folder
 
 
 @dataclass(frozen=True, kw_only=True)

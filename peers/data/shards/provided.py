@@ -20,12 +20,12 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Event, Lock
 
-import msgspec
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from peers.data.shards.layout import Shard, files_of
+from peers.data.shards.resuming import POSITION_FILE, CorpusPosition
 from peers.data.shards.sampler import PackedSampler, TooShortError
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
@@ -34,9 +34,7 @@ from swarm.corpora.mailbox import Portion, ShardId, TrainerProgress, Turn
 from swarm.errors import DataError, NetworkError, StateError
 from swarm.net.wire import TokenBytes
 from swarm.node.training.link import TrainerEnd
-from swarm.storage.disk import read_file, replace_file
 
-POSITION_FILE = "drawn.json"
 _PORTION_POSITION_FILE = "drawn-portion.json"
 _POLL_INTERVAL_S = 0.5
 _MAX_REMEMBERED_SHARDS = 128
@@ -48,37 +46,6 @@ _MAX_SHORT_IN_A_ROW = 20
 NO_TEXT = "the run provides no text any more: give --data, a folder of text of your own"
 SequenceStart = tuple[ShardId, TokenBytes, int]
 """Where a sequence begins: its shard, the size of that shard's tokens, and its offset in tokens."""
-
-
-class _Drawn(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of a position file: a number of sequences, and the settings for which it is valid."""
-
-    corpus: str
-    seed: int
-    sequence_length: int
-    sequences: int
-
-
-class CorpusPosition:
-    """The number of sequences that a peer has drawn from some text, stored so that a restart can resume there."""
-
-    def __init__(self, folder: Path, training: Training, seed: int, corpus: str, name: str = POSITION_FILE) -> None:
-        """Use the file `name` in `folder`. `corpus` identifies the text, for example by its digest."""
-        self._path = folder / name
-        self._start = _Drawn(corpus=corpus, seed=seed, sequence_length=training.sequence_length, sequences=0)
-
-    def load(self) -> int:
-        """Return the stored number of sequences, or 0 if it was stored for another text, seed or sequence length."""
-        try:
-            stored = msgspec.json.decode(read_file(self._path) or b"{}", type=_Drawn)
-        except (StateError, msgspec.DecodeError):
-            return 0
-        has_same_settings = replace(stored, sequences=0) == self._start
-        return stored.sequences if has_same_settings else 0
-
-    def keep(self, sequences: int) -> None:
-        """Store the number of drawn sequences. Raises StateError if it cannot be written."""
-        replace_file(self._path, [msgspec.json.encode(replace(self._start, sequences=sequences))], mode=0o600)
 
 
 class NoShardError(DataError):

@@ -7,7 +7,7 @@ A suspend or a shutdown is called a *transition*. On Linux it is handled in thes
 
 1. systemd-logind announces it, and then waits for a few seconds while we hold a delay lock (`logind.py`).
 2. `PowerManager` sets its `reason`, and shortens the time that the peer may take to stop.
-3. `run.Schedule`, the loop that starts and stops the peer, polls `reason` and stops the peer.
+3. `Schedule`, the loop that starts and stops the peer, polls `reason` and stops the peer.
 4. Once the peer has ended, or has taken too long, the lock is released and the machine goes ahead.
 
 The waiting happens in daemon threads, so a desktop that does not answer never holds up the peer.
@@ -145,7 +145,7 @@ class PowerManager:
 
     def _shorten_stop_timeouts(self) -> None:
         """Shorten the peer's timeouts if there are both a peer and a transition, whichever came first."""
-        # Stopping the peer is left to `run.Schedule`, which does so when it sees `reason`.
+        # Stopping the peer is left to `Schedule`, which does so when it sees `reason`.
         if self._peer is not None and self._transition is not None:
             self._peer.set_stop_timeouts(TRAINER_LIMIT_S, self._transition.node_limit_s)
 

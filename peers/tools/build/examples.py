@@ -18,7 +18,8 @@ from typing import Any
 from peers.data.chat import ChatTemplate, Conversation, ConversationTally, Tokens
 from peers.data.chat.turns import are_turns
 from peers.data.duplicates import Duplicates
-from peers.data.formats.fields import FieldError, format_names, is_null, unread_field_remarks
+from peers.data.formats.fields import format_names, is_null, unread_field_remarks
+from peers.data.formats.missing_text import FieldError
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import rows
 from peers.data.gather import DataFile

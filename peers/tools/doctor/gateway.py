@@ -9,9 +9,9 @@ from statistics import median
 
 import numpy as np
 
-from peers.founding.hyperparameters import NODE_CORES, node_cpu_seconds
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
+from peers.founding.throughput import NODE_CORES, node_cpu_seconds
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_count, format_duration, format_mbit_s, format_size

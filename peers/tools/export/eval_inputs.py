@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from peers.data.accounting import Accounting
-from peers.data.formats.fields import FieldError
+from peers.data.formats.missing_text import FieldError
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import TEXT_FIELD
 from peers.data.gather import DataFile, documents_in

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from benchmarks.home.charters import founded_charter
 from benchmarks.wan.topology import Host, Topology
-from peers.founding.hyperparameters import step_seconds
+from peers.founding.throughput import step_seconds
 from peers.models.model import initial_state
 from swarm.charter import files, passport, signing
 from swarm.charter.manifest import Charter

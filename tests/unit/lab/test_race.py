@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.home.charters import founded_charter
 from benchmarks.wan import plan
-from peers.founding.hyperparameters import step_seconds
+from peers.founding.throughput import step_seconds
 from tests.lab.race.course import STEP_S, scaled_links, with_scaled_rounds
 from tests.lab.race.verdict import OURS, PATCHED, THEIRS, Row, best, judged, seconds_to
 

@@ -47,7 +47,7 @@ PLAIN = {
         "setup.peers",
         "setup.outer.lr",
         "day.MAX_DOWNLOADING",
-        "hyperparameters.CPU_TFLOPS",
+        "CPU_TFLOPS",
         "_LARGE_PARAMETERS",
     ),
     *("_INDEX", "'--dataFOLDER'*(notfigures.has_text)", "output.py:command", "pausing.py:name"),

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import VirtualTimeLoop
-from peers.running.configs import parse_sink
+from peers.running.sinks import parse_sink
 from swarm import events
 from swarm.errors import PolicyError, UsageError
 from swarm.net.web import (

@@ -19,7 +19,7 @@ from peers.cli import peer, service
 from peers.cli.app import app
 from peers.running import pausing, state_folders
 from peers.running.options import PeerOptions
-from peers.running.run import Schedule
+from peers.running.schedule import Schedule
 from peers.running.service_managers import START_AGAIN, Launchd, Systemd
 from peers.running.totals import Totals
 from swarm import events

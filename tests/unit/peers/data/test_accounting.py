@@ -9,7 +9,7 @@ import pytest
 from peers.data.accounting import Accounting
 from peers.data.choice import select_data
 from peers.data.policy_help import suggested_policy
-from peers.running.configs import OwnText
+from peers.running.local_text import OwnText
 from peers.running.options import PeerOptions
 from swarm.errors import DataError, PolicyError, UnlabelledDataError, UsageError
 from swarm.sovereignty.files.data_folder import LeftOut, metadata_keyword

@@ -14,8 +14,8 @@ from peers.data.handover import TrainerData
 from peers.data.masks import ids_of
 from peers.data.shards import own, pieces, writing
 from peers.data.shards.encoding import ByteEncoding
+from peers.data.shards.journal import Journal
 from peers.data.shards.manifest import read_manifest, verify_corpus
-from peers.data.shards.pack import Journal
 from peers.data.shards.sampler import PackedSampler
 from peers.data.tokens import read_tokenizer
 from peers.privacy.examples import ExampleReader

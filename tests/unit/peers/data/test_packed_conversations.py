@@ -18,9 +18,9 @@ from peers.data.masks import begins_document, ids_of, is_target, mask_prompts
 from peers.data.shards import writing
 from peers.data.shards.conversations import fill_sequences, length_warnings
 from peers.data.shards.held_out import find_duplicated
+from peers.data.shards.journal import Journal
 from peers.data.shards.layout import CHAT_TOKEN_TYPE, Shard, ShardWriter
 from peers.data.shards.manifest import read_manifest
-from peers.data.shards.pack import Journal
 from peers.data.shards.provided import ProvidedText
 from peers.data.shards.sampler import PackedSampler
 from peers.data.shards.sharing import describe_for_charter

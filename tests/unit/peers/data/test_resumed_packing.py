@@ -17,8 +17,8 @@ import pytest
 from peers.cli.corpus import progress
 from peers.cli.long_work import ProgressReporter
 from peers.data.shards import pieces, vocabulary, writing
+from peers.data.shards.journal import Journal
 from peers.data.shards.layout import ShardWriter
-from peers.data.shards.pack import Journal
 from peers.machine.scratch import locked
 from swarm.clock import pause_s
 from tests.long import LONG
@@ -33,13 +33,13 @@ POLICY = "version = 2\n" + "".join(
 _KILLED = """
 import os, sys
 from peers.cli import main
-from peers.data.shards import pack, pieces, writing
-pieces.PIECE_BYTES, writing._BATCH_BYTES, writing.SHARD_TOKENS, keep = 100, 500, 1000, pack.Journal.keep
+from peers.data.shards import journal, pieces, writing
+pieces.PIECE_BYTES, writing._BATCH_BYTES, writing.SHARD_TOKENS, keep = 100, 500, 1000, journal.Journal.keep
 def keep_or_die(self, mark):
     if mark.tokens > 1500 and (number := int(os.environ["END_BY"])):
         os.kill(os.getpid(), number)
     keep(self, mark)
-pack.Journal.keep = keep_or_die
+journal.Journal.keep = keep_or_die
 main()
 """
 

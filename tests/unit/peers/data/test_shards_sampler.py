@@ -12,7 +12,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from peers.data.shards.held_out import count_held_out_tokens
 from peers.data.shards.layout import ShardWriter
 from peers.data.shards.order import permute
-from peers.data.shards.provided import CorpusPosition
+from peers.data.shards.resuming import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
 from peers.models.loss import causal_loss
 from peers.models.packing import positions, within_documents

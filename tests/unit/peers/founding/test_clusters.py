@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from peers.founding import clusters, own_model, summary
 from peers.founding.charter import draft_charter
-from peers.founding.hyperparameters import active_parameters, node_seconds
 from peers.founding.members import preset_for_members, with_members
 from peers.founding.options import RunOptions
 from peers.founding.presets import HOME_LINKS
+from peers.founding.throughput import active_parameters, node_seconds
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Region
 from swarm.charter.rules import MAX_CHUNKS, MAX_PARAMETERS, check_charter

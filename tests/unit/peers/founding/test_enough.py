@@ -5,8 +5,8 @@ from dataclasses import replace as changed
 import pytest
 from msgspec.structs import replace
 
-from peers.founding.hyperparameters import step_seconds
 from peers.founding.options import RunOptions
+from peers.founding.throughput import step_seconds
 from peers.founding.useful_size import predict_useful_size
 from swarm.charter.manifest import RateDecay
 from tests.unit.peers.founding.charters import founded

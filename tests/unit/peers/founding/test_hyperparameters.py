@@ -6,8 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from peers.cli.arguments import parse_count
-from peers.founding.hyperparameters import gpu_seconds, with_hyperparameters
+from peers.founding.hyperparameters import with_hyperparameters
 from peers.founding.options import RunOptions
+from peers.founding.throughput import gpu_seconds
 from peers.training.learning_rate import share_at
 from swarm.charter.manifest import MIN_SHARE, Charter
 from swarm.charter.needs import with_needs

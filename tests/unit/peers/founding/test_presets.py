@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from benchmarks.home.charters import founded_charter
 from peers.founding import summary
-from peers.founding.hyperparameters import step_seconds
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings, with_secure_sum_ranges
+from peers.founding.throughput import step_seconds
 from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
 from swarm.charter.manifest import MIN_SHARE, SecureSum

@@ -7,8 +7,8 @@ import msgspec
 from peers.machine.accelerator import Device
 from peers.machine.fit import PlannedPeer
 from peers.machine.resources import Resources
-from peers.running import by_invite
 from peers.running.options import PeerOptions
+from peers.running.run_summary import estimate_lines
 from swarm import events
 from swarm.charter.manifest import Region
 from swarm.net.invite import Invite, encode
@@ -26,7 +26,7 @@ CHARTER = msgspec.structs.replace(
 def estimated(found: Findings) -> str:
     device = Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",))
     planned = PlannedPeer(resources=Resources(memory_bytes=10**11))
-    return "\n".join(by_invite.estimate_lines(PeerOptions(state=Path("/state")), CHARTER, found, device, planned))
+    return "\n".join(estimate_lines(PeerOptions(state=Path("/state")), CHARTER, found, device, planned))
 
 
 def committed(number: int, *peers: str) -> events.RoundCommitted:

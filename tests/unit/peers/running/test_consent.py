@@ -20,9 +20,9 @@ from peers.machine.accelerator import Device
 from peers.machine.fit import hypothetical_peer
 from peers.machine.resources import Resources
 from peers.machine.sandbox_level import HIGHEST
-from peers.running.by_invite import summarise_run
 from peers.running.options import PeerOptions
 from peers.running.run import ask_to_take_part
+from peers.running.run_summary import summarise_run
 from peers.running.screen import Screen
 from peers.running.totals import Totals
 from swarm import events

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from peers.running.options import monthly_bytes
-from peers.running.run import Schedule
+from peers.running.schedule import Schedule
 from swarm.errors import UsageError
 from swarm.net.tasks import first_of
 from swarm.node.lifecycle import data_cap

@@ -14,8 +14,9 @@ from peers.machine.accelerator import Device
 from peers.machine.fit import PlannedPeer, check_fit
 from peers.machine.resources import Resources
 from peers.machine.trainer_memory import TrainerSetup
-from peers.running import by_invite, jurisdiction, pausing, state_folders
+from peers.running import jurisdiction, pausing, state_folders
 from peers.running.options import PeerOptions
+from peers.running.run_summary import estimate_lines
 from peers.running.screen import Screen
 from peers.running.totals import Contribution, Totals
 from peers.terminal.figures import format_size
@@ -121,7 +122,7 @@ def test_traffic_estimate_depends_on_role_peers_and_round_length(
     found = Findings(peer_id=ME, peers=9, auxiliary=1, dialable=1, reachable=reachable)
     device = Device("cpu", "", 10**10, ("fp32",))
     planned = PlannedPeer(resources=Resources(memory_bytes=10**11), setup=TrainerSetup(has_trainer=not no_trainer))
-    text = " ".join(by_invite.estimate_lines(PeerOptions(no_trainer=no_trainer), charter, found, device, planned))
+    text = " ".join(estimate_lines(PeerOptions(no_trainer=no_trainer), charter, found, device, planned))
     assert f"sends {format_size(sent * 1e7)} and receives {format_size(received * 1e7)} a round" in text
     traffic_gb = float(text.partition("its traffic is ")[2].partition(" GB")[0])
     assert 1 < traffic_gb * 1e9 / ((sent + received) * 240e7) < 1.1, "votes, records and the DHT come on top"

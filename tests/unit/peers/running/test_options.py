@@ -75,7 +75,7 @@ def test_options_reach_node_and_trainer(machine: Any, way_in: str) -> None:
 
 
 def test_hours_make_a_part_time_peer(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.running.run.Hours.includes", lambda *_: True)
+    monkeypatch.setattr("peers.running.pausing.Hours.includes", lambda *_: True)
     assert machine.type(f"{INVITE} --hours 22-7").exit_code == 0
     assert machine.node.is_part_time
 

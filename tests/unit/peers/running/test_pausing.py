@@ -12,7 +12,7 @@ from peers.running import pausing, state_folders
 from peers.running.messages import how_to_stop
 from peers.running.pausing import parse_hours
 from peers.running.power.transition import SUSPEND
-from peers.running.run import Schedule
+from peers.running.schedule import Schedule
 from swarm.errors import UsageError
 from swarm.node.lifecycle.data_cap import DataCap
 from tests.processes.processes import in_process
@@ -49,7 +49,7 @@ def test_invalid_hours_are_refused(text: str) -> None:
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A default state folder, at noon."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr("peers.running.run.unix_s", datetime(2026, 1, 1, 12).timestamp)
+    monkeypatch.setattr("peers.running.schedule.unix_s", datetime(2026, 1, 1, 12).timestamp)
     folder = state_folders.state_folder_for("ab" * 32)
     folder.mkdir(parents=True)
     return folder

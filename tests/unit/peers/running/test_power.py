@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 from wakepy.core.constants import IdentifiedPlatformType
 
-from peers.running import pausing, run
+from peers.running import pausing
 from peers.running.pausing import parse_hours
 from peers.running.power import advice, bus, desktop, logind
 from peers.running.power.manager import PowerManager
 from peers.running.power.transition import SUSPEND
-from peers.running.run import Schedule
+from peers.running.schedule import Schedule
 from tests.mock_bus import GNOME, KDE, LOGIND, MUTTER, MockBus
 from tests.no_buses import NO_BUSES
 from tests.processes import processes
@@ -100,7 +100,7 @@ def ordinary_pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("XDG_SESSION_DESKTOP", raising=False)
     (tmp_path / "cgroup").write_text("0::/user.slice/user-1000.slice/user@1000.service/app.slice/tapestry.service\n")
     monkeypatch.setattr(logind, "_CGROUP_FILE", tmp_path / "cgroup")
-    monkeypatch.setattr(run, "_POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr("peers.running.schedule._POLL_INTERVAL_S", 0.01)
     for module in (desktop, logind):
         monkeypatch.setattr(module, "_POLL_S", 0.01)
         monkeypatch.setattr(module, "_RETRY_S", 0.01)

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from peers.running import pausing
-from peers.running import run as schedule
+from peers.running import pausing, schedule
 from peers.running.pausing import parse_hours
-from peers.running.run import FREE_WITHIN_S, Schedule
+from peers.running.schedule import FREE_WITHIN_S, Schedule
 
 LIMIT_S = 20.0
 

@@ -11,7 +11,8 @@ from peers.data.handover import TrainerData
 from peers.machine.trainer_memory import TrainerSetup
 from peers.running import supervisor
 from peers.running.stall_watch import StallWatch
-from peers.running.supervisor import Peer, TrainerLaunch
+from peers.running.supervisor import Peer
+from peers.running.trainer_launch import TrainerLaunch
 from swarm import events
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import NodeProcess

@@ -15,8 +15,9 @@ from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.options import PeerOptions
 from peers.running.run import run
 from peers.running.screen import Screen
-from peers.running.supervisor import Peer, TrainerLaunch, take_export
+from peers.running.supervisor import Peer, take_export
 from peers.running.totals import Totals
+from peers.running.trainer_launch import TrainerLaunch
 from swarm import events
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from peers.running import by_invite, consent, jurisdiction
+from peers.running import admission, consent, jurisdiction
 from peers.running.options import PeerOptions
 from peers.running.screen import Screen
 from peers.running.totals import Totals
@@ -35,14 +35,14 @@ def test_country_question_repeats_until_the_answer_is_allowed(
     monkeypatch.setattr("sys.stdin", io.StringIO("Korea\nNorwya\nFrance\nnorge\n"))
     screen.can_ask, charter = True, with_codes("NO", "DE", "ZZ")
     monkeypatch.setattr(type(charter), "admits_volunteers", True)
-    assert by_invite.choose_jurisdiction(PeerOptions(state=tmp_path), charter, screen) == "ZZ", (
+    assert admission.choose_jurisdiction(PeerOptions(state=tmp_path), charter, screen) == "ZZ", (
         "without text, a guess will do"
     )
     (tmp_path / "jurisdiction").write_text("ZZ")
     with_text = PeerOptions(state=tmp_path, cluster=tmp_path)
-    assert by_invite.choose_jurisdiction(with_text, charter, screen) == "NO"
+    assert admission.choose_jurisdiction(with_text, charter, screen) == "NO"
     consent.agreement_file(with_text, screen).touch()
-    assert by_invite.choose_jurisdiction(with_text, charter, screen) == "ZZ", "after consent, the file counts"
+    assert admission.choose_jurisdiction(with_text, charter, screen) == "ZZ", "after consent, the file counts"
     output = capsys.readouterr().out
     assert output.count("whose law applies here?") == 4
     for words in ("ZZ means that you name no country", "or KR (South Korea)", "FR (France) is none", "of NO (Norway)"):
@@ -54,7 +54,7 @@ def test_uk_resolves_to_the_code_that_the_charter_uses(
     codes: tuple[str, ...], code: str, screen: Screen, tmp_path: Path
 ) -> None:
     assert (
-        by_invite.choose_jurisdiction(PeerOptions(state=tmp_path, jurisdiction="uk"), with_codes(*codes), screen)
+        admission.choose_jurisdiction(PeerOptions(state=tmp_path, jurisdiction="uk"), with_codes(*codes), screen)
         == code
     )
 
@@ -73,7 +73,7 @@ def test_the_admit_line_has_the_country_where_it_is_known(
 ) -> None:
     scout = Mock(**{"wait_for_passport.side_effect": KeyboardInterrupt})
     with pytest.raises(KeyboardInterrupt):
-        by_invite.obtain_passport(
+        admission.obtain_passport(
             PeerOptions(invite=INVITE, state=tmp_path, jurisdiction=typed), with_codes(*codes), ME, scout, screen
         )
     assert f"admit {ME} --invite {INVITE} --identity KEY --jurisdiction {printed}\n" in capsys.readouterr().out
@@ -82,4 +82,4 @@ def test_the_admit_line_has_the_country_where_it_is_known(
 def test_nobody_waits_for_a_passport_that_no_member_can_sign(screen: Screen, tmp_path: Path) -> None:
     options = PeerOptions(invite=INVITE, state=tmp_path, jurisdiction="Peru")
     with pytest.raises(UsageError, match=r"PE \(Peru\) is none .* one of DE \(Germany\)"):
-        by_invite.obtain_passport(options, with_codes("DE"), ME, Mock(), screen)
+        admission.obtain_passport(options, with_codes("DE"), ME, Mock(), screen)

@@ -12,7 +12,8 @@ import pytest
 
 from peers.data.handover import TrainerData
 from peers.running import supervisor
-from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, TrainerLaunch
+from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer
+from peers.running.trainer_launch import TrainerLaunch
 from peers.training import launcher
 from peers.training.launcher import MAX_STDERR_BYTES, ProgressMonitor, StderrTail
 from swarm import events

@@ -1,0 +1,157 @@
+"""Reads the data policy of a peer's text, and adds its demands to the settings of the node and the trainer.
+
+A peer's text is either a data folder (`OwnText`), that of a cluster's job (`JobText`), or None if the peer trains on
+the run's shared corpora or not at all. Both classes have these members:
+
+    allowed    the sandbox levels under which the text may be read
+    dp         the settings of differential privacy, or None without it
+    add_to     completes the settings, once the user has agreed to take part
+
+*Restrictions* are what the policy demands of an update that was made from the text. `join_all` gives the strictest.
+"""
+
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+
+from peers.data.choice import require_state_outside, select_data
+from peers.data.fingerprint import data_used, digest_of
+from peers.data.gather import DataFile
+from peers.data.handover import TrainerData
+from peers.data.progress import show_progress
+from peers.data.shards.own import create_copy_folder
+from peers.machine.sandbox_level import AllowedLevels
+from peers.running import cluster
+from peers.running.options import PeerOptions
+from peers.running.screen import Screen
+from peers.running.sinks import parse_sink
+from peers.running.trainer_launch import TrainerLaunch
+from swarm.clock import unix_s
+from swarm.errors import PolicyError
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.sovereignty.artefacts import DataUsed
+from swarm.sovereignty.attestation import Refused, attest
+from swarm.sovereignty.labels import Label
+from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
+from swarm.sovereignty.policy import Policy
+from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.uses import Privacy, Use
+from swarm.storage.policies import keep_policy
+
+
+def read_local_text(options: PeerOptions) -> "OwnText | JobText | None":
+    """Read the policy of the peer's text, or return None if it has no text of its own. This writes nothing.
+
+    Raises:
+        TapestryError: The text cannot be used.
+    """
+    if options.cluster is not None:
+        return JobText(options)
+    if options.data is None:
+        return None
+    return OwnText(options, options.data)
+
+
+def _allowed_sandboxes(policy: Policy, restrictions: Restrictions) -> AllowedLevels:
+    """Return which sandbox levels the text allows, or raise a `PolicyError` if it demands an enclave."""
+    if Privacy.ENCLAVE in restrictions.privacy:
+        answer = attest(None, None, unix_s())
+        if isinstance(answer, Refused):
+            raise PolicyError(answer.reason, Reason.PRIVACY_MISSING)
+
+    # Every data set counts, whatever its use, because the trainer can read the whole folder.
+    is_open = all(dataset.label is Label.OPEN for dataset in policy.datasets) and not restrictions.privacy
+    return AllowedLevels(is_open=is_open, policy_level=policy.isolation)
+
+
+class JobText:
+    """The text of a cluster's job, of which this peer knows only the policy."""
+
+    dp = None
+    """A job cannot train with differential privacy."""
+
+    def __init__(self, options: PeerOptions) -> None:
+        self._state = options.folder
+        self._policy = cluster.read_job_policy(options)
+        self._restrictions, self._held_out_restrictions = cluster.job_restrictions(self._policy)
+        self._services = tuple(parse_sink(text, self._policy.figures_to) for text in options.sink or ())
+        self.allowed = _allowed_sandboxes(self._policy, self._restrictions)
+
+    def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
+        """Return both settings with the policy's demands. Data sets are logged by name, without digests or sizes."""
+        policy = self._policy
+        keep_policy(self._state, policy)
+
+        names = ", ".join(dataset.name for dataset in policy.datasets)
+        if names:
+            label = self._restrictions.label
+            screen.print(f"the job's text counts as {label}, since all of these data sets bind it: {names}")
+        else:
+            screen.warn(["no policy: the job's text counts as open data (--data labels it)"])
+
+        node = msgspec.structs.replace(
+            node,
+            policy=policy.digest,
+            restrictions=self._restrictions,
+            held_out=self._held_out_restrictions,
+            data=tuple(DataUsed.of(dataset) for dataset in policy.datasets if Use.SHARED_BASE in dataset.uses),
+            services=self._services,
+            figures_to=policy.figures_to,
+        )
+        return node, replace(training, policy_level=policy.isolation)
+
+
+class OwnText:
+    """The text in a data folder that its policy lets this peer train on."""
+
+    def __init__(self, options: PeerOptions, data: Path) -> None:
+        self._data = data
+        self._state = options.folder
+
+        # A user's own script sees the whole folder, so all of it must be for training.
+        has_own_script = options.trainer is not None
+        require_state_outside(self._state, data, options.policy, script_sees_folder=has_own_script)
+        self.selection = select_data(data, options.policy, script_sees_folder=has_own_script)
+
+        policy = self.selection.rules
+        self._services = tuple(parse_sink(text, policy.figures_to) for text in options.sink or ())
+        self._restrictions = join_all(
+            restrictions_of(file.dataset, policy.isolation) for file in self.selection.trained
+        )
+        # Only the built-in trainer can account for differential privacy, so a user's own script never gets it.
+        self.dp = policy.dp if Privacy.DP in self._restrictions.privacy and not has_own_script else None
+        self.allowed = _allowed_sandboxes(policy, self._restrictions)
+
+    def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
+        """Hash all of the text, and add its restrictions to the node's settings and its files to the trainer's."""
+        selection = self.selection
+        policy = selection.rules
+        keep_policy(self._state, policy)
+        screen.show_data_selection(selection)
+        with show_progress(screen.console, "reading the data", selection.size_bytes) as progress:
+            used = data_used(self._data, selection.trained, self._state, progress)
+        for name in selection.unscored_datasets:
+            screen.print(f"no quality votes rest on {name}: it is private or under a privacy tier")
+
+        held_out = [restrictions_of(file.dataset, policy.isolation) for file in selection.held_out]
+        node = msgspec.structs.replace(
+            node,
+            policy=policy.digest,
+            restrictions=self._restrictions,
+            held_out=join_all(held_out) if held_out else None,
+            dp=self.dp,
+            data=used,
+            services=self._services,
+            figures_to=policy.figures_to,
+        )
+
+        trainer_data = TrainerData(
+            trained=tuple(map(DataFile.of, selection.trained)),
+            held_out=tuple(map(DataFile.of, selection.held_out)),
+            rules=policy,
+            digest=digest_of(used),
+        )
+        needs_packed_copy = self.dp is None and not training.command
+        packed = create_copy_folder(self._state, self._data) if needs_packed_copy else None
+        return node, replace(training, data_files=trainer_data, packed=packed, policy_level=policy.isolation)

@@ -1,0 +1,170 @@
+"""Starts a peer whenever this machine is free, and stops it whenever the machine is needed for something else.
+
+The machine *idles*, which means that it runs no peer, for any of these reasons:
+
+- The user has typed `tapestry pause` (`pausing.py`).
+- The machine is about to suspend or shut down (`PowerManager`).
+- The traffic of `--monthly-gb` is used up, or the time is outside `--hours`.
+- Another program, such as a game, needs the machine (`Contention`).
+
+A peer that stops leaves the run. If it is a voter, its node first *hands over* its vote, which can take a round.
+"""
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+
+from peers.machine.contention import Contention
+from peers.running import pausing, status
+from peers.running.pausing import Hours
+from peers.running.power.manager import PowerManager
+from peers.running.supervisor import Peer
+from peers.terminal.figures import format_size
+from swarm.clock import pause_s, unix_s
+from swarm.errors import StateError
+from swarm.node.lifecycle.data_cap import DataCap
+
+FREE_WITHIN_S = 3.0
+"""A paused trainer has this long to end its step. Then it is killed, which frees the accelerator's memory."""
+_POLL_INTERVAL_S = 0.25
+_HARD_STOP_SHARE = 0.99
+"""The fraction of the data cap at which the peer stops even in the middle of handing its vote over to other peers."""
+
+
+class Schedule:
+    """Runs a peer whenever this machine is free.
+
+    The peer leaves the run and the machine idles for a pause, a game or a suspend, outside `--hours`, and while the
+    data cap is used up. `run` blocks until the last round or until `stop`, which a signal handler may call.
+
+    Args:
+        state: The peer's state folder.
+        hours: The daily span of `--hours`, or None to work at any time.
+        show: Displays what the machine does while no peer runs.
+        resume: The command line that ends a pause of this peer.
+        cap: The traffic limit of `--monthly-gb`, if any.
+    """
+
+    def __init__(
+        self, state: Path, hours: Hours | None, show: Callable[[str], None], resume: str, cap: DataCap | None = None
+    ) -> None:
+        self._state = state
+        self._hours = hours
+        self._show = show
+        self._resume = resume
+        self._cap = cap
+        self.contention = Contention()
+        """Reports when another program, such as a game, needs the machine. The caller may replace it and `power`."""
+        self.power = PowerManager()
+        self._peer: Peer | None = None
+        self._is_stopped = False
+        self._is_leaving_to_idle = False
+
+    def stop(self) -> None:
+        """Stop the peer for good. A second call stops it at once."""
+        # A peer that is already leaving would take the first Ctrl+C for a second one, and cut its hand-over off.
+        is_already_leaving = self._is_leaving_to_idle and not self._is_stopped
+        self._is_stopped = True
+        if self._peer is not None and not is_already_leaving:
+            self._peer.stop(self.power.trainer_limit_on_stop_s)
+
+    def reason_to_idle(self) -> str:
+        """Return why this machine may not work now, or an empty string if it may."""
+        limit = self.limit()
+        pausing.save_idle_cause(self._state, limit)
+        if pausing.is_paused(self._state):
+            return f"paused: this machine is free; `{self._resume}` resumes it"
+        limit_reason, _ = limit
+        return self.power.reason or limit_reason
+
+    def limit(self) -> tuple[str, str]:
+        """Return the reason to idle that the cap, the hours or a game gives, and when it ends. Either may be empty."""
+        return self._planned_limit() or (self.contention.reason, "")
+
+    def is_off_duty(self) -> bool:
+        """Return whether the peer idles whatever its GPU does: for a pause, a suspend, a shutdown, its hours or cap."""
+        return pausing.is_paused(self._state) or bool(self.power.reason) or self._planned_limit() is not None
+
+    def _planned_limit(self) -> tuple[str, str] | None:
+        """Return the `limit` that the cap or the hours set now, if any."""
+        if self._cap is not None:
+            try:
+                day = self._cap.resume_date()
+            except StateError as error:
+                return f"resting: {error}", ""
+            if day:
+                size = format_size(self._cap.monthly_bytes)
+                return f"resting until {day}: the {size} of --monthly-gb are used up", str(day)
+
+        if self._hours is not None and not self._hours.includes(datetime.fromtimestamp(unix_s())):
+            start = f"{self._hours.begin:%H:%M}"
+            return f"resting until {start}: its hours are {self._hours}", start
+        return None
+
+    def run(self, first: Peer | None, new_peer: Callable[[], Peer]) -> Path | None:
+        """Run `first`, and a new peer after each idle period. Return the folder of the exported Shared Base, if any.
+
+        The errors are those of `Peer.run`.
+        """
+        self._peer = first
+        exported = None
+        while not self._is_stopped:
+            if self._peer is not None:
+                pausing.save_idle(self._state, idle=False)
+                has_left_to_idle = self._run_peer(self._peer)
+                exported = self._peer.exported
+                if not has_left_to_idle or self._is_stopped:
+                    return exported
+                pausing.save_idle(self._state, idle=True)
+                self._peer = None
+                continue
+
+            reason = self.reason_to_idle()
+            if reason:
+                self._show(reason)
+                status.save_idle_reason(self._state, reason)
+                pause_s(_POLL_INTERVAL_S)
+            else:
+                self._show("starting")
+                status.save_idle_reason(self._state, "")
+                self._peer = new_peer()
+        return exported
+
+    def _run_peer(self, peer: Peer) -> bool:
+        """Run one peer to its end, and return whether it ended only because the machine has to idle."""
+        has_ended = threading.Event()
+        threading.Thread(target=self._stop_when_idle_is_due, args=(peer, has_ended), daemon=True).start()
+        try:
+            with self.power.keeping_awake_for(peer):
+                peer.run()
+        finally:
+            has_ended.set()
+
+        has_left_to_idle = self._is_leaving_to_idle
+        self._is_leaving_to_idle = False
+        return has_left_to_idle
+
+    def _stop_when_idle_is_due(self, peer: Peer, has_ended: threading.Event) -> None:
+        """Wait in a thread for a reason to idle, then stop the peer and follow it until it has ended."""
+        while not self.reason_to_idle() or self._is_stopped:
+            if has_ended.wait(_POLL_INTERVAL_S):
+                return
+
+        is_machine_wanted = pausing.is_paused(self._state) or self.contention.reason
+        self._is_leaving_to_idle = True
+        peer.stop(FREE_WITHIN_S if is_machine_wanted else None)
+
+        # Report the machine as free as soon as the trainer is gone, because a voter's node may hand over for longer.
+        # On a busy machine, even a killed trainer takes seconds to end.
+        while is_machine_wanted and not has_ended.wait(_POLL_INTERVAL_S):
+            if peer.is_machine_free:
+                pausing.save_idle(self._state, idle=True)
+                break
+
+        # Leaving the run takes traffic too, so keep watching the data cap until the peer has ended.
+        with suppress(StateError):
+            while self._cap is not None and not has_ended.wait(_POLL_INTERVAL_S):
+                if self._cap.used_bytes() >= _HARD_STOP_SHARE * self._cap.monthly_bytes:
+                    peer.stop()  # This second call ends it at once.
