@@ -385,7 +385,7 @@ class ReducePlan:
             return not participant.dialable, rank
 
         shuffled = sorted(indices, key=dealing_order)
-        if self._limits is not None and self._limits.peer_bps:
+        if self._limits is not None and self._limits.owner_bps_per_peer:
             return self._build_region_by_links(shuffled, self._limits)
 
         children = tuple(self._build_leaf(sorted(shuffled[start::cohort_count])) for start in range(cohort_count))
@@ -408,7 +408,7 @@ class ReducePlan:
 
         proven_bps = {index: rate_bps(index) for index in proven}
         unproven_bps = {index: rate_bps(index) for index in eligible if index not in proven}
-        capacities = cohorts.choose_owners(proven_bps, unproven_bps, len(shuffled), limits.peer_bps)
+        capacities = cohorts.choose_owners(proven_bps, unproven_bps, len(shuffled), limits.owner_bps_per_peer)
         owner_teams = cohorts.form_teams(capacities, len(shuffled), MAX_GROUP_PEERS)
 
         # Each cohort begins with its team, and is filled up until its size is in proportion to the team's capacity.
