@@ -94,7 +94,7 @@ MOVED = {
     "swarm.net.keeper": "swarm.net.dht.node",
     "swarm.net.lane": "swarm.net.tcp.lane",
     "swarm.net.lanes": "swarm.net.tcp.lanes",
-    "swarm.net.nearest": "swarm.net.dht.kademlia",
+    "swarm.net.nearest": "swarm.net.dht.nearest",
     "swarm.net.pipe": "swarm.net.tcp.pipe",
     "swarm.net.port": "swarm.net.tcp.port",
     "swarm.net.punch": "swarm.net.nat.punch",

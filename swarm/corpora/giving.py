@@ -19,7 +19,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
-from swarm.sync.upload import BUSY, IDLE_LIMIT_S, DownloadSlots, Upload, note_requested
+from swarm.sync.upload import BUSY, IDLE_LIMIT_S, DownloadSlots, PieceRequests, Upload
 
 MAX_DOWNLOADERS = 8
 """The number of peers that may download at the same time, unless the uplink is fast."""
@@ -108,9 +108,8 @@ class CorpusServer:
             await stream.send(wire.Missing())
             return
 
-        piece_count = len(digests) // DIGEST_BYTES
-        asked = set[int]()
-        note_requested(request.wanted, asked, piece_count, of="a file")
+        requests = PieceRequests(len(digests) // DIGEST_BYTES, subject="a file")
+        requests.check_and_add(request.wanted)
         await stream.send(wire.CorpusFileIs(digests), permit)
         while True:
             for index in request.wanted:
@@ -125,7 +124,7 @@ class CorpusServer:
                 request = await stream.receive(wire.GetCorpusPieces, wire.MAX_REQUEST_BYTES)
             if request.corpus != folder.digest or request.file != number:  # The permit was for the first request.
                 raise ProtocolError("a request for another file than the stream's")
-            note_requested(request.wanted, asked, piece_count, of="a file")
+            requests.check_and_add(request.wanted)
 
     async def _digests_of(self, folder: CorpusFolder, number: int) -> bytes | None:
         """Return the digests of a file's pieces, or None if the file is missing or does not match the corpus.

@@ -37,7 +37,7 @@ ShardId = tuple[str, int]
 
 
 class Portion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The text that one peer alone reads in an epoch (`shares.py`).
+    """The text that one peer alone reads in an epoch (`portions.py`).
 
     All peers shuffle the sequences of `shards` in the same way, and the portion is the stretch from `start` to `stop`.
     """

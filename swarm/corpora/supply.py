@@ -1,10 +1,10 @@
 """Keeps a peer's trainer supplied with shards of the run's shared text, within a limit on disk space.
 
 A shard is one file of a corpus, and a *portion* is the part of a few shards that is assigned to one peer. The node
-works out this peer's next portions (`shares.py`), fetches their shards, offers them to the trainer (`mailbox.py`), and
-deletes old ones. The offer is a list of *turns*, each of which tells the trainer to read one shard in one epoch. A peer
-that has no portion, for example because it has just joined, reads *spare* shards in a random order of its own. Each
-corpus is stored in `STATE/corpora/DIGEST/`.
+works out this peer's next portions (`portions.py`), fetches their shards, offers them to the trainer (`mailbox.py`),
+and deletes old ones. The offer is a list of *turns*, each of which tells the trainer to read one shard in one epoch. A
+peer that has no portion, for example because it has just joined, reads *spare* shards in a random order of its own.
+Each corpus is stored in `STATE/corpora/DIGEST/`.
 
 One shard is fetched at a time, from several peers (sources). A failure is reported once, and the fetch is retried.
 Meanwhile the trainer continues with the shards that it has, and a `TextSupply` event warns when it begins to repeat
@@ -189,7 +189,7 @@ class ShardSupply:
     def _portions(self, corpora: Sequence[Corpus], head: tuple[int, bytes]) -> list[Portion]:
         """Return this peer's portions according to the records, except those that were unavailable in this round."""
         self._update_queue(corpora)
-        has_reached_head = self._queue.follow(head, self.node.claims)
+        has_reached_head = self._queue.replay_to(head, self.node.claims)
         portions = self._queue.portions(self.caller.peer_id) if has_reached_head else []
 
         if head != self._head:  # Try the shards of portions again once in every round.
@@ -398,7 +398,7 @@ class ShardSupply:
     def _choose_sources(self, shard: ShardId) -> list[PeerId]:
         """Return the peers to ask: those that were dealt the shard, then the most promising, then random others."""
         known = list(self.node.sources())
-        recent_readers = [peer for peer in self._queue.holders.get(shard, ()) if peer in known]
+        recent_readers = [peer for peer in self._queue.recent_readers.get(shard, ()) if peer in known]
         promising = known[: _MAX_SOURCES // 2]
         others = known[_MAX_SOURCES // 2 :]
         self._random.shuffle(others)

@@ -5,7 +5,9 @@ nothing themselves. The data policy's gate has already decided which kinds of fr
 stated that in a `Permit`. Because the ledger entry comes first, a crash can leave an entry for a frame that was never
 sent, but never a frame without an entry.
 
-Frames of the protocol itself, such as requests and votes, all use one permanent permit, called `standing` here.
+Frames of the protocol itself, such as requests and votes, all use one permanent permit, the *standing permit*.
+
+Peers may run different releases of Tapestry, so each frame is encoded for the release at the other end.
 """
 
 import asyncio
@@ -13,18 +15,16 @@ from collections.abc import Collection, Sequence
 from types import UnionType
 from typing import Any, TypeVar, overload
 
-from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.net.frame_kinds import FRAME_KINDS
+from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT, AnnouncementSample, Stream, StreamHandler, StreamLostError, Transport
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 from swarm.vector.threads import compute
 from swarm.versioning import serialization
 
-_MIN_THROTTLED_BYTES = 16 * 1024
-_BURST_S = 0.5
-"""After an idle period, a throttled node may send this many seconds' worth of bytes at once."""
 F = TypeVar("F")
 
 DIRECTORY = "directory"
@@ -34,135 +34,6 @@ SEND_LIMIT_S = 30.0
 
 _CHUNK_FRAMES = wire.Part, wire.Sum, wire.ChunkResult
 """Frames that a worker thread may encode, because their bytes do not change meanwhile."""
-_KIND_OF: dict[type[wire.Frame], Kind] = {
-    wire.Hello: Kind.HELLO,
-    wire.Part: Kind.UPDATE,
-    wire.Sum: Kind.SUM,
-    wire.ChunkResult: Kind.RESULT,
-    wire.StateIs: Kind.STATE,
-    wire.StateChunk: Kind.STATE,
-    wire.RecordIs: Kind.RECORD,
-    wire.Committed: Kind.RECORD,
-    wire.PushRecord: Kind.RECORD,
-    wire.PushRestarts: Kind.RECORD,
-    wire.RestartsAre: Kind.RECORD,
-    wire.CharterIs: Kind.CHARTER,
-    wire.DocumentsAre: Kind.CHARTER,
-    wire.PushDocuments: Kind.CHARTER,
-    wire.ShareProposals: Kind.CHARTER,
-    wire.ProposalsAre: Kind.CHARTER,
-    wire.AnswerInvitation: Kind.REQUEST,
-    wire.Signing: Kind.CHARTER,
-    wire.GetDocuments: Kind.REQUEST,
-    wire.TimeIs: Kind.CONTROL,
-    wire.CastVote: Kind.VOTE,
-    wire.AskQuality: Kind.CONTROL,
-    wire.CastQuality: Kind.VERDICT,
-    wire.NoQuality: Kind.CONTROL,
-    wire.PromiseIs: Kind.VOTE,
-    wire.NeedRecords: Kind.CONTROL,
-    wire.AskVote: Kind.VOTE,
-    wire.KeptIs: Kind.CONTROL,
-    wire.AllKeptIs: Kind.CONTROL,
-    wire.SelfMaskIs: Kind.MASK,
-    wire.JoinRound: Kind.CONTROL,
-    wire.RosterClosed: Kind.CONTROL,
-    wire.Propose: Kind.CONTROL,
-    wire.FetchFrom: Kind.CONTROL,
-    wire.GetPassed: Kind.REQUEST,
-    wire.PassedIs: Kind.CONTROL,
-    wire.Waiting: Kind.CONTROL,
-    wire.Refusal: Kind.CONTROL,
-    wire.Missing: Kind.CONTROL,
-    wire.Status: Kind.CONTROL,
-    wire.CallToAttempt: Kind.REQUEST,
-    wire.Prepare: Kind.REQUEST,
-    wire.OpenReduce: Kind.REQUEST,
-    wire.GetCharter: Kind.REQUEST,
-    wire.GetTime: Kind.REQUEST,
-    wire.GetStatus: Kind.REQUEST,
-    wire.GetResults: Kind.REQUEST,
-    wire.GetReduced: Kind.REQUEST,
-    wire.GetRecords: Kind.REQUEST,
-    wire.GetRestarts: Kind.REQUEST,
-    wire.GetRestorable: Kind.REQUEST,
-    wire.Restorable: Kind.CONTROL,
-    wire.OfferRestart: Kind.RECORD,
-    wire.Observe: Kind.REQUEST,
-    wire.Observed: Kind.OBSERVED,
-    wire.ObservedRecord: Kind.OBSERVED,
-    wire.TellName: Kind.CONTROL,
-    wire.NameTaken: Kind.CONTROL,
-    wire.GetNames: Kind.REQUEST,
-    wire.NamesAre: Kind.CONTROL,
-    wire.Park: Kind.REQUEST,
-    wire.RelayTo: Kind.REQUEST,
-    wire.ForwardTo: Kind.REQUEST,
-    wire.ForwardFrom: Kind.REQUEST,
-    wire.RelayFrom: Kind.CONTROL,
-    wire.RelayData: Kind.RELAYED,
-    wire.GetState: Kind.REQUEST,
-    wire.GetCorpus: Kind.REQUEST,
-    wire.GetCorpusPieces: Kind.REQUEST,
-    wire.GiveCorpus: Kind.REQUEST,
-    wire.FilesWanted: Kind.CONTROL,
-    wire.CorpusIs: Kind.CORPUS,
-    wire.CorpusFileIs: Kind.CORPUS,
-    wire.CorpusPiece: Kind.CORPUS,
-    wire.GetClaim: Kind.REQUEST,
-    wire.Claim: Kind.CONTROL,
-    wire.OpenAudit: Kind.REQUEST,
-    wire.AuditedParts: Kind.AUDITED,
-    wire.GetCosines: Kind.REQUEST,
-    wire.Cosines: Kind.CONTROL,
-    wire.TryLink: Kind.REQUEST,
-    wire.Load: Kind.CONTROL,
-    wire.AskPassport: Kind.REQUEST,
-    wire.GivePassport: Kind.REQUEST,
-    wire.PassportIs: Kind.CONTROL,
-    wire.PassportTaken: Kind.CONTROL,
-    wire.ShowHead: Kind.EVIDENCE,
-    wire.ProveHead: Kind.EVIDENCE,
-    wire.HeadProof: Kind.EVIDENCE,
-}
-"""The kind of data in each type of frame. Permits allow kinds, and the ledger records them."""
-
-
-class Throttle:
-    """A limit on a node's sending rate, set by its operator: a token bucket that all its streams share.
-
-    Only large frames wait for their turn. Small ones, such as votes and requests, go at once, and their cost delays
-    the next large frame instead.
-    """
-
-    def __init__(self, limit_bps: int) -> None:
-        self._limit_bps = limit_bps
-        self._free_s = 0.0
-        """The time at which all bytes so far would have been sent at the limit."""
-
-    async def wait_for_turn(self, size_bytes: int) -> None:
-        """Wait until `size_bytes` may be sent."""
-        now_s = monotonic_s()
-        cost_s = 8 * size_bytes / self._limit_bps
-        self._free_s = max(now_s - _BURST_S, self._free_s) + cost_s
-        if size_bytes < _MIN_THROTTLED_BYTES or self._free_s <= now_s:
-            return
-
-        try:
-            await asyncio.sleep(self._free_s - now_s)
-        except asyncio.CancelledError:
-            self._free_s -= cost_s  # Nothing was sent, so refund the cost.
-            raise
-
-    def capped(self, rates_bps: tuple[int, int]) -> tuple[int, int]:
-        """Return the upload and download rates that a throttled peer reports, given the measured ones.
-
-        The upload rate never exceeds the limit, and the limit stands in for a rate that has not been measured.
-        """
-        up_bps, down_bps = rates_bps
-        up_bps = up_bps or self._limit_bps
-        down_bps = down_bps or self._limit_bps
-        return min(up_bps, self._limit_bps), down_bps
 
 
 class PermitViolationError(AssertionError):
@@ -177,19 +48,20 @@ class AuditedStream:
         stream: Stream,
         ledger: Ledger,
         standing_permit: Permit,
-        reads: str = serialization.FIRST_RELEASE,
+        remote_release: str = serialization.FIRST_RELEASE,
         throttle: Throttle | None = None,
     ) -> None:
-        self._reads = reads
+        self._remote_release = remote_release
         """The newest release whose frames the other end can read. Newer fields are left out of frames."""
         self._stream = stream
         self._throttle = throttle
-        self.patience_s: float | None = SEND_LIMIT_S
+        self.send_timeout_s: float | None = SEND_LIMIT_S
         """How long sending one frame may take, or None if other code checks that the other end is still there."""
         self._ledger = ledger
         self._standing_permit = standing_permit
         """The gate's standing permit, which covers the protocol's own frames."""
-        self._relay_region: str | None = getattr(stream, "relay_region", None)  # None without a relay
+        self._relay_region: str | None = getattr(stream, "relay_region", None)
+        """The region of the relay that carries this stream, or None if the stream is direct."""
 
     @property
     def host(self) -> str:
@@ -213,40 +85,40 @@ class AuditedStream:
             StateError: The ledger cannot be written, so nothing was sent.
             PermitViolationError: The permit does not cover this frame.
         """
-        permit = permit or self._standing_permit
-        kind = _KIND_OF[type(frame)]
-        if kind is Kind.CORPUS and Kind.MODEL_FILES in permit.kinds:
-            kind = Kind.MODEL_FILES  # A model's files travel in the same frames as text.
+        if permit is None:
+            permit = self._standing_permit
+        kind = _kind_of(frame, permit)
         self._check_may_send(frame, kind, permit)
 
-        size_bytes = len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0
-        payload, digest = await compute(size_bytes, self._encode, frame)
+        # `compute` moves work on many bytes to a worker thread. Other frames count as empty, and so stay on the loop.
+        chunk_bytes = len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0
+        payload, digest = await compute(chunk_bytes, self._encode, frame)
         if self._throttle is not None:
             await self._throttle.wait_for_turn(len(payload))
 
         # The ledger entry comes first: if it cannot be written, the frame does not leave.
         self._ledger.record_digest(self.remote, kind, len(payload), digest.hex(), permit.id)
         try:
-            async with asyncio.timeout(self.patience_s):
+            async with asyncio.timeout(self.send_timeout_s):
                 await self._stream.send(payload)
         except TimeoutError:
             self._stream.close()
-            raise StreamLostError(f"{self.remote} took nothing for {self.patience_s or 0:.0f} s") from None
+            raise StreamLostError(f"{self.remote} took nothing for {self.send_timeout_s or 0:.0f} s") from None
 
     def _check_may_send(self, frame: wire.Frame, kind: Kind, permit: Permit) -> None:
         """Raise unless the permit covers the frame and the route that it takes, and the other end can read it."""
         if not permit.covers(kind, self.remote):
             raise PermitViolationError(f"permit {permit.id} does not cover {kind} to {self.remote}")
-        if permit.region and self._relay_region not in (None, permit.region):
+        if permit.region and self.is_relayed and self._relay_region != permit.region:
             raise StreamLostError(
                 f"{self.remote} is reached through a relay outside region {permit.region}, which {permit.id} stays in"
             )
-        if serialization.is_newer(serialization.release_of(type(frame)), self._reads):
+        if serialization.is_newer(serialization.release_of(type(frame)), self._remote_release):
             raise StreamLostError(f"{self.remote} runs an older release, which knows no {type(frame).__name__}")
 
     def _encode(self, frame: wire.Frame) -> tuple[bytes, bytes]:
         """Return a frame's bytes, and their digest for the ledger."""
-        payload = wire.encode(frame, self._reads)
+        payload = wire.encode(frame, self._remote_release)
         return payload, self._ledger.digest(payload)
 
     @overload
@@ -273,6 +145,14 @@ class AuditedStream:
         self._stream.close()
 
 
+def _kind_of(frame: wire.Frame, permit: Permit) -> Kind:
+    """Return the kind of data in a frame. Text and a model's files use the same frames, so there the permit decides."""
+    kind = FRAME_KINDS[type(frame)]
+    if kind is Kind.CORPUS and Kind.MODEL_FILES in permit.kinds:
+        return Kind.MODEL_FILES
+    return kind
+
+
 class AuditedTransport:
     """A transport that opens `AuditedStream`s. Handlers of incoming streams wrap theirs with `audit`."""
 
@@ -281,18 +161,18 @@ class AuditedTransport:
         transport: Transport,
         ledger: Ledger,
         standing_permit: Permit,
-        needs: str = "",
+        min_release: str = "",
         throttle: Throttle | None = None,
     ) -> None:
         """Wrap a transport.
 
         Args:
-            standing: The permit for frames that are sent without one of their own.
-            needs: The oldest release that may take part in the run, whose frames every peer can therefore read.
+            standing_permit: The permit for frames that are sent without one of their own.
+            min_release: The oldest release that may take part in the run, whose frames every peer can therefore read.
             throttle: A limit on the sending rate of all streams together.
         """
         self._throttle = throttle
-        self._needs = needs or serialization.FIRST_RELEASE
+        self._min_release = min_release or serialization.FIRST_RELEASE
         self._transport = transport
         self._ledger = ledger
         self._standing_permit = standing_permit
@@ -323,7 +203,7 @@ class AuditedTransport:
         """Wrap a raw stream, so that its outgoing frames are checked and recorded."""
         release = self._transport.reads(stream.remote)
         if release == serialization.FIRST_RELEASE:  # A peer behind a relay has named no release.
-            release = self._needs
+            release = self._min_release
         return AuditedStream(stream, self._ledger, self._standing_permit, release, self._throttle)
 
 

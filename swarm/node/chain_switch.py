@@ -9,7 +9,7 @@ two cases:
     wins, which is the one whose rounds since the fork counted more members' updates (`swarm.sync.forks`).
 
 `keep_comparing` runs in the background and notes such cases in the inbox. `ChainSync` then calls `switch_chain`, with
-the peers to download from (`donors`).
+the peers to download from (`sources`).
 
 The order of the steps makes a switch safe against crashes:
 
@@ -310,7 +310,7 @@ class ChainSwitch:
             at: The last position that the two chains share.
             start: That position with the voter set that continues from it. This is `at` itself after a partition, and
                 has the restart's voters after a restart.
-            donors: The peers to download from, or a function that chooses them.
+            sources: The peers to download from, or a function that chooses them.
         """
         staged = _StagingStore(self.ctx.replica.store, at.round)
         head = await self._fetch_head(at, start, sources, staged)

@@ -1,6 +1,6 @@
 """Brings a peer up to the swarm's head, both when it starts and whenever other peers are ahead.
 
-The head is the state after the last commit record. This module chooses the source peers (`donors`) to download from,
+The head is the state after the last commit record. This module chooses the source peers to download from,
 and decides when to retry and when to pause the trainer. `swarm.sync.catchup` fetches and verifies the data.
 `chain_switch.py` handles moves to another chain of records, which are needed when this peer's chain has *lost*: the
 founders have restarted the run, or the other side of a network partition has got further.
@@ -46,8 +46,8 @@ _PAUSE_AFTER_S = 30.0
 """A catch-up pauses the trainer if it takes longer than this, and longer than half a round."""
 _REMIND_EVERY_S = 300.0
 _LONE_ROUND_VECTORS = 2
-"""While others follow a lone peer, its rounds last at least this many times `Run.vector_transfer_s`, which is the time that one
-update takes over the charter's slowest link."""
+"""While others follow a lone peer, its rounds last at least this many times `Run.vector_transfer_s`, which is the time
+that one update takes over the charter's slowest link."""
 _FOLLOWED_FOR_S = 60.0
 """How long after serving a download a lone peer assumes that a newcomer is still following it."""
 Reconnect = Callable[[int], Awaitable[Sequence[PeerId]]]

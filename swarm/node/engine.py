@@ -23,11 +23,12 @@ from swarm.corpora.uploading import HostedCorpora
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.audited import AuditedDHT, AuditedStream, AuditedTransport, Throttle
+from swarm.net.audited import AuditedDHT, AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.nat import relay
 from swarm.net.server import Server
 from swarm.net.tasks import first_of
+from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
 from swarm.node.chain_switch import ChainSwitch
@@ -148,7 +149,7 @@ class Engine:
         )
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own_passport.encoded()))
 
-        # What this peer serves to others. The "donor" serves records and states to peers that are catching up.
+        # What this peer serves to others.
         self._state_server = StateServer(run, store, self._upload)
         self.corpus_server = CorpusServer(gate, self._upload, self._note)
         """Serves shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""

@@ -101,13 +101,13 @@ def _next_term(replica: Replica) -> int:
 async def sources_in_term(
     local: LocalPeer, term: int, sources: Sequence[PeerId], last: ChainPosition
 ) -> Sequence[PeerId]:
-    """Return source peers that have already switched to a term, or `donors` if only bootstrap nodes or none have.
+    """Return source peers that have already switched to a term, or `sources` if only bootstrap nodes or none have.
 
     Peers on the abandoned chain claim later rounds, so they would otherwise be asked first. Each peer that has switched
     becomes one more source for the others.
 
     Args:
-        donors: The source peers that the caller would use otherwise.
+        sources: The source peers that the caller would use otherwise.
         last: The position of the last verified record.
     """
     nearby = [

@@ -65,7 +65,7 @@ class TrainerRounds:
 
         Args:
             left: The residual that an earlier process of this peer has saved.
-            donor: Serves this peer's state to newcomers. Its `last_sent_s` is the time at which it last did so.
+            state_server: Serves this peer's state to newcomers, and knows when it last did so.
         """
         self._ctx = ctx
         self._presence = presence
@@ -195,7 +195,8 @@ class TrainerRounds:
     async def _make_and_announce(self, make_offer: Callable[[Head], Coroutine[None, None, Offer]], head: Head) -> Offer:
         offer = await make_offer(head)
 
-        # `trainer_returned_s` is set when an idle trainer resumes. It stops counting as idle once it delivers new steps.
+        # `trainer_returned_s` is set when an idle trainer resumes. It stops counting as idle once it delivers new
+        # steps.
         peer = self._ctx.peer
         if peer.trainer_returned_s is not None and offer.tokens > self.updates.carried_tokens:
             peer.end_idleness()

@@ -280,7 +280,7 @@ class Reduction:
             connect_s = min(_CONNECT_LIMIT_S, self._attempt.limit_s)
             stream = await self._caller.open_bulk(self.roster.peers[owner], opening, connect_s)
             if self._detects_silence:
-                stream.patience_s = None  # a live owner may hold this peer back while it waits for a slow peer
+                stream.send_timeout_s = None  # a live owner may hold this peer back while it waits for a slow peer
 
             async with asyncio.timeout(limit_s) as timeout:
                 timeouts = self._lane_timeouts.setdefault(owner, set())
@@ -338,7 +338,7 @@ class Reduction:
         if sender is None:
             raise ProtocolError("a lane from a peer that is not in the roster")
         if self._detects_silence:
-            stream.patience_s = None
+            stream.send_timeout_s = None
         with self.sums.lane(stream, sender) as lane:
             await self._serve_lane(lane, sender)
 

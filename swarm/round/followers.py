@@ -101,7 +101,7 @@ class FollowerConnection:
                 return
 
             # A stream without a time limit belongs to a follower that the leader probes instead.
-            limit_s = None if self._stream.patience_s is None else _SEND_LIMIT_S
+            limit_s = None if self._stream.send_timeout_s is None else _SEND_LIMIT_S
             try:
                 async with asyncio.timeout(limit_s):
                     await self._stream.send(frame)

@@ -242,7 +242,7 @@ class Leader:
             service=service_after(ctx.voter_set.origin.service, roster, ()),
             lengths=ctx.means.recorded_lengths(),
             ranges=ctx.aggregator.current_ranges(),
-            step=ctx.head.step,
+            step=ctx.head.step_settings,
         )
 
     def _send_roster(self, roster: Roster, signed_roster: wire.Sealed) -> None:

@@ -54,7 +54,8 @@ class Inbox:
     record: bytes | None = None
     """A verified record of the open round."""
     called_attempt: int = 0
-    """The highest attempt at the open round that another voter is in, at most `MAX_ATTEMPT_SKIP` beyond this peer's own."""
+    """The highest attempt at the open round that another voter is in, at most `MAX_ATTEMPT_SKIP` beyond this peer's
+    own."""
     restarts: tuple[bytes, ...] = ()
     """The founders' newest restarts, which are verified but not yet in force here."""
     better_chain_peer: PeerId | None = None
@@ -192,11 +193,11 @@ class Replica:
         if not run.is_adaptive:
             return None
         if is_rejected or not bitmaps:
-            return step_without_results(self.head.step, is_rejected=is_rejected)
+            return step_without_results(self.head.step_settings, is_rejected=is_rejected)
 
         # Count tokens as the trainers' learning rate decay does, so that the momentum fades at the same pace.
         tokens = limit_claims(run.genesis.charter, roster.claimed_tokens())
-        return next_step(run, self.head.step, self.round, max(roster.effective_peers(bitmaps)), tokens)
+        return next_step(run, self.head.step_settings, self.round, max(roster.effective_peers(bitmaps)), tokens)
 
     async def compute(self, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None) -> Successor:
         """Compute the state that these results lead to. Its vectors last until the next call, or until the head moves.
@@ -219,7 +220,7 @@ class Replica:
             StateError: The disk refuses the new state.
         """
         if successor.results is not None and successor.is_released:
-            recomputed = await self.compute(successor.results, successor.peers, successor.step)
+            recomputed = await self.compute(successor.results, successor.effective_peers, successor.step_settings)
             successor = replace(successor, vectors=recomputed.vectors)
         self.move_head(head_after(self.run, self.head, successor, decided))
         self.step_cpu_s = successor.step_cpu_s

@@ -30,8 +30,8 @@ from swarm.storage.stored_chain import load_restarts
 from swarm.vector.threads import Yielder
 
 _ROSTER_RACE_S = 10.0
-"""How long an all-reduce stream may wait for this peer to receive its roster. `Run.state_pass_s` is added, because the gate
-may have to read this peer's whole update first."""
+"""How long an all-reduce stream may wait for this peer to receive its roster. `Run.state_pass_s` is added, because the
+gate may have to read this peer's whole update first."""
 _MAX_JOIN_BYTES = MAX_PASSPORT_BYTES + 4 * wire.KIB
 """The longest join, apart from a voter's earlier vote. Rosters repeat joins, so one long join could make every roster
 too long to send."""
@@ -151,7 +151,7 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
     if stream.remote in ctx.voter_set.peers:
         ctx.call_to(join.ballot.attempt)
     if ctx.run.charter.deadlines.are_scaled:
-        stream.patience_s = None  # a busy voter may read nothing for minutes, so the leader probes it instead
+        stream.send_timeout_s = None  # a busy voter may read nothing for minutes, so the leader probes it instead
     await _serve_follower(ctx, FollowerConnection(stream, signed_join, join, participant))
     return None
 

@@ -186,7 +186,11 @@ async def verify_candidate(
 
     effective_peers = roster.effective_peers(value.contributors)
     computed = None if early is None else await early.result_for(value.chunk_digests)
-    if computed is not None and computed.successor.peers == effective_peers and computed.successor.step == value.step:
+    if (
+        computed is not None
+        and computed.successor.effective_peers == effective_peers
+        and computed.successor.step_settings == value.step
+    ):
         results = computed.results
         successor = computed.successor
     else:

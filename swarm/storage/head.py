@@ -9,8 +9,14 @@ A *pin* is a reference that keeps one version of a vector unchanged until it is 
 Every `Head` and `Successor` holds pins of its own, so the caller of a function that returns one must release it.
 
 The state's hash is the root of a Merkle tree, with one *leaf* for each chunk of each vector. Leaves and checksums are
-stored in flat lists, at index `vector * grid.chunks + chunk`. So `[chunk :: grid.chunks]` selects the same chunk in
-every vector.
+stored in flat lists, at index `vector * grid.chunks + chunk`.
+
+Besides the round's mean update, an outer step has two inputs:
+
+- `effective_peers` is the number of equally weighted peers that each chunk's mean is worth. A mean of more peers has
+  less noise, and so allows a higher outer learning rate.
+- `step_settings` holds the round's outer learning rate and momentum if the run adapts them from round to round. It is
+  None if the charter's constant values apply.
 
 Shapes: N elements of the model, n elements of a chunk, V vectors of the outer optimizer.
 """
@@ -18,7 +24,8 @@ Shapes: N elements of the model, n elements of a chunk, V vectors of the outer o
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from typing import Self
+from functools import partial
+from typing import NamedTuple, Self
 
 import numpy as np
 
@@ -63,8 +70,8 @@ class Head(Pinned):
     """The Merkle leaves of the state. If they are unknown, this is empty, and they are computed when needed."""
     checksums: tuple[int | None, ...] = ()
     """For each leaf, a cheap checksum if this process has computed its chunk (see `matches_checksums`)."""
-    step: OuterStep | None = None
-    """The outer learning rate, momentum and related settings in this round's record, if the schedule is adaptive."""
+    step_settings: OuterStep | None = None
+    """The settings of the outer step in this round's record."""
 
     @classmethod
     def at(cls, position: ChainPosition, vectors: tuple[StoredVector, ...], leaves: tuple[bytes, ...] = ()) -> Self:
@@ -77,7 +84,7 @@ class Head(Pinned):
             state_digest=position.state_digest,
             rules=position.rules,
             leaves=leaves,
-            step=position.step,
+            step_settings=position.step,
         )
 
     @property
@@ -93,7 +100,9 @@ class Head(Pinned):
     @property
     def position(self) -> ChainPosition:
         """This head's position in the chain, from which the next record can be verified."""
-        return ChainPosition(self.round, self.record_digest, self.voter_set, self.state_digest, self.rules, self.step)
+        return ChainPosition(
+            self.round, self.record_digest, self.voter_set, self.state_digest, self.rules, self.step_settings
+        )
 
     def pin(self) -> Self:
         """Return a snapshot for code that reads the head across an `await`, where a commit may release the original."""
@@ -116,13 +125,11 @@ class Successor(Pinned):
     """The processor time that the outer step took."""
     ranges: bytes = b""
     """The ranges to which the fragment's next secure sum clips its updates. Empty without secure aggregation."""
-    peers: Sequence[float] = ()
-    """For each chunk, how many equally weighted peers its mean is worth. The outer learning rate may depend on this."""
+    effective_peers: Sequence[float] = ()
     vectors: tuple[StoredVector, ...] = field(default=(), repr=False)
     """The new vectors, of which there are none if the round leaves the state unchanged."""
     checksums: tuple[int | None, ...] = ()
-    step: OuterStep | None = None
-    """The settings with which the outer step was taken, as in `Head.step`."""
+    step_settings: OuterStep | None = None
 
     @property
     def is_released(self) -> bool:
@@ -139,7 +146,11 @@ def unchanged_successor(head: Head) -> Successor:
 
 
 async def compute_successor(
-    run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None = None
+    run: Run,
+    head: Head,
+    results: Sequence[Buffer],
+    effective_peers: Sequence[float],
+    step_settings: OuterStep | None = None,
 ) -> Successor:
     """Return the state to which the results of the next round lead, leaving the head unchanged.
 
@@ -149,14 +160,14 @@ async def compute_successor(
         run: The run's settings for the next round.
         head: The current head.
         results: The encoded mean of each chunk of the round's fragment.
-        peers: For each of these means, how many equally weighted peers it is worth (`Roster.effective_peers`).
-        step: The round's outer learning rate and momentum if the schedule is adaptive, and otherwise None.
+        effective_peers: For each of these means, how many equally weighted peers it is worth.
+        step_settings: The round's outer learning rate and momentum, if the run adapts them.
 
     Raises:
         StateError: The disk refuses the new state.
     """
     with head.pin() as snapshot:
-        return await _step_in_place(run, snapshot, results, peers, step)
+        return await _step_in_place(run, snapshot, results, effective_peers, step_settings)
 
 
 def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> Head:
@@ -172,7 +183,7 @@ def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> 
         rules=decided.rules or run.genesis.rules,
         leaves=successor.leaves,
         checksums=successor.checksums,
-        step=decided.value.step,
+        step_settings=decided.value.step,
     )
 
 
@@ -230,106 +241,133 @@ async def _all_chunks_match(
 
         def matches(chunk: int) -> bool:
             actual = [fingerprint(grid, number, vector_N, chunk) for number, vector_N in enumerate(snapshot.vectors)]
-            return actual == list(expected[chunk :: grid.chunks])
+            return actual == list(expected[_in_every_vector(grid, chunk)])
 
         return all(await map_chunks(grid, matches, chunks, *snapshot.vectors))
+
+
+def _in_every_vector(grid: Grid, chunk: int) -> slice:
+    """Return the slice that selects one chunk of every vector from a flat list of leaves or checksums."""
+    return slice(chunk, None, grid.chunks)
 
 
 # --- the outer step ---------------------------------------------------------------------------------------------------
 
 
+@dataclass(frozen=True, kw_only=True)
+class _StepInputs:
+    """Everything that the outer step of one round needs. Both dictionaries are indexed by chunk."""
+
+    run: Run
+    vectors: Sequence[StoredVector]
+    """The Shared Base and the outer optimizer's vectors, which are changed in place."""
+    results: dict[int, Buffer]
+    effective_peers: dict[int, float]
+    step_settings: OuterStep | None
+    step_number: int
+    """How many rounds this fragment has had, including this one."""
+
+
+class _SteppedChunk(NamedTuple):
+    """One chunk after the outer step, with its new leaf and checksum in each vector."""
+
+    leaves: list[bytes]
+    checksums: list[int]
+    ranges: Vector | None
+    """The chunk's part of `Successor.ranges`, or None without secure aggregation."""
+    cpu_s: float
+
+
 async def _step_in_place(
-    run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
+    run: Run, head: Head, results: Sequence[Buffer], effective_peers: Sequence[float], step_settings: OuterStep | None
 ) -> Successor:
     """Take the next round's outer step in the head's own vectors, and return a successor with new pins on them."""
     fragments = run.fragments
     grid = fragments.whole
-    vectors = head.vectors
     chunks = fragments.chunks(fragments.of_round(head.round + 1))
-    step_count = head.round // fragments.count + 1  # how many rounds this fragment has had, including this one
 
     # The chunks of other fragments keep their leaves and checksums.
-    leaf_count = grid.chunks * len(vectors)
-    checksums: list[int | None] = list(head.checksums) if head.checksums else [None] * leaf_count
-    if fragments.count == 1:
-        leaves = [b""] * leaf_count
-    elif head.leaves:
-        leaves = list(head.leaves)
-    else:
-        leaves = list(await state_leaves_async(grid, vectors))
+    leaves = await _leaves_before_step(run, head)
+    checksums: list[int | None] = list(head.checksums) if head.checksums else [None] * len(leaves)
 
-    result_by_chunk = dict(zip(chunks, results, strict=True))
-    peers_by_chunk = dict(zip(chunks, peers, strict=True))
-    ranges: dict[int, Vector] = {}
+    inputs = _StepInputs(
+        run=run,
+        vectors=head.vectors,
+        results=dict(zip(chunks, results, strict=True)),
+        effective_peers=dict(zip(chunks, effective_peers, strict=True)),
+        step_settings=step_settings,
+        step_number=head.round // fragments.count + 1,
+    )
+    stepped_chunks = await map_chunks(grid, partial(_step_chunk, inputs), chunks, *head.vectors)
+    for chunk, stepped in zip(chunks, stepped_chunks, strict=True):
+        leaves[_in_every_vector(grid, chunk)] = stepped.leaves
+        checksums[_in_every_vector(grid, chunk)] = stepped.checksums
 
-    def process_chunk(chunk: int) -> float:
-        """Step one chunk, perhaps in a thread, and return the processor time that this took."""
-        began_cpu_s = thread_cpu_s()
-        mean_n = scratch(grid.length(chunk))
-        chunk_leaves, chunk_checksums = _step_chunk(
-            run, vectors, chunk, result_by_chunk[chunk], mean_n, step_count, peers_by_chunk[chunk], step
-        )
-        # This slice is the same chunk in every vector.
-        leaves[chunk :: grid.chunks] = chunk_leaves
-        checksums[chunk :: grid.chunks] = chunk_checksums
-
-        # Secure sums clip each update to `kappa` times its expected size, which is estimated from this round's mean.
-        secure = run.secure
-        if secure is not None:
-            # Running statistics, such as BatchNorm's, are at the front of the vector and get ranges of their own.
-            statistic_elements = max(0, run.charter.model.statistics - grid.bounds(chunk).start)
-            ranges[chunk] = run.secure_codes.next_ranges(
-                mean_n, statistic_elements, kappa=secure.kappa, floor_rms=secure.floor_rms
-            )
-        return thread_cpu_s() - began_cpu_s
-
-    cpu_s = sum(await map_chunks(grid, process_chunk, chunks, *vectors))
-    packed_ranges = pack_ranges(np.concatenate([ranges[chunk] for chunk in chunks])) if ranges else b""
+    ranges = [stepped.ranges for stepped in stepped_chunks if stepped.ranges is not None]
+    packed_ranges = pack_ranges(np.concatenate(ranges)) if ranges else b""
     state_digest = await merkle_root_async(leaves)
     return Successor(
         state_digest=state_digest,
         results=results,
         leaves=tuple(leaves),
-        step_cpu_s=cpu_s,
+        step_cpu_s=sum(stepped.cpu_s for stepped in stepped_chunks),
         ranges=packed_ranges,
-        peers=peers,
-        vectors=pin_all(vectors),
+        effective_peers=effective_peers,
+        vectors=pin_all(head.vectors),
         checksums=tuple(checksums),
-        step=step,
+        step_settings=step_settings,
     )
 
 
-def _step_chunk(
-    run: Run,
-    vectors: Sequence[StoredVector],
-    chunk: int,
-    result: Buffer,
-    mean_n: Vector,
-    step_count: int,
-    peers: float,
-    step: OuterStep | None,
-) -> tuple[list[bytes], list[int]]:
-    """Apply the outer step to one chunk, and return its new leaf and checksum in each vector.
+async def _leaves_before_step(run: Run, head: Head) -> list[bytes]:
+    """Return the head's leaves as a new list, or placeholders if the step is going to replace all of them."""
+    grid = run.fragments.whole
+    if run.fragments.count == 1:
+        return [b""] * (grid.chunks * len(head.vectors))
+    if head.leaves:
+        return list(head.leaves)
+    return list(await state_leaves_async(grid, head.vectors))
 
-    Args:
-        vectors: The Shared Base and the outer optimizer's vectors, which are changed in place.
-        result: The chunk's encoded mean.
-        mean_n: Scratch memory. Under secure aggregation it afterwards holds the decoded mean, for the next ranges.
-        step_count: The number of this round among those of its fragment, counted from 1.
-        peers: How many equally weighted peers the mean is worth.
-        step: The settings from an adaptive schedule, or None. The outer optimizer itself is `run.rule`.
-    """
+
+def _step_chunk(inputs: _StepInputs, chunk: int) -> _SteppedChunk:
+    """Apply the outer step to one chunk of every vector. This may run in a worker thread."""
+    began_cpu_s = thread_cpu_s()
+    run = inputs.run
+    mean_n = scratch(run.fragments.whole.length(chunk))
     codec = run.result_codec
     if isinstance(codec, BlockCodec) and run.secure is None:
-        mean = codec.parse(result, mean_n.size)  # the step decodes it on the way, which saves a pass
+        mean = codec.parse(inputs.results[chunk], mean_n.size)  # the step decodes it on the way, which saves a pass
     else:
-        codec.decode_into(result, mean_n)
+        codec.decode_into(inputs.results[chunk], mean_n)
         mean = mean_n
 
     # The old values must be looked up first, because `writing` may point the chunk at a new slot.
-    base_n, *state_Vn = (vector_N.chunk(chunk) for vector_N in vectors)
+    base_n, *state_Vn = (vector_N.chunk(chunk) for vector_N in inputs.vectors)
     with ExitStack() as stack:
-        outputs = tuple(stack.enter_context(vector_N.writing(chunk)) for vector_N in vectors)
-        checksums = run.outer_optimizer.step(base_n, tuple(state_Vn), mean, step_count, outputs, peers, step)
+        outputs = tuple(stack.enter_context(vector_N.writing(chunk)) for vector_N in inputs.vectors)
+        checksums = run.outer_optimizer.step(
+            base_n,
+            tuple(state_Vn),
+            mean,
+            inputs.step_number,
+            into=outputs,
+            peers=inputs.effective_peers[chunk],
+            scheduled=inputs.step_settings,
+        )
         leaves = [state_leaf(number, chunk, chunk_bytes(output_n)) for number, output_n in enumerate(outputs)]
-        return leaves, checksums
+
+    ranges = _next_ranges(run, chunk, mean_n)
+    return _SteppedChunk(leaves, checksums, ranges, cpu_s=thread_cpu_s() - began_cpu_s)
+
+
+def _next_ranges(run: Run, chunk: int, mean_n: Vector) -> Vector | None:
+    """Return the ranges to which the next secure sum clips a chunk's updates, or None without secure aggregation.
+
+    A range is `kappa` times the expected size of an update, which is estimated from this round's mean.
+    """
+    secure = run.secure
+    if secure is None:
+        return None
+    # Running statistics, such as BatchNorm's, are at the front of the vector and get ranges of their own.
+    statistic_elements = max(0, run.charter.model.statistics - run.fragments.whole.bounds(chunk).start)
+    return run.secure_codes.next_ranges(mean_n, statistic_elements, kappa=secure.kappa, floor_rms=secure.floor_rms)

@@ -182,19 +182,19 @@ class DownloadSlots:
             turn.cancel()
 
 
-def note_requested(wanted: Collection[int], asked: set[int], pieces: int, *, of: str) -> None:
-    """Validate the `wanted` indices of a request, and add them to those already `asked` for on its stream.
+class PieceRequests:
+    """The pieces that a downloader has requested on one stream. `subject` names the data in error messages."""
 
-    Args:
-        pieces: The number of pieces that exist.
-        of: What is being downloaded, for error messages.
+    def __init__(self, piece_count: int, *, subject: str) -> None:
+        self._piece_count = piece_count
+        self._subject = subject
+        self._requested = set[int]()
 
-    Raises:
-        ProtocolError: A piece does not exist, or was requested before.
-    """
-    for index in wanted:
-        if not 0 <= index < pieces:
-            raise ProtocolError(f"{of} has {pieces} pieces, there is no piece {index}")
-        if index in asked:
-            raise ProtocolError(f"a request for the same piece of {of} twice")
-        asked.add(index)
+    def check_and_add(self, indices: Collection[int]) -> None:
+        """Add the pieces of one request. Raises ProtocolError if one does not exist, or was requested before."""
+        for index in indices:
+            if not 0 <= index < self._piece_count:
+                raise ProtocolError(f"{self._subject} has {self._piece_count} pieces, there is no piece {index}")
+            if index in self._requested:
+                raise ProtocolError(f"a request for the same piece of {self._subject} twice")
+            self._requested.add(index)

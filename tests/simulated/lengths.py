@@ -124,7 +124,7 @@ class Fleet:
         shares = (share_by_tokens(charter.training, charter.lr_decay, head.round + 1, count) for count in counts)
         self.tokens += steps * STEP_TOKENS
         weights_N = head.base_N[:] - self._unsent.get(number, 0)
-        peak = charter.training.inner_lr * (head.step.inner_lr_factor if head.step else 1)
+        peak = charter.training.inner_lr * (head.step_settings.inner_lr_factor if head.step_settings else 1)
         self._learner.train(number, weights_N, [peak * share for share in shares])
         unsent_N = self._unsent[number] = head.base_N[:] - weights_N
         update_N = np.zeros_like(unsent_N)

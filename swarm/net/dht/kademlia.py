@@ -1,106 +1,35 @@
 """Publishes and looks up a run's announcements in a Kademlia DHT. `node.py` makes the single calls and stores entries.
 
-An announcement is a peer's signed entry with its addresses and progress. All of them live under one key, so the nodes
-nearest to that key (the *holders*) each store all of them. hivemind's own search would find those nodes anew at every
-look-up, and fetch every copy. This client instead remembers the nearest nodes, asks one of them at a time, and merges
-the answers into what it already knows.
-
-In this file, an integer called `node` is a position in the DHT, and `peer` is the peer id of the machine there.
-
-A node that does not answer is skipped for at most `_MAX_BACKOFF_S`, because a longer backoff would keep peers apart for
-minutes after an outage.
+An *announcement* is a peer's signed statement of its addresses and progress, and an *entry* is an announcement with its
+expiry time. All entries live under one key, so the nodes nearest to that key (the *holders*) each store all of them.
+hivemind's own search would find those nodes anew at every look-up, and fetch every copy. This client instead remembers
+the holders (`nearest.py`), asks one of them at a time, and merges the answers into what it already knows.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Generic, TypeVar
 
 from swarm.clock import monotonic_s, unix_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.node import COPIES, Accept, Daemon, KademliaNode, NodeAnswer
+from swarm.net.dht.listing import Entry
+from swarm.net.dht.nearest import NearestNodes
+from swarm.net.dht.node import COPIES, Accept, Daemon, KademliaNode, Node, NodeAnswer
 from swarm.net.tasks import spawn
 from swarm.net.transport import AnnouncementSample
 
-T = TypeVar("T")
-
-_MIN_BACKOFF_S = 10.0
-_MAX_BACKOFF_S = 30.0
-_FORGOTTEN_S = 600.0
-"""A node that has been silent for this long is forgotten."""
 _LOOKUP_LIMIT_S = 5.0
 _PATIENCE_S = 1.5
 """How long one node may take to answer before the next one is asked."""
-_ASKED_IN_TURN = 3
+_MAX_NODES_PER_LOOKUP = 3
 """The most nodes that a look-up asks, one after another, until one answers."""
 _CLOSE_LIMIT_S = 0.5
 
-_Question = Callable[[PeerId], Awaitable[NodeAnswer | None]]
-_Node = tuple[int, PeerId]
-"""A node's position in the DHT, and its peer id."""
-
-
-class NearestNodes(Generic[T]):
-    """The nodes nearest to a key, with a contact of type `T` each: up to `max_nodes` live and as many silent ones.
-
-    Every answer names nodes near the key, so repeated look-ups need no search. Silent nodes are skipped for a short
-    time, but forgotten only much later, because during an outage of this node's own link all others seem silent.
-    """
-
-    def __init__(self, key: int, max_nodes: int, now_s: Callable[[], float]) -> None:
-        self._key = key
-        self._max_nodes = max_nodes
-        self._now_s = now_s
-        self._contacts: dict[int, T] = {}
-        """Each node's contact by its XOR distance from the key, nearest first."""
-        self._silences: dict[int, tuple[float, float]] = {}
-        """By distance, since when a node has been silent, and until when it is skipped."""
-
-    def add(self, nodes: Iterable[tuple[int, T]]) -> None:
-        """Add nodes, given by position and contact, and keep only the nearest."""
-        contacts = self._contacts | {node ^ self._key: contact for node, contact in nodes}
-        distances = sorted(contacts)
-        live = [distance for distance in distances if not self._is_silent(distance)][: self._max_nodes]
-        silent = [distance for distance in distances if self._is_silent(distance)][: self._max_nodes]
-        self._contacts = {distance: contacts[distance] for distance in sorted((*live, *silent))}
-        self._silences = {distance: times for distance, times in self._silences.items() if distance in self._contacts}
-
-    def mark_answered(self, node: int) -> None:
-        """Note that a node has answered, which ends its backoff."""
-        self._silences.pop(node ^ self._key, None)
-
-    def mark_silent(self, node: int) -> None:
-        """Note that a node did not answer. It is skipped for about as long as it has been silent."""
-        distance = node ^ self._key
-        now_s = self._now_s()
-        if distance not in self._contacts or self._is_silent(distance):
-            return
-
-        since_s, _ = self._silences.get(distance, (now_s, now_s))
-        silent_s = now_s - since_s
-        if silent_s >= _FORGOTTEN_S:
-            del self._contacts[distance]
-            del self._silences[distance]
-        else:
-            backoff_s = min(max(silent_s, _MIN_BACKOFF_S), _MAX_BACKOFF_S)
-            self._silences[distance] = (since_s, now_s + backoff_s)
-
-    def nodes(self) -> list[tuple[int, T]]:
-        """Return the nodes that are not being skipped, nearest first."""
-        return [
-            (distance ^ self._key, contact)
-            for distance, contact in self._contacts.items()
-            if not self._is_silent(distance)
-        ]
-
-    def _is_silent(self, distance: int) -> bool:
-        if distance not in self._silences:
-            return False
-        _, skipped_until_s = self._silences[distance]
-        return skipped_until_s > self._now_s()
+_Query = Callable[[PeerId], Awaitable[NodeAnswer | None]]
+"""Asks one node for all entries, for some, or only for its neighbours. It returns None if the node does not answer."""
 
 
 class KademliaDHT:
@@ -109,19 +38,19 @@ class KademliaDHT:
     def __init__(self, own_node: KademliaNode) -> None:
         self._node = own_node
         self.may_ask: Callable[[PeerId], bool] = lambda peer: True
-        """Whether this machine can reach a node. Behind a proxy, questions to the others would only time out."""
-        self._passed_on: dict[PeerId, float] = {}
+        """Whether this machine can reach a node. Behind a proxy, queries to the others would only time out."""
+        self._republished: dict[PeerId, float] = {}
         """The expiry times of the entries that `pass_on` published last."""
         self._nearest = NearestNodes[PeerId](own_node.key, COPIES, monotonic_s)
-        self._entries: dict[PeerId, tuple[bytes, float]] = {}
-        """Each peer's newest known announcement, and when it expires."""
-        self._turns = count(own_node.node)
+        self._entries: dict[PeerId, Entry] = {}
+        """The newest known entry of each peer."""
+        self._rotation = count(own_node.position)
         """Chooses the node to ask first. Each peer starts elsewhere, so simultaneous look-ups ask different nodes."""
-        self._totals = deque([0], maxlen=_ASKED_IN_TURN)
+        self._recent_totals = deque([0], maxlen=_MAX_NODES_PER_LOOKUP)
         """The DHT's size according to the last few answers. One is not enough, as a new node knows few entries."""
-        self._usual_question: _Question = own_node.ask
-        """The question for all entries or for a sample, whichever the last look-up used."""
-        self._questions: set[asyncio.Task[bool]] = set()
+        self._discovery_query: _Query = own_node.ask
+        """Finds other peers while none is known. It asks for all entries or for a sample, as the last look-up did."""
+        self._pending_queries: set[asyncio.Task[bool]] = set()
 
     @classmethod
     async def create(
@@ -137,46 +66,18 @@ class KademliaDHT:
 
     async def enter(self, entry_points: Sequence[PeerId]) -> None:
         """Introduce this node to the entry points that answer, and learn the nearest nodes from them."""
-        known = {node for node, _ in self._holders()}
+        known_positions = {node.position for node in self._holders()}
         entry_points = list(filter(self.may_ask, entry_points))
         positions = await asyncio.gather(*map(self._node.ping, entry_points))
-        reached = [(node, peer) for node, peer in zip(positions, entry_points, strict=True) if node is not None]
-        for node, _ in reached:
-            self._nearest.mark_answered(node)
+        reached: list[Node] = []
+        for position, peer in zip(positions, entry_points, strict=True):
+            if position is not None:
+                reached.append(Node(position, peer))
+                self._nearest.mark_answered(position)
 
         with suppress(TimeoutError):
             async with asyncio.timeout(_LOOKUP_LIMIT_S):
-                await self._ask_all(reached, known, partial(self._node.ask, for_nodes=True))
-
-    async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-        """Store this peer's entry at the nearest nodes. Raises TimeoutError if they take too long."""
-        expires_s = unix_s() + lifetime_s
-        async with asyncio.timeout(_LOOKUP_LIMIT_S):
-            if not self._knows_others:
-                await self._ask_all(self._others(), set(), self._usual_question)
-            await self._store_at_all(self._node.me, sealed, expires_s)
-
-    async def pass_on(self, authors: Collection[PeerId]) -> None:
-        """Publish the new entries that these peers have stored here, because they can reach no other node."""
-        stored: Mapping[PeerId, tuple[bytes, float]] = self._node.stored_entries if authors else {}
-        entries = {peer: entry for peer, entry in stored.items() if peer in authors}
-        # An entry is a pair of announcement and expiry time, so a different expiry shows that it has been renewed.
-        new_entries = {peer: entry for peer, entry in entries.items() if entry[1] != self._passed_on.get(peer)}
-        self._passed_on = {peer: expires_s for peer, (_, expires_s) in entries.items()}
-        with suppress(TimeoutError):  # The author's next entry will follow before this one expires.
-            async with asyncio.timeout(_LOOKUP_LIMIT_S):
-                await asyncio.gather(*(self._store_at_all(peer, *entry) for peer, entry in new_entries.items()))
-
-    async def announcements(self) -> Sequence[bytes]:
-        """Ask for all entries, and return all known announcements that have not expired."""
-        self._usual_question = self._node.ask
-        return await self._look_up(self._usual_question)
-
-    async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
-        """Like `announcements`, but ask only for the named peers' entries, or for a sample if none is named."""
-        self._usual_question = partial(self._node.ask_for_sample, named=())
-        entries = await self._look_up(partial(self._node.ask_for_sample, named=named), named)
-        return AnnouncementSample(entries, max(*self._totals, len(entries)))
+                await self._search(reached, partial(self._node.ask, for_nodes=True), skipped=known_positions)
 
     @property
     def records(self) -> int:
@@ -184,120 +85,163 @@ class KademliaDHT:
         return len(self._node.stored_entries)
 
     async def close(self) -> None:
-        for question in self._questions:
-            question.cancel()
+        for task in self._pending_queries:
+            task.cancel()
         with suppress(TimeoutError):  # The daemon is gone.
             async with asyncio.timeout(_CLOSE_LIMIT_S):
                 await self._node.close()
 
-    async def _look_up(self, question: _Question, named: Collection[PeerId] = ()) -> Sequence[bytes]:
+    # --- publishing ---------------------------------------------------------------------------------------------------
+
+    async def announce(self, sealed: bytes, lifetime_s: float) -> None:
+        """Store this peer's signed announcement at the holders. Raises TimeoutError if they take too long."""
+        entry = Entry(sealed, expires_s=unix_s() + lifetime_s)
+        async with asyncio.timeout(_LOOKUP_LIMIT_S):
+            if not self._knows_others:
+                await self._search(self._other_holders(), self._discovery_query)
+            await self._store_at_holders(self._node.me, entry)
+
+    async def pass_on(self, authors: Collection[PeerId]) -> None:
+        """Publish the new entries that these peers have stored here, because they can reach no other node."""
+        stored: Mapping[PeerId, Entry] = self._node.stored_entries if authors else {}
+        entries = {peer: entry for peer, entry in stored.items() if peer in authors}
+        renewed = {peer: entry for peer, entry in entries.items() if entry.expires_s != self._republished.get(peer)}
+        self._republished = {peer: entry.expires_s for peer, entry in entries.items()}
+        with suppress(TimeoutError):  # The author's next entry will follow before this one expires.
+            async with asyncio.timeout(_LOOKUP_LIMIT_S):
+                await asyncio.gather(*(self._store_at_holders(peer, entry) for peer, entry in renewed.items()))
+
+    async def _store_at_holders(self, author: PeerId, entry: Entry) -> None:
+        """Store an entry at the holders, and then at any nodes that have become holders because others were silent."""
+        tried_positions: set[int] = set()
+        while True:
+            untried = [node for node in self._holders() if node.position not in tried_positions]
+            if not untried:
+                return
+            await asyncio.gather(*(self._store(node, author, entry) for node in untried))
+            tried_positions |= {node.position for node in untried}
+
+    async def _store(self, node: Node, author: PeerId, entry: Entry) -> None:
+        if await self._node.store(node.peer, author, entry.sealed, entry.expires_s):
+            self._nearest.mark_answered(node.position)
+        else:
+            self._nearest.mark_silent(node.position)
+
+    # --- looking up ---------------------------------------------------------------------------------------------------
+
+    async def announcements(self) -> Sequence[bytes]:
+        """Ask for all entries, and return all known announcements that have not expired."""
+        self._discovery_query = self._node.ask
+        return await self._look_up(self._node.ask)
+
+    async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
+        """Like `announcements`, but ask only for the named peers' entries, or for a sample if none is named."""
+        self._discovery_query = partial(self._node.ask_for_sample, named=())
+        entries = await self._look_up(partial(self._node.ask_for_sample, named=named), named)
+        return AnnouncementSample(entries, total=max(*self._recent_totals, len(entries)))
+
+    async def _look_up(self, query: _Query, named: Collection[PeerId] = ()) -> Sequence[bytes]:
         """Refresh the known entries from other nodes, and return the announcements that have not expired."""
         self._merge(self._node.stored_entries)
-        others = self._others()
-        turn = next(self._turns)
+        nodes = self._choose_nodes()
         with suppress(TimeoutError):  # The entries that are already known remain valid.
             async with asyncio.timeout(_LOOKUP_LIMIT_S):
                 if self._knows_others:
-                    await self._ask_in_turn(others, turn, question, named)
+                    await self._ask_in_turn(nodes, query, named)
                 # A peer that knows of nobody else must not rely on one node's answer.
                 if not self._knows_others:
-                    await self._ask_all(self._others(), set(), self._usual_question)
+                    await self._search(self._other_holders(), self._discovery_query)
 
         now_s = unix_s()
-        self._entries = {peer: entry for peer, entry in self._entries.items() if entry[1] > now_s}
-        if self._node.stores_entries and (self._node.node, self._node.me) not in self._holders():
+        self._entries = {peer: entry for peer, entry in self._entries.items() if entry.expires_s > now_s}
+        if self._node.stores_entries and Node(self._node.position, self._node.me) not in self._holders():
             await self._copy_to_own_node()
-        return tuple(sealed for sealed, _ in self._entries.values())
+        return tuple(entry.sealed for entry in self._entries.values())
 
-    async def _ask_in_turn(
-        self, nodes: Sequence[_Node], turn: int, question: _Question, named: Collection[PeerId]
-    ) -> None:
-        """Ask a few nodes one after another, until one has answered and all named peers are known."""
-        for step in range(min(_ASKED_IN_TURN, len(nodes))):
-            node, peer = nodes[(turn + step) % len(nodes)]
-            has_answered = await self._ask(node, peer, question)
+    def _choose_nodes(self) -> list[Node]:
+        """Return the few holders that the next look-up may ask. Each look-up begins with a different one."""
+        holders = self._other_holders()
+        first = next(self._rotation)
+        node_count = min(_MAX_NODES_PER_LOOKUP, len(holders))
+        return [holders[(first + offset) % len(holders)] for offset in range(node_count)]
+
+    async def _ask_in_turn(self, nodes: Sequence[Node], query: _Query, named: Collection[PeerId]) -> None:
+        """Ask the nodes one after another, until one has answered and all named peers are known."""
+        for node in nodes:
+            has_answered = await self._ask(node, query)
             if has_answered and all(author in self._entries for author in named):
                 break
 
+    async def _search(self, nodes: Sequence[Node], query: _Query, skipped: Set[int] = frozenset()) -> None:
+        """Ask these nodes, and then the nearer ones that they name, until every holder has been asked.
+
+        Holders whose positions are in `skipped` count as asked already.
+        """
+        asked_positions = set(skipped)
+        while nodes:
+            await asyncio.gather(*(self._ask(node, query) for node in nodes))
+            asked_positions.update(node.position for node in nodes)
+            nodes = [node for node in self._other_holders() if node.position not in asked_positions]
+
+    async def _ask(self, node: Node, query: _Query) -> bool:
+        """Ask one node, and return whether it answered promptly.
+
+        A late answer is still used, because the first contact with a distant node takes a long time.
+        """
+        task = spawn(self._pending_queries, self._ask_and_merge(node, query))
+        done, _ = await asyncio.wait([task], timeout=_PATIENCE_S)
+        return bool(done) and task.result()
+
+    async def _ask_and_merge(self, node: Node, query: _Query) -> bool:
+        """Ask one node, adopt the entries and neighbours that it names, and return whether it answered."""
+        answer = await query(node.peer)
+        if answer is None:
+            self._nearest.mark_silent(node.position)
+            return False
+
+        self._merge(answer.entries)
+        if answer.total:
+            self._recent_totals.append(answer.total)
+        self._nearest.add(neighbour for neighbour in answer.neighbours if self.may_ask(neighbour.peer))
+        self._nearest.mark_answered(node.position)
+        return True
+
     async def _copy_to_own_node(self) -> None:
-        """Store the known entries at this node, although it is far from the key.
+        """Store the known entries at this node, although it is not a holder.
 
         Nobody else stores entries at such a node, yet it may be the only one that a peer behind a proxy can ask.
         """
         stored = self._node.stored_entries
-        for peer, (sealed, expires_s) in list(self._entries.items()):
-            if expires_s > _expiry_of(stored, peer):
-                await self._node.store(self._node.me, peer, sealed, expires_s)
+        for peer, entry in list(self._entries.items()):
+            if entry.expires_s > _expiry_of(stored, peer):
+                await self._node.store(self._node.me, peer, entry.sealed, entry.expires_s)
+
+    # --- the known entries and nodes ----------------------------------------------------------------------------------
+
+    def _merge(self, entries: Mapping[PeerId, Entry]) -> None:
+        """Adopt the entries that expire later than the known ones."""
+        for peer, entry in entries.items():
+            if entry.expires_s > _expiry_of(self._entries, peer):
+                self._entries[peer] = entry
 
     @property
     def _knows_others(self) -> bool:
         """Whether an unexpired entry of any other peer is known."""
         now_s = unix_s()
-        return any(expires_s > now_s for peer, (_, expires_s) in self._entries.items() if peer != self._node.me)
+        return any(entry.expires_s > now_s for peer, entry in self._entries.items() if peer != self._node.me)
 
-    def _holders(self) -> list[_Node]:
+    def _holders(self) -> list[Node]:
         """Return the reachable nodes nearest to the key, which may include this one if it stores entries."""
-        self._nearest.add((node, peer) for node, peer in self._node.nearest_nodes if self.may_ask(peer))
+        self._nearest.add(node for node in self._node.nearest_nodes if self.may_ask(node.peer))
         if self._node.stores_entries:
-            self._nearest.add([(self._node.node, self._node.me)])
-        return [(node, peer) for node, peer in self._nearest.nodes() if peer == self._node.me or self.may_ask(peer)]
+            self._nearest.add([Node(self._node.position, self._node.me)])
+        nearest = [Node(position, peer) for position, peer in self._nearest.nodes()]
+        return [node for node in nearest if node.peer == self._node.me or self.may_ask(node.peer)]
 
-    def _others(self) -> list[_Node]:
-        return [(node, peer) for node, peer in self._holders() if peer != self._node.me]
-
-    async def _store_at_all(self, author: PeerId, sealed: bytes, expires_s: float) -> None:
-        """Store an entry at the nearest nodes, and then at any that have moved up because others were silent."""
-        tried: set[int] = set()
-        while True:
-            untried = [(node, peer) for node, peer in self._holders() if node not in tried]
-            if not untried:
-                return
-            await asyncio.gather(*(self._store(node, peer, author, sealed, expires_s) for node, peer in untried))
-            tried |= {node for node, _ in untried}
-
-    async def _store(self, node: int, peer: PeerId, author: PeerId, sealed: bytes, expires_s: float) -> None:
-        if await self._node.store(peer, author, sealed, expires_s):
-            self._nearest.mark_answered(node)
-        else:
-            self._nearest.mark_silent(node)
-
-    async def _ask_all(self, nodes: Sequence[_Node], asked: Set[int], question: _Question) -> None:
-        """Ask these nodes, and then the nearer ones that they name, until every nearest node has been asked."""
-        while nodes:
-            await asyncio.gather(*(self._ask(node, peer, question) for node, peer in nodes))
-            asked = {*asked, *(node for node, _ in nodes)}
-            nodes = [(node, peer) for node, peer in self._others() if node not in asked]
-
-    async def _ask(self, node: int, peer: PeerId, question: _Question) -> bool:
-        """Ask one node, and return whether it answered promptly.
-
-        A late answer is still used, because the first contact with a distant node takes a long time.
-        """
-        asking = spawn(self._questions, self._await_answer(node, peer, question))
-        done, _ = await asyncio.wait([asking], timeout=_PATIENCE_S)
-        return bool(done) and asking.result()
-
-    async def _await_answer(self, node: int, peer: PeerId, question: _Question) -> bool:
-        answer = await question(peer)
-        if answer is None:
-            self._nearest.mark_silent(node)
-            return False
-
-        self._merge(answer.entries)
-        if answer.total:
-            self._totals.append(answer.total)
-        self._nearest.add((position, other) for position, other in answer.neighbours if self.may_ask(other))
-        self._nearest.mark_answered(node)
-        return True
-
-    def _merge(self, entries: Mapping[PeerId, tuple[bytes, float]]) -> None:
-        """Adopt the entries that expire later than the known ones."""
-        for peer, (sealed, expires_s) in entries.items():
-            if expires_s > _expiry_of(self._entries, peer):
-                self._entries[peer] = (sealed, expires_s)
+    def _other_holders(self) -> list[Node]:
+        return [node for node in self._holders() if node.peer != self._node.me]
 
 
-def _expiry_of(entries: Mapping[PeerId, tuple[bytes, float]], peer: PeerId) -> float:
+def _expiry_of(entries: Mapping[PeerId, Entry], peer: PeerId) -> float:
     """Return when a peer's entry expires, or 0 if it has none."""
-    _, expires_s = entries.get(peer, (b"", 0.0))
-    return expires_s
+    return entries[peer].expires_s if peer in entries else 0.0

@@ -10,6 +10,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from itertools import islice
+from typing import NamedTuple
 
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -17,19 +18,23 @@ from swarm.net import wire
 
 MAX_SAMPLE_ENTRIES = 64
 """Up to this many entries, a sample contains all of them. No answer to an ordinary peer contains more."""
+# The kinds of entry. Peers that cannot be dialled or are leaving count as hidden.
 _AUXILIARY = 0
 _DIALABLE = 1
 _HIDDEN = 2
-"""The kinds of entry. Peers that cannot be dialled or are leaving count as hidden."""
 _SAMPLE_SIZES = (8, 6, 2)
-"""The number of entries of each kind in a sample."""
+"""The number of entries of each kind in a sample, in that order."""
 _SWEEP_EVERY_S = 1.0
+# An entry counts against the quota with some slack added, rounded up to a whole number of steps.
 _SLACK_BYTES = 64
 _STEP_BYTES = 256
-"""An entry counts against the quota with some slack added, rounded up to a multiple of this."""
 
-Entry = tuple[bytes, float]
-"""A signed announcement, and the time at which it expires."""
+
+class Entry(NamedTuple):
+    """A signed announcement, and the Unix time at which it expires."""
+
+    sealed: bytes
+    expires_s: float
 
 
 class Listing:
@@ -44,7 +49,7 @@ class Listing:
     def put(self, peer: PeerId, sealed: bytes, expires_s: float) -> None:
         """Store a verified entry, replacing the peer's previous one."""
         new_kind = _kind_of(sealed)
-        self._entries[peer] = (sealed, expires_s)
+        self._entries[peer] = Entry(sealed, expires_s)
         for kind, peers in enumerate(self._kinds):
             if kind == new_kind:
                 peers.setdefault(peer)
@@ -64,11 +69,11 @@ class Listing:
             chosen = entries
         else:
             chosen = (asker, *self._next_peers())
-        valid = {peer: entries[peer] for peer in chosen if peer in entries and entries[peer][1] > now_s}
+        valid = {peer: entries[peer] for peer in chosen if peer in entries and entries[peer].expires_s > now_s}
         return valid, len(entries)
 
     def _drop_expired(self, now_s: float) -> None:
-        expired = [peer for peer, (_, expires_s) in self._entries.items() if expires_s <= now_s]
+        expired = [peer for peer, entry in self._entries.items() if entry.expires_s <= now_s]
         for peer in expired:
             del self._entries[peer]
             for peers in self._kinds:

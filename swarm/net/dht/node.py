@@ -16,14 +16,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgpack
 import msgspec
 
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES, EntryQuota, Listing
+from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES, Entry, EntryQuota, Listing
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.wire import MAX_ANNOUNCEMENT_BYTES, MAX_PEERS
 
@@ -143,14 +143,21 @@ def _read_dictionary(code: int, data: bytes) -> DictionaryDHTValue:
         return dictionary
 
 
+class Node(NamedTuple):
+    """A node's position in the DHT, and the peer that runs it."""
+
+    position: int
+    peer: PeerId
+
+
 @dataclass(frozen=True)
 class NodeAnswer:
     """Another node's answer to a look-up."""
 
-    entries: Mapping[PeerId, tuple[bytes, float]]
-    """Each author's signed announcement, and the Unix time at which the entry expires."""
-    neighbours: Sequence[tuple[int, PeerId]]
-    """The positions and peer ids of nodes near the key."""
+    entries: Mapping[PeerId, Entry]
+    """The entries by their author."""
+    neighbours: Sequence[Node]
+    """Other nodes near the key."""
     total: int = 0
     """The number of all entries at the node, if the answer is only a sample."""
 
@@ -167,7 +174,7 @@ class KademliaNode:
         self.me = PeerId(me.to_base58())
         self.key = int(key)
         """The run's key. The nodes nearest to it store the run's entries."""
-        self.node = int(protocol.node_id)
+        self.position = int(protocol.node_id)
         """This node's position in the DHT."""
         self.stores_entries = stores_entries
 
@@ -195,12 +202,12 @@ class KademliaNode:
         return cls(protocol, me, key, stores_entries=is_dialable)
 
     @property
-    def nearest_nodes(self) -> Sequence[tuple[int, PeerId]]:
+    def nearest_nodes(self) -> Sequence[Node]:
         """The known nodes that are nearest to the key, excluding this one."""
         return _genuine_nodes(self._protocol.routing_table.get_nearest_neighbors(self._key, COPIES))
 
     @property
-    def stored_entries(self) -> Mapping[PeerId, tuple[bytes, float]]:
+    def stored_entries(self) -> Mapping[PeerId, Entry]:
         """The entries that this node stores, including its own."""
         return _read_entries(self._protocol.storage.get(self._key))
 
@@ -240,22 +247,22 @@ class KademliaNode:
         await self._protocol.shutdown()
 
 
-def _genuine_nodes(nodes: Iterable[tuple[DHTID, PeerID]]) -> list[tuple[int, PeerId]]:
+def _genuine_nodes(nodes: Iterable[tuple[DHTID, PeerID]]) -> list[Node]:
     """Return the nodes whose position follows from their peer id. Any other position was made up."""
-    return [(int(node), PeerId(peer.to_base58())) for node, peer in nodes if node == node_id_of(peer)]
+    return [Node(int(node), PeerId(peer.to_base58())) for node, peer in nodes if node == node_id_of(peer)]
 
 
-def _read_entries(stored: ValueWithExpiration[Any] | None) -> dict[PeerId, tuple[bytes, float]]:
+def _read_entries(stored: ValueWithExpiration[Any] | None) -> dict[PeerId, Entry]:
     """Return the entries in a dictionary that has already been validated."""
     if stored is None or not isinstance(stored.value, DictionaryDHTValue):
         return {}
 
-    entries: dict[PeerId, tuple[bytes, float]] = {}
+    entries: dict[PeerId, Entry] = {}
     with stored.value.freeze():  # Otherwise it would drop entries according to the times that its sender wrote.
         for peer, (value, expires_s) in stored.value.items():
             sealed = _FlatSerializer.loads(value)
             if isinstance(sealed, bytes):
-                entries[PeerId(peer)] = (sealed, expires_s)
+                entries[PeerId(peer)] = Entry(sealed, expires_s)
     return entries
 
 
@@ -307,11 +314,11 @@ class _Protocol(DHTProtocol):
         except Exception:  # noqa: BLE001 - like `call_find`: hivemind passes on any error of daemon or stranger
             return None
 
-        valid: dict[PeerId, tuple[bytes, float]] = {}
+        valid: dict[PeerId, Entry] = {}
         for author, (sealed, expires_s) in entries.items():
             subkey = _FlatSerializer.dumps(author)
             if self._validate_record(key.to_bytes(), subkey, _FlatSerializer.dumps(sealed), expires_s):
-                valid[author] = (sealed, expires_s)
+                valid[author] = Entry(sealed, expires_s)
         return NodeAnswer(valid, neighbours, total)
 
     async def rpc_store(self, request: StoreRequest, context: P2PContext) -> StoreResponse:

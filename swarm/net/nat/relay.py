@@ -102,7 +102,7 @@ class Relay:
             case wire.ForwardTo():
                 await self._forward(stream, request, self._forwarder, is_observer)
             case wire.ForwardFrom(peer):
-                stream.patience_s = FORWARDED_PATIENCE_S
+                stream.send_timeout_s = FORWARDED_PATIENCE_S
                 await self._forwarder.answer(stream, peer)
 
     async def _forward(
@@ -121,8 +121,8 @@ class Relay:
             except StreamLostError:
                 await stream.send(wire.Refusal("not_here", "that peer is not connected to this relay"))
                 return
-            stream.patience_s = FORWARDED_PATIENCE_S
-            onward.patience_s = FORWARDED_PATIENCE_S
+            stream.send_timeout_s = FORWARDED_PATIENCE_S
+            onward.send_timeout_s = FORWARDED_PATIENCE_S
             with closing(onward):
                 await first_of(_copy(stream, onward), _copy(onward, stream))
         finally:

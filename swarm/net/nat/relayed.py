@@ -218,7 +218,7 @@ class RelayedTransport:
                 continue
 
             if isinstance(request, wire.ForwardTo):
-                stream.patience_s = FORWARDED_PATIENCE_S
+                stream.send_timeout_s = FORWARDED_PATIENCE_S
             try:
                 region = self._region_of(relay)
                 return await circuit.call(stream, self._identity, self._run_id, peer, region=region, punches=punches)

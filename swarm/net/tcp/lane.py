@@ -18,7 +18,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
-from swarm.net.tcp.pipe import Pipe, select_bbr, take_over
+from swarm.net.tcp.bbr import select_bbr
+from swarm.net.tcp.pipe import Pipe, take_over
 from swarm.net.tcp.rates import is_distant
 from swarm.net.tcp.stripes import Stripes
 from swarm.net.transport import StreamLostError

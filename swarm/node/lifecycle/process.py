@@ -39,11 +39,12 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
-from swarm.net.audited import AuditedTransport, Throttle
+from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.offered import parse_announced
+from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT
 from swarm.node import proposals, run_files
 from swarm.node.discovery.address_book import AddressBook

@@ -255,7 +255,7 @@ class NodeEnd:
             is_fresh=is_fresh,
             since_s=None if seconds is None or charter.training.waits else process_s(),
             inner_lr=charter.training.inner_lr if is_amended else None,
-            outer_step=head.step,
+            outer_step=head.step_settings,
         )
         if self._round == head.rules.scoring_round:
             order = msgspec.structs.replace(order, seconds=0.0, is_final=True)

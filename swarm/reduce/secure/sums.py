@@ -48,8 +48,10 @@ class MaskedLane(AuditedStream):
     def __init__(
         self, stream: AuditedStream, driver: SecureSumDriver, remote_index: int, on_heard: Callable[[PeerId], None]
     ) -> None:
-        super().__init__(stream._stream, stream._ledger, stream._standing, stream._reads, stream._throttle)
-        self.patience_s = stream.patience_s
+        super().__init__(
+            stream._stream, stream._ledger, stream._standing_permit, stream._remote_release, stream._throttle
+        )
+        self.send_timeout_s = stream.send_timeout_s
         self._driver = driver
         self._remote_index = remote_index
         self._on_heard = on_heard

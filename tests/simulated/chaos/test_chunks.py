@@ -44,7 +44,7 @@ def stores(sim: Simulation, number: int) -> StrictStores:
 def test_peer_keeps_space_for_the_state_and_at_most_one_more_fragment(
     placement: Placement, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarm.sync.state_server.PINNED_S", ROUND_S)
+    monkeypatch.setattr("swarm.sync.pinned_states.PINNED_S", ROUND_S)
 
     async def main() -> None:
         sim = await swarm(placement)
@@ -76,7 +76,7 @@ def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(monkeypa
         if (results := outcome.successor.results) is not None:
             used = ctx.replica.store.chunks.used_slots
             for _ in range(3):
-                await ctx.replica.compute(results[::-1], outcome.successor.peers, None)
+                await ctx.replica.compute(results[::-1], outcome.successor.effective_peers, None)
             assert outcome.successor.is_released
             grown.append(ctx.replica.store.chunks.used_slots - used)
         await adopt(ctx, outcome)

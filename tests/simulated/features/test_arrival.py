@@ -47,7 +47,7 @@ def test_a_download_over_many_rounds_fetches_the_state_about_once(is_clocked: bo
         assert late.of(events.StateReady)[0].round > 3
         assert PIECES <= frames[True] < 1.3 * PIECES
         assert first.engine is not None
-        assert len(first.engine._state_server._pinned) == (0 if is_clocked else 1)
+        assert len(first.engine._state_server._pinned._states) == (0 if is_clocked else 1)
         await end(sim)
 
     with memoised():

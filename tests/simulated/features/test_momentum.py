@@ -27,7 +27,7 @@ PLANNED_TOKENS = 240_000
 
 
 def step_of(sim: Simulation, number: int = 0) -> OuterStep:
-    step = context(sim, number).head.step
+    step = context(sim, number).head.step_settings
     assert step is not None
     return step
 
@@ -53,9 +53,11 @@ def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jum
 
     def decayed(trainer: FakeTrainer, head: Head) -> Update:
         losses[head.round] = falls(head.base_N[:])
-        states[head.voter_set.term, head.round] = state(head), head.step
+        states[head.voter_set.term, head.round] = state(head), head.step_settings
         update = made(trainer, head)
-        update.update_N[:] *= head.rules.lr_decay.share(head.round + 1, head.step.tokens if head.step else 0)
+        update.update_N[:] *= head.rules.lr_decay.share(
+            head.round + 1, head.step_settings.tokens if head.step_settings else 0
+        )
         return update
 
     monkeypatch.setattr(FakeTrainer, "made", decayed)

@@ -140,7 +140,7 @@ async def make_round(
     everyone = roster.bitmap(set(range(len(fleet))))
     peers = roster.effective_peers([everyone] * len(results))
     tokens = [participant.tokens for participant in roster.participants]
-    step = next_step(run, head.step, head.round + 1, max(peers), tokens) if run.is_adaptive else None
+    step = next_step(run, head.step_settings, head.round + 1, max(peers), tokens) if run.is_adaptive else None
     successor = await compute_successor(run, head, results, peers, step)
     value = Value(
         run_id=run.id,

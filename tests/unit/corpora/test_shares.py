@@ -57,9 +57,9 @@ def test_real_records_are_followed_up_to_a_missing_one() -> None:
     records = {1: chain[0].record, 3: chain[2].record}
     head = (3, chain[2].digest)
     claims_of = partial(read_claims, run.charter, records.get)
-    assert not queue.follow(head, claims_of)
+    assert not queue.replay_to(head, claims_of)
     records[2] = chain[1].record
-    assert queue.follow(head, claims_of)
+    assert queue.replay_to(head, claims_of)
     assert all(map(queue.portions, run.charter.genesis.peers))
 
 
@@ -70,14 +70,14 @@ def test_after_a_rollback_a_peer_agrees_with_a_newcomer(rounds: int) -> None:
 
     old = ShardQueue(RUN, SHARDS)
     new = ShardQueue(RUN, SHARDS)
-    assert old.follow((30, b"a" * 30), partial(record, "a", 9))
+    assert old.replay_to((30, b"a" * 30), partial(record, "a", 9))
     for queue in (old, old, new):
-        queue.follow((rounds, b"b" * rounds), partial(record, "b", 5))
+        queue.replay_to((rounds, b"b" * rounds), partial(record, "b", 5))
     assert all(old.portions(peer) == new.portions(peer) != [] for peer in people(0, 5))
 
 
 def test_a_corpus_is_read_at_the_pace_of_its_share() -> None:
-    queue = ShardQueue(RUN, SHARDS, share=0.25)
+    queue = ShardQueue(RUN, SHARDS, mixing_weight=0.25)
     peer = PeerId("alone")
     for _ in range(250):
         queue.deal({peer: 800})

@@ -6,8 +6,8 @@ import socket
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm.net.tcp import pipe
-from swarm.net.tcp.pipe import BbrRestarter
+from swarm.net.tcp import bbr
+from swarm.net.tcp.bbr import BbrRestarter
 
 
 class FakeSocket:
@@ -39,24 +39,24 @@ def after_a_long_round(name: bytes) -> list[bytes]:
 
 
 def test_bbr_is_restarted_within_ten_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipe, "_can_return_to_bbr", lambda: True)
+    monkeypatch.setattr(bbr, "_can_return_to_bbr", lambda: True)
     assert after_a_long_round(b"bbr") == [b"bbr", b"reno", b"bbr", b"reno", b"bbr"]
 
 
 def test_restart_is_skipped_unless_bbr_is_in_use_and_can_be_restored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipe, "_can_return_to_bbr", lambda: True)
+    monkeypatch.setattr(bbr, "_can_return_to_bbr", lambda: True)
     assert after_a_long_round(b"cubic") == [b"cubic"]
-    monkeypatch.setattr(pipe, "_can_return_to_bbr", lambda: False)
+    monkeypatch.setattr(bbr, "_can_return_to_bbr", lambda: False)
     assert after_a_long_round(b"bbr") == [b"bbr"]
 
 
 def test_a_real_connection_keeps_its_congestion_control() -> None:
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as tcp:
-            before = pipe._congestion_control(tcp)
+            before = bbr._congestion_control(tcp)
             restarts = BbrRestarter(tcp)
             restarts._began_s -= 60
             restarts.restart_if_due()
-            assert pipe._congestion_control(tcp) == before
+            assert bbr._congestion_control(tcp) == before
 
     asyncio.run(main())

@@ -28,7 +28,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.dht import kademlia
 from swarm.net.dht import node as keeper
-from swarm.net.dht.kademlia import KademliaDHT, NearestNodes
+from swarm.net.dht.kademlia import KademliaDHT
+from swarm.net.dht.nearest import NearestNodes
 from swarm.net.dht.node import COPIES, Accept, KademliaNode
 from tests.long import LONG
 
@@ -135,7 +136,7 @@ def test_a_node_that_reaches_one_far_node_sees_all_and_is_seen_by_all(monkeypatc
     async def look() -> None:
         async with directories(4) as nodes:
             *others, proxied = (dht for _, dht in nodes)
-            near, next_near, far = sorted(others, key=lambda dht: dht._node.node ^ dht._node.key)
+            near, next_near, far = sorted(others, key=lambda dht: dht._node.position ^ dht._node.key)
             for dht in (*others, proxied):
                 await dht.enter([each._node.me for each in others if each is not dht])
             proxied.may_ask = lambda peer: peer == far._node.me

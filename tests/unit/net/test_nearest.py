@@ -1,6 +1,6 @@
 """Tracking which of the known DHT nodes are nearest to a key, and skipping silent ones."""
 
-from swarm.net.dht.kademlia import NearestNodes
+from swarm.net.dht.nearest import NearestNodes
 
 KEY = 0b1000
 

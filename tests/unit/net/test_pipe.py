@@ -76,7 +76,7 @@ def test_closed_pipe_keeps_unread_bytes_and_frees_the_rest_of_its_buffer(run: Ca
                 await asyncio.sleep(0)
                 await pipe.write(b"more")
         await asyncio.sleep(0)
-        assert len(pipe._ahead) == 5
+        assert len(pipe._read_ahead) == 5
         assert await pipe.read(2) == b"12"
         for count in (4, 100):
             with pytest.raises(OSError):

@@ -196,7 +196,7 @@ class Forging(Relay):
                 data[len(data) // 2] ^= 1
                 return wire.RelayData(memoryview(data))
 
-        await super()._join(Flipping(stream._stream, stream._ledger, stream._standing), peer, is_observer)
+        await super()._join(Flipping(stream._stream, stream._ledger, stream._standing_permit), peer, is_observer)
 
 
 def test_a_frame_that_the_relay_alters_ends_the_stream() -> None:

@@ -10,8 +10,9 @@ from benchmarks.memory_network import MemoryNetwork, run_virtual
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.audited import _KIND_OF, AuditedDHT, AuditedStream, AuditedTransport, PermitViolationError
+from swarm.net.audited import AuditedDHT, AuditedStream, AuditedTransport, PermitViolationError
 from swarm.net.calls import Caller
+from swarm.net.frame_kinds import FRAME_KINDS
 from swarm.net.transport import Stream, StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
@@ -122,9 +123,9 @@ def test_every_frame_that_travels_has_a_kind() -> None:
     statements = {"Vote", "Join", "Promise", "Roster", "Proposal", "Announcement", "RelayKey", "Value", "Record"}
     statements |= {"Name", "MeanMade", "QualityVote", "PartsKept", "AllKept", "SelfMask", "Summary"}
     statements |= {"Proposed", "Endorsed", "Invited", "Reply"}
-    assert {kind.__name__ for kind in FRAMES} - statements == {kind.__name__ for kind in _KIND_OF}
+    assert {kind.__name__ for kind in FRAMES} - statements == {kind.__name__ for kind in FRAME_KINDS}
     others = {Kind.ANNOUNCE, Kind.FIGURES, Kind.DECISION}  # for the DHT, for metrics services, and never sent
-    assert set(_KIND_OF.values()) | others | {Kind.MODEL_FILES} == set(Kind)
+    assert set(FRAME_KINDS.values()) | others | {Kind.MODEL_FILES} == set(Kind)
 
 
 def calling(network: MemoryNetwork, ledger: Ledger | None = None) -> Caller:

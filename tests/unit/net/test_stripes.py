@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from swarm.clock import monotonic_s
-from swarm.net.tcp import lane, lanes, pipe, rates, stripes
+from swarm.net.tcp import bbr, lane, lanes, rates, stripes
 from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import StreamLostError
 from tests.unit.net.lane_server import HOST, THERE, Door, port_of, run
@@ -97,4 +97,4 @@ def test_a_near_link_needs_no_stripes_and_bbr_is_reported_as_it_is() -> None:
     with socket.create_server((HOST, 0)) as server, socket.create_connection(server.getsockname()) as tcp:
         assert not rates.is_loss_limited(tcp)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
-        assert pipe.select_bbr(tcp) == (pipe._congestion_control(tcp) == b"bbr")
+        assert bbr.select_bbr(tcp) == (bbr._congestion_control(tcp) == b"bbr")

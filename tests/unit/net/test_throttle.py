@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm.clock import monotonic_s
-from swarm.net.audited import Throttle
+from swarm.net.throttle import Throttle
 
 MBIT = 1_000_000
 

@@ -19,8 +19,9 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
-from swarm.sync.state_server import MAX_NEWCOMERS, MAX_PINNED_STATES, PINNED_S, StateServer
-from swarm.sync.upload import BUSY, IDLE_LIMIT_S, SHARE, Upload, unlimited_upload
+from swarm.sync.pinned_states import MAX_PINNED_STATES, PINNED_S, PinnedStates
+from swarm.sync.state_server import MAX_NEWCOMERS, StateServer
+from swarm.sync.upload import BUSY, IDLE_LIMIT_S, SHARE, Upload
 from swarm.vector.digest import merkle_root, state_leaf
 from swarm.vector.stored import StoredVector
 from tests.simulation import peer_identity
@@ -123,7 +124,7 @@ def test_invalid_first_or_later_request_closes_the_stream(wanted: tuple[int, ...
 
 def test_state_that_is_no_longer_requested_is_released() -> None:
     def held() -> int:
-        return sum(type(each).__name__ == "_PinnedState" for each in gc.get_objects())
+        return sum(type(each).__name__ == "PinnedState" for each in gc.get_objects())
 
     async def main() -> None:
         gc.collect()
@@ -264,9 +265,7 @@ def test_pieces_wait_while_a_round_is_in_its_data_phase() -> None:
 
 def test_hashing_a_state_yields_to_other_tasks_between_chunks() -> None:
     async def main() -> tuple[int, bytes]:
-        hashing = StateServer(RUN, MemoryStore(), unlimited_upload())._load_state(
-            1, replace(HEADS[1], leaves=()), HEADS[1].state_digest
-        )
+        hashing = PinnedStates(RUN, MemoryStore())._load_state(1, replace(HEADS[1], leaves=()), HEADS[1].state_digest)
         turns = 0
         with pytest.raises(StopIteration) as ended:
             while True:

@@ -30,7 +30,9 @@ def test_trainer_gets_the_decay_of_the_amended_charter(decay: RateDecay) -> None
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
         end.tokens_at = lambda round_number, digest: 70
-        end.begin(replace(head, rules=replace(head.rules, charter=charter), step=OuterStep(weight_decay_share=0.25)))
+        end.begin(
+            replace(head, rules=replace(head.rules, charter=charter), step_settings=OuterStep(weight_decay_share=0.25))
+        )
         trainer.await_charter()
         try:
             return msgspec.structs.replace(await asyncio.to_thread(trainer.receive), table=b"")
