@@ -18,6 +18,7 @@ from benchmarks.home.day import DAY_S
 from benchmarks.home.disk import PC, Disk
 from benchmarks.home.links import HostLink
 from peers.machine import daily
+from peers.machine.peer_role import RunPeers
 from swarm.chain.roster import Roster
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s
@@ -45,7 +46,7 @@ class CostComparison(msgspec.Struct, frozen=True):
 class TypicalCosts(msgspec.Struct, frozen=True, kw_only=True):
     """The daily costs during rounds with the most frequent mix of peers. A kind of PC that it lacks is None."""
 
-    company: daily.RunPeers
+    company: RunPeers
     """That mix: the numbers of trainers, auxiliary peers and dialable peers."""
     rounds: int
     dialable: CostComparison | None
@@ -101,9 +102,9 @@ class Usage:
 
     def __init__(self) -> None:
         self.accounts: dict[PeerId, Account] = {}
-        self._stretches = defaultdict[daily.RunPeers, _Stretch](_Stretch)
+        self._stretches = defaultdict[RunPeers, _Stretch](_Stretch)
         self._previous_totals: dict[PeerId, np.ndarray] = {}
-        self._previous_mix = daily.RunPeers(trainers=0)
+        self._previous_mix = RunPeers(trainers=0)
         self._previous_s = 0.0
 
     def add_record(self, roster: Roster) -> None:
@@ -112,7 +113,7 @@ class Usage:
         round_s = now_s - self._previous_s
         auxiliary = sum(participant.is_auxiliary for participant in roster.participants)
         dialable = sum(participant.dialable for participant in roster.participants)
-        mix = daily.RunPeers(trainers=len(roster.participants) - auxiliary, auxiliary=auxiliary, dialable=dialable)
+        mix = RunPeers(trainers=len(roster.participants) - auxiliary, auxiliary=auxiliary, dialable=dialable)
 
         accounts = {peer: self.accounts[peer] for peer in roster.peers if peer in self.accounts}
         for account in accounts.values():
@@ -153,7 +154,7 @@ class Usage:
             behind_nat=self._daily_costs(charter, mix, is_dialable=False),
         )
 
-    def _daily_costs(self, charter: Charter, mix: daily.RunPeers, *, is_dialable: bool) -> CostComparison | None:
+    def _daily_costs(self, charter: Charter, mix: RunPeers, *, is_dialable: bool) -> CostComparison | None:
         """Compare the mean simulated cost of one kind of PC with the estimate of `tapestry join`."""
         stretch = self._stretches[mix]
         peers = [peer for peer in stretch.seconds if self.accounts[peer].link.host.is_dialable == is_dialable]
@@ -174,7 +175,7 @@ class Usage:
         return CostComparison(simulated, estimate.daily(round_s))
 
 
-def _add_round(account: Account, mix: daily.RunPeers, seconds: float) -> None:
+def _add_round(account: Account, mix: RunPeers, seconds: float) -> None:
     """Add the work that a real node does beside its engine in one round: notarising ledgers, and comparing clocks."""
     is_dialable = account.link.host.is_dialable
     other_peers = mix.participants - 1

@@ -18,7 +18,8 @@ from peers.founding.hyperparameters import TOKENS_PER_PARAMETER, usual_sequence_
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
 from peers.founding.throughput import REFERENCE_PEERS, is_for_cpus, possible_tokens
-from peers.machine.fit import Fit, hypothetical_peer
+from peers.machine.comparison import Fit
+from peers.machine.fit import hypothetical_peer
 from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
 from swarm.charter.model import Model, text_config
 from swarm.charter.rules import MAX_PARAMETERS

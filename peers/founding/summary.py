@@ -22,8 +22,10 @@ from peers.founding.throughput import peer_step_seconds
 from peers.founding.useful_size import predict_useful_size
 from peers.machine import wear
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, MemoryMode
-from peers.machine.fit import Fit, hypothetical_peer
-from peers.machine.needs import Needs, available_memory_modes, needs_of
+from peers.machine.comparison import Fit
+from peers.machine.fit import hypothetical_peer
+from peers.machine.memory_plan import available_memory_modes
+from peers.machine.needs import Needs, needs_of
 from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_count, format_duration, format_size
 from swarm.chain.run import Run

@@ -68,24 +68,26 @@ class Contention:
         self._root = root
         self._nvml = Nvml(root)
         self._is_on_battery = False
+        self._stale_reports: set[Path] = set()
+        """The reports that a killed trainer has left behind."""
         self._timeouts = 0
         """The number of queries in a row that the driver did not answer."""
-        self._polls_due = 0
+        self._polls_before_start = 0
         """The polls needed before a trainer may start, after a time in which a game could have begun unseen."""
 
         self._idle_bytes = math.inf
         """The GPU memory in use while there is neither a trainer nor a game."""
-        self._baseline_bytes = math.inf
+        self._other_baseline_bytes = math.inf
         """The smallest amount that was not torch's since the current trainer started."""
-        self._last_bytes = math.inf
+        self._last_other_bytes = math.inf
         """The amount that was not torch's at the previous poll."""
 
         self._was_wanted = False
         """Whether another program wanted the GPU at the previous poll."""
         self._last_wanted_s = -math.inf
-        self._until_s = -math.inf
+        self._paused_until_s = -math.inf
         """The time until which the peer stays paused."""
-        self._calm_s = PAUSE_AFTER_GAME_S
+        self._pause_length_s = PAUSE_AFTER_GAME_S
         """How long the current pause lasts after the last sign of a game."""
 
     @property
@@ -95,9 +97,9 @@ class Contention:
             return "resting while this machine runs on battery"
         if self._timeouts >= _MAX_TIMEOUTS:
             return "resting because NVIDIA's driver has stopped answering: restart the machine"
-        if process_s() < self._until_s:
+        if process_s() < self._paused_until_s:
             return "resting while another program uses the GPU"
-        if self._polls_due and not self._is_paused_anyway():
+        if self._polls_before_start and not self._is_paused_anyway():
             return "checking whether another program uses the GPU"
         return ""
 
@@ -108,43 +110,47 @@ class Contention:
         if builds & {"XPU", "MPS"}:
             self._card_bytes = 0  # these GPUs cannot be watched, and an NVIDIA card beside them is not the trainer's
 
-        stale_reports: set[Path] = set()
         with closing(self._nvml):
             while True:
-                self._is_on_battery = is_on_battery(self._root)
-                reports_before = _read_reports(reports)
-                is_paused = pause_file.exists()
-                if is_paused:
-                    stale_reports = set(reports_before)  # a killed trainer leaves its files
-                    self._forget_trainer()
-                if not self._card_bytes or self._is_on_battery or self._is_paused_anyway():
-                    self._skip_poll(is_paused=is_paused)
-                    pause_s(_POLL_INTERVAL_S)
-                    continue
+                self._poll(reports, pause_file, is_amd=is_amd)
 
-                if is_amd:
-                    cards = drivers.amd_loads(self._root, has_trainer=not is_paused)
-                else:
-                    cards = self._nvidia_loads(has_trainer=not is_paused)
-                pause_s(_POLL_INTERVAL_S)
-                if cards and is_paused:
-                    self.observe_paused(cards)
-                elif cards:
-                    before_bytes = _sum_reports(reports_before, stale_reports)
-                    after_bytes = _sum_reports(_read_reports(reports), stale_reports)
-                    self.observe_training(cards, [before_bytes, after_bytes])
-                self._polls_due = max(0, self._polls_due - 1)
+    def _poll(self, reports: Path, pause_file: Path, *, is_amd: bool) -> None:
+        """Check the battery and the GPU once. This takes at least `_POLL_INTERVAL_S`."""
+        self._is_on_battery = is_on_battery(self._root)
+        reports_before = _read_reports(reports)
+        is_paused = pause_file.exists()
+        if is_paused:
+            self._stale_reports = set(reports_before)
+            self._forget_trainer()
+        if not self._card_bytes or self._is_on_battery or self._is_paused_anyway():
+            self._skip_poll(is_paused=is_paused)
+            pause_s(_POLL_INTERVAL_S)
+            return
+
+        if is_amd:
+            cards = drivers.amd_loads(self._root, has_trainer=not is_paused)
+        else:
+            cards = self._nvidia_loads(has_trainer=not is_paused)
+        pause_s(_POLL_INTERVAL_S)
+        if cards and is_paused:
+            self.observe_paused(cards)
+        elif cards:
+            before_bytes = _sum_reports(reports_before, self._stale_reports)
+            after_bytes = _sum_reports(_read_reports(reports), self._stale_reports)
+            self.observe_training(cards, [before_bytes, after_bytes])
+        self._polls_before_start = max(0, self._polls_before_start - 1)
 
     def observe_paused(self, cards: list[Load]) -> None:
         """Take one poll into account while no trainer runs."""
         used_bytes = sum(card.used_bytes for card in cards)
         self._note_demand(cards, has_grown=False)
         self._forget_trainer()
-        self._last_bytes = used_bytes
+        self._last_other_bytes = used_bytes
 
+        # A game that has become idle still holds its memory, and extends the pause for a limited time.
         holds_memory = used_bytes - self._idle_bytes > _GAME_SHARE * self._card_bytes
         if holds_memory and process_s() < self._last_wanted_s + MAX_IDLE_GAME_S:
-            self._until_s = process_s() + self._calm_s
+            self._paused_until_s = process_s() + self._pause_length_s
         elif not self._was_wanted:
             self._idle_bytes = used_bytes
 
@@ -156,23 +162,25 @@ class Contention:
         min_other_bytes = used_bytes - max(own_bytes)
 
         # The reports may miss a change in the trainer's memory, so two polls must agree before the baseline falls.
-        confirmed_bytes = max(self._last_bytes, max_other_bytes)
-        self._last_bytes = max_other_bytes
+        confirmed_bytes = max(self._last_other_bytes, max_other_bytes)
+        self._last_other_bytes = max_other_bytes
         if math.isinf(self._idle_bytes):  # the peer has not paused yet
             self._idle_bytes = confirmed_bytes
         expected_growth_bytes = 0 if self.has_stepped else len(cards) * DRIVER_BYTES
-        self._baseline_bytes = min(self._baseline_bytes, confirmed_bytes + expected_growth_bytes)
+        self._other_baseline_bytes = min(self._other_baseline_bytes, confirmed_bytes + expected_growth_bytes)
 
         # On a nearly full card a game cannot take much, so less has to count as a sign of it.
         free_bytes = min(card.free_bytes for card in cards)
         threshold_bytes = min(_GAME_SHARE * self._card_bytes, max(_NOISE_SHARE * self._card_bytes, free_bytes))
-        self._note_demand(cards, has_grown=min_other_bytes - self._baseline_bytes > threshold_bytes)
+        growth_bytes = min_other_bytes - self._other_baseline_bytes
+        self._note_demand(cards, has_grown=growth_bytes > threshold_bytes)
 
     def _skip_poll(self, *, is_paused: bool) -> None:
+        """Let the card sleep. A game could begin unseen meanwhile, so no trainer starts before new polls."""
         self._nvml.close()
         self._was_wanted = False
         if self._card_bytes and is_paused:
-            self._polls_due = _POLLS_TO_DECIDE
+            self._polls_before_start = _POLLS_TO_DECIDE
 
     def _nvidia_loads(self, *, has_trainer: bool) -> list[Load]:
         """Return the load of the trainer's cards, or nothing if they are powered down or the driver does not answer."""
@@ -186,21 +194,22 @@ class Contention:
 
     def _forget_trainer(self) -> None:
         self.has_stepped = False
-        self._baseline_bytes = math.inf
+        self._other_baseline_bytes = math.inf
 
     def _note_demand(self, cards: list[Load], *, has_grown: bool) -> None:
         """Begin or extend the pause if another program has wanted the GPU in this poll and the previous one."""
         is_wanted = has_grown or any(card.busy_percent >= _BUSY_PERCENT for card in cards)
         if is_wanted and self._was_wanted:
-            worked_s = process_s() - self._until_s
+            # The time since the last pause ended is negative while that pause lasts, whose length then stays.
+            worked_s = process_s() - self._paused_until_s
             if worked_s >= MAX_IDLE_GAME_S:
-                self._calm_s = PAUSE_AFTER_GAME_S
+                self._pause_length_s = PAUSE_AFTER_GAME_S
             elif worked_s > 0:
                 # Two users' peers mistake each other for a game. Without a random delay, they would leave and return
                 # together for ever.
-                self._calm_s = PAUSE_AFTER_GAME_S * random.uniform(1, 3)
+                self._pause_length_s = PAUSE_AFTER_GAME_S * random.uniform(1, 3)
             self._last_wanted_s = process_s()
-            self._until_s = process_s() + self._calm_s
+            self._paused_until_s = process_s() + self._pause_length_s
         self._was_wanted = is_wanted
 
 

@@ -60,7 +60,7 @@ def find(
     """Return the device that a trainer will use. `auto` means the accelerator if there is one, and else the CPU.
 
     Args:
-        shown: the folders that the trainer will see besides Python. Some weaken the sandbox so that drivers fail.
+        visible_paths: the folders that the trainer sees besides Python. Some weaken the sandbox so that drivers fail.
         root: where the system's files are looked for.
         built_for: the accelerators that torch is built for; by default those that `builds` returns.
         attempt: starts the accelerator, in place of `try_start`.
@@ -145,6 +145,7 @@ def _try_levels(choice: DeviceChoice, visible_paths: tuple[Path, ...]) -> StartA
     if result.code == 0:
         return StartAttempts(result)
 
+    # Go down level by level. `refused` is the failed attempt at the lowest level so far.
     refused = first
     for level in reversed(levels.LADDER[1:]):
         if levels.is_enough(level, refused.isolation or levels.CONFINED):
@@ -152,6 +153,6 @@ def _try_levels(choice: DeviceChoice, visible_paths: tuple[Path, ...]) -> StartA
         result = attempt(level)
         if result.code == 0:
             return StartAttempts(result, refused)
-        if result.isolation:
+        if result.isolation:  # empty if the launcher ended before it could report a level
             refused = result
     return StartAttempts(unsandboxed, refused)

@@ -1,7 +1,7 @@
-"""Compares what a run needs (`needs.py`) with what this machine has (`resources.py`), and suggests remedies.
+"""Decides whether a run fits this machine, and suggests options with which it would.
 
-A peer calls `check_fit` before it starts. Other commands use the same comparisons to find the largest model that a
-machine could train.
+A peer calls `check_fit` before it starts. Other commands use the same comparisons (`comparison.py`) to find the
+largest model that a machine could train.
 
 A *memory mode* is the way in which the trainer holds the model: `float32`, `lean` or `streamed`. An *adapter run*
 trains only LoRA matrices, on top of frozen weights that a peer holds in bf16 or in the 4-bit format NF4.
@@ -10,104 +10,22 @@ trains only LoRA matrices, on top of frozen weights that a peer holds in bf16 or
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from enum import StrEnum
 from pathlib import Path
 
 from peers.machine.accelerator import FrozenFormat, MemoryMode, MemoryModeChoice
-from peers.machine.needs import Needs, available_memory_modes, needs_of
+from peers.machine.comparison import LINK, Comparison, Fit, Tolerance, compare
+from peers.machine.memory_plan import available_memory_modes
+from peers.machine.needs import Needs, needs_of
 from peers.machine.resources import Resources
-from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
+from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_mbit_s, format_size
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
 from swarm.errors import CharterError, DeviceError, UsageError
 
-_MIN_SHARE = 0.85
-"""The share of a need below which a peer cannot work. The predicted needs are accurate to within 15 %."""
-_COMFORTABLE_SHARE = 1.1
-"""With less than this multiple of a need, other programs may take memory or disk space that the peer counts on."""
-LINK = "link speed"
-MEMORY_LIMIT = "memory"
-"""The name of the comparison with `--memory-gb`."""
 REFERENCE_BPS = 100e6
 """The speed that is assumed for a link whose speed is unknown."""
-
-
-class Fit(StrEnum):
-    """The verdict on whether a machine has enough of something."""
-
-    GOOD = "good"
-    TIGHT = "tight"
-    TOO_SMALL = "too small"
-
-
-@dataclass(frozen=True)
-class Comparison:
-    """One need of a run, beside what this machine has. Amounts are in bytes, or in bits per second for `LINK`."""
-
-    resource: str
-    needed: float
-    available: float
-    remedy: str
-    min_share: float = _MIN_SHARE
-    """The share of the need below which a peer refuses to start. With 0, a shortfall causes only a warning."""
-
-    @property
-    def fit(self) -> Fit:
-        """The verdict."""
-        if self.available < self.min_share * self.needed:
-            return Fit.TOO_SMALL
-        if self.available < _COMFORTABLE_SHARE * self.needed:
-            return Fit.TIGHT
-        return Fit.GOOD
-
-    @property
-    def sentence(self) -> str:
-        """The two amounts in words."""
-        format_amount = format_mbit_s if self.resource == LINK else format_size
-        source = "--memory-gb allows" if self.resource == MEMORY_LIMIT else "this machine has"
-        return f"the run needs {format_amount(self.needed)} of {self.resource}, and {source} {format_amount(self.available)}"
-
-
-def compare(needs: Needs, resources: Resources) -> tuple[Comparison, ...]:
-    """Compare the needs with every resource that this machine reports."""
-    comparisons: list[Comparison] = []
-    if resources.memory_bytes is not None:
-        comparisons.append(_compare_memory(needs, resources, resources.memory_bytes))
-    if needs.accelerator_bytes and resources.accelerator_bytes is not None:
-        comparisons.append(_compare_accelerator(needs, resources.accelerator_bytes, resources.accelerator_free_bytes))
-    if resources.disk_bytes is not None:
-        remedy = "put --state on a larger disk, or keep fewer --checkpoints"
-        comparisons.append(Comparison("disk", needs.disk_bytes, resources.disk_bytes, remedy))
-    if resources.link_bps is not None:
-        remedy = "try again while nothing else uses the link, or take part where it is faster"
-        comparisons.append(Comparison(LINK, needs.min_link_bps, resources.link_bps, remedy))
-    return tuple(comparisons)
-
-
-def _compare_memory(needs: Needs, resources: Resources, available_bytes: int) -> Comparison:
-    if resources.is_user_limit:  # we promise to stay within the user's limit, so it has no tolerance
-        return Comparison(MEMORY_LIMIT, needs.memory_bytes, available_bytes, "raise --memory-gb", min_share=1)
-    remedy = "end other programs, or take a machine with more memory"
-    if resources.is_cgroup_limit:
-        remedy = "raise the limit of this container or service (`docker run --memory`, MemoryMax=)"
-    return Comparison("free memory", needs.memory_bytes, available_bytes, remedy)
-
-
-def _compare_accelerator(needs: Needs, total_bytes: int, free_bytes: int | None) -> Comparison:
-    needed_bytes = needs.accelerator_bytes
-    tensor_bytes = needed_bytes - DRIVER_BYTES
-    if needed_bytes <= total_bytes and free_bytes is not None and free_bytes < tensor_bytes:
-        # This never refuses the run, because a program such as a game will end, and the trainer waits for that.
-        remedy = "end other programs that use it, or the trainer waits for them"
-        return Comparison("the accelerator's free memory", tensor_bytes, free_bytes, remedy, min_share=0)
-
-    # More accelerators do not help an adapter run, in which each holds all frozen weights.
-    or_more = " or more of them" if needs.frozen is None else ""
-    remedy = f"take a larger accelerator{or_more}, or `--device cpu` if the machine's own memory suffices"
-    # There is no tolerance, because the need is already that of the smallest possible step.
-    return Comparison("the accelerator's memory", needed_bytes, total_bytes, remedy, min_share=1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,7 +43,7 @@ class PlannedPeer:
     is_returning: bool = False
     """Whether this machine has joined the run before. A bad measurement of its link then only causes a warning."""
     local_frozen_bytes: Callable[[Model], tuple[int, int]] = lambda _: (0, 0)
-    """Returns the bytes of a model's frozen weights that need no download, and those that need no disk space either."""
+    """Returns two sizes of a model's frozen weights: the part on this machine, and the part on the state's disk."""
 
     def needs(self, charter: Charter) -> Needs:
         """Return the run's needs, without disk space for the frozen weights that are already here."""
@@ -188,10 +106,11 @@ def check_fit(charter_path: Path, planned: PlannedPeer) -> list[str]:
 
 
 def _tolerate_slow_link(comparison: Comparison) -> Comparison:
+    """Turn the refusal of a slow link into a warning. Any other comparison is returned as it is."""
     if comparison.resource != LINK or comparison.fit is not Fit.TOO_SMALL:
         return comparison
     remedy = "it has taken part before and starts all the same, but rounds may continue without it"
-    return replace(comparison, min_share=0, remedy=remedy)
+    return replace(comparison, tolerance=Tolerance.UNLIMITED, remedy=remedy)
 
 
 def _options_that_fit(charter: Charter, planned: PlannedPeer, needs: Needs) -> list[str]:
@@ -209,14 +128,15 @@ def _options_that_fit(charter: Charter, planned: PlannedPeer, needs: Needs) -> l
 
 
 def _warnings(charter: Charter, planned: PlannedPeer, comparisons: Sequence[Comparison]) -> list[str]:
+    """Return the warnings about tight resources, and about options that have no effect in this run."""
     warnings: list[str] = []
     for comparison in comparisons:
         if comparison.fit is not Fit.TIGHT:
             continue
-        if comparison.min_share:
-            warnings.append(f"{comparison.sentence}, which is tight")
-        else:  # a real shortfall, which is tolerated
+        if comparison.tolerance is Tolerance.UNLIMITED:
             warnings.append(f"{comparison.sentence}: {comparison.remedy}")
+        else:
+            warnings.append(f"{comparison.sentence}, which is tight")
 
     if planned.resources.accelerator_warning:
         warnings.append(planned.resources.accelerator_warning)
@@ -276,5 +196,5 @@ def largest_that_fits(runs: Sequence[Charter], planned: PlannedPeer) -> Charter 
             comparison.needed > comparison.available for comparison in compare(planned.needs(run), planned.resources)
         )
 
-    fitting_runs = bisect_left(runs, True, key=is_too_large)
-    return runs[fitting_runs - 1] if fitting_runs else None
+    first_too_large = bisect_left(runs, True, key=is_too_large)
+    return runs[first_too_large - 1] if first_too_large > 0 else None

@@ -1,11 +1,14 @@
-"""Chooses the level of a trainer's sandbox: the highest at which its accelerator starts and its ranks can connect.
+"""Chooses the level of a trainer's sandbox: the strongest at which its accelerator starts and its ranks can connect.
 
-The trainer's *ranks* are its processes, one for each device. `swarm.sandbox.levels` describes the levels, of which
-`confined` is the highest and `none` the lowest. `FILTERED`, a system call filter, is the lowest without network.
+The trainer's *ranks* are its processes, one for each device. The levels (`swarm.sandbox.levels`) are, weakest first:
 
-The data decides how low the level may be. With open text it may go down to `none`. Any other text needs a trainer
-without network, unless its owner asks for a lower level with `--sandbox`. Nothing goes below the policy's `isolation`.
-Each level is tested with a throwaway process.
+    NONE                            no sandbox
+    FILTERED                        a system call filter, which is enough to take the network away
+    NETWORK_NAMESPACE, NAMESPACES   also a network of its own, and then also files and processes of its own
+    CONFINED                        also Landlock's limits on file access
+
+`choose_level` begins with the strongest level that the host provides, and lowers it if the accelerator or the ranks
+need that. It tests each level with a throwaway process. `AllowedLevels` says how low it may go.
 """
 
 import sys
@@ -31,17 +34,21 @@ server.accept()"""
 
 @dataclass(frozen=True, kw_only=True)
 class AllowedLevels:
-    """The levels that the data and its owner allow."""
+    """The levels that the data and its owner allow.
+
+    With open text, the level may go down to `NONE`. Any other text needs a trainer without network, unless its owner
+    asks for a lower level with `--sandbox`. Nothing may go below the level that the data policy demands.
+    """
 
     is_open: bool
     """Whether all of the data is labelled open."""
     policy_level: str = NONE
-    """The policy's `isolation`."""
+    """The level that the data policy demands, as its `isolation`."""
     user_level: str | None = None
     """The level given with `--sandbox`, which is then the only one allowed."""
 
     @property
-    def lowest(self) -> str:
+    def min_level(self) -> str:
         """The lowest level at which the trainer may run."""
         if self.user_level:
             return self.user_level
@@ -54,11 +61,11 @@ class SandboxChoice:
     """The sandbox in which a trainer will run. The default asks for the highest level that the host provides."""
 
     level: str = CONFINED
-    """The level that the tests have reached."""
-    lowest: str = NONE
-    """The lowest acceptable level."""
-    highest: str = CONFINED
-    """The highest level that the sandbox's launcher will try.
+    """The level at which the trainer is expected to run."""
+    min_level: str = NONE
+    """The trainer refuses to start below this level."""
+    requested_level: str = CONFINED
+    """The level that the sandbox's launcher is asked for. It goes as far towards that as the host allows.
 
     If the host itself is the limit, this stays above `level`, so that the launcher meets that limit and records it.
     """
@@ -80,7 +87,7 @@ class SandboxChoice:
 
     @property
     def gateway_sentence(self) -> str:
-        """The same for a gateway, whose cluster job runs outside our sandbox."""
+        """The same for a gateway. Its cluster job runs outside our sandbox, which the ledger records as `SITE`."""
         if self.level == NONE:
             return f'neither the gateway nor its job is isolated, and the ledger records "none": {self.reason}'
         return (
@@ -92,13 +99,21 @@ class SandboxChoice:
 HIGHEST = SandboxChoice()
 
 
+@dataclass(frozen=True)
+class _Limit:
+    """The strongest level at which the trainer works on this machine, and why it cannot have more."""
+
+    level: str
+    cause: str
+
+
 def choose_level(
     device: Device, ranks: int, allowed: AllowedLevels, visible_paths: Sequence[Path], *, needs_all: bool = False
 ) -> SandboxChoice:
     """Choose the sandbox for this many ranks on a device that `discovery.find` has returned.
 
     Args:
-        shown: the folders that the trainer will see besides Python.
+        visible_paths: the folders that the trainer will see besides Python.
         needs_all: whether to raise an error, instead of continuing with one rank, if several cannot connect.
 
     Raises:
@@ -106,8 +121,8 @@ def choose_level(
         UsageError: `--sandbox` is below the policy's level, or does not work here.
         DeviceError: the launcher fails.
     """
-    if not is_enough(allowed.lowest, allowed.policy_level):
-        option = levels.format_option(allowed.lowest)
+    if not is_enough(allowed.min_level, allowed.policy_level):
+        option = levels.format_option(allowed.min_level)
         raise UsageError(f'--sandbox {option}: the policy demands isolation "{allowed.policy_level}" or more')
 
     # Start from what the host provides. The accelerator and then the ranks may each lower that, as far as is allowed.
@@ -134,25 +149,23 @@ def ranks_can_connect(highest: str, visible_paths: Sequence[Path], *, has_driver
 
 
 def _choose_for_host(allowed: AllowedLevels, visible_paths: Sequence[Path]) -> SandboxChoice:
-    highest = allowed.user_level or CONFINED
+    """Choose the strongest level that the host provides, or the user's. Raises an error if that is too weak."""
+    requested_level = allowed.user_level or CONFINED
     try:
-        result = probe_level(highest, visible_paths)
-        level = result.isolation
-        reason = "--sandbox says so" if allowed.user_level else result.detail
-        obstacle = ""
-        if level != CONFINED:
-            obstacle = f'this machine reaches "{level}": {levels.with_remedy(level, result.detail)}'
+        result = probe_level(requested_level, visible_paths)
     except DeviceError as error:  # this Python may need files that no sandbox shows
         level = probe_level(NONE, visible_paths).isolation
-        highest = level
-        reason = str(error)
-        obstacle = reason
+        _require_allowed(allowed, _Limit(level, cause=str(error)))
+        return SandboxChoice(level=level, min_level=allowed.min_level, requested_level=level, reason=str(error))
 
-    if not is_enough(level, allowed.lowest):
-        raise _level_error(allowed, obstacle, level)
-    return SandboxChoice(
-        level=level, lowest=allowed.lowest, highest=highest, reason="" if level == CONFINED else reason
-    )
+    level = result.isolation
+    choice = SandboxChoice(level=level, min_level=allowed.min_level, requested_level=requested_level)
+    if level == CONFINED:
+        return choice
+
+    cause = f'this machine reaches "{level}": {levels.with_remedy(level, result.detail)}'
+    _require_allowed(allowed, _Limit(level, cause))
+    return replace(choice, reason="--sandbox says so" if allowed.user_level else result.detail)
 
 
 def _adapt_to_accelerator(
@@ -160,48 +173,56 @@ def _adapt_to_accelerator(
 ) -> SandboxChoice:
     """Lower the level to one at which the accelerator starts, or raise an error if that is not allowed."""
     attempts = discovery.try_start(device.kind, tuple(visible_paths))
-    refused = attempts.refused
+    failure = attempts.refused
+    if failure is None:  # it starts at the strongest level that the host provides
+        return choice
     level = attempts.result.isolation
-    if refused is None or (level != NONE and is_enough(level, choice.level)):
+    starts_in_chosen_sandbox = level != NONE and is_enough(level, choice.level)
+    if starts_in_chosen_sandbox:
         return choice
 
-    obstacle = f'{device.name} does not start at the level "{refused.isolation}" ({refused.cause})'
-    if not is_enough(level, allowed.lowest):
-        raise _level_error(allowed, obstacle, level, "--device cpu trains on the processor")
-    return replace(choice, level=level, highest=level, reason=obstacle)
+    cause = f'{device.name} does not start at the level "{failure.isolation}" ({failure.cause})'
+    _require_allowed(allowed, _Limit(level, cause), "--device cpu trains on the processor")
+    return replace(choice, level=level, requested_level=level, reason=cause)
 
 
 def _adapt_to_ranks(
     choice: SandboxChoice, ranks: int, allowed: AllowedLevels, visible_paths: Sequence[Path], *, needs_all: bool
 ) -> SandboxChoice:
     """If the ranks cannot connect, give up the sandbox where that is allowed, and otherwise all ranks but one."""
-    if ranks_can_connect(choice.highest, visible_paths, has_driver=choice.has_driver):
+    if ranks_can_connect(choice.requested_level, visible_paths, has_driver=choice.has_driver):
         return replace(choice, ranks=ranks)
     # No level between the chosen one and `none` allows more sockets, so only `none` is worth trying.
     if not ranks_can_connect(NONE, visible_paths, has_driver=choice.has_driver):
         raise DeviceError(f"{ranks} ranks need 127.0.0.1, which does not answer here: --devices 1 trains on one device")
 
-    obstacle = f'{ranks} ranks cannot meet at the level "{choice.level}"'
-    if allowed.lowest == NONE:
-        reason = f"the text is open, and {obstacle}; --devices 1 keeps that level"
-        return replace(choice, level=NONE, highest=NONE, ranks=ranks, reason=reason)
+    limit = _Limit(NONE, cause=f'{ranks} ranks cannot meet at the level "{choice.level}"')
+    if allowed.min_level == NONE:
+        reason = f"the text is open, and {limit.cause}; --devices 1 keeps that level"
+        return replace(choice, level=NONE, requested_level=NONE, ranks=ranks, reason=reason)
     if needs_all:
-        raise _level_error(allowed, obstacle, NONE, "--devices 1 trains on one device")
-    error = _level_error(allowed, obstacle, NONE)
-    return replace(choice, rank_warning=f"only one of {ranks} devices trains: {error.args[0]}")
+        raise _conflict_error(allowed, limit, "--devices 1 trains on one device")
+    # The warning reads like that error, including the reason code at its end.
+    return replace(choice, rank_warning=f"only one of {ranks} devices trains: {_conflict_error(allowed, limit)}")
 
 
-def _level_error(allowed: AllowedLevels, obstacle: str, working_level: str, *remedies: str) -> PolicyError | UsageError:
-    """Return the error for a trainer that works only at a level below the allowed ones."""
-    if not is_enough(working_level, allowed.policy_level):
+def _require_allowed(allowed: AllowedLevels, limit: _Limit, *remedies: str) -> None:
+    """Raise an error if `limit` is below the allowed levels."""
+    if not is_enough(limit.level, allowed.min_level):
+        raise _conflict_error(allowed, limit, *remedies)
+
+
+def _conflict_error(allowed: AllowedLevels, limit: _Limit, *remedies: str) -> PolicyError | UsageError:
+    """Return the error that says who demands more than `limit`: the policy, `--sandbox`, or the data's labels."""
+    if not is_enough(limit.level, allowed.policy_level):
         # `--sandbox` cannot override the policy, so it is not suggested.
-        problem = f'the policy demands isolation "{allowed.policy_level}", and {obstacle}'
+        problem = f'the policy demands isolation "{allowed.policy_level}", and {limit.cause}'
         return PolicyError("; ".join((problem, *remedies)), Reason.ISOLATION_TOO_LOW)
 
-    effect = "lets the trainer use the network" if working_level == NONE else "works here"
-    remedies = (*remedies, f"--sandbox {levels.format_option(working_level)} {effect}")
+    effect = "lets the trainer use the network" if limit.level == NONE else "works here"
+    remedies = (*remedies, f"--sandbox {levels.format_option(limit.level)} {effect}")
     if allowed.user_level:
-        problem = f"--sandbox {levels.format_option(allowed.user_level)} was given, and {obstacle}"
+        problem = f"--sandbox {levels.format_option(allowed.user_level)} was given, and {limit.cause}"
         return UsageError("; ".join((problem, *remedies)))
-    problem = f"this text needs a trainer without network, and {obstacle}"
+    problem = f"this text needs a trainer without network, and {limit.cause}"
     return PolicyError("; ".join((problem, *remedies)), Reason.ISOLATION_TOO_LOW)

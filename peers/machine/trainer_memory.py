@@ -16,9 +16,10 @@ in mode `gradient` it only sums gradients.
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from peers.machine import step_memory
+from peers.machine import adapter_memory, step_memory
 from peers.machine.accelerator import DeviceChoice, FrozenFormat, MemoryMode, Precision, devices_for
-from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES, DecoderShape, shape_of
+from peers.machine.decoder_shape import DecoderShape, shape_of
+from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES
 from peers.machine.trainer_options import TrainerOptions
 from swarm.charter.manifest import Charter, QualityVotes, Recipe, Training
 from swarm.sovereignty.policy import DpRules
@@ -37,6 +38,8 @@ _ACCELERATOR_HOST_BYTES = 2 * 10**9
 """The host memory that an accelerator's driver and libraries take."""
 DRIVER_BYTES = 10**9
 """The memory that they take on each accelerator."""
+_ADAMW_BYTES = 2 * FLOAT_BYTES
+"""The size of AdamW's two float32 moments for one weight."""
 _LEAN_WEIGHT_BYTES = 3
 """The size of a weight in bf16, plus the *correction byte* that stores further bits of its precision."""
 _STATE_8BIT_BYTES = 1 + 4 / 256
@@ -145,32 +148,46 @@ def float32_peak(charter: Charter, setup: TrainerSetup, *, is_sharded: bool) -> 
     ranks = ranks_of(charter, setup)
     rank_share = 1 / ranks if is_sharded else 1
 
-    # Both are in bytes per parameter. The built-in trainer holds a weight, its gradient and its optimizer state.
-    copies = _host_copy_bytes(charter, FLOAT_BYTES, FLOAT_BYTES)
-    resident = FLOAT_BYTES if setup.own_trainer else 2 * FLOAT_BYTES + inner_state_bytes(charter, setup)
+    host_copy_bytes_per_parameter = _host_copy_bytes(charter, scoring_bytes=FLOAT_BYTES, in_flight_bytes=FLOAT_BYTES)
+    if setup.own_trainer:
+        resident_bytes_per_parameter = FLOAT_BYTES
+    else:  # a weight, its gradient and its optimizer state
+        resident_bytes_per_parameter = 2 * FLOAT_BYTES + inner_state_bytes(charter, setup)
 
     if not setup.on_accelerator:
         tokens = 0 if setup.own_trainer else training.sequence_length * cpu_micro_batch(training)
-        rank_bytes = _TRAINER_BYTES + round(rank_share * (resident + copies) * parameters)
+        bytes_per_parameter = resident_bytes_per_parameter + host_copy_bytes_per_parameter
+        rank_bytes = _TRAINER_BYTES + round(rank_share * bytes_per_parameter * parameters)
         return PeakMemory(ranks * rank_bytes + step_memory.on_cpu_bytes(shape, tokens), 0)
 
     # Each rank first builds a whole model in host memory, whereas shards are built on their devices.
-    building = 0 if is_sharded else ranks * FLOAT_BYTES
-    host_bytes = ranks * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES) + round((building + copies) * parameters)
-    device_bytes = DRIVER_BYTES + round(rank_share * resident * parameters)
+    building_bytes_per_parameter = 0 if is_sharded else ranks * FLOAT_BYTES
+    host_weight_bytes = round((building_bytes_per_parameter + host_copy_bytes_per_parameter) * parameters)
+    host_bytes = ranks * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES) + host_weight_bytes
+    device_bytes = DRIVER_BYTES + round(rank_share * resident_bytes_per_parameter * parameters)
     if setup.own_trainer:
         return PeakMemory(host_bytes, device_bytes)
+    return PeakMemory(host_bytes, device_bytes + _float32_step_bytes(charter, setup, is_sharded=is_sharded))
 
+
+def _float32_step_bytes(charter: Charter, setup: TrainerSetup, *, is_sharded: bool) -> int:
+    """Return an accelerator's temporary memory in float32 mode: that of the passes or the optimizer, if it is more."""
+    training = charter.training
+    shape = shape_of(charter.model)
+    ranks = ranks_of(charter, setup)
     if is_sharded:
         step_bytes = step_memory.min_sharded_bytes(shape, training.sequence_length, ranks)
     else:
         step_bytes = step_memory.min_unsharded_bytes(shape, training.sequence_length)
+
+    # Default hyperparameters get torch's unfused AdamW, whose step makes a float32 copy of one of its two moments.
     has_unfused_adamw = training.mode == "diloco" and training.recipe == Recipe() and setup.inner_state == "full"
-    if has_unfused_adamw:  # its step makes a temporary float32 copy of one of its two moments
-        step_bytes = max(step_bytes, round(rank_share * FLOAT_BYTES * parameters))
+    if has_unfused_adamw:
+        rank_share = 1 / ranks if is_sharded else 1
+        step_bytes = max(step_bytes, round(rank_share * FLOAT_BYTES * charter.model.parameters))
     if training.recipe.optimizer == "muon":
         step_bytes = max(step_bytes, _muon_bytes(shape))
-    return PeakMemory(host_bytes, device_bytes + step_bytes)
+    return step_bytes
 
 
 def lean_peak(charter: Charter, setup: TrainerSetup) -> PeakMemory:
@@ -182,8 +199,9 @@ def lean_peak(charter: Charter, setup: TrainerSetup) -> PeakMemory:
     step_bytes = max(passes_bytes, _lean_optimizer_bytes(charter, setup))
     # To vote on a proposed model, the trainer loads that model and sets its own weights aside. On a CPU this takes no
     # extra memory, because it can put them where their gradients were.
-    scoring_copy = HALF_BYTES if setup.on_accelerator else 0
-    copy_bytes = round(_host_copy_bytes(charter, scoring_copy, HALF_BYTES) * charter.model.parameters)
+    scoring_bytes = HALF_BYTES if setup.on_accelerator else 0
+    copy_bytes_per_parameter = _host_copy_bytes(charter, scoring_bytes=scoring_bytes, in_flight_bytes=HALF_BYTES)
+    copy_bytes = round(copy_bytes_per_parameter * charter.model.parameters)
 
     if not setup.on_accelerator:
         return PeakMemory(ranks * (_TRAINER_BYTES + resident_bytes + copy_bytes + step_bytes), 0)
@@ -194,7 +212,8 @@ def lean_peak(charter: Charter, setup: TrainerSetup) -> PeakMemory:
 def streamed_peak(charter: Charter, setup: TrainerSetup) -> PeakMemory:
     """Predict the peak in streamed mode, in which the model stays in host memory and one accelerator works."""
     shape = shape_of(charter.model)
-    copy_bytes = round(_host_copy_bytes(charter, 0, HALF_BYTES) * charter.model.parameters)
+    copy_bytes_per_parameter = _host_copy_bytes(charter, scoring_bytes=0, in_flight_bytes=HALF_BYTES)
+    copy_bytes = round(copy_bytes_per_parameter * charter.model.parameters)
     # There is a buffer for one layer in each direction, and rounding up to a power of two may double them.
     pinned_bytes = min(_MAX_PINNED_BYTES, 4 * HALF_BYTES * shape.layer_parameters) + _PIECE_PINNED_BYTES
     host_bytes = _TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + lean_bytes(charter) + copy_bytes + pinned_bytes
@@ -237,14 +256,14 @@ def adapter_peak(charter: Charter, setup: TrainerSetup, layout: AdapterLayout) -
     ranks = ranks_of(charter, setup)
 
     adapter_bytes = round((2 * FLOAT_BYTES + inner_state_bytes(charter, setup)) * parameters)
-    resident_bytes = step_memory.frozen_bytes(shape, layout.form) + adapter_bytes
-    copy_bytes = round(_host_copy_bytes(charter, FLOAT_BYTES, FLOAT_BYTES) * parameters)
+    resident_bytes = adapter_memory.frozen_bytes(shape, layout.form) + adapter_bytes
+    copy_bytes = round(_host_copy_bytes(charter, scoring_bytes=FLOAT_BYTES, in_flight_bytes=FLOAT_BYTES) * parameters)
     host_bytes = _TRAINER_BYTES + _PEFT_BYTES + copy_bytes
 
     sequences = 1 if layout.uses_checkpointing else cpu_micro_batch(training, is_adapter=True)
     tokens = sequences * training.sequence_length
     matmul_element_bytes = FLOAT_BYTES if layout.precision == "fp32" else HALF_BYTES
-    step_bytes = step_memory.adapter_passes_bytes(
+    step_bytes = adapter_memory.adapter_passes_bytes(
         shape, tokens, matmul_element_bytes, uses_checkpointing=layout.uses_checkpointing
     )
 
@@ -263,7 +282,7 @@ def gateway_peak(charter: Charter) -> PeakMemory:
     return PeakMemory(_TRAINER_BYTES + _GATEWAY_TENSOR_COPIES * FLOAT_BYTES * largest_elements, 0)
 
 
-def _host_copy_bytes(charter: Charter, scoring_bytes: int, in_flight_bytes: int) -> float:
+def _host_copy_bytes(charter: Charter, *, scoring_bytes: int, in_flight_bytes: int) -> float:
     """Return the bytes per parameter of the copies of its weights that a trainer keeps in host memory.
 
     Args:
@@ -282,29 +301,38 @@ def inner_state_bytes(charter: Charter, setup: TrainerSetup, memory_mode: Memory
     """Return the average bytes per parameter of the built-in trainer's optimizer state."""
     if setup.own_trainer or setup.is_gateway:
         return 0
-    adamw_bytes = 2 * FLOAT_BYTES
     if charter.training.mode == "gradient":
-        return adamw_bytes  # the sum of gradients and the gradient that is being added take just as much
+        return _ADAMW_BYTES  # the sum of gradients and the gradient that is being added take just as much
+    if memory_mode == "float32":
+        return _float32_state_bytes(charter, setup)
+    return _lean_state_bytes(charter)
 
-    # Muon has one state for each weight of the layers, whereas AdamW has two.
-    is_muon = charter.training.recipe.optimizer == "muon"
-    shape = shape_of(charter.model)
-    if memory_mode != "float32":
-        layer_bytes = _STATE_8BIT_BYTES * (1 if is_muon else 2)
-        extra_bytes = (2 * _STATE_8BIT_BYTES - layer_bytes) * shape.non_layer_parameters
-        return layer_bytes + extra_bytes / max(1, shape.parameters)
 
-    if is_muon:
+def _float32_state_bytes(charter: Charter, setup: TrainerSetup) -> float:
+    """Return `inner_state_bytes` for float32 mode. AdamW has two states for each weight, and Muon has one."""
+    if charter.training.recipe.optimizer == "muon":
         layer_bytes = FLOAT_BYTES
     elif setup.inner_state == "8bit":
         layer_bytes = 2
     else:
-        layer_bytes = adamw_bytes
+        layer_bytes = _ADAMW_BYTES
     if charter.model.is_adapter:
         return layer_bytes
 
     # Embeddings always have AdamW's 32-bit states. With Muon the head has them too, unless states are 8-bit.
-    full_state_parameters = min(shape.embedding_parameters, shape.parameters)
+    shape = shape_of(charter.model)
     if setup.inner_state == "full":
         full_state_parameters = shape.non_layer_parameters
-    return layer_bytes + (adamw_bytes - layer_bytes) * full_state_parameters / max(1, shape.parameters)
+    else:
+        full_state_parameters = min(shape.embedding_parameters, shape.parameters)
+    extra_bytes = (_ADAMW_BYTES - layer_bytes) * full_state_parameters
+    return layer_bytes + extra_bytes / max(1, shape.parameters)
+
+
+def _lean_state_bytes(charter: Charter) -> float:
+    """Return `inner_state_bytes` for the modes with 8-bit states. The embedding and the head always use AdamW."""
+    shape = shape_of(charter.model)
+    adamw_bytes = 2 * _STATE_8BIT_BYTES
+    layer_bytes = _STATE_8BIT_BYTES if charter.training.recipe.optimizer == "muon" else adamw_bytes
+    extra_bytes = (adamw_bytes - layer_bytes) * shape.non_layer_parameters
+    return layer_bytes + extra_bytes / max(1, shape.parameters)

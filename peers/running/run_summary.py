@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device
-from peers.machine.daily import PeerInRun, RunPeers
+from peers.machine.daily import PeerInRun
 from peers.machine.fit import PlannedPeer, describe_frozen
+from peers.machine.peer_role import RunPeers
 from peers.machine.wear import HOME_BPS
 from peers.models.resolver import HubSource
 from peers.running import messages

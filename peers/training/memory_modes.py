@@ -10,9 +10,11 @@ trainer waits for that program instead of stepping down.
 
 from dataclasses import replace
 
-from peers.machine import needs
 from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import MemoryShortage, memory_info, release_memory
+from peers.machine.memory_plan import available_memory_modes, choose_memory_mode
+from peers.machine.needs import needs_of
+from peers.machine.spare_memory import fallback_memory_modes, spare_memory_bytes
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.training.attempts import DRIVER_AND_DESKTOP_SHARE, max_bytes_held_by_others
 from swarm.charter.manifest import Charter
@@ -30,18 +32,18 @@ class MemoryModeSelector:
         self._setup = setup
         self._device = device
         self._ranks = ranks
-        self.memory_mode: MemoryMode = needs.choose_memory_mode(charter, setup)
-        self._fallbacks: list[MemoryMode] = list(needs.fallback_memory_modes(charter, setup))
+        self.memory_mode: MemoryMode = choose_memory_mode(charter, setup)
+        self._fallbacks: list[MemoryMode] = list(fallback_memory_modes(charter, setup))
 
         self.host_bytes = 0
         """The host memory that streamed mode may use for the layers' inputs."""
         if "streamed" in (self.memory_mode, *self._fallbacks):
-            spare_bytes = needs.spare_memory_bytes(charter, setup, "streamed")
+            spare_bytes = spare_memory_bytes(charter, setup, "streamed")
             self.host_bytes = max(0, int(_LAYER_INPUTS_SHARE * spare_bytes))
 
         if setup.memory_mode == self.memory_mode:
             self._reason = "as asked"
-        elif len(needs.available_memory_modes(charter, setup)) == 1:
+        elif len(available_memory_modes(charter, setup)) == 1:
             self._reason = "the only one for this kind of training"
         else:
             self._reason = "the fastest that fits"
@@ -83,5 +85,5 @@ class MemoryModeSelector:
 
     def _predict_bytes(self, memory_mode: MemoryMode) -> int:
         """Return the device memory that a mode needs. The driver's is left out, as it counts as held by others."""
-        predicted = needs.needs_of(self._charter, replace(self._setup, memory_mode=memory_mode))
+        predicted = needs_of(self._charter, replace(self._setup, memory_mode=memory_mode))
         return predicted.accelerator_bytes - DRIVER_BYTES

@@ -77,7 +77,7 @@ def train(config: TrainerConfig) -> None:
     from peers.data.gather import read_beginnings
     from peers.data.shards.chat_files import has_conversations
     from peers.data.shards.mixture import Mixture
-    from peers.machine import needs
+    from peers.machine import memory_plan
     from peers.models.files import await_files, await_frozen
     from peers.models.lora.adapter_folder import save_adapter
     from peers.models.lora.frozen import map_adapted
@@ -113,7 +113,7 @@ def train(config: TrainerConfig) -> None:
     # Start the device, and build the model in a form that fits it.
     device = _start_device(options.found_kind, ranks, end)
     device, setup = _adapt_to_device(charter, options, device, ranks)
-    is_sharded = needs.is_sharded(charter, setup)
+    is_sharded = memory_plan.is_sharded(charter, setup)
     if is_sharded and options.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")
 
@@ -124,7 +124,7 @@ def train(config: TrainerConfig) -> None:
         frozen_folder = broadcast_path(ranks, lambda: await_frozen(link, Path(config.state), charter.model))
         end.send(Busy("the trainer loads the frozen weights"))
         model = map_adapted(frozen_folder, charter.model.adapter)
-        adapter_layout = needs.choose_adapter_layout(charter, setup)
+        adapter_layout = memory_plan.choose_adapter_layout(charter, setup)
         frozen = FrozenWeights(model, adapter_layout, device, ranks, is_auto=options.frozen == "auto")
     else:
         mode_selector = MemoryModeSelector(charter, setup, device, ranks)
@@ -247,7 +247,7 @@ def _adapt_to_device(
     """
     import torch
 
-    from peers.machine import needs
+    from peers.machine import spare_memory
     from peers.machine.device import report_reserved
 
     # 8-bit states exist only for whole models, so such a trainer waits for other programs instead of sharding.
@@ -264,7 +264,7 @@ def _adapt_to_device(
     )
     if setup.on_accelerator:
         beside_others = replace(setup, device_free_bytes=device.free_bytes or 0)
-        device = replace(device, headroom_bytes=needs.headroom_bytes(charter, beside_others))
+        device = replace(device, headroom_bytes=spare_memory.headroom_bytes(charter, beside_others))
     if setup.is_shared and device.kind not in ("cpu", "mps"):
         threading.Thread(target=report_reserved, args=[torch.accelerator.current_device_index()], daemon=True).start()
     return device, setup

@@ -15,7 +15,7 @@ from multiaddr import Multiaddr
 
 from peers.machine import wear
 from peers.machine.accelerator import cpu
-from peers.machine.fit import Fit, compare
+from peers.machine.comparison import Fit, compare
 from peers.machine.needs import Needs, needs_of
 from peers.machine.resources import Resources, measure_resources
 from peers.machine.trainer_memory import TrainerSetup

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from peers.machine.accelerator import FrozenFormat, Kind
-from peers.machine.step_memory import MOVE_PIECE_ELEMENTS, NF4_BLOCK
+from peers.machine.adapter_memory import NF4_BLOCK
 from peers.models.attention import attend_without_mask
 from peers.models.lora.adapter import ROUTERS, add_adapter
 from peers.models.lora.frozen_layers import FrozenConv1D, FrozenLinear, has_large_weights, install_converting_layers
@@ -29,6 +29,9 @@ from peers.models.mapped import forget_pages
 from peers.models.model import cast_experts
 from peers.models.weights import load_mapped
 from swarm.charter.model import Adapter
+
+MOVE_PIECE_ELEMENTS = 2**21
+"""The number of weights that are moved from the files to a device in one piece."""
 
 
 def load_adapted(folder: Path, adapter: Adapter, form: FrozenFormat = "bf16", kind: Kind = "cpu") -> Any:

@@ -18,9 +18,11 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 from transformers.pytorch_utils import Conv1D
 
-from peers.machine.step_memory import CONVERSION_PIECE_ELEMENTS
 from peers.models.lora.nf4 import dequantise_nf4
 from peers.models.torch_modes import float32_output, wide_product_dtype
+
+CONVERSION_PIECE_ELEMENTS = 2**26
+"""The number of 16-bit weights that a matrix product converts in one piece."""
 
 
 class FrozenLinear(nn.Linear):

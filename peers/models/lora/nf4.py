@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from peers.machine.step_memory import NF4_BLOCK
+from peers.machine.adapter_memory import NF4_BLOCK
 
 _OPERATORS: Any = torch.ops.bitsandbytes
 

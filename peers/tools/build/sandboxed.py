@@ -91,8 +91,8 @@ def run_sandboxed(
             scratch=scratch,
             output=log,
             errors=log,
-            required=max(required, sandbox.lowest, key=LEVELS.index),
-            highest=sandbox.highest,
+            required=max(required, sandbox.min_level, key=LEVELS.index),
+            highest=sandbox.requested_level,
             has_driver=sandbox.has_driver,
         )
         worker_control.close()

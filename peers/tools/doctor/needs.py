@@ -15,11 +15,13 @@ from typing import Any
 
 from peers.machine import wear
 from peers.machine.accelerator import DeviceChoice, cpu
-from peers.machine.daily import PeerInRun, RunPeers
+from peers.machine.comparison import Fit, compare
+from peers.machine.daily import PeerInRun
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
-from peers.machine.fit import Fit, PlannedPeer, compare, describe_frozen, describe_traffic, largest_by_memory_mode
+from peers.machine.fit import PlannedPeer, describe_frozen, describe_traffic, largest_by_memory_mode
 from peers.machine.needs import Needs
+from peers.machine.peer_role import RunPeers
 from peers.machine.resources import Resources, measure_resources
 from peers.machine.trainer_memory import TrainerSetup
 from peers.machine.wear import HOME_BPS, min_round_s

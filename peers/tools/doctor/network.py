@@ -12,7 +12,7 @@ from functools import partial
 
 from multiaddr import Multiaddr
 
-from peers.machine.daily import RunPeers
+from peers.machine.peer_role import RunPeers
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm import events
 from swarm.chain.run import Run

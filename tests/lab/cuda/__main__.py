@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import fingerprint, to_json
-from peers.machine.needs import choose_memory_mode
+from peers.machine.memory_plan import choose_memory_mode
 from tests.lab.cuda import cards, driverless
 from tests.lab.cuda.speeds import choices_of, predicted, settled
 from tests.lab.cuda.steps import Case, count

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from peers.founding.default_model import planned_run, with_default_model
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
-from peers.machine.step_memory import shape_of
+from peers.machine.decoder_shape import shape_of
 from swarm.charter.manifest import Charter
 from tests.lab.cuda.meter import Kernel
 

@@ -7,9 +7,9 @@ from functools import cache
 from typing import Any
 from unittest.mock import patch
 
-from peers.machine import needs
+from peers.machine import spare_memory
 from peers.machine.accelerator import MemoryMode
-from peers.machine.step_memory import shape_of
+from peers.machine.decoder_shape import shape_of
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.training import compiling
 from tests.lab.cuda.cards import CACHE_SPEEDUP, RUNS, Card, operations_per_token
@@ -56,7 +56,7 @@ def _chosen_loss(case: Case) -> Any:
 
 def settled(run: str, card: Card, memory_mode: MemoryMode) -> Case | None:
     """Follows the trainer's search for a micro-batch; None if nothing fits."""
-    headroom_bytes = needs.headroom_bytes(RUNS[run], replace(choices_of(card), memory_mode=memory_mode))
+    headroom_bytes = spare_memory.headroom_bytes(RUNS[run], replace(choices_of(card), memory_mode=memory_mode))
     room_bytes = card.memory_bytes - DRIVER_BYTES - headroom_bytes
     with step_of(Case(run=run, memory_mode=memory_mode, layers=1)) as step:
         most = step.accumulator.micro_batch

@@ -63,7 +63,7 @@ def sandbox(found: Device) -> dict[str, Any]:
 
     chosen = choose_level(found, 1, AllowedLevels(is_open=True), ())
     command = (sys.executable, "-P", "-c", _INSIDE, found.kind)
-    came = run_inside(command, LIMIT_S, highest=chosen.highest, has_driver=chosen.has_driver)
+    came = run_inside(command, LIMIT_S, highest=chosen.requested_level, has_driver=chosen.has_driver)
     assert came.code == 0, came.errors[-500:]
     return json.loads(came.output.splitlines()[-1]) | {"isolation": came.isolation}
 

@@ -4,8 +4,9 @@ from typing import get_args
 
 from peers.founding.default_model import planned_llama_runs
 from peers.machine.accelerator import MemoryMode
+from peers.machine.comparison import Fit
 from peers.machine.daily import PeerInRun
-from peers.machine.fit import Fit, hypothetical_peer, largest_by_memory_mode
+from peers.machine.fit import hypothetical_peer, largest_by_memory_mode
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.terminal.figures import format_size

@@ -25,10 +25,10 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.sandbox_level._adapt_to_ranks": ("build evaluate", "build rebase"),
     "peers.machine.device.NoMemoryError": ("demo", "bench curves"),  # they compute on the CPU
     "benchmarks.home.charters.charter_of_release_0_8": ("bench scaling",),  # it asks for a billion parameters
-    "peers.machine.fit.compare": ("found", "charter new", "bootstrap"),  # they use the verdicts only
-    "peers.machine.fit._compare_accelerator": ("found", "charter new", "bootstrap"),
-    "peers.machine.fit._compare_memory": ("found", "charter new"),
-    "peers.machine.fit.Comparison": ("found", "charter new"),
+    "peers.machine.comparison.compare": ("found", "charter new", "bootstrap"),  # they use the verdicts only
+    "peers.machine.comparison._compare_accelerator": ("found", "charter new", "bootstrap"),
+    "peers.machine.comparison._compare_memory": ("found", "charter new"),
+    "peers.machine.comparison.Comparison": ("found", "charter new"),
     "peers.models.lora.adapter.targets_in": ("join", "peer", "service install"),  # the charter has the layers
     "peers.models.lora.adapter._unknown_layer_error": ("join", "peer", "service install"),
     "peers.tools.page.markup._join_section": (
@@ -162,7 +162,8 @@ def test_recommended_options_exist() -> None:
 def test_check_detects_the_missing_options_of_an_earlier_join_command() -> None:
     released = {"--data", "--state", "--max-rounds", "--yes", "--jurisdiction", "--upload-limit", "--hours", "--json"}
     found = {(place.rpartition(".")[0], each) for place, text in messages("join") for each in missing(text, released)}
-    assert {("peers.machine.fit", each) for each in ("--device", "--anyway", "--checkpoints")} <= found
+    assert ("peers.machine.fit", "--anyway") in found
+    assert {("peers.machine.comparison", option) for option in ("--device", "--checkpoints")} <= found
     assert ("swarm.node.lifecycle.credentials", "--passport") in found, "the node process"
     assert ("peers.training.trainer", "--inner-state") in found, "the trainer process"
 

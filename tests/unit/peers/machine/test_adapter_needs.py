@@ -9,10 +9,12 @@ import pytest
 
 from peers.founding import summary
 from peers.machine.accelerator import FrozenFormat
+from peers.machine.adapter_memory import frozen_bytes
+from peers.machine.decoder_shape import shape_of
 from peers.machine.fit import PlannedPeer, check_fit
-from peers.machine.needs import choose_adapter_layout, is_sharded, needs_of
+from peers.machine.memory_plan import choose_adapter_layout, is_sharded
+from peers.machine.needs import needs_of
 from peers.machine.resources import Resources
-from peers.machine.step_memory import frozen_bytes, shape_of
 from peers.machine.trainer_memory import AdapterLayout, TrainerSetup
 from peers.models.lora.frozen import load_adapted
 from peers.tools.doctor.needs import plan_here

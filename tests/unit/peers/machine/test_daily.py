@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home import charters
-from peers.machine.daily import PeerInRun, RunPeers
+from peers.machine.daily import PeerInRun
+from peers.machine.peer_role import RunPeers
 from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.doctor.needs import USUAL_OTHERS, daily_findings
 from tests.lab.disk.steady import TOLERANCE, ratios, usual

@@ -10,12 +10,14 @@ import pytest
 
 from peers.founding.default_model import Shape, llama_config, planned_run
 from peers.machine import drivers
+from peers.machine.comparison import Fit
 from peers.machine.device import is_out_of_memory
 from peers.machine.discovery import find
-from peers.machine.fit import Fit, hypothetical_peer
-from peers.machine.needs import available_memory_modes, choose_memory_mode, headroom_bytes
+from peers.machine.fit import hypothetical_peer
+from peers.machine.memory_plan import available_memory_modes, choose_memory_mode
 from peers.machine.resources import spare_cores
 from peers.machine.sandboxed import SandboxResult
+from peers.machine.spare_memory import headroom_bytes
 from peers.machine.trainer_memory import DRIVER_BYTES
 
 GB = 10**9

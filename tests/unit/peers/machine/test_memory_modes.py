@@ -11,10 +11,14 @@ from peers.founding import summary
 from peers.founding.default_model import planned_llama_runs
 from peers.machine import wear
 from peers.machine.accelerator import cpu
-from peers.machine.daily import PeerInRun, RunPeers
-from peers.machine.fit import Fit, check_fit, hypothetical_peer, largest_by_memory_mode
-from peers.machine.needs import choose_memory_mode, fallback_memory_modes, is_sharded, needs_of
+from peers.machine.comparison import Fit
+from peers.machine.daily import PeerInRun
+from peers.machine.fit import check_fit, hypothetical_peer, largest_by_memory_mode
+from peers.machine.memory_plan import choose_memory_mode, is_sharded
+from peers.machine.needs import needs_of
+from peers.machine.peer_role import RunPeers
 from peers.machine.resources import measure_resources
+from peers.machine.spare_memory import fallback_memory_modes
 from peers.machine.trainer_memory import TrainerSetup
 from swarm import events
 from swarm.charter.manifest import Charter

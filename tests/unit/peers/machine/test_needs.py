@@ -10,8 +10,10 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.machine.accelerator import cpu
-from peers.machine.fit import Fit, PlannedPeer, check_fit, compare
-from peers.machine.needs import is_sharded, needs_of
+from peers.machine.comparison import Fit, compare
+from peers.machine.fit import PlannedPeer, check_fit
+from peers.machine.memory_plan import is_sharded
+from peers.machine.needs import needs_of
 from peers.machine.resources import Resources, measure_resources
 from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.doctor.finding import Verdict

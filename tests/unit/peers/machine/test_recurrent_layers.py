@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 import torch
 
+from peers.machine.decoder_shape import shape_of
 from peers.machine.recurrent_layers import recurrent_layers
-from peers.machine.step_memory import on_cpu_bytes, shape_of, uncheckpointed_extra_bytes
+from peers.machine.step_memory import on_cpu_bytes, uncheckpointed_extra_bytes
 from peers.models.model import build
 from swarm.charter.model import Model
 

@@ -165,7 +165,7 @@ def test_a_sandbox_in_which_nothing_starts_is_named_with_its_cause(monkeypatch: 
     monkeypatch.setattr("peers.machine.sandbox_level.run_inside", run_inside)
     assert "no libpython" in doctor.check_trainer().found
     chosen = choose_level(cpu(), 1, AllowedLevels(is_open=True), ())
-    assert chosen.highest == NONE
+    assert chosen.requested_level == NONE
     assert "no libpython" in chosen.sentence
     with pytest.raises(PolicyError, match=r"no libpython.*--sandbox none"):
         choose_level(cpu(), 1, AllowedLevels(is_open=False), ())

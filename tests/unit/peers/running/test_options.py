@@ -106,13 +106,13 @@ def test_the_labels_and_the_typed_level_reach_the_trainer(machine: Any) -> None:
     policy = Path("data/policy.toml")
     policy.write_text(re.sub("label = .*", 'label = "open"', policy.read_text()))
     assert machine.type(INVITE).exit_code == 0
-    assert machine.training.sandbox.lowest == "none"
+    assert machine.training.sandbox.min_level == "none"
     policy.write_text(policy.read_text().replace('"open"', '"controlled"'))
     assert machine.type(INVITE).exit_code == 0
-    assert machine.training.sandbox.lowest == "system call filter"
+    assert machine.training.sandbox.min_level == "system call filter"
     agreed = machine.type(f"{INVITE} --sandbox NONE")
     assert "the trainer has no sandbox" in agreed.stdout
-    assert machine.training.sandbox.highest == "none"
+    assert machine.training.sandbox.requested_level == "none"
     refused = machine.type(f"{INVITE} --sandbox off")
     assert refused.exit_code == 2
     assert "none, system-call-filter, network-namespace" in refused.stderr
@@ -129,7 +129,7 @@ def test_policy_changed_while_the_peer_waits_takes_effect(machine: Any, monkeypa
     monkeypatch.setattr("peers.running.by_invite.ask_to_join", wait)
     assert machine.type(INVITE).exit_code == 0
     assert machine.node.policy == read_policy(policy).digest != before
-    assert machine.training.sandbox.lowest == "confined"
+    assert machine.training.sandbox.min_level == "confined"
 
 
 def test_only_a_shared_machine_takes_more_threads_by_itself(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -86,7 +86,7 @@ def test_resume_does_not_start_a_peer_outside_its_hours(state: Path) -> None:
 def test_a_pause_and_the_hours_put_a_peer_off_duty_but_a_game_does_not(state: Path) -> None:
     assert Schedule(state, parse_hours("22-7"), print, "").is_off_duty()
     schedule = Schedule(state, parse_hours("9-17"), print, "")
-    schedule.contention._until_s = float("inf")
+    schedule.contention._paused_until_s = float("inf")
     assert schedule.reason_to_idle()
     assert not schedule.is_off_duty()
     pausing.pause(state)

@@ -91,7 +91,7 @@ def test_interrupt_ends_the_worker_at_once_if_it_cannot_save(
 def test_a_worker_that_does_not_start_is_an_error_and_its_job_is_private(tmp_path: Path) -> None:
     scoring = Scoring(held_out={}, own=frozenset(), window=64, canaries=(), alternatives=1)
     job = Score(base="none", model="none", scoring=scoring, out=str(tmp_path))
-    broken = SandboxChoice(highest="no such level")
+    broken = SandboxChoice(requested_level="no such level")
     with pytest.raises(BuildError, match="ValueError"):
         run_sandboxed(job, tmp_path / "work", read=[], required="none", show=lambda _: None, sandbox=broken)
     assert (work_folder(tmp_path / "work") / "job.json").stat().st_mode & 0o077 == 0
