@@ -12,8 +12,8 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
+from bootstrap.listening import Announce, ListeningReport, invite_addresses
 from bootstrap.mirror import keep_mirroring
-from bootstrap.node import Announce, ListeningReport, invite_addresses
 from bootstrap.opening import remove_opening_key
 from swarm import events
 from swarm.clock import process_s
@@ -42,52 +42,79 @@ def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events
     Args:
         announce: Called once the node is listening, and again whenever another server comes or goes.
     """
-    last_addresses: tuple[str, ...] = ()
+    server = _Server(config, hosting, announce, sink)
+    outlast_full_disk(config, server.run_node, sink)
 
-    async def on_listening(engine: Engine, own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
-        assert config.charter, "a bootstrap node has its charter"
-        # A bootstrap node that is not a peer needs this founder's key to appoint a leader for round 1 (`opening.py`).
-        # An auxiliary peer leads that round itself.
-        remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
-        await first_of(
-            keep_announcing(engine, invite_addresses(engine.caller.peer_id, own, outside)),
-            keep_mirroring(engine, Path(config.state), {corpus.digest for corpus in hosting.corpora}),
-        )
 
-    async def keep_announcing(engine: Engine, own: OfferedAddresses) -> None:
-        """Announce this server's addresses together with those of the other servers, whenever they change."""
-        nonlocal last_addresses
-        run_id = engine.run_info.id
-        while True:
-            addresses = with_servers(Invite(run_id, own.addresses), engine.announced()).addresses
-            if addresses != last_addresses:
-                last_addresses = addresses
-                entrance = ListeningReport(
-                    run_id=run_id,
-                    offered=replace(own, addresses=addresses),
-                    serves_state_0=0 in snapshot_rounds(Path(config.state)),
-                    is_witness=False,
-                )
-                announce(entrance)
-            await asyncio.sleep(_POLL_EVERY_S)
+class _Server:
+    """The server's duties around its node. It outlives the node, which is started again after a full disk."""
 
-    async def run(config: NodeConfig, on_stop: Callable[[], None]) -> None:
-        first_signal_s: float | None = None
+    def __init__(self, config: NodeConfig, hosting: Hosting, announce: Announce, sink: events.Sink) -> None:
+        self._config = config
+        self._hosting = hosting
+        self._announce = announce
+        self._sink = sink
+        self._announced_addresses: tuple[str, ...] = ()
 
-        def stop() -> None:
-            nonlocal first_signal_s
-            if first_signal_s is None:
-                first_signal_s = process_s()
-                on_stop()
-                node.stopping.ask()
-            elif process_s() - first_signal_s > SECOND_INTERRUPT_AFTER_S and node.stopping.is_handing_over:
-                sink(CUT_OFF)
-                running.cancel()
-
-        node = Node(config, lambda _, event: sink(event), replace(hosting, opened=on_listening))
+    async def run_node(self, config: NodeConfig, on_stop: Callable[[], None]) -> None:
+        """Run one node until it ends. `on_stop` is called at the first signal."""
+        hosting = replace(self._hosting, opened=self._on_listening)
+        node = Node(config, lambda _, event: self._sink(event), hosting)
         running = asyncio.create_task(node.run())
-        stop_in_loop(stop)
+        stop_in_loop(_StopSignals(node, running, on_stop, self._sink).handle)
         with suppress(asyncio.CancelledError):
             await running
 
-    outlast_full_disk(config, run, sink)
+    async def _on_listening(self, engine: Engine, own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
+        """Keep the invite and the mirrored files up to date for as long as the node runs."""
+        config = self._config
+        assert config.charter, "a bootstrap node has its charter"
+        # A bootstrap node that is not a peer needs this founder's key to appoint a leader for round 1 (`opening.py`).
+        # An auxiliary peer leads that round itself.
+        remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), self._sink)
+
+        own_addresses = invite_addresses(engine.caller.peer_id, own, outside)
+        served_corpora = {corpus.digest for corpus in self._hosting.corpora}
+        await first_of(
+            self._keep_announcing(engine, own_addresses),
+            keep_mirroring(engine, Path(config.state), served_corpora),
+        )
+
+    async def _keep_announcing(self, engine: Engine, own: OfferedAddresses) -> None:
+        """Announce this server's addresses together with those of the other servers, whenever they change."""
+        run_id = engine.run_info.id
+        while True:
+            addresses = with_servers(Invite(run_id, own.addresses), engine.announced()).addresses
+            if addresses != self._announced_addresses:
+                self._announced_addresses = addresses
+                report = ListeningReport(
+                    run_id=run_id,
+                    offered=replace(own, addresses=addresses),
+                    serves_state_0=0 in snapshot_rounds(Path(self._config.state)),
+                    is_witness=False,
+                )
+                self._announce(report)
+            await asyncio.sleep(_POLL_EVERY_S)
+
+
+class _StopSignals:
+    """Asks a node to stop at the first signal, and cancels its handover at a later one."""
+
+    def __init__(self, node: Node, running: asyncio.Task[object], on_stop: Callable[[], None], sink: events.Sink):
+        self._node = node
+        self._running = running
+        self._on_stop = on_stop
+        self._sink = sink
+        self._first_signal_s: float | None = None
+
+    def handle(self) -> None:
+        if self._first_signal_s is None:
+            self._first_signal_s = process_s()
+            self._on_stop()
+            self._node.stopping.ask()
+            return
+
+        is_second_interrupt = process_s() - self._first_signal_s > SECOND_INTERRUPT_AFTER_S
+        if is_second_interrupt and self._node.stopping.is_handing_over:
+            self._sink(CUT_OFF)
+            self._running.cancel()

@@ -17,7 +17,7 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.servers import servers_in
 from swarm.node.engine import Engine
-from swarm.observer.rollback import restore_limit_s
+from swarm.observer.restorable import restore_limit_s
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES
 from swarm.sync.download import Download
@@ -101,14 +101,15 @@ async def _copy_checkpoints(engine: Engine, server: PeerId, last_round: int, sta
         offered_rounds.remove(number)
         digest = stored_state_digest(run, store.load_record, number)
         if digest is None:
-            continue
+            continue  # Without the round's record, this server could not verify the checkpoint.
 
         # Download into files, because the memory may have space for only one state.
-        partials = DownloadStore(run, None, lambda _: None, ChunkStores(IN_FILES, state))
-        download = Download(run, engine.caller, partials, Target(number, digest), set(), lambda _: None)
+        partials = DownloadStore(run, None, _ignore, ChunkStores(IN_FILES, state))
+        download = Download(run, engine.caller, partials, Target(number, digest), set(), _ignore)
         try:
             vectors = await download.run([server])
             if vectors is None:
+                # A refusal is final, unless the server has merely put this download in its queue.
                 if download.is_queued or not download.is_refused:
                     raise StreamLostError(f"{server} did not give round {number}")
                 continue
@@ -119,6 +120,10 @@ async def _copy_checkpoints(engine: Engine, server: PeerId, last_round: int, sta
                     sink(events.Note(text=f"this server has copied the checkpoint of round {number}"))
         finally:
             await partials.clear()
+
+
+def _ignore(_progress: object) -> None:
+    """Discard a download's progress reports, because mirroring happens in the background."""
 
 
 async def _ask_restorable(engine: Engine, server: PeerId, last_round: int) -> set[int]:

@@ -5,19 +5,23 @@ update and decides nothing alone, and once two peers know each other, the run co
 streams, serves corpora and records, and keeps signed hashes of the peers' ledgers as their notary. If the charter names
 it as a witness, it votes too, without holding the model (`swarm.round.witness`).
 
+The node keeps a copy of the *chain*, the sequence of the rounds' commit records, and of the run's *documents*, which
+are the amendments and revocations that change its rules. A *restart* is the founders' appointment of new voters, and
+its *term* is its serial number. During the *opening*, the node itself signs one to start the run (`opening.py`).
+
 In a run made by `tapestry found`, the server is an auxiliary peer instead if its machine is large enough
 (`auxiliary.py`).
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from functools import partial
 from itertools import count
 from pathlib import Path
 
 from multiaddr import Multiaddr
 
+from bootstrap.listening import Announce, ListeningReport, invite_addresses
 from bootstrap.opening import POLL_EVERY_S, Opening
 from swarm import events
 from swarm.chain.position import carried_documents
@@ -40,16 +44,13 @@ from swarm.governance.board import BOARD_NAME, Board
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.addresses import port_of
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.dht.kademlia import KademliaDHT
-from swarm.net.interfaces import bridged_hosts
 from swarm.net.nat.relay import Relay
-from swarm.net.offered import OfferedAddresses, announced_addresses, offer_addresses
 from swarm.net.server import Server
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.discovery.network import open_network
+from swarm.node.discovery.network import Network, open_network
 from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
 from swarm.node.lifecycle.signals import stop_in_loop
 from swarm.node.reporting.evidence import EvidenceExchange
@@ -71,28 +72,6 @@ from swarm.sync.upload import unlimited_upload
 _PASSPORT_S = 600.0
 """The lifetime of the volunteer's passport that the node signs for its own calls."""
 _ASK_LIMIT_S = 5.0
-
-
-@dataclass(frozen=True, kw_only=True)
-class ListeningReport:
-    """What a bootstrap node tells its operator once it is listening, including the addresses for its invite."""
-
-    run_id: str
-    offered: OfferedAddresses
-    serves_state_0: bool
-    """Whether the node can supply the run's initial weights."""
-    is_witness: bool
-
-
-Announce = Callable[[ListeningReport], None]
-
-
-def invite_addresses(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Multiaddr]) -> OfferedAddresses:
-    """Return the addresses for a node's invite, which are those that its operator chose, or else its own."""
-    addresses = announced_addresses(chosen, port_of(own), me)
-    if not addresses:
-        addresses = tuple(map(str, own))
-    return offer_addresses(addresses, bridged_hosts())
 
 
 async def adopt_records(chain: StoredChain, caller: Caller, peer: PeerId) -> None:
@@ -139,7 +118,7 @@ class BootstrapNode:
         self._store = DiskStore(state)
         self._state = state
         self._listen = listen
-        self._chosen = chosen
+        self._public_addresses = chosen
         self._forward_port = forward_port
         self._sink = sink
 
@@ -152,12 +131,11 @@ class BootstrapNode:
         self._state_server = StateServer(self._run, self._store, unlimited_upload())
 
         model_folder = model_files.unpack(weights_file, self._run.charter.model.files_digest, state)
+        # This node has no data, so its gate gets the strictest label, under which no update could leave.
         self._gate = Gate(region="", label=Label.PRIVATE, min_contributors=self._run.min_members)
         self._corpus_server = CorpusServer(self._gate, unlimited_upload(), self._log)
         if model_folder is not None:
-            self.serve(model_folder)
-            if self._run.charter.model.is_adapter:
-                self.serve(frozen.folder_in(state, self._run.charter.model.adapter))
+            self._serve_model_files(model_folder)
 
         self._witness = Witness(self._run, self._identity, Acceptor(self._store), StoredChain(self._run, self._store))
         """Holds this node's chain of records, even if the node does not vote."""
@@ -166,10 +144,7 @@ class BootstrapNode:
         self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter, sink)
         """Appoints the peer that begins the run, or is None if the founders have named the first peers themselves."""
 
-        passport_file = charter.with_name(BOOTSTRAP_PASSPORT_NAME)
-        self._issued_passport = b""
-        if passport_file.exists():
-            self._issued_passport = read_document(passport_file, passports.MAX_PASSPORT_BYTES, PassportError)
+        self._issued_passport = _read_passport(charter.with_name(BOOTSTRAP_PASSPORT_NAME))
         self._documents = DocumentStore(self._store, sink)
         self._documents.scan_folder(self._witness.chain.position.rules)
         check_not_expired(self._run_now.charter, unix_s())
@@ -183,45 +158,64 @@ class BootstrapNode:
         """Serve a corpus to peers for as long as the charter names it."""
         self._corpus_server.offer(corpus)
 
+    def _serve_model_files(self, model_folder: CorpusFolder) -> None:
+        """Serve the model's tokenizer and other files, and an adapter's frozen weights. Both travel like a corpus."""
+        self.serve(model_folder)
+        model = self._run.charter.model
+        if model.is_adapter:
+            self.serve(frozen.folder_in(self._state, model.adapter))
+
     async def run(self, announce: Announce) -> None:
         """Serve until Ctrl+C, SIGTERM or a closed terminal. `announce` is called once the node is listening."""
         stopping = asyncio.Event()
         stop_in_loop(stopping.set)
         async with open_network(
-            self._identity_path, [self._listen], self._log, outside=self._chosen, forward_port=self._forward_port
+            self._identity_path,
+            [self._listen],
+            self._log,
+            outside=self._public_addresses,
+            forward_port=self._forward_port,
         ) as network:
-            ledger = network.stack.enter_context(Ledger(self._state / "ledger.jsonl", unix_s))
-            self._evidence = EvidenceExchange(
-                run_id=self._run.id,
-                identity=self._identity,
-                ledger=ledger,
-                folder=self._state,
-                sink=self._sink,
-                wall_clock=unix_s,
-            )
-            release = min_release(self._run.charter)
-            transport = AuditedTransport(network.transport, ledger, self._gate.protocol_permit, release)
-            await transport.serve(self._build_server(transport).handle)
-            self._dht = await network.join_dht(lambda: self._run_now, ())
-
+            transport = await self._start_serving(network)
             if self._opening is not None:
-                watching = asyncio.create_task(
-                    self._opening.watch(self._present, partial(self._send_restart, transport))
-                )
-                network.stack.callback(watching.cancel)
-                # Asking peers for their records takes a passport.
-                if self._issued_passport or self._run.charter.admits_volunteers:
-                    following = asyncio.create_task(self._keep_records(transport, self._opening))
-                    network.stack.callback(following.cancel)
+                self._start_opening(network, transport, self._opening)
 
-            entrance = ListeningReport(
+            own_addresses = await network.transport.addresses()
+            report = ListeningReport(
                 run_id=self._run.id,
-                offered=invite_addresses(self._identity.peer_id, await network.transport.addresses(), network.outside),
+                offered=invite_addresses(self._identity.peer_id, own_addresses, network.outside),
                 serves_state_0=self._leaves is not None,
                 is_witness=self._is_witness,
             )
-            announce(entrance)
+            announce(report)
             await network.daemon.during(stopping.wait())
+
+    async def _start_serving(self, network: Network) -> AuditedTransport:
+        """Open the ledger, begin to answer requests and join the DHT. Return the transport that writes the ledger."""
+        ledger = network.stack.enter_context(Ledger(self._state / "ledger.jsonl", unix_s))
+        self._evidence = EvidenceExchange(
+            run_id=self._run.id,
+            identity=self._identity,
+            ledger=ledger,
+            folder=self._state,
+            sink=self._sink,
+            wall_clock=unix_s,
+        )
+        release = min_release(self._run.charter)
+        transport = AuditedTransport(network.transport, ledger, self._gate.protocol_permit, release)
+        await transport.serve(self._build_server(transport).handle)
+        self._dht = await network.join_dht(lambda: self._run_now, ())
+        return transport
+
+    def _start_opening(self, network: Network, transport: AuditedTransport, opening: Opening) -> None:
+        """Start the tasks that watch a run which this node has to begin. They end when the network closes."""
+        watching = asyncio.create_task(opening.watch(self._announcements, partial(self._send_restart, transport)))
+        network.stack.callback(watching.cancel)
+
+        # Asking peers for their records takes a passport.
+        if self._issued_passport or self._run.charter.admits_volunteers:
+            following = asyncio.create_task(self._keep_records(transport, opening))
+            network.stack.callback(following.cancel)
 
     def _build_server(self, transport: AuditedTransport) -> Server:
         observer_service = ObserverService(
@@ -243,7 +237,7 @@ class BootstrapNode:
             observe=observer_service.answer,
             judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
             documents=lambda: self._documents.held,
-            proposals=Board(self._newest, unix_s, self._state / BOARD_NAME),
+            proposals=Board(self._rules_and_next_term, unix_s, self._state / BOARD_NAME),
         )
 
     def _caller(self, transport: AuditedTransport) -> Caller:
@@ -267,7 +261,7 @@ class BootstrapNode:
         chain = self._witness.chain
         for turn in count():
             await asyncio.sleep(POLL_EVERY_S)
-            peers = opening.peers_with_final_records(await self._present())
+            peers = opening.peers_with_final_records(await self._announcements())
             if not peers or self._is_witness:
                 continue
 
@@ -283,39 +277,60 @@ class BootstrapNode:
     async def _save_carried_documents(self) -> None:
         """Store the amendments and revocations that new records have put in force, as newcomers ask for them here."""
         chain = self._witness.chain
-        since = chain.position.rules.since
-        if since == self._documents.carried_since:
+        last_change_round = chain.position.rules.since
+        if last_change_round == self._documents.carried_since:
             return
-        self._documents.carried_since = since
-        carried = carried_documents(self._store.load_record, since)
+        self._documents.carried_since = last_change_round
+        carried = carried_documents(self._store.load_record, last_change_round)
         await self._documents.save(self._documents.hold(carried))
         self._documents.drop_outvoted(chain.position.rules)
 
     async def _answer(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
         """Serve an admitted peer's request. Raises ProtocolError for one that only a full peer can answer."""
         match request:
+            # Relaying, for peers that cannot be dialled.
             case wire.Park() | wire.RelayTo() | wire.ForwardTo():
                 await self._relay.attend(stream, request, is_observer=passport.role == "observer")
+            # A peer shows the signed hash of its ledger, which this node keeps as its notary.
             case wire.ShowHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
+            # The charter names this node as the first voter, so the first peers try to join it as their leader.
+            case wire.JoinRound() if self._opening is not None:
+                await self._answer_first_join(stream, passport, self._opening)
+
+            # Downloads.
             case wire.GetRecords():
                 await self._state_server.give_records(stream, request)
-            case wire.GetStatus():
-                position = self._witness.chain.position
-                status = wire.Status(position.round, position.digest, 0, "bootstrap", term=position.voter_set.term)
-                await stream.send(status)
-            case wire.JoinRound() if self._opening is not None:
-                # The charter names this node as the first voter, so the first peers try to join it as their leader.
-                present = await self._present()
-                documents = await self._opening.appoint(stream.remote, passport.member, present)
-                not_yet = wire.Refusal("no_beginning", "the run begins as soon as a peer comes that others can dial")
-                await stream.send(wire.RestartsAre(documents) if documents else not_yet)
             case wire.GetState(round=0) if self._leaves is not None:
                 await self._state_server.give_vectors(stream, request, self._initial_state, self._leaves)
             case wire.GetCorpus() | wire.GetCorpusPieces():
                 await self._corpus_server.answer(stream, request, self._run_now.charter.shared)
             case wire.GetState() | wire.GetResults() | wire.TellName() | wire.GetNames():
                 await stream.send(wire.Missing())
+
+            # The state of the run and its rules.
+            case wire.GetStatus():
+                position = self._witness.chain.position
+                status = wire.Status(position.round, position.digest, 0, "bootstrap", term=position.voter_set.term)
+                await stream.send(status)
+            case wire.GetRestarts():
+                await stream.send(wire.RestartsAre(self._witness.chain.restarts))
+            case wire.PushDocuments(documents):
+                await self._documents.save(self._documents.take(self._witness.chain.position.rules, documents))
+
+            case _:
+                await self._answer_as_witness(stream, request)
+
+    async def _answer_first_join(self, stream: AuditedStream, passport: Passport, opening: Opening) -> None:
+        """Answer a join with the restart that appoints the run's first leader, who may be the sender."""
+        announcements = await self._announcements()
+        restarts = await opening.appoint(stream.remote, passport.member, announcements)
+        not_yet = wire.Refusal("no_beginning", "the run begins as soon as a peer comes that others can dial")
+        await stream.send(wire.RestartsAre(restarts) if restarts else not_yet)
+
+    async def _answer_as_witness(self, stream: AuditedStream, request: wire.Request) -> None:
+        """Take part in the vote on a round. A node that is no witness refuses to vote, and ignores mere notices."""
+        match request:
             case wire.Prepare() if self._is_witness:
                 await stream.send(await self._witness.prepare(request, stream.remote))
             case wire.AskVote() if self._is_witness:
@@ -327,18 +342,15 @@ class BootstrapNode:
                 if self._is_witness:
                     await self._witness.learn(record)
             case wire.PushRestarts(documents):
+                # A restart can make this node a witness.
                 if self._identity.peer_id in read_restarts(documents, self._run).witnesses:
                     self._is_witness = True
                 if self._is_witness:
                     await self._witness.restart(documents)
-            case wire.PushDocuments(documents):
-                await self._documents.save(self._documents.take(self._witness.chain.position.rules, documents))
-            case wire.GetRestarts():
-                await stream.send(wire.RestartsAre(self._witness.chain.restarts))
             case _:
                 raise ProtocolError(f"a bootstrap node does not answer {type(request).__name__}")
 
-    async def _present(self) -> list[wire.Announcement]:
+    async def _announcements(self) -> list[wire.Announcement]:
         """Return the valid announcements in the DHT."""
         if self._dht is None:
             return []
@@ -353,10 +365,17 @@ class BootstrapNode:
         open_round = position.round + 1 if self._is_witness else None
         return self._run.under(in_force_now(position.rules, self._documents.held, open_round))
 
-    def _newest(self) -> tuple[Rules, int]:
+    def _rules_and_next_term(self) -> tuple[Rules, int]:
         """Return the newest known rules and the next restart's term, which new proposals have to build on."""
         position = self._witness.chain.position
         return newest_of(position.rules, self._documents.held), next_term(self._run, position.voter_set.term)
 
     def _log(self, text: str) -> None:
         self._sink(events.Note(text=text))
+
+
+def _read_passport(path: Path) -> bytes:
+    """Return the passport that a founder has issued to this node, or b"" if there is none."""
+    if not path.exists():
+        return b""
+    return read_document(path, passports.MAX_PASSPORT_BYTES, PassportError)

@@ -51,9 +51,12 @@ class Applicant:
     """The run's founding charter, once the run has begun."""
     documents: Sequence[bytes] = ()
     """The run's valid amendments and revocations, once it has begun."""
-    _genesis: Rules | None = None
+    _founding_rules: Rules | None = None
+    """The rules of the founding charter, or None while the run is a draft."""
     _agreed_digest: str = ""
+    """The digest of the rules to which this member has consented, or "" until it has."""
     _signature: str = ""
+    """A founder's signature on the draft, in hex, or "" until it has signed."""
 
     @property
     def is_founder(self) -> bool:
@@ -61,7 +64,7 @@ class Applicant:
 
         A draft's run id is computed without the members' keys, so it differs from the id of the run once that begins.
         """
-        return self._genesis is None or self._genesis.run_id != self.invitation.invite.run_id
+        return self._founding_rules is None or self._founding_rules.run_id != self.invitation.invite.run_id
 
     async def wait(self, ask: Ask, show: Callable[[wire.Signing], None]) -> Rules:
         """Poll until there are rules that need this member's consent, or until `is_member` is set, and return them.
@@ -74,17 +77,15 @@ class Applicant:
         """
         refusal = None
         while True:
-            rules = await self._fetch_rules(ask)
-            if rules is not None:
-                # Anybody can put a public key into an amendment, so being named is not consent.
-                has_agreed = self.is_founder or self._agreed_digest in digests_of(rules)
-                self.is_member = has_agreed and self.member.peer_id in rules.member_keys
+            running_rules = await self._fetch_rules(ask)
+            if running_rules is not None:
+                self.is_member = self._has_agreed(running_rules) and self.member.peer_id in running_rules.member_keys
                 if self.is_member:
-                    return rules
-                if rules.revoked.has_key(self.member.peer_id):
+                    return running_rules
+                if running_rules.revoked.has_key(self.member.peer_id):
                     raise CharterError("this member key has left the run: give another --state for a new invitation")
-                if not has_agreed:
-                    return rules
+                if not self._has_agreed(running_rules):
+                    return running_rules
 
             # Nodes forget an invitation once it has succeeded, and then refuse it too. So a refusal is raised only in
             # the next iteration, after the rules above have shown that this member was not admitted.
@@ -95,16 +96,28 @@ class Applicant:
                 refusal = answer
                 continue
 
-            if rules is None and answer.charter:
-                charter = files.decode_bytes(answer.charter).charter
-                self._check_draft(charter)
-                drafted = Rules.genesis(charter)
-                message = canonical_bytes(drafted.charter)
-                if not verify_signature(self.member.peer_id, answer.signature, CHARTER_DOMAIN, message):
-                    return drafted
-                self.agree(drafted)  # this member has signed it before, in an earlier process
+            # A draft's node sends the charter once all members' keys are in it.
+            if running_rules is None and answer.charter:
+                draft_rules = self._read_draft(answer.charter)
+                if not self._is_own_signature(answer.signature, draft_rules):
+                    return draft_rules
+                self.agree(draft_rules)  # this member has signed it before, in an earlier process
             show(answer)
             await asyncio.sleep(ASK_EVERY_S)
+
+    def _has_agreed(self, running_rules: Rules) -> bool:
+        """Return whether this member has consented to a running run, by founding it or to some version of its rules."""
+        # Anybody can put a public key into an amendment, so being named is not consent.
+        return self.is_founder or self._agreed_digest in digests_of(running_rules)
+
+    def _read_draft(self, charter_text: bytes) -> Rules:
+        """Decode and check a draft charter, and return the rules that it would found. Raises CharterError."""
+        charter = files.decode_bytes(charter_text).charter
+        self._check_draft(charter)
+        return Rules.genesis(charter)
+
+    def _is_own_signature(self, signature: str, draft_rules: Rules) -> bool:
+        return verify_signature(self.member.peer_id, signature, CHARTER_DOMAIN, canonical_bytes(draft_rules.charter))
 
     def agree(self, rules: Rules) -> None:
         """Consent to the rules that `wait` has returned. A founder also signs them."""
@@ -123,22 +136,27 @@ class Applicant:
 
     async def _fetch_rules(self, ask: Ask) -> Rules | None:
         """Return the run's newest rules, or None while it is a draft. Raises CharterError."""
-        if self._genesis is None:
+        if self._founding_rules is None:
             answer = await ask(wire.GetCharter(), wire.CharterIs | wire.Refusal)
             if isinstance(answer, wire.Refusal):
                 return None
-            signed = files.decode_bytes(answer.charter)
-            self.founding = signed
-            self._genesis = Rules.genesis(verify_charter(signed))
-            if self.is_founder and self.member.peer_id not in signed.charter.founders.keys:
-                raise self._refusal_error(USED)
-            if self.is_founder and valid_signers(signed) != frozenset(signed.charter.founders.keys):
-                raise CharterError("the run has begun with a charter that not all members signed: tell the others")
+            self.founding = files.decode_bytes(answer.charter)
+            self._founding_rules = Rules.genesis(verify_charter(self.founding))
+            if self.is_founder:
+                self._check_founded_as_drafted(self.founding)
 
         answer = await ask(wire.GetDocuments(), wire.DocumentsAre | wire.Refusal)
         documents = answer.documents if isinstance(answer, wire.DocumentsAre) else ()
-        self.documents = DocumentStore(MemoryStore(), lambda _: None).take(self._genesis, documents)
-        return newest_of(self._genesis, self.documents)
+        self.documents = DocumentStore(MemoryStore(), lambda _: None).take(self._founding_rules, documents)
+        return newest_of(self._founding_rules, self.documents)
+
+    def _check_founded_as_drafted(self, founding: SignedCharter) -> None:
+        """Raise CharterError unless this member is among the run's founders, and all of them have signed."""
+        founder_keys = frozenset(founding.charter.founders.keys)
+        if self.member.peer_id not in founder_keys:
+            raise self._refusal_error(USED)
+        if valid_signers(founding) != founder_keys:
+            raise CharterError("the run has begun with a charter that not all members signed: tell the others")
 
     def _check_draft(self, charter: Charter) -> None:
         """Raise CharterError if a draft lacks our keys, or has voters or founders that its summary would not show."""
@@ -160,7 +178,7 @@ class Applicant:
             return CharterError(refusal.reason)  # it already has its remedy
 
         remedy = "ask a member for a new one, from `tapestry run invite`"
-        if self._genesis is None:
+        if self._founding_rules is None:
             name = shell_word(self.invitation.name)
             remedy = f"ask the founder for a new one, from `tapestry bootstrap --reinvite {name}`"
         if refusal == USED:

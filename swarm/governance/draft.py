@@ -21,7 +21,7 @@ from swarm.charter import files
 from swarm.charter.checks import fold_name
 from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signature
 from swarm.charter.documents import read_document
-from swarm.charter.manifest import CROSSING_MEMBERS, Charter, Founders, Genesis, Mean, Member, Region
+from swarm.charter.manifest import CROSSING_MEMBERS, Founders, Genesis, Mean, Member, Region
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import CHARTER_DOMAIN, SignedCharter, canonical_bytes, run_id
 from swarm.clock import WallClock
@@ -109,25 +109,38 @@ class Draft:
         """
         self._path = path
         self._wall_clock = wall_clock
-        self._drafted = files.read(path).charter
-        stored = self._load_invitees()
-        _require_invited(renew, stored, stored)
-        # A member that an earlier start has dropped may still be on the command line, so check against the draft.
-        _require_invited(drop, self._drafted.members, stored)
-
-        dropped = set(map(fold_name, drop))
-        renewed = set(map(fold_name, renew))
-        self.invitees = [invitee for invitee in stored if fold_name(invitee.name) not in dropped]
-        for index, invitee in enumerate(self.invitees):
-            if fold_name(invitee.name) in renewed or self._has_expired(invitee):
-                self.invitees[index] = self._invite_again(invitee)
+        self._template = files.read(path).charter
+        """The charter as it was drafted, with placeholders for the members' keys."""
+        self.invitees = self._prepare_invitees(renew, drop)
         self._index_by_ticket = {
             ticket_of(invitee.secret).peer_id: index for index, invitee in enumerate(self.invitees)
         }
 
-        self._compose()
+        self.charter = self._template
+        """The charter with the keys that have arrived so far."""
+        # There is nothing to sign until all keys are in, so these three are empty until then.
+        self.run_id = ""
+        self._signed_bytes = b""
+        self._charter_text = b""
+
+        self._rebuild_charter()
         self._check_charter(has_dropped=bool(drop))
         self._save()
+
+    def _prepare_invitees(self, renew: Sequence[str], drop: Sequence[str]) -> list[Invitee]:
+        """Return the stored invitees without the dropped ones, and with new secrets for renewed or expired ones."""
+        stored = self._load_invitees()
+        _require_invited(renew, candidates=stored, invitees=stored)
+        # A member that an earlier start has dropped may still be on the command line, so check against the draft.
+        _require_invited(drop, candidates=self._template.members, invitees=stored)
+
+        dropped = set(map(fold_name, drop))
+        renewed = set(map(fold_name, renew))
+        invitees = [invitee for invitee in stored if fold_name(invitee.name) not in dropped]
+        for index, invitee in enumerate(invitees):
+            if fold_name(invitee.name) in renewed or self._has_expired(invitee):
+                invitees[index] = self._invite_again(invitee)
+        return invitees
 
     @property
     def statuses(self) -> tuple[tuple[str, wire.SigningStatus], ...]:
@@ -170,7 +183,7 @@ class Draft:
         previous = self.invitees[index]
         self.invitees[index] = replace(previous, key=key, peer=reply.peer, declines=reply.declines)
         if (key, reply.peer) != (previous.key, previous.peer):
-            self._compose()
+            self._rebuild_charter()
 
         may_sign = self.run_id and not previous.signature
         if may_sign and verify_signature(key, signature, CHARTER_DOMAIN, self._signed_bytes):
@@ -186,7 +199,7 @@ class Draft:
         except msgspec.DecodeError as error:
             raise StateError(f"{list_path} is damaged ({error}): found the run again") from None
         for invitee in invitees:
-            if not self._drafted.region_of(invitee.country):
+            if not self._template.region_of(invitee.country):
                 raise UsageError(
                     f"{self._path} has no region for {invitee.name}'s country {invitee.country!r} in {list_path}: "
                     "mend one"
@@ -212,10 +225,10 @@ class Draft:
             remedy = ". Keep all members, or found the run again" if has_dropped else ""
             raise CharterError(f"{error}{remedy}") from None
 
-    def _compose(self) -> None:
+    def _rebuild_charter(self) -> None:
         """Put the keys received so far into the draft, and drop the signatures that were made for any other charter."""
-        drafted = self._drafted
-        members_with_peers = zip(drafted.members, drafted.genesis.peers, strict=False)
+        template = self._template
+        members_with_peers = zip(template.members, template.genesis.peers, strict=False)
         placeholders = {member.name: (member.key, peer) for member, peer in members_with_peers}
         keys: dict[str, tuple[PeerId, PeerId]] = {}
         for invitee in self.invitees:
@@ -223,9 +236,8 @@ class Draft:
                 raise UsageError(f"the members in {self._path} were changed: undo that, or found the run again")
             keys[invitee.name] = (invitee.key, invitee.peer) if invitee.key else placeholders[invitee.name]
         members, founders, genesis = membership_tables(keys)
-        self.charter: Charter = replace(drafted, members=members, founders=founders, genesis=genesis)
+        self.charter = replace(template, members=members, founders=founders, genesis=genesis)
 
-        # There is nothing to sign until all keys are in.
         self.run_id = ""
         self._signed_bytes = b""
         self._charter_text = b""

@@ -94,14 +94,14 @@ def describe_proposal(pending: OpenProposal, rules: Rules) -> str:
 def describe_invitations(board: Board) -> list[str]:
     """Return a line for each invitation that is unanswered or declined. An accepted one appears as a proposal."""
     lines: list[str] = []
-    for invited, key, status in board.invitations():
-        if status == "here":
+    for invitation in board.invitations():
+        if invitation.status == "here":
             continue
-        if key:
+        if invitation.status == "declined":
             state = "declined"
         else:
-            rules, _ = board.rules_and_term()
-            state = f"not come yet; it must see the fingerprint {fingerprint(rules.digest)}"
+            state = f"not come yet; it must see the fingerprint {fingerprint(board.rules.digest)}"
+        invited = invitation.invited
         lines.append(f"{invited.name} in {invited.country} is invited, and has {state}")
     return lines
 

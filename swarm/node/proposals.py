@@ -84,7 +84,7 @@ async def _exchange_with_one_peer(
 
 def _describe_awaited(engine: Engine, ctx: Context, board: Board, announced_members: set[str]) -> events.MembersAwaited:
     """Return the event that lists the absent members, the open invitations and the open proposals."""
-    rules, _ = board.rules_and_term()
+    rules = board.rules
     present = announced_members | {engine.passport.signed().payload.member}
     voters = rules.member_keys
     voting_members = [member.name for member in rules.charter.members if member.key in voters]

@@ -80,14 +80,14 @@ class Entrance:
     """Those of the invite's nodes that answered."""
     caller: Caller
     announcements: dict[PeerId, wire.Announcement]
-    """The peers that `look` has found in the DHT."""
+    """The peers that `read_dht` has found."""
     records: Store
     """The store for a `VisitorChain`, with the records that earlier visits from this machine have verified."""
     _transport: LibP2PTransport
     _dht: DHT
 
     async def read_dht(self) -> None:
-        """Read the DHT, and add its valid announcements to `known`."""
+        """Read the DHT, and add its valid entries to `announcements`."""
         for entry in await self._dht.announcements():
             announcement = read_announcement(entry, self.run, unix_s())
             if announcement is not None:
@@ -132,6 +132,7 @@ class Entrance:
         peers = list(dict.fromkeys([*self.seeds, *keepers]))
         await self.dial(peers)
         registries = await asyncio.gather(*map(fetch_registry, peers))
+        # A silent keeper stays in the result, so that the caller can tell that names may be missing.
         return {peer: registry for peer, registry in zip(peers, registries, strict=True) if registry or peer in keepers}
 
     async def dial(self, peers: Collection[PeerId]) -> None:
@@ -172,6 +173,7 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     run = await apply_documents(Run(charter), await ask_documents(Caller(direct), entries), MemoryStore())
     hello = wire.Hello(run.id, passports.encode(visitor.passport(run)))
 
+    # This transport also reaches peers behind NAT, through the relays that they announce.
     relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(visitor.key), run.id)
     network.stack.push_async_callback(relayed.close)
     dht = await network.join_dht(lambda: run, seeds, is_dialable=False)

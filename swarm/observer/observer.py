@@ -41,13 +41,13 @@ async def observe(
     identity: Path | None = None,
     polls: int | None = None,
 ) -> None:
-    """Watch the run at the addresses `joins`, and pass every observation to `take`.
+    """Watch the run at the addresses `joins`, and pass every observation to `on_observation`.
 
     Args:
         run_id: the id that the run must have. Without it, whatever run is found there is trusted.
         passport: a passport, with which peers also report their own figures.
         identity: the key that the passport was issued to.
-        looks: how often to poll the peers; by default until the task is cancelled.
+        polls: how often to poll the peers; by default until the task is cancelled.
 
     Raises:
         NetworkError: no peer answers there, or p2pd does not start.
@@ -56,51 +56,70 @@ async def observe(
     """
     passport_bytes = _read_passport(passport, identity)
 
-    async def watch(key: Path, network: Network) -> None:
-        transport = network.transport
-        entries = await dial_all(transport, group_by_peer(joins))
-        if not entries:
-            cause = f"cannot reach {' or '.join(map(str, joins))}"
-            raise unreachable_error(transport, joins, cause, "is it running, and is the address the one it printed?")
-        seeds = [peer_of(address) for address in entries]
-
-        ledger = network.stack.enter_context(Ledger(None, unix_s))
-        direct = request_only_transport(transport, ledger)
-        _, charter = await ask_charter(Caller(direct), entries, run_id)
-        run = Run(charter)
-        hello = wire.Hello(run.id, passport_bytes)
-        relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(key), run.id)
-        network.stack.push_async_callback(relayed.close)
-
-        async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
-            try:
-                parsed = [parse_join_address(text) for text in addresses]
-            except UsageError:
-                return  # the peer has announced a malformed address, which is its own problem
-            if all(peer_of(address) == peer for address in parsed):
-                await transport.connect(parsed)
-
-        # The DHT needs the rules in force, which the watcher tracks once it exists.
-        watcher: Watcher | None = None
-        dht = await network.join_dht(lambda: run if watcher is None else watcher.run_now, seeds, is_dialable=False)
-        trust = "as the invite or --run-id asked" if run_id else "trusted because it was found there: --run-id pins it"
-        on_observation(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
-        watcher = Watcher(
-            run=run,
-            caller=Caller(request_only_transport(relayed, ledger, min_release(run.charter)), hello),
-            dht=dht,
-            entries=seeds,
-            on_observation=on_observation,
-            wall_clock=unix_s,
-            connect=connect,
-            may_relay=bool(passport_bytes),
-        )
-        relayed.announced = lambda: watcher.announced
-        await watcher.keep_watching(polls)
-
     key_context = fresh_identity() if identity is None else contextlib.nullcontext(identity)
     with key_context as key:
-        await run_as_client(key, partial(watch, key))
+
+        async def watch(network: Network) -> None:
+            watcher = await _connect_watcher(network, joins, on_observation, run_id, key, passport_bytes)
+            await watcher.keep_watching(polls)
+
+        await run_as_client(key, watch)
+
+
+async def _connect_watcher(
+    network: Network,
+    joins: Sequence[Multiaddr],
+    on_observation: Callable[[Seen], None],
+    run_id: str | None,
+    key: Path,
+    passport_bytes: bytes,
+) -> Watcher:
+    """Dial the run, fetch its charter and join its DHT, and return a watcher that uses these connections."""
+    transport = network.transport
+    entries = await dial_all(transport, group_by_peer(joins))
+    if not entries:
+        cause = f"cannot reach {' or '.join(map(str, joins))}"
+        raise unreachable_error(transport, joins, cause, "is it running, and is the address the one it printed?")
+    seeds = [peer_of(address) for address in entries]
+
+    # Every message passes through a ledger. That of an observer has no file, and only keeps totals.
+    ledger = network.stack.enter_context(Ledger(None, unix_s))
+    direct = request_only_transport(transport, ledger)
+    _, charter = await ask_charter(Caller(direct), entries, run_id)
+    run = Run(charter)
+
+    # This transport also reaches peers behind NAT, through the relays that they announce.
+    hello = wire.Hello(run.id, passport_bytes)
+    relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(key), run.id)
+    network.stack.push_async_callback(relayed.close)
+
+    # The DHT needs the rules in force, which the watcher tracks once it exists.
+    watcher: Watcher | None = None
+    dht = await network.join_dht(lambda: run if watcher is None else watcher.run_now, seeds, is_dialable=False)
+    trust = "as the invite or --run-id asked" if run_id else "trusted because it was found there: --run-id pins it"
+    on_observation(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
+    watcher = Watcher(
+        run=run,
+        caller=Caller(request_only_transport(relayed, ledger, min_release(run.charter)), hello),
+        dht=dht,
+        entries=seeds,
+        on_observation=on_observation,
+        wall_clock=unix_s,
+        connect=partial(_dial_announced, network),
+        may_relay=bool(passport_bytes),
+    )
+    relayed.announced = lambda: watcher.announced
+    return watcher
+
+
+async def _dial_announced(network: Network, peer: PeerId, addresses: Sequence[str]) -> None:
+    """Connect to a peer at the addresses that it has announced, unless one is malformed or another peer's."""
+    try:
+        parsed = [parse_join_address(text) for text in addresses]
+    except UsageError:
+        return
+    if all(peer_of(address) == peer for address in parsed):
+        await network.transport.connect(parsed)
 
 
 def _read_passport(passport: Path | None, identity: Path | None) -> bytes:

@@ -69,7 +69,7 @@ class Recovery:
             StateError: rounds are still being committed, or voters with a quorum answer and `anyway` is not set.
             NetworkError: no dialable peer with a state answers.
         """
-        voters = await self._confirm_quorum_is_lost(anyway)
+        voter_set = await self._confirm_quorum_is_lost(anyway=anyway)
         statuses = self._chain.source_peers
         staying = [peer for peer, status in statuses.items() if self._may_stay(peer, status)]
 
@@ -88,18 +88,18 @@ class Recovery:
             new_voters = new_voters[:1]
         restart = new_restart(
             self._run.genesis.charter,
-            term=next_term(self._run, voters.term),
+            term=next_term(self._run, voter_set.term),
             round_number=position.round,
             record=position.digest.hex(),
             voting_peers=[(self._entrance.member_of(peer), peer) for peer in new_voters],
-            witnesses=sorted(voters.witnesses.intersection(statuses).difference(new_voters)),
+            witnesses=sorted(voter_set.witnesses.intersection(statuses).difference(new_voters)),
         )
 
         # An announcement names the round that its peer is working on, which is one after its last committed round.
         claimed_rounds = [status.head for status in statuses.values()]
         claimed_rounds += [announcement.round - 1 for announcement in self._announced.values()]
         lost_rounds = max(self._chain.end.round, *claimed_rounds) - position.round
-        lost_voters = tuple(sorted(voters.voters.difference(statuses)))
+        lost_voters = tuple(sorted(voter_set.voters.difference(statuses)))
         return RecoveryPlan(restart, lost_voters, lost_rounds)
 
     async def deliver(self, document: bytes) -> list[PeerId]:
@@ -117,6 +117,7 @@ class Recovery:
         following = set[PeerId]()
 
         async def push_to(peer: PeerId) -> None:
+            """Send the restart, give the peer a moment to apply it, and note whether it has."""
             await self._entrance.ask(peer, wire.PushRestarts((document,)), wire.Missing, limit_s)
             await asyncio.sleep(_PAUSE_S / 2)
             status = await self._entrance.ask(peer, wire.GetStatus(), wire.Status, limit_s)
@@ -131,37 +132,48 @@ class Recovery:
             await asyncio.gather(*map(push_to, remaining))
         return sorted(following)
 
-    async def _confirm_quorum_is_lost(self, anyway: bool) -> VoterSet:
+    async def _confirm_quorum_is_lost(self, *, anyway: bool) -> VoterSet:
         """Poll the run several times, and return the open round's voters. Raises StateError if it needs no restart."""
         chain = self._chain
-        voters = VoterSet.genesis(self._run.genesis)
-        present = sorted(peer for peer, entry in self._announced.items() if entry.phase != "leaving")
-        furthest = sorted(present, key=lambda peer: self._announced[peer].round)[-1:]
-        asked = {*self._seeds, *furthest, *sample_peers(present, _MAX_ASKED, self._entrance.caller.peer_id)}
+        voter_set = VoterSet.genesis(self._run.genesis)
+        asked = self._choose_peers_to_ask()
 
         for poll in range(_POLLS):
             self._report(f"asking the run's peers and voters, try {poll + 1} of {_POLLS}")
             await asyncio.sleep(_PAUSE_S if poll else 0.0)
             previous_digest = chain.end.digest
-            banned = voters.withdrawn(self._run.rules)
-            await self._entrance.follow(chain, sorted((asked | voters.voters) - banned))
+            banned = voter_set.withdrawn(self._run.rules)
+            await self._entrance.follow(chain, sorted((asked | voter_set.voters) - banned))
             # Earlier polls may just be catching up. A new record in the last one shows that the run is alive.
             if poll == _POLLS - 1 and chain.end.digest != previous_digest:
                 raise StateError(f"the run still has its quorum: round {chain.end.round} is new. Nothing was changed")
 
-            voters = chain.voters
-            answering = {peer for peer, status in chain.source_peers.items() if status.phase != BOOTSTRAP}
-            answering |= voters.witnesses.intersection(chain.source_peers)
-            answering -= voters.withdrawn(self._run.rules)
-            if not anyway and self._can_commit(voters, answering):
+            voter_set = chain.voters
+            answering = self._answering_participants(voter_set)
+            if not anyway and self._can_commit(voter_set, answering):
+                answering_voters = answering & voter_set.voters
                 raise StateError(
-                    f"the run still has its quorum: {len(answering & voters.voters)} of {len(voters.voters)} voters "
+                    f"the run still has its quorum: {len(answering_voters)} of {len(voter_set.voters)} voters "
                     f"answer after round {chain.end.round}. Nothing was changed; `tapestry watch` shows what it waits "
                     "for. If they answer and never vote, add --anyway"
                 )
-        return voters
+        return voter_set
 
-    def _can_commit(self, voters: VoterSet, answering: set[PeerId]) -> bool:
+    def _choose_peers_to_ask(self) -> set[PeerId]:
+        """Return the invite's nodes, the peer that announces the highest round, and a sample of the others."""
+        present = sorted(peer for peer, entry in self._announced.items() if entry.phase != "leaving")
+        furthest = sorted(present, key=lambda peer: self._announced[peer].round)[-1:]
+        return {*self._seeds, *furthest, *sample_peers(present, _MAX_ASKED, self._entrance.caller.peer_id)}
+
+    def _answering_participants(self, voter_set: VoterSet) -> set[PeerId]:
+        """Return the peers and witnesses that answered the last poll, and that are not banned."""
+        statuses = self._chain.source_peers
+        # A plain bootstrap node takes part in rounds only if it is a witness.
+        peers = {peer for peer, status in statuses.items() if status.phase != BOOTSTRAP}
+        witnesses = voter_set.witnesses.intersection(statuses)
+        return (peers | witnesses) - voter_set.withdrawn(self._run.rules)
+
+    def _can_commit(self, voter_set: VoterSet, answering: set[PeerId]) -> bool:
         """Return whether the peers that answer have a quorum, a leader, and the state to continue from."""
         restart = self._chain.pending_restart
         record = self._chain.end.digest.hex() if restart is None else restart.record
@@ -170,7 +182,8 @@ class Recovery:
             status.head_digest.hex() == record and status.phase != BOOTSTRAP
             for status in self._chain.source_peers.values()
         )
-        return has_state and voters.decides(answering, answering) and bool(answering & voters.eligible_leaders)
+        # Suppose that all of them are in the roster (the second argument), and that all of them vote (the first).
+        return has_state and voter_set.decides(answering, answering) and bool(answering & voter_set.eligible_leaders)
 
     async def _find_newest_state(self, peers: list[PeerId]) -> ChainPosition | None:
         """Return the newest position whose state one of the peers offers."""

@@ -26,7 +26,7 @@ def run_seen(run_id: str, charter: Charter, at: float) -> RunSeen:
 
 
 def make_remarker(on_observation: Callable[[Seen], None], wall_clock: WallClock) -> Callable[[str, str], None]:
-    """Return a function that passes a subject and a text to `take` as a `Remark`, but only if the text has changed."""
+    """Return a function that passes a subject and a text on as a `Remark`, but only if the text has changed."""
     last_texts: dict[str, str] = {}
 
     def remark(subject: str, text: str) -> None:

@@ -11,7 +11,7 @@ record then names the next voters. `swarm.node.rollbacks` has the peers' side.
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -22,7 +22,6 @@ from swarm.chain.position import stored_digest
 from swarm.chain.records import Decided
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
 from swarm.chain.roster import Roster
-from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
@@ -35,7 +34,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.charters import apply_documents
-from swarm.observer.entrance import ASK_LIMIT_S, Entrance
+from swarm.observer.entrance import Entrance
+from swarm.observer.restorable import RestorableState, ask_for_states, restore_limit_s
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import Archive
@@ -44,23 +44,15 @@ from swarm.sync.client import offers_initial_state
 from swarm.sync.records import fetch_records, peer_record_source
 
 _MAX_OFFERS = 100_000
-_RESTORE_PASSES = 4
-"""The passes over a state to restore it: a peer reads and hashes a checkpoint, and may meet a damaged one first."""
+"""The number of states that are read from one holder's list."""
 _MAX_ASKED = 32
+"""The number of dialable peers that are asked for the chain."""
 _MAX_HOLDERS = 8
+"""The number of peers that are asked for their states, and also for documents and rival restarts."""
 _PAUSE_S = 1.0
 _COMMIT_S = 120.0
+"""The time that the first record may take, beyond the length of a round and the restoring of the state."""
 _UNCHANGED = "Nothing was changed"
-
-
-@dataclass(frozen=True)
-class RestorableState:
-    """A past state of the verified chain that a peer can restore."""
-
-    round: int
-    holder: PeerId
-    age_s: float | None
-    """The state's age according to the holder's files, or None if it does not know."""
 
 
 @dataclass(frozen=True)
@@ -73,13 +65,6 @@ class StateFigures:
     """The nearest round whose loss was measured."""
 
 
-def restore_limit_s(run: Run) -> float:
-    """Return the longest time that a peer may take to restore one state."""
-    # `state_pass_s` is the time to go through a whole state once. Besides the passes over its checkpoint, the peer may replay
-    # all rounds that it keeps, each of which touches one fragment of the state.
-    return 3 * ASK_LIMIT_S + (_RESTORE_PASSES + run.kept_rounds / run.fragments.count) * run.state_pass_s
-
-
 class GoneError(StateError):
     """The voter could restore a state when it was asked, but no longer can."""
 
@@ -87,7 +72,8 @@ class GoneError(StateError):
 class Rollback:
     """A command's session with a run that it rolls back.
 
-    Call `look` first. Then either list the `states`, or have the founders sign the restart of `plan`, and `deliver` it.
+    Call `refresh` first. Then either list the `states`, or have the founders sign the restart of `plan`, and `deliver`
+    it.
     """
 
     def __init__(self, entrance: Entrance, report: Callable[[str], None]) -> None:
@@ -164,7 +150,7 @@ class Rollback:
 
         self._report("peers check their checkpoints against the records")
         max_offers = _MAX_OFFERS if newest_until is None else 1
-        answers = await asyncio.gather(*(self._ask_for_states(holder, last_round, max_offers) for holder in holders))
+        answers = await asyncio.gather(*(self._states_of(holder, last_round, max_offers) for holder in holders))
         by_round: dict[int, RestorableState] = {}
         for offered_states in answers:
             for state in offered_states:
@@ -188,9 +174,10 @@ class Rollback:
 
         figures: dict[int, StateFigures] = {}
         for number in sorted(rounds):  # in ascending order, so that each record is counted only once
-            measured_round, loss = loss_near(roster_of, number, self._run.fragments.count) or (None, None)
-            tokens = token_counter.at(number, stored_digest(chain.record, number) or b"")
-            figures[number] = StateFigures(tokens, loss, measured_round)
+            measured = loss_near(roster_of, number, self._run.fragments.count)
+            measured_round, loss = (None, None) if measured is None else measured
+            record_digest = stored_digest(chain.record, number) or b""
+            figures[number] = StateFigures(token_counter.at(number, record_digest), loss, measured_round)
         return figures
 
     async def plan(self, wanted: int, *, or_earlier: bool = False) -> Restart:
@@ -200,9 +187,10 @@ class Rollback:
             StateError: no peer can restore such a state, or another restart has come in the meantime.
         """
         self._refuse_if_outdated()
-        states = await self.states(wanted) if wanted < self.head else []
-        if not states or (states[-1].round != wanted and not or_earlier):
-            await self._refuse_unavailable(wanted, or_earlier)
+        states = await self.states(newest_until=wanted) if wanted < self.head else []
+        is_available = bool(states) and (or_earlier or states[-1].round == wanted)
+        if not is_available:
+            await self._refuse_unavailable(wanted, or_earlier=or_earlier)
 
         chain = self._chain
         state = states[-1]
@@ -214,6 +202,7 @@ class Rollback:
             voting_peers=[(self._entrance.member_of(state.holder), state.holder)],
             witnesses=sorted(self.witnesses.intersection(chain.source_peers) - {state.holder}),
         )
+        # The restart names the newest epoch, so that amendments in the undone rounds apply again at once.
         last_restart_epoch = 0 if chain.restart is None else chain.restart.epoch
         epoch = max(chain.end.rules.epoch, last_restart_epoch)
         return replace(restart, undoes=chain.end.round - state.round, epoch=epoch)
@@ -278,24 +267,16 @@ class Rollback:
         if followed != restart:
             raise StateError(_describe_winner(followed))
 
-    async def _ask_for_states(self, holder: PeerId, last_round: int, max_offers: int) -> list[RestorableState]:
-        """Return the states of the verified chain that a peer can restore, from `last_round` downwards."""
-        states: list[RestorableState] = []
-        previous_round = last_round + 1
-        with suppress(StreamLostError, ProtocolError, TimeoutError):
-            stream = await self._entrance.caller.open(holder, wire.GetRestorable(last_round), ASK_LIMIT_S)
-            with closing(stream):
-                for _ in range(max_offers):
-                    async with asyncio.timeout(restore_limit_s(self._run)):
-                        offer = await stream.receive(wire.Restorable | wire.Missing, wire.MAX_REQUEST_BYTES)
-                    if isinstance(offer, wire.Missing) or not 0 <= offer.round < previous_round:
-                        break
-                    previous_round = offer.round
-                    self._report(f"peers check their checkpoints against the records: round {offer.round}")
-                    if offer.record == stored_digest(self._chain.record, offer.round):
-                        has_plausible_age = offer.age_s is not None and 0 <= offer.age_s < wire.MAX_ROUND
-                        states.append(RestorableState(offer.round, holder, offer.age_s if has_plausible_age else None))
-        return states
+    async def _states_of(self, holder: PeerId, last_round: int, max_offers: int) -> list[RestorableState]:
+        return await ask_for_states(
+            self._entrance.caller,
+            self._run,
+            holder,
+            last_round=last_round,
+            max_offers=max_offers,
+            load_record=self._chain.record,
+            report=self._report,
+        )
 
     async def _wait_for_first_record(self, restart: Restart, document: bytes) -> int:
         """Wait until the voter has committed a round after the rollback, and return its number."""
@@ -306,6 +287,7 @@ class Rollback:
         run = self._run
         voter = restart.peers[0]
         deadline_s = monotonic_s() + _COMMIT_S + run.charter.training.round_seconds + restore_limit_s(run)
+        # The position from which the first new record has to continue.
         start = self._chain.position(restart.round).restarted(run.genesis, (document,))
 
         while monotonic_s() < deadline_s:
@@ -330,7 +312,8 @@ class Rollback:
 
     async def _refuse_if_superseded(self, voter: PeerId, term: int) -> None:
         """Raise StateError if the voter or one of a few other peers knows a restart with a higher term."""
-        others = sample_peers(sorted(self._chain.source_peers), _MAX_HOLDERS, f"{monotonic_s()}")
+        salt = f"{monotonic_s()}"  # so that each call asks other peers
+        others = sample_peers(sorted(self._chain.source_peers), _MAX_HOLDERS, salt)
         requests = (self._entrance.ask(peer, wire.GetRestarts(), wire.RestartsAre) for peer in {voter, *others})
         for answer in await asyncio.gather(*requests):
             other_restart = self._restart_in(answer)
@@ -354,7 +337,7 @@ class Rollback:
         if self._chain.voters.term != self._first_term:
             raise StateError(_describe_winner(self._chain.restart))
 
-    async def _refuse_unavailable(self, wanted: int, or_earlier: bool) -> NoReturn:
+    async def _refuse_unavailable(self, wanted: int, *, or_earlier: bool) -> NoReturn:
         """Raise a StateError that says why a round cannot be restored, and names the nearest ones that can."""
         head = self.head
         rounds = [state.round for state in await self.states()]

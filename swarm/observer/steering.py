@@ -42,6 +42,8 @@ RECENT_RECORDS = 300
 """How many records are searched for peers that are offline now. This covers about a day of a large run."""
 _MAX_ASKED = 8
 _MAX_VOTERS = 64
+_FIXED_SALT = ""
+"""The salt for `sample_peers`. It is constant, so that every command picks the same sample."""
 _UNTIMED_ROUND_S = 600.0
 """How long to wait for a round whose length the charter does not state."""
 _PLAN_ATTEMPTS = 3
@@ -71,7 +73,7 @@ class NoQuorum:
 class Steering:
     """A command's session with a run whose rules it changes.
 
-    Call `look` first. Then write documents that follow on from `rules`, `deliver` them, and `wait_until_committed`.
+    Call `refresh` first. Then write documents that follow on from `rules`, `deliver` them, and `wait_until_committed`.
     """
 
     def __init__(self, entrance: Entrance, report: Callable[[str], None]) -> None:
@@ -83,6 +85,7 @@ class Steering:
         self._chain = VisitorChain(self._genesis, entrance.caller, self._report_chain_progress, entrance.records)
         self._document_store = DocumentStore(MemoryStore())
         self._delivered: tuple[bytes, ...] = ()
+        """The documents that a peer has accepted from this command. It is empty before `deliver`."""
 
     @property
     def end(self) -> ChainPosition:
@@ -154,28 +157,26 @@ class Steering:
             CharterError: a document is not valid, or no node accepts it.
         """
         self._report("handing the document to the peers")
-        new_rules = self.rules
-        for data in documents:
-            _check_no_conflict(new_rules, data)
-            if not _includes(new_rules, data):
-                new_rules = epochs.apply_document(new_rules, data)
-        excluded = self._excluded_by(new_rules)
+        excluded = self._excluded_by(_rules_after(self.rules, documents))
         staying = [peer for peer in self._delivery_order() if peer not in excluded]
 
         # One peer must accept the documents before the others get them, so that a conflict stops here.
         push = wire.PushDocuments(tuple(documents))
-        for peer in staying[:_MAX_ASKED]:
-            await self._entrance.ask(peer, push, wire.Missing)  # the peer closes the stream once it has read
-            if await self._has_accepted(peer, documents):
-                break
-        else:
-            raise CharterError("no node that stays in the run has taken the document: nothing is known to have changed")
-
+        await self._deliver_to_first(staying[:_MAX_ASKED], push)
         self._delivered = tuple(documents)
         self._document_store.take(self.end.rules, documents)
-        recipients = sorted({*staying, *sample_peers(sorted(excluded), _MAX_VOTERS, "")})
+
+        recipients = sorted({*staying, *sample_peers(sorted(excluded), _MAX_VOTERS, _FIXED_SALT)})
         await self._entrance.dial(recipients)
         await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in recipients))
+
+    async def _deliver_to_first(self, peers: Sequence[PeerId], push: wire.PushDocuments) -> None:
+        """Send documents to one peer after another, until one has accepted them. Raises as `deliver` does."""
+        for peer in peers:
+            await self._entrance.ask(peer, push, wire.Missing)  # the peer closes the stream once it has read
+            if await self._has_accepted(peer, push.documents):
+                return
+        raise CharterError("no node that stays in the run has taken the document: nothing is known to have changed")
 
     async def wait_until_committed(self) -> ChainPosition | NoQuorum:
         """Wait for the record that puts the delivered documents in force, and return the end of the chain.
@@ -198,7 +199,8 @@ class Steering:
                 _check_no_conflict(self.end.rules, data)
             if all(_includes(self.end.rules, data) for data in self._delivered):
                 return self.end
-            if self.end.round >= self.end.rules.last_round > 0:
+            last_round = self.end.rules.last_round  # 0 while no end is set
+            if last_round > 0 and self.end.round >= last_round:
                 raise StateError(f"the run has finished with round {self.end.round}, before a record carried this")
 
             is_late = monotonic_s() > deadline_s
@@ -262,13 +264,22 @@ class Steering:
         """Bring the chain up to date from the voters, the invite's nodes and a few other peers."""
         dialable = sorted(peer for peer, announcement in self._announced.items() if announcement.dialable)
         peers = {
-            *sample_peers(sorted(self._chain.voters.voters), _MAX_VOTERS, ""),
-            *sample_peers(dialable, _MAX_ASKED, ""),
+            *sample_peers(sorted(self._chain.voters.voters), _MAX_VOTERS, _FIXED_SALT),
+            *sample_peers(dialable, _MAX_ASKED, _FIXED_SALT),
             *self._entrance.seeds,
         }
         if self._delivered:
             peers -= self._excluded_by(self.rules)
         await self._entrance.follow(self._chain, sorted(peers))
+
+
+def _rules_after(rules: Rules, documents: Sequence[bytes]) -> Rules:
+    """Return the rules once these documents apply. Raises CharterError if one is invalid or in conflict."""
+    for data in documents:
+        _check_no_conflict(rules, data)
+        if not _includes(rules, data):
+            rules = epochs.apply_document(rules, data)
+    return rules
 
 
 def _check_no_conflict(rules: Rules, data: bytes) -> None:

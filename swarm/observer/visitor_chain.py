@@ -34,7 +34,10 @@ BOOTSTRAP = "bootstrap"
 
 
 class VisitorChain(ChainClient):
-    """A visitor's copy of the chain. Call `look` and then `update`. Both may be repeated with other peers."""
+    """A visitor's copy of the chain. Call `query_peers` and then `update`. Both may be repeated with other peers.
+
+    The base class verifies the records, keeps them in `stored`, and provides `end` and `position`.
+    """
 
     def __init__(self, run: Run, caller: Caller, report: Callable[[str], None], store: Store | None = None) -> None:
         """Begin at the charter.
@@ -50,7 +53,7 @@ class VisitorChain(ChainClient):
         stored.position = stored_end(run, stored.store.load_record)
         self._end = stored.start
         self.source_peers: dict[PeerId, wire.Status] = {}
-        """The nodes that answered the last `look`, each with its status."""
+        """The nodes that answered the last `query_peers`, each with its status."""
         self.refusal = ""
         """The most recent reason why a node did not answer."""
         self.restart: Restart | None = None
@@ -91,7 +94,8 @@ class VisitorChain(ChainClient):
         Args:
             announced: the peers that have an entry in the DHT.
         """
-        if 0 < self.end.rules.last_round <= self.end.round:
+        last_round = self.end.rules.last_round  # 0 while no end is set
+        if last_round > 0 and self.end.round >= last_round:
             return ""  # the run has finished with this round
         if self.has_only_bootstrap_nodes:
             return "the bootstrap node may not know how far the run is"

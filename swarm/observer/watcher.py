@@ -5,6 +5,9 @@ the display are observations too, called *remarks*. Each has a subject, and an e
 on that subject. The watcher works on any transport and DHT, and `observer.py` gives it libp2p.
 
 It announces nothing and stores nothing for other peers. It only sends `Observe`, and requests for amendments and
+Peers publish signed *announcements* in the DHT. A peer's *summary* has its own figures, such as its speed and its loss.
+The *chain* is the sequence of the rounds' commit records.
+
 revocations (*documents*), which are as public as the charter. So no update, mean or state can reach it.
 """
 
@@ -14,9 +17,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import astuple, dataclass
 from itertools import count
-
-from msgspec import convert
-from msgspec.structs import replace
 
 from swarm.chain.committee import barred_owners
 from swarm.chain.run import Run
@@ -33,12 +33,12 @@ from swarm.net.transport import DHT, StreamLostError
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.reporting.observer_service import MAX_RECORDS, MAX_SUMMARY_BYTES, MIN_INTERVAL_S, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
+from swarm.observer.peer_claims import announcement_to_seen, safe_text, summary_to_seen
 from swarm.observer.reporting import make_remarker, run_seen
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.client import ChainClient
 from swarm.telemetry import seen, warnings
-from swarm.text.escaping import printable
 from swarm.versioning import serialization
 
 POLL_EVERY_S = 2.0
@@ -53,9 +53,9 @@ _RECORDS_LIMIT_S = 4 * _ASK_LIMIT_S
 _ASK_AGAIN_S = 1.2 * MIN_INTERVAL_S
 _FOLLOW_LIMIT_S = 30.0
 """The limit for one peer's records and the search for a fork, so that a slow peer does not delay the next poll much."""
-_MAX_TEXT_CHARACTERS = 80
+_NO_RECORDS = 0
+"""As the first round in an `Observe` request, this asks for the peer's figures alone."""
 _MAX_BARRED = 8
-_MAX_LISTED = 128
 _WITHOUT_PASSPORT = "give --passport and --identity for peers' own figures, or a member's --identity for the progress"
 NO_PASSPORT = "admission"
 """The subject of the remark that peers report little to an observer without a passport."""
@@ -63,7 +63,7 @@ NO_PASSPORT = "admission"
 
 @dataclass(kw_only=True, eq=False)
 class Watcher:
-    """One observer's knowledge of a run, which each call of `look` brings up to date."""
+    """One observer's knowledge of a run, which each call of `poll` brings up to date."""
 
     run: Run
     caller: Caller
@@ -89,6 +89,7 @@ class Watcher:
         self.announced: dict[PeerId, wire.Announcement] = {}
         """The latest announcement of each peer."""
         self._dialled: dict[PeerId, tuple[str, ...]] = {}
+        """The addresses at which each peer was last dialled."""
         self._remark = make_remarker(self.on_observation, self.wall_clock)
         self._rules = self.run.rules
         """The rules under which the announcements were checked."""
@@ -125,10 +126,7 @@ class Watcher:
         candidates = ahead or direct
         record_source = candidates[number % len(candidates)] if candidates else None
 
-        requests = [
-            self._follow(peer) if peer == record_source else self._poll(peer, 0) for peer in (*direct, *relayed)
-        ]
-        await asyncio.gather(*requests)
+        await asyncio.gather(*(self._query(peer, with_records=peer == record_source) for peer in (*direct, *relayed)))
         self._report_chain_warnings()
         self._report_releases()
 
@@ -193,7 +191,7 @@ class Watcher:
             announcement = read_announcement(data, run, now_s)
             if announcement is not None and self.announced.get(announcement.peer) != announcement:
                 self.announced[announcement.peer] = announcement
-                self.on_observation(_announcement_to_seen(announcement, now_s))
+                self.on_observation(announcement_to_seen(announcement, now_s))
         await asyncio.gather(*(self._dial(peer, entry) for peer, entry in self.announced.items() if entry.dialable))
 
     async def _dial(self, peer: PeerId, announcement: wire.Announcement) -> None:
@@ -205,14 +203,20 @@ class Watcher:
 
     # --- polling ------------------------------------------------------------------------------------------------------
 
-    async def _follow(self, peer: PeerId) -> None:
+    async def _query(self, peer: PeerId, *, with_records: bool) -> None:
+        if with_records:
+            await self._follow_chain(peer)
+        else:
+            await self._request_report(peer, _NO_RECORDS)
+
+    async def _follow_chain(self, peer: PeerId) -> None:
         """Poll a peer for its figures and its next records, and switch to its chain if that is the better one."""
 
         async def fetch_records(first: int) -> list[bytes]:
             # A request for known rounds is the search for a fork. The peer has only just answered, and limits the rate.
             if first <= self._chain.position.round:
                 await asyncio.sleep(_ASK_AGAIN_S)
-            return await self._poll(peer, first)
+            return await self._request_report(peer, first)
 
         with suppress(TimeoutError):
             async with asyncio.timeout(_FOLLOW_LIMIT_S):
@@ -220,22 +224,23 @@ class Watcher:
                 if fault and peer in self._heads:
                     self._report_fault(peer, fault)
 
-    async def _poll(self, peer: PeerId, first: int) -> list[bytes]:
-        """Report a peer's figures, and return its unverified records from round `first` on. 0 asks for no records."""
+    async def _request_report(self, peer: PeerId, first_round: int) -> list[bytes]:
+        """Report a peer's figures, and return its unverified records from `first_round` on, as many as arrive."""
         records: list[bytes] = []
+        limit_s = _ASK_LIMIT_S if first_round == _NO_RECORDS else _RECORDS_LIMIT_S
         try:
-            with closing(await self.caller.open(peer, wire.Observe(first), _ASK_LIMIT_S)) as stream:
-                async with asyncio.timeout(_RECORDS_LIMIT_S if first else _ASK_LIMIT_S):
+            with closing(await self.caller.open(peer, wire.Observe(first_round), _ASK_LIMIT_S)) as stream:
+                async with asyncio.timeout(limit_s):
                     answer = await stream.receive(wire.Observed | wire.Refusal, MAX_SUMMARY_BYTES)
                     if isinstance(answer, wire.Refusal):
                         if answer.code != TOO_OFTEN:
-                            self._remark(NO_PASSPORT, f"{_safe_text(answer.reason)}: {_WITHOUT_PASSPORT}")
+                            self._remark(NO_PASSPORT, f"{safe_text(answer.reason)}: {_WITHOUT_PASSPORT}")
                         return []
                     self._note_answer(peer, answer)
 
                     for _ in range(MAX_RECORDS + 1):
                         frame = await stream.receive(wire.ObservedRecord | wire.Missing, wire.MAX_CONTROL_BYTES)
-                        if isinstance(frame, wire.Missing):
+                        if isinstance(frame, wire.Missing):  # this marks the end of the records
                             break
                         records.append(frame.record)
         except ProtocolError as error:
@@ -252,7 +257,7 @@ class Watcher:
             self.on_observation(self._read_summary(peer, answer.summary))
 
     def _report_fault(self, peer: PeerId, fault: str) -> None:
-        self._remark(f"peer {peer}", f"{peer[-6:]} sent something invalid: {_safe_text(fault)}")
+        self._remark(f"peer {peer}", f"{peer[-6:]} sent something invalid: {safe_text(fault)}")
 
     def _on_chain_change(self, observation: seen.Seen) -> None:
         if isinstance(observation, seen.ChainSwitch):
@@ -267,6 +272,7 @@ class Watcher:
         voter_set = self._chain.position.voter_set
         first_voter, *other_voters = voter_set.voters
         self._remark("voters", "" if other_voters else warnings.one_voter(first_voter))
+        # A peer that has signed a wrong mean may own no chunks for a while.
         owners = sorted(barred_owners(voter_set.origin.service))[:_MAX_BARRED]
         self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))
 
@@ -291,71 +297,3 @@ class Watcher:
         speed_warning = warnings.too_slow(f"…{peer[-8:]}", *summary.too_slow_s) if summary.too_slow_s else ""
         self._remark(f"slow {peer}", speed_warning)
         return observation
-
-
-def _announcement_to_seen(announcement: wire.Announcement, now_s: float) -> seen.Announced:
-    if announcement.dialable:
-        reach = "direct"
-    elif announcement.is_proxied:
-        reach = "through a proxy"
-    else:
-        reach = "behind NAT"
-    passport = passports.decode(announcement.passport).payload
-    return seen.Announced(
-        peer=announcement.peer,
-        at=now_s,  # by our own clock, so that a peer with a slow clock does not look silent
-        region=passport.region,
-        member=passport.member,
-        phase=_safe_text(announcement.phase),
-        round=max(0, announcement.round - 1),
-        tokens_per_s=announcement.tokens_per_s,
-        reach=reach,
-    )
-
-
-def summary_to_seen(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.PeerSummary:
-    """Turn a peer's summary into an observation. Raises ProtocolError if its figures are impossible."""
-    _check_summary(summary)
-    parts = {part.round: convert(part, seen.RoundFigures, from_attributes=True) for part in summary.rounds}
-    links = tuple(
-        seen.Recipient(peer=_safe_text(link.peer), region=_safe_text(link.region), bytes=link.bytes)
-        for link in summary.links
-    )
-    return seen.PeerSummary(
-        peer=peer,
-        at=now_s,
-        round=summary.round,
-        isolation=_safe_text(summary.isolation),
-        reach=_safe_text(summary.reach),
-        tokens_per_s=float(summary.tokens_per_s),
-        loss=summary.loss,
-        bytes_by_kind={_safe_text(traffic.kind): traffic.bytes for traffic in summary.sent},
-        refused=summary.refused,
-        denied=summary.denied,
-        aborted=summary.aborted,
-        lost=summary.lost,
-        epsilon=summary.epsilon,
-        delta=summary.delta,
-        rounds={number: replace(part, committed=True) for number, part in parts.items()},
-        links=links,
-    )
-
-
-def _check_summary(summary: wire.Summary) -> None:
-    """Raise ProtocolError if a summary has a negative, huge or NaN figure, or lists too much."""
-    numbers: list[float | None] = [summary.tokens_per_s, summary.delta, summary.loss, summary.epsilon]
-    for part in summary.rounds:
-        numbers += [part.at, part.seconds, part.form_s, part.reduce_s, part.loss, part.held_out]
-        numbers += [part.round, part.tokens, part.inside_bytes, part.across_bytes]
-    numbers += [*(summary.fault or ()), *(summary.too_slow_s or ())]
-    numbers += [summary.round, summary.refused, summary.denied, summary.aborted, summary.lost]
-    numbers += [traffic.bytes for traffic in (*summary.sent, *summary.links)]
-    if not all(number is None or 0 <= number <= wire.MAX_ROUND**2 for number in numbers):  # a NaN is in no range
-        raise ProtocolError("a summary with a figure that is out of range")
-    if max(len(summary.rounds), len(summary.links), len(summary.sent)) > _MAX_LISTED:
-        raise ProtocolError("a summary that is too long")
-
-
-def _safe_text(text: str) -> str:
-    """Return a stranger's text shortened and without control characters."""
-    return printable(text[:_MAX_TEXT_CHARACTERS])

@@ -11,7 +11,7 @@ oldest rounds are forgotten. Nothing is judged, verified or fetched here.
 """
 
 import math
-from typing import Literal, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -55,7 +55,7 @@ class PeerFacts(msgspec.Struct, frozen=True):
     """The latest value of each field.
 
     The fields are region, member, phase, round, tokens_per_s, loss, held_out, isolation, reach, bytes_by_kind, links,
-    epsilon, delta and is_auxiliary, and with the prefix "told_", the counts that the peer reports to an observer.
+    epsilon, delta and is_auxiliary, and with the prefix "reported_", the counts that the peer reports to an observer.
     """
     refused: int = 0
     """The number of `FrameRefused` events. `denied` counts `UpdateDenied`, and `aborted` counts `RoundAborted`."""
@@ -86,6 +86,13 @@ class RoundFacts(msgspec.Struct, frozen=True):
     """Whether a log reports a record without updates."""
 
 
+class RollbackReport(NamedTuple):
+    """A peer's report that the founders have rolled the run back. Of two reports, the earlier one is smaller."""
+
+    at: float
+    target_round: int
+
+
 class Facts(msgspec.Struct, frozen=True):
     """Everything that is known about a run."""
 
@@ -95,8 +102,8 @@ class Facts(msgspec.Struct, frozen=True):
     remarks: dict[str, Remark] = {}
     fork_rounds: dict[int, int] = {}
     """For each fork that the observer has switched to, by its number, the last round shared with the previous chain."""
-    rollbacks: dict[int, tuple[float, int]] = {}
-    """For each rollback, by its number (term), the time of its first report, and the round that it went back to."""
+    rollbacks: dict[int, RollbackReport] = {}
+    """The first report of each rollback, by its serial number (term)."""
 
 
 def apply(facts: Facts, seen: Seen) -> Facts:
@@ -108,6 +115,7 @@ def apply(facts: Facts, seen: Seen) -> Facts:
         case LoggedEvent():
             return _apply_event(facts, seen)
         case Announced():
+            # An announcement's fields have the same names as a peer's, and include `peer` and `at`.
             return _update_peer(facts, **msgspec.structs.asdict(seen))
         case RecordSeen():
             return _apply_record(facts, seen)
@@ -160,32 +168,32 @@ def _apply_event(facts: Facts, logged: LoggedEvent) -> Facts:
 
         # The course of a round.
         case events.UpdateReady():
-            part = RoundFigures(at=at, loss=finite(event.loss), tokens=event.tokens)
-            facts = _merge_part(facts, event.round, peer, part)
+            figures = RoundFigures(at=at, loss=finite(event.loss), tokens=event.tokens)
+            facts = _merge_figures(facts, event.round, peer, figures)
             return _update_peer(facts, peer, at, loss=finite(event.loss), phase="ready")
         case events.AttemptStarted():
             return _merge_round(facts, event.round, attempt=event.attempt)
         case events.RosterReady():
-            return _merge_part(facts, event.round, peer, RoundFigures(at=at, form_s=event.form_s))
+            return _merge_figures(facts, event.round, peer, RoundFigures(at=at, form_s=event.form_s))
         case events.Reduced():
-            return _merge_part(facts, event.round, peer, RoundFigures(at=at, reduce_s=event.reduce_s))
+            return _merge_figures(facts, event.round, peer, RoundFigures(at=at, reduce_s=event.reduce_s))
         case events.RoundCommitted() | events.RoundRejected():
             return _apply_commit(facts, peer, at, event)
         case events.RoundEmpty():
             facts = _merge_round(facts, event.round, peers=event.peers, attempt=event.attempt, is_empty=True)
-            facts = _merge_part(facts, event.round, peer, RoundFigures(at=at, committed=True))
+            facts = _merge_figures(facts, event.round, peer, RoundFigures(at=at, committed=True))
             return _update_peer(facts, peer, at, round=event.round)
         case events.HeldOutLoss():
             if event.round:
-                facts = _merge_part(facts, event.round, peer, RoundFigures(at=at, held_out=event.loss))
+                facts = _merge_figures(facts, event.round, peer, RoundFigures(at=at, held_out=event.loss))
             return _update_peer(facts, peer, at, held_out=event.loss, held_out_round=event.round)
         case events.BytesOut():
             links = tuple(Recipient(peer=link.peer, region=link.region, bytes=link.bytes) for link in event.sent_to)
             facts = _update_peer(facts, peer, at, bytes_by_kind=event.by_kind, links=links)
-            part = RoundFigures(at=at, inside_bytes=event.inside_bytes, across_bytes=event.across_bytes)
-            return _merge_part(facts, event.round, peer, part) if links else facts
+            figures = RoundFigures(at=at, inside_bytes=event.inside_bytes, across_bytes=event.across_bytes)
+            return _merge_figures(facts, event.round, peer, figures) if links else facts
         case events.RolledBack():
-            report = (at, event.round)
+            report = RollbackReport(at, event.round)
             first_report = min(report, facts.rollbacks.get(event.term, report))
             return _update_peer(replace(facts, rollbacks=facts.rollbacks | {event.term: first_report}), peer, at)
 
@@ -253,7 +261,7 @@ def _apply_commit(facts: Facts, peer: str, at: float, event: events.RoundCommitt
         facts = _merge_round(facts, event.round, contributors=event.trained, voters=event.voters)
     else:
         facts = _merge_round(facts, event.round, accepting=event.accepting, rejecting=event.rejecting)
-    facts = _merge_part(facts, event.round, peer, RoundFigures(at=at, committed=True, seconds=event.seconds))
+    facts = _merge_figures(facts, event.round, peer, RoundFigures(at=at, committed=True, seconds=event.seconds))
     return _update_peer(facts, peer, at, round=event.round, phase="training")
 
 
@@ -266,10 +274,10 @@ def _apply_summary(facts: Facts, summary: PeerSummary) -> Facts:
         isolation=summary.isolation,
         tokens_per_s=summary.tokens_per_s,
         bytes_by_kind=summary.bytes_by_kind,
-        told_refused=summary.refused,
-        told_denied=summary.denied,
-        told_aborted=summary.aborted,
-        told_lost=summary.lost,
+        reported_refused=summary.refused,
+        reported_denied=summary.denied,
+        reported_aborted=summary.aborted,
+        reported_lost=summary.lost,
     )
     # A figure that the summary leaves out must not erase one that is known from elsewhere.
     optional = {"reach": summary.reach, "loss": summary.loss, "links": summary.links}
@@ -277,8 +285,8 @@ def _apply_summary(facts: Facts, summary: PeerSummary) -> Facts:
     facts = _update_peer(facts, summary.peer, summary.at, **present)
     if summary.epsilon is not None:
         facts = _update_peer(facts, summary.peer, summary.at, epsilon=summary.epsilon, delta=summary.delta)
-    for number, part in summary.rounds.items():
-        facts = _merge_part(facts, number, summary.peer, part)
+    for number, figures in summary.rounds.items():
+        facts = _merge_figures(facts, number, summary.peer, figures)
     return facts
 
 
@@ -313,17 +321,19 @@ def _merge_round(facts: Facts, number: int, **fields: object) -> Facts:
     return _set_round(facts, number, replace(known, **merged))
 
 
-def _merge_part(facts: Facts, number: int, peer: str, part: RoundFigures) -> Facts:
+def _merge_figures(facts: Facts, number: int, peer: str, figures: RoundFigures) -> Facts:
     """Merge a peer's figures into a round. Known values stay known, and of two values the larger wins."""
     known = facts.rounds.get(number, RoundFacts())
-    old_part = known.figures.get(peer, part)
-    fields = {name: _larger(getattr(old_part, name), getattr(part, name)) for name in RoundFigures.__struct_fields__}
-    # The time of a part is that of its commit, and until then that of its newest value.
-    commit_times = [version.at for version in (old_part, part) if version.committed]
+    old_figures = known.figures.get(peer, figures)
+    fields = {
+        name: _larger(getattr(old_figures, name), getattr(figures, name)) for name in RoundFigures.__struct_fields__
+    }
+    # Their time is that of the commit, and until then that of their newest value.
+    commit_times = [version.at for version in (old_figures, figures) if version.committed]
     if commit_times:
         fields["at"] = min(commit_times)
-    facts = _set_round(facts, number, replace(known, figures=known.figures | {peer: replace(part, **fields)}))
-    return _update_peer(facts, peer, part.at)
+    facts = _set_round(facts, number, replace(known, figures=known.figures | {peer: replace(figures, **fields)}))
+    return _update_peer(facts, peer, figures.at)
 
 
 def _set_round(facts: Facts, number: int, round_facts: RoundFacts) -> Facts:
@@ -345,7 +355,7 @@ def record_of(facts: Facts, number: int) -> RecordSeen | None:
 
 def reported_digests(facts: Facts, number: int) -> set[str]:
     """Return the state digests that logs report for a round, except those that a rollback has taken back."""
-    rollback_times = [at for at, target_round in facts.rollbacks.values() if target_round < number]
+    rollback_times = [report.at for report in facts.rollbacks.values() if report.target_round < number]
     valid_since = max(rollback_times, default=-math.inf)
     return {digest for digest, at in facts.rounds[number].digests.items() if at >= valid_since}
 

@@ -206,9 +206,9 @@ def _latest_traffic(facts: Facts) -> dict[str, _Traffic]:
     """Return each peer's running totals as of the newest round for which it has reported them."""
     traffic = dict.fromkeys(facts.peers, _Traffic())
     for number in sorted(facts.rounds):
-        for peer, part in facts.rounds[number].figures.items():
-            if part.inside_bytes is not None and part.across_bytes is not None:
-                traffic[peer] = _Traffic(number, part.inside_bytes, part.across_bytes)
+        for peer, figures in facts.rounds[number].figures.items():
+            if figures.inside_bytes is not None and figures.across_bytes is not None:
+                traffic[peer] = _Traffic(number, figures.inside_bytes, figures.across_bytes)
     return traffic
 
 
@@ -259,10 +259,10 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
         reach=value_of(facts, "reach", str, ""),
         sent_bytes=sum(value_of(facts, "bytes_by_kind", dict, {}).values()),
         # These counts may come from the peer's log, from its summary, or from both.
-        refused=max(facts.refused, value_of(facts, "told_refused", int, 0)),
-        denied=max(facts.denied, value_of(facts, "told_denied", int, 0)),
-        aborted=max(facts.aborted, value_of(facts, "told_aborted", int, 0)),
-        lost=max(facts.lost, value_of(facts, "told_lost", int, 0)),
+        refused=max(facts.refused, value_of(facts, "reported_refused", int, 0)),
+        denied=max(facts.denied, value_of(facts, "reported_denied", int, 0)),
+        aborted=max(facts.aborted, value_of(facts, "reported_aborted", int, 0)),
+        lost=max(facts.lost, value_of(facts, "reported_lost", int, 0)),
         epsilon=value_of(facts, "epsilon", float, None),
         delta=value_of(facts, "delta", float, None),
         seen_s_ago=max(0.0, now_s - facts.seen_at) if facts.seen_at else None,
@@ -271,10 +271,10 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
 
 def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
     """Yield the recent rounds. A row is made from the peers' reports, and then corrected by the record, if any."""
-    earlier_traffic: dict[str, _Traffic] = {}
+    traffic_meter = _TrafficMeter()
     for number in sorted(facts.rounds)[-SHOWN_ROUNDS:]:
         known = facts.rounds[number]
-        inside_bytes, across_bytes = _round_traffic(number, known, earlier_traffic)
+        inside_bytes, across_bytes = traffic_meter.measure(number, known)
         record = record_of(facts, number)
         digests = reported_digests(facts, number)
         if record is not None:
@@ -282,23 +282,23 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
         if known.digests and not digests:  # the round was rolled back, and has not been repeated yet
             continue
 
-        parts = known.figures.values()
-        held_out_losses = [part.held_out for part in parts if part.held_out is not None]
+        reports = known.figures.values()
+        held_out_losses = [figures.held_out for figures in reports if figures.held_out is not None]
         row = RoundRow(
             round=number,
-            committed=bool(digests) or any(part.committed for part in parts),
+            committed=bool(digests) or any(figures.committed for figures in reports),
             verified=False,
             states_differ=len(digests) > 1,
-            at=min((part.at for part in parts if part.committed), default=0.0),
+            at=min((figures.at for figures in reports if figures.committed), default=0.0),
             attempt=known.attempt,
             peers=len(known.peers),
             counted=len(known.contributors),
             votes=None,
             voters=known.voters,
-            form_s=_max_known(part.form_s for part in parts),
-            reduce_s=_max_known(part.reduce_s for part in parts),
-            seconds=_max_known(part.seconds for part in parts),
-            tokens=sum(part.tokens for part in parts),
+            form_s=_max_known(figures.form_s for figures in reports),
+            reduce_s=_max_known(figures.reduce_s for figures in reports),
+            seconds=_max_known(figures.seconds for figures in reports),
+            tokens=sum(figures.tokens for figures in reports),
             inside_bytes=inside_bytes,
             across_bytes=across_bytes,
             loss=_losses_by_region(known.figures, region_of),
@@ -329,37 +329,43 @@ def _with_record(row: RoundRow, record: RecordSeen) -> RoundRow:
     )
 
 
-def _round_traffic(number: int, known: RoundFacts, earlier: dict[str, _Traffic]) -> tuple[int | None, int | None]:
-    """Return the bytes sent within and between regions in one round, and update each peer's totals in `earlier`.
+class _TrafficMeter:
+    """Turns the running totals that peers report into the bytes of single rounds. Give it the rounds in order."""
 
-    Peers report running totals, so a peer counts only if its totals after the previous round are known too.
-    """
-    inside_bytes = 0
-    across_bytes = 0
-    is_known = False
-    for peer, part in known.figures.items():
-        if part.inside_bytes is None or part.across_bytes is None:
-            continue
-        previous = earlier.get(peer, _Traffic())
-        earlier[peer] = _Traffic(number, part.inside_bytes, part.across_bytes)
-        if part.inside_bytes < previous.inside_bytes or part.across_bytes < previous.across_bytes:
-            previous = _Traffic(number - 1)  # the node was restarted, so its totals began again from zero
-        if previous.round == number - 1:
-            inside_bytes += part.inside_bytes - previous.inside_bytes
-            across_bytes += part.across_bytes - previous.across_bytes
-            is_known = True
-    return (inside_bytes, across_bytes) if is_known else (None, None)
+    def __init__(self) -> None:
+        self._last_totals: dict[str, _Traffic] = {}
+
+    def measure(self, number: int, known: RoundFacts) -> tuple[int | None, int | None]:
+        """Return the bytes sent within and between regions in a round, or None for both if no peer's are known.
+
+        A peer counts only if its totals after the previous round are known too.
+        """
+        inside_bytes = 0
+        across_bytes = 0
+        is_known = False
+        for peer, figures in known.figures.items():
+            if figures.inside_bytes is None or figures.across_bytes is None:
+                continue
+            previous = self._last_totals.get(peer, _Traffic())
+            self._last_totals[peer] = _Traffic(number, figures.inside_bytes, figures.across_bytes)
+            if figures.inside_bytes < previous.inside_bytes or figures.across_bytes < previous.across_bytes:
+                previous = _Traffic(round=number - 1)  # the node was restarted, so its totals began again from zero
+            if previous.round == number - 1:
+                inside_bytes += figures.inside_bytes - previous.inside_bytes
+                across_bytes += figures.across_bytes - previous.across_bytes
+                is_known = True
+        return (inside_bytes, across_bytes) if is_known else (None, None)
 
 
-def _losses_by_region(parts: dict[str, RoundFigures], region_of: dict[str, str]) -> dict[str, float]:
+def _losses_by_region(reports: dict[str, RoundFigures], region_of: dict[str, str]) -> dict[str, float]:
     """Return each region's mean loss, weighted by tokens."""
     weighted_sums = defaultdict[str, float](float)
     weights = defaultdict[str, float](float)
-    for peer, part in parts.items():
-        if part.loss is not None:
+    for peer, figures in reports.items():
+        if figures.loss is not None:
             region = region_of.get(peer, UNPLACED)
-            weight = float(max(part.tokens, 1))
-            weighted_sums[region] += part.loss * weight
+            weight = float(max(figures.tokens, 1))
+            weighted_sums[region] += figures.loss * weight
             weights[region] += weight
     return {region: weighted_sums[region] / weights[region] for region in sorted(weights)}
 
@@ -393,35 +399,58 @@ def _region_rows(
 
 def _links(facts: Facts, peers: Sequence[PeerRow]) -> Links:
     """Return the bytes sent between peers, or between regions if there are too many peers to draw."""
+    if len(peers) > SHOWN_LINKS:
+        return _links_between_regions(facts, peers)
+    return _links_between_peers(facts, peers)
+
+
+def _links_between_regions(facts: Facts, peers: Sequence[PeerRow]) -> Links:
+    region_of = {row.peer: row.region for row in peers}
+    sent_bytes = Counter[tuple[str, str]]()
+    for row in peers:
+        for link in value_of(facts.peers[row.peer], "links", tuple, ()):
+            recipient_region = region_of.get(link.peer, link.region or UNPLACED)
+            sent_bytes[row.region, recipient_region] += link.bytes
+
+    regions = tuple(sorted({region for pair in sent_bytes for region in pair}))
+    return Links(names=regions, regions=regions, bytes=_to_matrix(sent_bytes, regions))
+
+
+def _links_between_peers(facts: Facts, peers: Sequence[PeerRow]) -> Links:
+    """Return the bytes between the known peers and those in rosters. All other recipients share the name `OTHERS`."""
     region_of = {row.peer: row.region for row in peers}
     short_names = {row.peer: row.name for row in peers}
     in_rosters = {peer for known in facts.rounds.values() for peer in known.peers}
-    is_by_region = len(peers) > SHOWN_LINKS
 
     sent_bytes = Counter[tuple[str, str]]()
     for row in peers:
-        sender = row.region if is_by_region else row.peer
         for link in value_of(facts.peers[row.peer], "links", tuple, ()):
-            if is_by_region:
-                recipient = region_of.get(link.peer, link.region or UNPLACED)
-            elif link.peer in short_names or link.peer in in_rosters:
+            if link.peer in short_names or link.peer in in_rosters:
                 recipient = link.peer
                 short_names.setdefault(recipient, recipient[-6:])
                 region_of.setdefault(recipient, link.region or UNPLACED)
             else:
                 recipient = OTHERS
-            sent_bytes[sender, recipient] += link.bytes
+            sent_bytes[row.peer, recipient] += link.bytes
     if not sent_bytes:
         return Links(names=(), regions=(), bytes=())
 
-    order = sorted({name for pair in sent_bytes for name in pair}) if is_by_region else list(short_names)
+    order = list(short_names)
     if any(recipient == OTHERS for _, recipient in sent_bytes):
         order.append(OTHERS)
-    regions = order if is_by_region else [region_of.get(peer, UNPLACED) for peer in order]
-    matrix: list[tuple[int, ...]] = []
+    return Links(
+        names=tuple(short_names.get(peer, peer) for peer in order),
+        regions=tuple(region_of.get(peer, UNPLACED) for peer in order),
+        bytes=_to_matrix(sent_bytes, order),
+    )
+
+
+def _to_matrix(sent_bytes: Counter[tuple[str, str]], order: Sequence[str]) -> tuple[tuple[int, ...], ...]:
+    """Arrange the bytes of each pair of sender and recipient as rows and columns in this order."""
+    rows: list[tuple[int, ...]] = []
     for sender in order:
-        matrix.append(tuple(sent_bytes[sender, recipient] for recipient in order))
-    return Links(names=tuple(short_names.get(key, key) for key in order), regions=tuple(regions), bytes=tuple(matrix))
+        rows.append(tuple(sent_bytes[sender, recipient] for recipient in order))
+    return tuple(rows)
 
 
 def _max_known(values: Iterable[float | None]) -> float | None:

@@ -41,7 +41,7 @@ from swarm.storage.disk import replace_file
 from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
-    from bootstrap.node import ListeningReport
+    from bootstrap.listening import ListeningReport
     from swarm.corpora.folder import CorpusFolder
 
 

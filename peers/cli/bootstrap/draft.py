@@ -6,7 +6,7 @@ A *draft* is a charter that is still waiting for the keys and signatures of its 
 import hashlib
 from contextlib import AbstractAsyncContextManager
 
-from bootstrap.node import invite_addresses
+from bootstrap.listening import invite_addresses
 from bootstrap.signing import collect_signatures
 from peers.cli.bootstrap.role import explain_unreachable
 from peers.cli.output import print_message, print_result

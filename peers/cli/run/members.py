@@ -56,8 +56,8 @@ def invite(
 
 async def post_invitation(name: str, country: str, secret: bytes, visit: Visit) -> Outcome:
     """Tell the invite's nodes to expect a new member. They get only a public key derived from the secret."""
-    from swarm.governance.board import MAX_OPEN_PER_MEMBER
     from swarm.governance.invitations import VALID_S, admission_amendment, fingerprint, ticket_of
+    from swarm.governance.statements import MAX_OPEN_PER_MEMBER
     from swarm.net import wire
 
     steering = await open_steering(visit)

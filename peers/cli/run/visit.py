@@ -83,14 +83,14 @@ class Visit:
         """
         entrance = self.entrance
         online = [peer for peer, entry in entrance.announcements.items() if entry.dialable and entry.phase != "leaving"]
-        member_peers = sorted(peer for peer in online if entrance.member(peer) != OPEN_MEMBER)
+        member_peers = sorted(peer for peer in online if entrance.member_of(peer) != OPEN_MEMBER)
         return list(dict.fromkeys((*entrance.seeds, *member_peers[:_MAX_MEMBER_BOARDS])))
 
     @property
     def servers(self) -> list[PeerId]:
         """The members' auxiliary peers that are online."""
         auxiliary = [peer for peer, entry in self.entrance.announcements.items() if entry.phase == "auxiliary"]
-        return sorted(peer for peer in auxiliary if self.entrance.member(peer) != OPEN_MEMBER)
+        return sorted(peer for peer in auxiliary if self.entrance.member_of(peer) != OPEN_MEMBER)
 
 
 def visit_run(
@@ -176,7 +176,7 @@ async def sign_or_propose(
     Raises:
         CharterError: The key may not sign.
     """
-    from swarm.governance.board import id_of
+    from swarm.governance.statements import id_of
     from swarm.governance.wording import SHORT_ID, format_names, unsigned_by
 
     signed = [proposal.add_signature(document, rules, visit.key) for document in documents]

@@ -21,7 +21,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.reporting import observer_service as watched
-from swarm.observer.watcher import summary_to_seen
+from swarm.observer.peer_claims import summary_to_seen
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Kind

@@ -14,8 +14,8 @@ from swarm.charter import epochs, proposal
 from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.errors import NetworkError, StateError
 from swarm.node.training.update_states import TAKEN_BACK
+from swarm.observer.model_download import ModelDownload
 from swarm.observer.rollback import GoneError
-from swarm.observer.visit import ModelDownload
 from swarm.round.acceptor import Acceptor
 from swarm.round.polling import receive_documents
 from swarm.storage.history import bytes_needed_to_vote

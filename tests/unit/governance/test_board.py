@@ -13,8 +13,9 @@ from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.errors import CharterError
-from swarm.governance.board import MAX_OPEN_PER_MEMBER, Board, id_of
+from swarm.governance.board import Board
 from swarm.governance.invitations import DECLINED, UNKNOWN, USED, VALID_S, reply_to, ticket_of
+from swarm.governance.statements import MAX_OPEN_PER_MEMBER, id_of
 from swarm.governance.wording import describe_invitations, describe_proposal
 from swarm.net import wire
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity

@@ -11,7 +11,7 @@ from swarm import events
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Quorum
 from swarm.errors import NetworkError
-from swarm.observer.visit import DownloadedBase, ModelDownload
+from swarm.observer.model_download import DownloadedBase, ModelDownload
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
 from tests.simulated.home import until

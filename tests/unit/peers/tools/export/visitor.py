@@ -7,7 +7,7 @@ from swarm.charter.manifest import Charter
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node.discovery.network import request_only_transport
-from swarm.observer.visit import ModelDownload
+from swarm.observer.model_download import ModelDownload
 from swarm.sovereignty.ledger import Ledger
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 
