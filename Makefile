@@ -183,9 +183,6 @@ cuda: setup .cache/cuda/.ready #: all memory modes and adapters on fake CUDA ten
 nodes: setup #: real nodes with 2 B parameters beside doctor's prediction, and with 56,051 chunks a round (23 GB, 60 GB of disk)
 	for part in nodes chunks; do $(BIN)/python -m tests.lab.cluster.$$part --out benchmarks/results/cluster/$$part.json || exit; done
 
-unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)
-	$(BIN)/python -m tests.lab.unequal
-
 floor: setup #: a round's native loops alone, beside the whole round, release 0.9 and hivemind (four minutes, 18 GB)
 	$(BIN)/python -m tests.lab.round_floor --out benchmarks/results/floor.json
 
@@ -286,12 +283,6 @@ privacy: setup #: an adapter's held-out loss without differential privacy, and a
 
 egress: setup #: bytes counted by network interfaces beside the ledgers, in network namespaces
 	$(BIN)/python -m tests.lab.egress
-
-leaving: setup #: a real peer leaves with a bundle, which is believed without a network, and goes on from it
-	$(BIN)/python -m tests.lab.leaving
-
-builds: setup #: whole Sovereign Builds, killed and gone on with, on a machine whose every packet is counted
-	$(BIN)/python -m tests.lab.builds
 
 scaling: setup #: the worth of swarms in long and short runs, and at ten times the parameters (many hours)
 	$(BIN)/tapestry bench scaling --seed 1 --seed 2 --seed 3 --peers 8 --peers 32 --out benchmarks/results

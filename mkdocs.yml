@@ -73,6 +73,7 @@ nav:
           - Adapters: reference/results/adapters.md
           - Clusters: reference/results/clusters.md
           - Data: reference/results/data.md
+      - special-cases.md
       - glossary.md
   - Project:
       - project/CHANGELOG.md

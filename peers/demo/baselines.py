@@ -64,7 +64,7 @@ class Replay:
     """The model with the run's initial weights. Only copies of it are trained."""
     options: StepOptions
     steering: Steering | None
-    """The change of the learning rate that a founder made during the run, if any."""
+    """The change of the learning rate that the members made during the run, if any."""
     batches: Mapping[str, Callable[[], Batches]]
     """For each peer ID, a function that returns the peer's batches, starting at the first."""
     stopped: threading.Event
@@ -144,7 +144,7 @@ def score_all(
     charter = consortium.charter
     untrained = build(charter.model.config_json)
     initial_weights_N = read_initial_weights(consortium.initial_weights_path)
-    assert initial_weights_N is not None, "`charter new` has written it"
+    assert initial_weights_N is not None, "`found` has written it"
     load_vector(untrained, initial_weights_N)
     shared = load_model(settings.out / "shared-base")
     reading = read_as(charter.model, untrained.config, str(consortium.tokenizer or ""))
@@ -229,5 +229,5 @@ def _load_packed_text(peer: PilotPeer, reading: Reading, charter: Charter) -> Pa
     try:
         return PackedText(packed_text(data, copy_folder, reading.encoding, tokenizer, lambda _: None, lambda _: None))
     except DataError as error:
-        # Drop the advice after the semicolon, because it names an option of `tapestry peer`.
+        # Drop the advice after the semicolon, because it names an option of `tapestry join`.
         raise DataError(str(error).partition("; ")[0]) from None

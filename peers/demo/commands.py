@@ -11,6 +11,7 @@ import tempfile
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
+from pathlib import Path
 from typing import IO, Any
 
 from swarm.errors import TapestryError
@@ -38,11 +39,12 @@ def format_options(options: Mapping[str, object]) -> list[str]:
 class Command:
     """A child process. Its output goes to temporary files, so it never blocks on a full pipe."""
 
-    def __init__(self, argv: Sequence[str]) -> None:
+    def __init__(self, argv: Sequence[str], folder: Path | None = None) -> None:
         self._stdout = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as the process
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115
         self.process = subprocess.Popen(
             argv,
+            cwd=folder,
             stdin=subprocess.DEVNULL,
             stdout=self._stdout,
             stderr=self._stderr,
@@ -54,6 +56,11 @@ class Command:
     def is_running(self) -> bool:
         """Whether the process has not exited yet."""
         return self.process.poll() is None
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the process has exited with code 0."""
+        return self.process.poll() == 0
 
     @property
     def output(self) -> str:
@@ -99,11 +106,12 @@ class Commands(AbstractContextManager["Commands"]):
         self._lock = threading.Lock()
         self._is_closed = False
 
-    def start(self, *args: object, wrapper: Sequence[str] = ()) -> Command:
+    def start(self, *args: object, wrapper: Sequence[str] = (), folder: Path | None = None) -> Command:
         """Start `tapestry ARGS --json`, and return without waiting for it.
 
         Args:
             wrapper: A program with its arguments, such as `unshare --net`, that runs the command.
+            folder: The command's current folder, if it is not that of this process.
 
         Raises:
             TapestryError: The context has already been left.
@@ -111,7 +119,7 @@ class Commands(AbstractContextManager["Commands"]):
         with self._lock:
             if self._is_closed:
                 raise TapestryError("the pilot has stopped")
-            command = Command([*wrapper, sys.executable, "-P", "-m", "peers", *map(str, args), "--json"])
+            command = Command([*wrapper, sys.executable, "-P", "-m", "peers", *map(str, args), "--json"], folder)
             self._started.append(command)
             return command
 

@@ -165,7 +165,7 @@ def describe_events(result: Result) -> Iterator[str]:
             outcome = "no record carried it before the end"
         else:
             outcome = f"the record of round {round_number} carries it"
-        yield f"A founder typed `{result.steering.command}` during the run, and {outcome}."
+        yield f"A member typed `{result.steering.command}` during the run, and {outcome}."
 
     if result.killed is not None:
         round_number = killed_before_round(result)

@@ -1,6 +1,6 @@
 """Observes the peers of the demo's run, the *pilot*, from outside, and summarizes their events and ledgers.
 
-Each peer is a `tapestry peer` process that writes an event log and a ledger to its state folder. A ledger is the peer's
+Each peer is a `tapestry join` process that writes an event log and a ledger to its state folder. A ledger is the peer's
 own account of the messages, or *frames*, that it sent. Other peers keep signed hashes of it, against which
 `summarize_outbound_traffic` audits it. The functions that read a ledger raise `StateError` if they cannot.
 

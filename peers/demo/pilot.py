@@ -64,7 +64,7 @@ def run_pilot(settings: Settings, screen: Screen) -> dict[str, Any]:
     pilot_data = prepare_data(settings, screen.log)
 
     with Commands() as commands:
-        screen.log("the members make their keys, and write the charter with `tapestry charter new`")
+        screen.log("one member drafts the charter with `tapestry found`")
         consortium = Consortium(settings, pilot_data, commands)
         run = SharedRounds(settings, consortium, commands, screen)
         run.run()
@@ -75,8 +75,7 @@ def run_pilot(settings: Settings, screen: Screen) -> dict[str, Any]:
     _write_metrics(settings.out / "metrics.jsonl", peers)
 
     screen.log("training each region alone for comparison, and scoring on held-out text")
-    # This imports torch, so it waits until the peers have exited and no longer need the memory.
-    from peers.demo.baselines import score_all
+    from peers.demo.baselines import score_all  # imports torch
 
     scores = score_all(settings, consortium, run, pilot_data.corpus.held_out, screen.log)
     sovereign = None

@@ -94,7 +94,7 @@ class PrivacyOfRun(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Steering(msgspec.Struct, frozen=True, kw_only=True):
-    """The command with which a founder changed the learning rate during the run."""
+    """The command with which a member proposed another learning rate during the run."""
 
     command: str
     inner_lr: float

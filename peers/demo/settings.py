@@ -145,7 +145,7 @@ class Settings:
 
     @property
     def steer_after_round(self) -> int:
-        """The round after which a founder lowers the learning rate."""
+        """The round after which the members lower the learning rate."""
         return self.rounds // 3
 
     @property
@@ -165,6 +165,11 @@ class Settings:
     def documents(self) -> Path:
         """The folder for the run's keys, charter and passports."""
         return self.out / "documents"
+
+    @property
+    def untrained_model(self) -> Path:
+        """The folder of the model that the run begins from."""
+        return self.out / "untrained"
 
     @property
     def peers(self) -> Path:

@@ -1,9 +1,10 @@
 """Runs the shared rounds of the demo's run, the *pilot*, with a bootstrap node and one peer process per member.
 
-If the run is long enough, the pilot intervenes three times to show how the swarm copes:
+Each member joins with its invitation, and signs the charter. If the run is long enough, the pilot then intervenes
+three times to show how the swarm copes:
 
 1. One member starts a second peer, which has only its data folder, its passport and the invite.
-2. A founder lowers the learning rate with `tapestry run set`.
+2. The members lower the learning rate (`rate_change.py`).
 3. The first peer of the member in step 1 is killed. A secure sum needs three members, so the pilot waits until the
    second peer contributes, if there is time.
 
@@ -11,15 +12,14 @@ Apart from that, the pilot only watches the peers' events. It has no part in wha
 """
 
 import json
-from contextlib import suppress
-from subprocess import TimeoutExpired
-
-from msgspec.structs import replace
+from collections.abc import Mapping
+from typing import Any
 
 from peers.demo.commands import Command, Commands, format_options
 from peers.demo.consortium import Consortium
 from peers.demo.members import PilotMember
 from peers.demo.peer import PilotPeer
+from peers.demo.rate_change import RateChange
 from peers.demo.result import Steering
 from peers.demo.screen import Screen
 from peers.demo.settings import Settings
@@ -27,16 +27,14 @@ from swarm import events
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import pause_s, process_s
 from swarm.errors import TapestryError
-from swarm.text.escaping import shell_word
 
 _LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 _POLL_INTERVAL_S = 0.1
 _BOOTSTRAP_TIMEOUT_S = 90.0
-_STEERING_TIMEOUT_S = 10.0
 _ROUND_TIMEOUT_S = 600.0
 """This is long because round 1 includes the start of every trainer, and `--privacy secagg` has nine of them."""
 _STEERED_LR_FACTOR = 0.75
-"""The founder lowers the learning rate to this fraction of the charter's."""
+"""The members lower the learning rate to this fraction of the charter's."""
 
 
 class PilotError(TapestryError):
@@ -51,8 +49,8 @@ class SharedRounds:
         self._consortium = consortium
         self._commands = commands
         self._screen = screen
-        self._invite = ""
-        self._steering_command: Command | None = None
+        self._bootstrap: Command | None = None
+        self._rate_change: RateChange | None = None
 
         self.peers: list[PilotPeer] = []
         """All peers in the order in which they were started, including the killed one."""
@@ -60,7 +58,7 @@ class SharedRounds:
         """The peer that joined late."""
         self.killed: PilotPeer | None = None
         self.steering: Steering | None = None
-        """The founder's change of the learning rate."""
+        """The members' change of the learning rate."""
 
     @property
     def survivors(self) -> list[PilotPeer]:
@@ -73,10 +71,12 @@ class SharedRounds:
         Raises:
             TapestryError: A process failed, or the rounds stalled.
         """
-        self._start_bootstrap()
+        invitations = self._start_bootstrap()
         self._screen.log(f"in this run {self._settings.setup.crossing}")
         for member in self._consortium.members:
-            self._start_peer(member, member.name)
+            # With `--yes` a member signs without comparing fingerprints, which is safe because all are on this machine.
+            member_key = self._consortium.member_key(member)
+            self._start_peer(member, member.name, invitations[member.name], {"--member-key": member_key})
 
         previous_round = 0
         last_progress_s = process_s()
@@ -88,11 +88,15 @@ class SharedRounds:
                 if self._settings.is_eventful:
                     self._intervene(latest_round)
 
+            if self._rate_change is not None:
+                self._rate_change.poll()
             self._require_budgets()
             if process_s() - last_progress_s > _ROUND_TIMEOUT_S:
                 raise PilotError(f"no round was committed in {_ROUND_TIMEOUT_S:.0f} s; see {self._settings.peers}")
             pause_s(_POLL_INTERVAL_S)
-        self._collect_steering_result()
+
+        if self._rate_change is not None:
+            self.steering = self._rate_change.finish()
 
     def _require_budgets(self) -> None:
         """Check that enough members have privacy budget left, because the peers would otherwise wait for ever."""
@@ -112,19 +116,6 @@ class SharedRounds:
                 "members that train: take fewer --rounds, or give --data with more text or a larger [dp] epsilon"
             )
 
-    def _collect_steering_result(self) -> None:
-        """Read from the founder's command which round carried the change. A short run may end before any does."""
-        command = self._steering_command
-        if self.steering is None or command is None:
-            return
-
-        with suppress(TimeoutExpired):
-            command.process.wait(_STEERING_TIMEOUT_S)
-        if command.process.returncode == 0:
-            self.steering = replace(self.steering, from_round=command.wait_for_result()["from_round"])
-        elif not command.is_running:
-            self._screen.log(f"the founder's command failed: {command.cause}")
-
     def _intervene(self, round_number: int) -> None:
         """Carry out the interventions that are due now that this round is committed."""
         member = self._consortium.members[-1]
@@ -133,9 +124,11 @@ class SharedRounds:
                 f"round {round_number}: {member.name} starts a second peer, with only its folder, a passport and the "
                 "invite"
             )
-            self.joined = self._start_peer(member, f"{member.name}-fresh")
+            name = f"{member.name}-fresh"
+            passport = self._consortium.issue_passport(member, name)
+            self.joined = self._start_peer(member, name, self._read_invite(), {"--passport": passport})
 
-        if self.steering is None and round_number >= self._settings.steer_after_round:
+        if self._rate_change is None and round_number >= self._settings.steer_after_round:
             self._lower_learning_rate(round_number)
 
         if self.joined is not None and self.killed is None:
@@ -145,15 +138,9 @@ class SharedRounds:
                 self._kill_first_peer(member, round_number, has_replacement=has_replacement)
 
     def _lower_learning_rate(self, round_number: int) -> None:
-        """Start `tapestry run set` as the first member, without waiting for it."""
-        founder = self._consortium.members[0]
-        key = self._consortium.key(f"member-{founder.name}")
         rate = round(_STEERED_LR_FACTOR * self._settings.setup.inner_lr, 6)
-
-        shown_command = f"tapestry run set INVITE --identity {shell_word(key.name)} --inner-lr {rate}"
-        self.steering = Steering(command=shown_command, inner_lr=rate)
-        self._screen.log(f"round {round_number}: a founder types `{shown_command}`")
-        self._steering_command = self._commands.start("run", "set", self._invite, "--identity", key, "--inner-lr", rate)
+        self._rate_change = RateChange(rate, self._read_invite(), self._consortium, self._commands, self._screen.log)
+        self._screen.log(f"round {round_number}: a member types `{self._rate_change.shown_command}`")
 
     def _kill_first_peer(self, member: PilotMember, round_number: int, *, has_replacement: bool) -> None:
         """Send SIGKILL to the member's first peer. `has_replacement` tells whether its second one contributes yet."""
@@ -179,26 +166,42 @@ class SharedRounds:
         self._screen.draw(self.peers)
         return bool(running)
 
-    def _start_bootstrap(self) -> None:
-        """Start the bootstrap node, and wait until it has printed the run's invite."""
+    def _start_bootstrap(self) -> dict[str, str]:
+        """Start the bootstrap node, and return the invitations that it prints, by the members' names."""
         options = {
             "--charter": self._consortium.charter_path,
-            "--identity": self._consortium.key("bootstrap"),
             "--state": self._settings.out / "bootstrap",
             "--listen": _LOOPBACK,
         }
-        node = self._commands.start("bootstrap", *format_options(options))
+        self._bootstrap = self._commands.start("bootstrap", *format_options(options))
+        invitations = self._wait_for_bootstrap_field("invitations")
+        self._screen.log("the bootstrap node is up, and each member types `tapestry join INVITATION` to sign and train")
+        return invitations
 
+    def _read_invite(self) -> str:
+        """Return the run's invite, which the bootstrap node prints once all members have signed."""
+        return self._wait_for_bootstrap_field("invite")
+
+    def _wait_for_bootstrap_field(self, name: str) -> Any:
+        """Wait until the bootstrap node has printed a JSON document with this field, and return the field's value."""
+        node = self._bootstrap
+        assert node is not None, "the node is started first"
         deadline_s = process_s() + _BOOTSTRAP_TIMEOUT_S
-        while "\n" not in node.output:
-            if not node.is_running or process_s() > deadline_s:
-                raise PilotError(f"the bootstrap node did not come up: {node.cause}")
+        while node.is_running and process_s() < deadline_s:
+            *complete_lines, _ = node.output.split("\n")
+            for document in map(json.loads, complete_lines):
+                if name in document:
+                    return document[name]
             pause_s(_POLL_INTERVAL_S)
-        self._invite = json.loads(node.output)["invite"]
-        self._screen.log(f"the bootstrap node is up, and the INVITE is {self._invite}")
+        raise PilotError(f"the bootstrap node did not come up: {node.cause}")
 
-    def _start_peer(self, member: PilotMember, name: str) -> PilotPeer:
-        """Start a peer of `member` with the key of this name, and add it to `peers`."""
+    def _start_peer(self, member: PilotMember, name: str, invite: str, credentials: Mapping[str, object]) -> PilotPeer:
+        """Start a peer of `member` with the key of this name, and add it to `peers`.
+
+        Args:
+            invite: The member's invitation, or the run's invite.
+            credentials: The option that goes with it: the member's key, or the peer's passport.
+        """
         settings = self._settings
         consortium = self._consortium
         peer_id = consortium.peer_id(name)
@@ -209,17 +212,17 @@ class SharedRounds:
         options = {
             "--data": member.data,
             "--identity": key,
-            "--passport": consortium.issue_passport(member, name),
+            **credentials,
+            "--yes": True,
             "--state": state_folder,
             "--listen": _LOOPBACK,
             "--max-rounds": settings.rounds,
             "--seed": settings.seed,
-            "--adopt": consortium.tokenizer,
             "--sandbox": settings.sandbox,
             # Verifying an own model's whole lineage replays the rounds from the archive.
             "--archive": settings.build,
         }
-        command = self._commands.start("peer", self._invite, *format_options(options))
+        command = self._commands.start("join", invite, *format_options(options))
         peer = PilotPeer(peer_id, member, key, state_folder, command)
         self.peers.append(peer)
         return peer

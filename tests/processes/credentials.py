@@ -91,7 +91,7 @@ class Credentials:
         state0 = initial_state(json.dumps(model), 0, outer, reduce)
         created = int(unix_s()) - 10
         self.charter = manifest.Charter(
-            run=manifest.RunTable(name="integration", created=created, expires=created + DAY_S),
+            run=manifest.RunTable(name="small example", created=created, expires=created + DAY_S),
             model=manifest.Model(
                 config_json=json.dumps(model),
                 parameters=state0.parameters,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.released.stored import PEERS, WITNESS, Stored, releases, unpack
+from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
 
 
 @pytest.fixture(scope="session")
@@ -18,7 +18,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     return cache(lambda release: unpack(release, tmp_path_factory.mktemp(release)))
 
 
-@pytest.fixture(scope="session", params=releases())
+@pytest.fixture(scope="session", params=PUBLISHED)
 def stored(request: pytest.FixtureRequest, unpacked: Callable[[str], Path]) -> Stored:
     """A release's files, to be read only."""
     return Stored(unpacked(request.param))

@@ -26,17 +26,12 @@ RELEASES = Path(__file__).parent
 FIRST = "145fccb"
 """Commit of the first release."""
 PUBLISHED = (FIRST, "7b796c8", "4de837a", "ba25376")
-"""Tests resume real peers from these releases. The archives of the commits between them are only opened."""
+"""The commits of all releases, oldest first."""
 PEERS = {"state1": "node1", "state2": "node2", "state3": "node3"}
 """Each peer's state folder, and its name in `keys`."""
 WITNESS = "boot"
 """State folder of the bootstrap node."""
 SUFFIX = ".tar.xz"
-
-
-def releases() -> list[str]:
-    """Commits of all releases whose files are here."""
-    return sorted(path.name.removesuffix(SUFFIX) for path in RELEASES.glob(f"*{SUFFIX}"))
 
 
 def unpack(commit: str, into: Path) -> Path:

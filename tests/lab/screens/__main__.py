@@ -13,6 +13,7 @@ from pathlib import Path
 
 from peers.tools.watch.app import WatchApp
 from peers.tools.watch.source import Source
+from swarm.chain.run import Run
 from swarm.clock import unix_s
 from swarm.sandbox import levels
 from tests.lab.screens import checks, chromium, page, strangers
@@ -62,7 +63,8 @@ def main() -> int:
         return 1
     with tempfile.TemporaryDirectory() as temporary, small_swarm(Path(temporary)) as (fleet, address):
         credentials = observer_credentials(fleet.credentials, Path(temporary) / "observer")
-        shown = Dashboard(address, *credentials.words())
+        run_id = Run(fleet.credentials.charter).id
+        shown = Dashboard(address, "--run-id", run_id, *credentials.words())
         try:
             with chromium.Browser(executable) as browser:
                 for name, width, height, dark in SHOTS:
@@ -74,7 +76,7 @@ def main() -> int:
             strangers.check(executable, shown.url)
         finally:
             shown.close()
-        drawn = asyncio.run(_terminal(address, credentials))
+        drawn = asyncio.run(_terminal(address, run_id, credentials))
         # Textual names web fonts; a picture of ours loads nothing, and falls back to the reader's own.
         (out / "watch.svg").write_text(re.sub(r"@font-face \{.*?\}", "", drawn, flags=re.DOTALL))
     with tempfile.TemporaryDirectory() as temporary:
@@ -132,9 +134,9 @@ def _known_figures(browser: chromium.Browser, logs: Path) -> None:
         shown.close()
 
 
-async def _terminal(address: str, credentials: ObserverCredentials) -> str:
+async def _terminal(address: str, run_id: str, credentials: ObserverCredentials) -> str:
     """The terminal view as textual draws it, as SVG."""
-    source = Source(address, None, run_id=None, passport=credentials.passport, identity=credentials.identity)
+    source = Source(address, None, run_id=run_id, passport=credentials.passport, identity=credentials.identity)
     app = WatchApp(source)
     async with app.run_test(size=(140, 38)) as pilot:
         until_s = unix_s() + 120

@@ -45,7 +45,7 @@ def test_page_reports_the_results_and_events_of_the_run(written: Path) -> None:
     for fact in (
         "was killed before round 5",
         "first contributed in round 8",
-        "A founder typed tapestry run set INVITE --inner-lr 0.003 during the run, and the record of round 6 carries it",
+        "A member typed tapestry run set INVITE --inner-lr 0.003 during the run, and the record of round 6 carries it",
         "min_contributors = 1: single updates crossed borders.",
         "German",
         "Indonesian",
