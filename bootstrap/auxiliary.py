@@ -24,11 +24,11 @@ from swarm.node.discovery.servers import with_servers
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.full_disk import outlast_full_disk
+from swarm.node.lifecycle.hosting import Hosting
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.node.lifecycle.process import Node
 from swarm.node.lifecycle.signals import stop_in_loop
 from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S
-from swarm.node.run_files import Hosting
 from swarm.storage.store import snapshot_rounds
 
 _POLL_EVERY_S = 1.0

@@ -30,7 +30,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.signing import run_id
 from swarm.charter.sizes import fragments_of
 from swarm.clock import process_s
-from swarm.diloco.pace import RunTokenEstimate
+from swarm.diloco.token_estimate import RunTokenEstimate
 from swarm.errors import NetworkError
 from swarm.node.training import messages
 from swarm.node.training.link import TrainerEnd
@@ -232,7 +232,7 @@ class Gateway:
         previous_N = self._base_N
         self._begin_round(base)
 
-        # Unless the node lets the job keep its steps (`base.keeps`), it is admitted anew, and loads the whole base.
+        # Unless the node lets the job keep its steps, it is admitted anew, and loads the whole base.
         # A job that has not stepped yet is exempt. Otherwise one whose load outlasts a round would load forever.
         is_unstepped = self._weights is not None and not self._weights.had_rates and base.round > previous.round
         keeps_weights = base.keeps_steps or (is_unstepped and not base.is_fresh)

@@ -1,12 +1,12 @@
-"""Plans how a loop that ends before its run hands over its last steps, and warns its user if they are lost.
+"""Plans the last updates of a training loop that ends while its run continues.
 
-`SwarmOptimizer.finish` carries the plan out. To *hand over* steps is to give the node an update that contains them.
-Each round averages one *fragment* of the model, so the last steps leave in one update for each fragment.
+The steps since the loop's last update must still reach the Shared Base, or else the user is warned that they are lost.
+`SwarmOptimizer.finish` carries the plan out. Each round averages one *fragment* of the model, so these steps leave in
+one update for each fragment.
 
-An update that is too late for its round is *carried* forward: it stays in the node's residual (its error feedback
-buffer), and needs another handover to enter the next round. With every new Shared Base, the node sends an `Account`,
-which says what has been counted and what is carried. Apart from these updates, a loop that has ended makes none, so no
-round waits for it.
+If an update is too late for its round, the node may *carry* it: it keeps the update, and adds it to the trainer's next
+one. The loop then has to send another update, even an empty one. With every new Shared Base, the node sends an
+`Account`, which says what has been counted and what it carries.
 """
 
 import logging
@@ -17,9 +17,13 @@ from swarm.vector.grid import Fragments
 
 _log = logging.getLogger("tapestry")
 _MIN_SECURE_SHARE = 0.25
-"""Under secure aggregation, the minimum size of a last update, as a share of the previous one's tokens. A shorter
-update would hardly hide the other two updates in a sum of three from each other."""
+"""Under secure aggregation, a last update needs at least this share of the previous one's tokens.
+
+Peers see only the sum of three or more updates. If one of three were tiny, each of the other two members could subtract
+its own update from the sum, and would be left with nearly the other's.
+"""
 _MAX_RETRIES = 3
+"""How many updates may be sent in addition to one for each fragment."""
 _FIRST_PROGRESS_S = 2.0
 _PROGRESS_EVERY_S = 15.0
 _TOO_SHORT = "they were too few to hide the other members' updates in a secure sum"
@@ -28,6 +32,9 @@ _NOT_COUNTED = "the run went on or ended without them"
 
 class LastSteps:
     """The steps that no round has counted yet when a loop ends.
+
+    In each round, call `take_update` if `needs_update` says so, and pass the next base to `on_base`. At the end, call
+    `warn_if_lost`.
 
     Args:
         fragments: The model's fragments.
@@ -38,80 +45,88 @@ class LastSteps:
 
     def __init__(self, fragments: Fragments, tokens: int, previous: UpdateMade | None, *, is_secure: bool) -> None:
         self._fragments = fragments
-        self._unsent: set[int] = set()
-        """The fragments with steps that are in no update yet."""
-        self._withheld: int | None = None
-        """A fragment whose steps are too few for a secure sum."""
-        if tokens or previous is not None:
-            self._unsent = set(range(fragments.count))
+        has_trained = tokens != 0 or previous is not None
+        self._to_send: set[int] = set(range(fragments.count)) if has_trained else set()
+        """The fragments that need an update, because they have steps that are in none yet."""
+        self._too_short: set[int] = set()
+        """The fragments whose steps are too few for a secure sum. They leave only together with a carried update."""
 
         if previous is not None:
             # Only the previous update's fragment can have too few steps, since all others also hold older ones.
-            last_fragment = fragments.of_round(previous.round)
-            if not tokens:
-                self._unsent.discard(last_fragment)
+            previous_fragment = fragments.of_round(previous.round)
+            if tokens == 0:
+                self._to_send.discard(previous_fragment)
             elif is_secure and tokens < _MIN_SECURE_SHARE * previous.tokens:
-                self._unsent.discard(last_fragment)
-                self._withheld = last_fragment
+                self._to_send.discard(previous_fragment)
+                self._too_short.add(previous_fragment)
 
-        self._tokens_per_update = max(1, tokens // max(1, len(self._unsent)))
+        self._tokens_per_update = max(1, tokens // max(1, len(self._to_send)))
         """The tokens are divided among the updates, so that the run counts them only once."""
-        self._updates_left = len(self._unsent) + _MAX_RETRIES
-        self._unsettled_round: int | None = None
-        """The round of the last update, until it is known whether that update counted."""
+        self._updates_allowed = len(self._to_send) + _MAX_RETRIES
+        self._unconfirmed_round: int | None = None
+        """The round of the last update that was sent, until that update is known to be counted or lost."""
         self._failure = ""
 
-    def note_sent(self, round_number: int) -> None:
-        """Note that an update was sent for a round, whose fate the next base will reveal."""
-        self._unsettled_round = round_number
+    def needs_update(self, round_number: int, account: Account) -> bool:
+        """Return whether to send an update for a round, either for steps of its fragment or for a carried update."""
+        if self._updates_allowed == 0:
+            return False
+        return self._fragments.of_round(round_number) in self._to_send or account.carried_tokens > 0
 
-    def settle(self, account: Account) -> None:
-        """Learn from the node's account whether the last update was counted, was lost, or is carried forward."""
-        if self._unsettled_round is None or account.counted_round >= self._unsettled_round:
-            self._unsettled_round = None
-        elif not account.carried_tokens or self._fragments.count > 1:
-            self._unsettled_round = None
-            self.fail(_NOT_COUNTED)
+    def take_update(self, round_number: int) -> int:
+        """Note that a round's update is being sent, and return its tokens. They are 0 if it has no new steps."""
+        fragment = self._fragments.of_round(round_number)
+        has_new_steps = fragment in self._to_send or fragment in self._too_short
+        self._to_send.discard(fragment)
+        self._too_short.discard(fragment)
+        self._updates_allowed -= 1
+        self.note_sent(round_number)
+        return self._tokens_per_update if has_new_steps else 0
+
+    def note_sent(self, round_number: int) -> None:
+        """Note that an update was sent for a round, whose fate the next account will reveal."""
+        self._unconfirmed_round = round_number
+
+    def on_account(self, account: Account) -> None:
+        """Learn from the node's account whether the last update was counted, is carried, or was lost."""
+        if self._unconfirmed_round is None:
+            return
+        was_counted = account.counted_round >= self._unconfirmed_round
+        # The account lists only what is carried into the coming round, which with several fragments is another one's.
+        is_carried = account.carried_tokens > 0 and self._fragments.count == 1
+
+        if was_counted:
+            self._unconfirmed_round = None
+        elif is_carried:
+            pass  # the next update takes it along, so its fate is still open
+        else:
+            self._unconfirmed_round = None
+            self.note_failure(_NOT_COUNTED)
 
     def on_base(self, base: Base) -> None:
-        """Take note of a new base, which may end the run or replace the unsent steps."""
-        self.settle(base.account)
+        """Take note of a new base, which may end the run or discard the steps that are in no update yet."""
+        self.on_account(base.account)
         if base.is_final:
-            self._updates_left = 0
-        if self._unsent and not base.keeps_steps:  # this base discards the steps that are in no update yet
+            self._updates_allowed = 0
+        if self._to_send and not base.keeps_steps:
             self.give_up(_NOT_COUNTED)
 
-    def next_update(self, round_number: int, account: Account) -> int | None:
-        """Plan the update for a round, and return its new tokens, or None if there is nothing more to hand over."""
-        fragment = self._fragments.of_round(round_number)
-        is_needed = fragment in self._unsent or account.carried_tokens
-        if not self._updates_left or not is_needed:
-            return None
-
-        has_steps = fragment in self._unsent or fragment == self._withheld
-        self._unsent.discard(fragment)
-        if fragment == self._withheld:
-            self._withheld = None  # together with the carried update, these steps are enough
-        self._updates_left -= 1
-        self.note_sent(round_number)
-        return self._tokens_per_update if has_steps else 0
-
-    def fail(self, cause: str) -> None:
+    def note_failure(self, cause: str) -> None:
         """Note why steps are missing from the Shared Base. Only the first cause is reported."""
         if not self._failure:
             self._failure = cause
 
     def give_up(self, cause: str) -> None:
-        """Cancel all further handovers, for the given reason."""
-        self._updates_left = 0
-        self.fail(cause)
+        """Cancel all further updates, for the given reason."""
+        self._updates_allowed = 0
+        self.note_failure(cause)
 
-    def warn(self, final_round: int) -> None:
+    def warn_if_lost(self, final_round: int) -> None:
         """Warn the user if the Shared Base lacks some of the steps."""
-        if self._unsent or self._unsettled_round is not None:
-            self.fail(_NOT_COUNTED)
-        if self._withheld is not None:
-            self.fail(_TOO_SHORT)
+        if self._to_send or self._unconfirmed_round is not None:
+            self.note_failure(_NOT_COUNTED)
+        if self._too_short:
+            self.note_failure(_TOO_SHORT)
         if self._failure:
             _log.warning(
                 "the model holds the Shared Base of round %d, which lacks this loop's last steps: %s",

@@ -1,28 +1,28 @@
 """The optimizer that a training loop steps, which makes inner steps and takes part in a round whenever one is due.
 
-In the charter's mode `diloco`, the inner optimizer steps as usual, and the update is the Shared Base minus the weights.
-In mode `gradient`, gradients are only accumulated, the update is their mean, and the outer rule is the only optimizer.
+It exchanges messages with its node, always between two steps. A round goes like this:
 
-The optimizer exchanges messages with its node, always between two steps. A `Base` message brings the new Shared Base
-and the planned duration of the next round, if the charter has timed rounds or a token target. The update is due when no
-further step fits into that time, or otherwise after a fixed number of steps (`pace.py`). The optimizer then writes it
-to the shared vector and sends `UpdateMade`, which is called a *handover*. It waits for the next base unless
-`training.waits` is false. In that case the loop continues at once, and its newer steps are later reapplied on top of
-the new base (`inner_steps.py`). Buffers are averaged too if the charter includes them (`buffers.py`).
+1. A `Base` message brings the new Shared Base (*base*), and may state how long to train on it.
+2. The loop makes inner steps until the update is due (`pace.py`).
+3. The optimizer writes the update to the shared vector, and sends `UpdateMade`. This is called a *handover*.
+4. It waits for the next base, unless the charter's `training.waits` is false. In that case the loop continues at once,
+   and its newer steps are later reapplied on top of the new base.
 
-A user's own loop is also watched for weights that it has loaded instead of trained (`weight_guard.py`), and hands over
-its last steps if it ends before the run does (`last_steps.py`).
+This file decides when these things happen, and `local_model.py` does the work on the weights. `weight_checks.py` stops
+a loop that has loaded weights instead of training them, and `last_steps.py` plans for a loop that ends before its run.
+
+In the charter's mode `gradient`, the inner optimizer makes no steps, and the update is the mean of the gradients.
 
 A *rank* is one of the trainer's processes, of which there is one for each device. A *fragment* is the part of the model
-that one round averages. Shapes: N elements of the whole model, F of a fragment.
+that one round averages. The suffix `_N` marks a vector of the whole model.
 """
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Any, SupportsFloat, TypeVar
 
-import numpy as np
 import torch
 from msgspec.structs import replace
 from torch import nn
@@ -32,15 +32,16 @@ from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.buffers import Buffers
 from swarm.diloco.hyperparameters import apply_outer_step_limits
-from swarm.diloco.inner_steps import InnerSteps, copy_from_first
 from swarm.diloco.last_steps import LastSteps, RoundWait
+from swarm.diloco.local_model import LocalModel
 from swarm.diloco.optimizer_list import hookable_parts
-from swarm.diloco.pace import RunTokenEstimate, StepPace
-from swarm.diloco.parameters import add_gradients, drop_gathered_weights, shared_parameters
+from swarm.diloco.pace import StepPace
+from swarm.diloco.parameters import drop_gathered_weights, shared_parameters
 from swarm.diloco.ranks import ALONE, Ranks
-from swarm.diloco.scoring import score_candidate, temporarily_load
-from swarm.diloco.weight_guard import WeightGuard
-from swarm.errors import ModelError, NetworkError
+from swarm.diloco.scoring import score_candidate
+from swarm.diloco.token_estimate import RunTokenEstimate
+from swarm.diloco.weight_checks import REPLACED, WeightChecks
+from swarm.errors import NetworkError
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import (
     Account,
@@ -58,10 +59,8 @@ from swarm.node.training.messages import (
 )
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sovereignty.privacy import Receipt
-from swarm.vector.flatten import check_length, schema, schema_digest, tensor_spans, write_spans
-from swarm.vector.grid import Fragments, Grid, Readable, Vector
+from swarm.vector.grid import Readable, Vector
 from swarm.vector.outer import OuterStep
-from swarm.vector.stored import StoredVector
 
 T = TypeVar("T")
 
@@ -70,14 +69,16 @@ _POLL_S = 0.2
 _UNCOUNTED_STEPS_WARNING = 100
 """After this many steps of the inner optimizers without `count_step`, the loop has evidently forgotten to call it."""
 _INTERRUPTED = "Ctrl+C has ended the wait for their round"
-_REPLACED = "the model's weights were replaced after run.wrap"
-_REMEDY = (
-    "Nothing was handed in: the change would have gone to everybody as this peer's update. Load no weights after "
-    "run.wrap, only the optimizer's state, and start the script again. If another optimizer has changed them, wrap all "
-    "together: run.wrap(model, [first, second]). If your loop clips or normalises them, do that in a function that you "
-    "give to your optimizer's register_step_post_hook before run.wrap. A run begins from weights of your own with "
-    "`tapestry found --adopt`"
-)
+
+
+class _UpdateRequest(Enum):
+    """When the node wants the update for the current round."""
+
+    NONE = auto()
+    """It has the update already, or no longer wants it."""
+    WHEN_DUE = auto()
+    NOW = auto()
+    """It wants the update right after the current step."""
 
 
 class SwarmOptimizer(torch.optim.Optimizer):
@@ -114,36 +115,26 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """
         self.inner = inner
         self.__setstate__({"defaults": dict(inner.defaults)})  # torch's constructor would make groups of its own
-        self._model = model
-        self._buffers = Buffers() if buffers is None else buffers
         self._ranks = ranks
         self._link = end
         self._shared = shared
         self._training = training
-
-        self._named = shared_parameters(model) if named is None else named
-        self._weights = tensor_spans(self._named)
-        self._replicated = [span for span in self._weights if not span.is_shard]
-        """The parameters that every rank has in full. Only the first rank computes their update."""
-        own_weights = self._weights if ranks.is_first else [span for span in self._weights if span.is_shard]
-        if ranks.count > 1 and training.mode == "gradient":
-            raise ModelError("runs of mode `gradient` are for one device: start one rank (`join --devices 1`)")
-
-        self._gradient_N = np.zeros(shared.grid.elements, np.float32) if training.mode == "gradient" else None
-        model_grid = Grid(shared.grid.elements, chunk_elements)
-        self._fragments = Fragments(model_grid, training.fragments, training.fragment_layout)
-        self._base_N = StoredVector.zeros(shared.grid, shared.bases)
-        """The newest base, which is borrowed from the node."""
-        self._inner_steps = InnerSteps(own_weights, self._base_N, self._fragments)
+        self._model = LocalModel(
+            model,
+            buffers=Buffers() if buffers is None else buffers,
+            named=shared_parameters(model) if named is None else named,
+            shared=shared,
+            training=training,
+            chunk_elements=chunk_elements,
+            ranks=ranks,
+        )
+        self._weight_checks = WeightChecks(self._model, ranks)
 
         # The current round.
         self._round = 0
         self._evaluated_round = 0
         """The last round in which `evaluate_base` has evaluated the base."""
-        self._is_update_awaited = False
-        """Whether the node is waiting for this round's update."""
-        self._is_update_urgent = False
-        """Whether the node wants the update right after the current step."""
+        self._request = _UpdateRequest.NONE
         self._pace = StepPace(training, ranks)
         self._run_tokens = RunTokenEstimate()
 
@@ -179,26 +170,28 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.is_interrupted = False
         """Whether a person has asked the loop to end."""
 
-        # Watching a user's own loop.
-        self._is_before_first_step = True
-        self._guard: WeightGuard | None = None
+        # A user's own loop may step the inner optimizers directly, which hooks on them reveal.
         self._hooks: list[RemovableHandle] = []
         self._is_in_step = False
+        """Whether `step` is running, in which case the hooks do nothing."""
         self._uncounted_steps = 0
+        """The direct steps since the last `count_step`."""
         self._has_stepped_alone = False
         """Whether the loop has made a step since this peer finished."""
 
         # What `finish` needs in order to hand over the last steps.
         self._account = Account()
+        """What the node last reported about the fate of this trainer's updates."""
         self._last_update: UpdateMade | None = None
         """The last update that had steps."""
         self._sent_s: float | None = None
+        """When the last update was sent, until the next base arrives."""
         self._last_round_trip_s = 0.0
         """The time from the last update to the base that followed it."""
         self._last_steps: LastSteps | None = None
         """Set once the loop has ended by itself."""
 
-        end.send(TrainerHello(schema_digest(schema(self._named.items()))))
+        end.send(TrainerHello(self._model.schema_digest()))
         self._wait_for_node()
 
     # The groups and the state are the inner optimizer's own, so that schedulers reach it. They are looked up on every
@@ -233,14 +226,15 @@ class SwarmOptimizer(torch.optim.Optimizer):
     @property
     def base_N(self) -> Vector:
         """A whole copy of the newest Shared Base."""
-        if self._base_N.grid.chunks == 1:
-            return self._base_N[:].copy()  # within one chunk, slicing gives only a view
-        return self._base_N[:]
+        stored_N = self._model.base_N
+        if stored_N.grid.chunks == 1:
+            return stored_N[:].copy()  # within one chunk, slicing gives only a view
+        return stored_N[:]
 
     @property
     def stored_base_N(self) -> Readable:
         """The newest Shared Base, without a copy. It can be read until the optimizer takes the next one."""
-        return self._base_N
+        return self._model.base_N
 
     @property
     def steps(self) -> int:
@@ -265,7 +259,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
     @property
     def sums_gradients(self) -> bool:
         """Whether gradients are added up until a round, and the inner optimizer makes no step."""
-        return self._gradient_N is not None
+        return self._model.sums_gradients
 
     def evaluate_base(self, fn: Callable[[nn.Module], T]) -> T | None:
         """Call `fn` with the model while it holds the newest Shared Base, and return the result.
@@ -273,20 +267,22 @@ class SwarmOptimizer(torch.optim.Optimizer):
         The loop's own steps since that base are set aside during the call. In a run with fragments, `fn` is called in
         only one round of each pass over them, and other rounds return None.
         """
-        fragments = self._fragments.count
-        is_same_pass = (self._round - 1) // fragments == (self._evaluated_round - 1) // fragments
-        if self._round > self._evaluated_round and is_same_pass:
+        fragments = self._model.fragments.count
+        current_pass = (self._round - 1) // fragments
+        evaluated_pass = (self._evaluated_round - 1) // fragments
+        if self._round > self._evaluated_round and current_pass == evaluated_pass:
             return None
         self._evaluated_round = self._round
 
+        module = self._model.module
         model_holds_base = self.steps == 0 and fragments == 1 and self._is_update_awaited
         if model_holds_base:
             try:
-                return fn(self._model)
+                return fn(module)
             finally:
-                drop_gathered_weights(self._model)
-        with temporarily_load(self._model, self._weights, self._base_N, self._buffers):
-            return fn(self._model)
+                drop_gathered_weights(module)
+        with self._model.temporarily_load(self._model.base_N):
+            return fn(module)
 
     def of_base(self, look: Callable[[nn.Module], T]) -> T | None:
         """The former name of `evaluate_base`."""
@@ -319,8 +315,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         finally:
             self._is_in_step = False
 
-        if self._guard is not None:
-            self._guard.after_step()
+        self._weight_checks.after_step()
         self.count_step()
         return loss
 
@@ -344,11 +339,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self.is_finished:
             return
         self._uncounted_steps = 0
-        # In a watched loop the first real step checks the weights, and a GradScaler may have skipped this one.
-        if self._guard is None:
-            self._is_before_first_step = False
-        if self._gradient_N is not None:
-            add_gradients(self._weights, self._gradient_N)
+        self._weight_checks.on_step_counted()
+        self._model.add_gradients()
         self._pace.count_step()
 
         # The node may have sent `Stop` and ended during a long step. If it has ended otherwise, `poll` raises.
@@ -377,7 +369,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._handle_between_steps(message)
         if self.steps:
             self._hand_over_if_due()
-        self._pace.skip_wait()
+        self._pace.exclude_wait()
         return not self.is_finished
 
     def sit_out(self) -> None:
@@ -387,13 +379,13 @@ class SwarmOptimizer(torch.optim.Optimizer):
             ModelError: Something else has changed the weights since the optimizer was created.
             NetworkError: The node process has ended.
         """
-        self._check_weights_before_first_step()
+        self._weight_checks.check_first_step()
         limit_s = self._pace.left_s() if self._is_update_awaited else None
         message = self._link.wait(limit_s)
         if message is not None:
             self._handle_between_steps(message)
 
-        is_due = message is None or self._is_update_urgent
+        is_due = message is None or self._request is _UpdateRequest.NOW
         if not self.is_finished and self._is_update_awaited and is_due:
             self._hand_over()
 
@@ -411,37 +403,38 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     def restore_base(self) -> None:
         """Load the newest Shared Base into the model, discarding all changes since."""
-        drop_gathered_weights(self._model)
-        write_spans(self._base_N, self._weights)
-        self._buffers.write()
+        self._model.restore_base()
         self._has_stepped_alone = False
 
     # --- handing over updates -----------------------------------------------------------------------------------------
 
+    @property
+    def _is_update_awaited(self) -> bool:
+        return self._request is not _UpdateRequest.NONE
+
     def _hand_over_if_due(self) -> None:
         if self.is_finished or not self._is_update_awaited:
             return
-        if self._is_update_urgent or self._pace.is_due(self.least_tokens):
+        if self._request is _UpdateRequest.NOW or self._pace.is_due(self.least_tokens):
             self._hand_over()
 
     def _hand_over(self) -> None:
         """Hand the update over, and then wait for the next base if the charter says so."""
-        if self._has_foreign_weights():
-            raise ModelError(f"{_REPLACED}. {_REMEDY}")
+        self._weight_checks.before_update()
         self._send_update()
         if self._training.waits:
             self._wait_for_node()
 
     def _send_update(self, tokens: int | None = None) -> None:
         """Give the node this round's update, which counts for `tokens`, or by default for the tokens of its steps."""
-        self._write_update()
+        self._model.write_update(self._round, self.steps)
         receipt = None if self.receipt is None else self.receipt(self.steps)
-        message = self._pace.update_made(self._round, self.least_tokens, receipt)
+        message = self._pace.describe_update(self._round, self.least_tokens, receipt)
         if tokens is not None:
             message = replace(message, tokens=tokens)
         if message.steps:
             self._last_update = message
-        self._is_update_awaited = False
+        self._request = _UpdateRequest.NONE
         self._run_tokens.handed_over = self._pace.tokens
 
         # The message passes the shared vector to the node, so every rank must have written its part by then.
@@ -453,26 +446,12 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
         if self.handed_over is not None:
             self.handed_over()
-        self._start_counting()
+        self._begin_next_update()
 
-    def _write_update(self) -> None:
-        """Write this rank's part of the round's update to the vector that it shares with the node."""
-        update_F = self._shared.update_F
-        self._buffers.read()
-        if self.steps:
-            self._buffers.warn_of_unshared()
-
-        if self._gradient_N is None:
-            fragment = self._fragments.of_round(self._round)
-            self._inner_steps.take_update(fragment, update_F, keeps_training=not self._training.waits)
-        else:
-            self._gradient_N /= np.float32(max(1, self.steps))
-            update_F[:] = self._gradient_N
-
-    def _start_counting(self) -> None:
-        self._pace.restart()
-        if self._gradient_N is not None:
-            self._gradient_N[:] = 0
+    def _begin_next_update(self) -> None:
+        """Count steps, tokens and gradients from zero again."""
+        self._pace.reset_counts()
+        self._model.clear_gradient_sum()
 
     # --- messages from the node ---------------------------------------------------------------------------------------
 
@@ -481,8 +460,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         while True:
             message = self._link.receive()
             if isinstance(message, GoOn):
-                self._inner_steps.resume()
-                self._start_counting()
+                self._model.inner_steps.resume()
+                self._begin_next_update()
                 return
             self._handle(message)
             if isinstance(message, Base | Stop):
@@ -499,18 +478,18 @@ class SwarmOptimizer(torch.optim.Optimizer):
             case Base():
                 self._handle_base(message)
             case Release():  # the node no longer wants this round's update
-                self._is_update_awaited = False
+                self._request = _UpdateRequest.NONE
                 self._link.send(Released())
-            case Finish(round_number):  # the node wants this round's update now
-                self._is_update_urgent = round_number == self._round
+            case Finish(round_number) if self._is_update_awaited:  # the node wants that round's update now
+                self._request = _UpdateRequest.NOW if round_number == self._round else _UpdateRequest.WHEN_DUE
             case Score(number, table):  # `table` locates a proposed base in the shared memory
-                candidate = temporarily_load(self._model, self._weights, self._shared.base(table), self._buffers)
+                candidate = self._model.temporarily_load(self._shared.base(table))
                 self._link.send(score_candidate(number, candidate, self.score_pieces_with, self.score_with))
             case Stop():
-                self._base_N = self._shared.base(message.table)
+                self._model.base_N = self._shared.base(message.table)
                 self._stop_at(message.round)
                 if self._last_steps is not None:
-                    self._last_steps.settle(message.account)
+                    self._last_steps.on_account(message.account)
             case _:
                 pass  # the message is outdated, because it crossed one of ours on the way
 
@@ -522,57 +501,40 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._sent_s = None
 
         self._load_base(base)
-        # The first rank's next message lets the node free the previous base, so no rank may still be reading that.
-        self._ranks.wait()
-        # `base.keeps` says that the steps since the last update survive on the new base.
-        if not (base.keeps_steps and self.steps):
-            self._start_counting()
-
-        is_first_base = not self._round
+        is_first_base = self._round == 0
         self._begin_round(base)
         if base.is_final:
             self._evaluated_round = base.round
             self.at_final_base()
-        if self._last_steps is not None:
-            self._last_steps.on_base(base)
-            return
 
-        # The first base arrives in the constructor, where no loop can have scored a final model yet. And under
-        # differential privacy, an update without steps would mean that the privacy budget is spent.
-        is_unscored = base.is_final and is_first_base
-        may_be_empty = self.receipt is None and not is_unscored
-        is_due_at_once = base.seconds == 0.0 and may_be_empty
-        if is_due_at_once or (self.steps and self._pace.is_due(self.least_tokens)):
+        if self._last_steps is not None:  # the loop has ended, so `finish` decides about further updates
+            self._last_steps.on_base(base)
+        elif self._is_due_on_arrival(base, is_first_base=is_first_base):
             self._hand_over()
 
+    def _is_due_on_arrival(self, base: Base, *, is_first_base: bool) -> bool:
+        """Return whether the update for a new base is due before the loop makes another step."""
+        # The first base arrives in the constructor, where no loop can have scored a final model yet.
+        is_unscored = base.is_final and is_first_base
+        # Under differential privacy, an update without steps would mean that the privacy budget is spent.
+        is_private = self.receipt is not None
+        if base.seconds == 0.0 and not is_unscored and not is_private:
+            return True
+        return self.steps > 0 and self._pace.is_due(self.least_tokens)
+
     def _load_base(self, base: Base) -> None:
-        """Load a new base into the model, keeping the steps that are in no update yet if the node allows that."""
-        if self._guard is not None:
-            self._guard.before_step()  # now, because the base would overwrite the traces of a load
+        """Load a new base into the model, and discard the optimizer's state and the newer steps if the node says so."""
+        self._weight_checks.before_new_base()
         if base.is_fresh:
             self.state.clear()
-        self._base_N = self._shared.base(base.table)
-        check_length(self._named, self._base_N)
-        drop_gathered_weights(self._model)
+        self._model.load_base(base, previous_round=self._round, steps=self.steps)
+        self._weight_checks.after_new_base()
 
-        # With several fragments, even a trainer that has waited holds unsent steps in the other fragments.
-        has_unsent_steps = self.steps > 0 or (self._round > 0 and self._fragments.count > 1)
-        if base.keeps_steps and has_unsent_steps and not self.sums_gradients:
-            changed_fragments = self._fragments.changed(self._round, base.round - 1)
-            self._buffers.read()
-            self._inner_steps.follow(self._base_N, changed_fragments)
-            copy_from_first(self._replicated, self._ranks)
-            # Running statistics are measurements, so adding their change to a base that has made the same change would
-            # overshoot. A trainer that has waited has no such change, and takes the base's statistics so that its last
-            # ones do not recur in a second secure sum.
-            self._buffers.write(statistics=self._training.waits and not self.steps)
-        else:
-            self._inner_steps.begin(self._base_N)
-            write_spans(self._base_N, () if self._ranks.is_first else self._replicated)
-            self._buffers.write()
-
-        if self._guard is not None:
-            self._guard.accept()
+        # The first rank's next message lets the node free the previous base, so no rank may still be reading that.
+        self._ranks.wait()
+        has_surviving_steps = base.keeps_steps and self.steps > 0
+        if not has_surviving_steps:
+            self._begin_next_update()
 
     def _begin_round(self, base: Base) -> None:
         """Adopt the round's number, schedule and planned duration from a base."""
@@ -584,10 +546,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self.inner_lr *= base.outer_step.inner_lr_factor
         apply_outer_step_limits(self.param_groups, base.outer_step)
 
-        self._run_tokens.follow(base.round, base.tokens)
+        self._run_tokens.on_base(base.round, base.tokens)
         self._pace.begin_round(base.seconds, base.since_s)
-        self._is_update_awaited = True
-        self._is_update_urgent = False
+        self._request = _UpdateRequest.WHEN_DUE
 
     # --- ending -------------------------------------------------------------------------------------------------------
 
@@ -604,9 +565,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 self.restore_base()
             return
 
-        if self._uncounted_steps:
+        if self._uncounted_steps:  # the loop has stepped its optimizers directly since its last `count_step`
             self._pace.count_step()
-        last_steps = LastSteps(self._fragments, self._pace.tokens, self._last_update, is_secure=is_secure)
+        last_steps = LastSteps(self._model.fragments, self._pace.tokens, self._last_update, is_secure=is_secure)
         self._last_steps = last_steps
         if self._last_update is not None and not self._is_update_awaited:
             last_steps.note_sent(self._last_update.round)
@@ -614,9 +575,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
         try:
             self._hand_over_last_steps(last_steps)
         except NetworkError as error:
-            last_steps.fail(str(error))
+            last_steps.note_failure(str(error))
         except KeyboardInterrupt:
-            last_steps.fail(_INTERRUPTED)
+            last_steps.note_failure(_INTERRUPTED)
             raise
         finally:
             if not self.is_finished:
@@ -624,30 +585,30 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 with suppress(NetworkError):
                     self._link.send(Idle(is_idle=True))  # so that no round waits for this loop
             if self._ranks.is_first:
-                last_steps.warn(self.final_round)
+                last_steps.warn_if_lost(self.final_round)
 
     def _hand_over_last_steps(self, last_steps: LastSteps) -> None:
         """Serve the node until no steps are left to hand over or to wait for, or until a wait has taken too long."""
-        if self._has_foreign_weights():
-            last_steps.give_up(f"{_REPLACED}, so nothing more was handed in")
+        if self._weight_checks.are_weights_replaced():
+            last_steps.give_up(f"{REPLACED}, so nothing more was handed in")
 
         round_wait = self._start_round_wait()
         while not self.is_finished:
             if self._ranks.any(condition=self.is_interrupted):
-                last_steps.fail(_INTERRUPTED)
+                last_steps.note_failure(_INTERRUPTED)
                 return
 
             message = self._link.wait(0.0 if self._is_update_awaited else _POLL_S)
             if message is not None:
                 self._handle(message)
             elif self._is_update_awaited:
-                tokens = last_steps.next_update(self._round, self._account)
-                if tokens is None:
+                if not last_steps.needs_update(self._round, self._account):
                     return
+                tokens = last_steps.take_update(self._round)
                 round_wait = self._start_round_wait()
                 self._send_update(tokens)
             elif self._ranks.broadcast(round_wait.is_over(process_s())):
-                last_steps.fail(round_wait.timeout_cause)
+                last_steps.note_failure(round_wait.timeout_cause)
                 return
             elif self._ranks.is_first:
                 round_wait.show_progress(process_s())
@@ -668,7 +629,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def watch_loop(self) -> None:
         """Start watching a user's loop, which may load weights, or step the inner optimizers directly."""
         stepped = (parameter for group in self.param_groups for parameter in group["params"])
-        self._guard = WeightGuard(self._model, self._weights, stepped)
+        self._weight_checks.watch(stepped)
         for part in hookable_parts(self.inner):
             self._hooks.append(part.register_step_pre_hook(self._before_direct_step))
             self._hooks.append(part.register_step_post_hook(self._after_direct_step))
@@ -677,9 +638,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """Remove all hooks when the loop leaves the run, so that it can continue to train alone without warnings."""
         for hook in self._hooks:
             hook.remove()
-        if self._guard is not None:
-            self._guard.close()
-        self._guard = None
+        self._weight_checks.stop_watching()
         self._has_stepped_alone = True
 
     def _before_direct_step(self, *_: object) -> None:
@@ -687,9 +646,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._before_inner_step()
 
     def _after_direct_step(self, *_: object) -> None:
-        if self._is_in_step or self._guard is None or self.is_finished:
+        if self._is_in_step or not self._weight_checks.is_watching or self.is_finished:
             return
-        self._guard.after_step()
+        self._weight_checks.after_step()
         self._uncounted_steps += 1
         if self._uncounted_steps == _UNCOUNTED_STEPS_WARNING:
             _log.warning(
@@ -703,12 +662,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._warn_of_step_alone()
             return
 
-        self._check_weights_before_first_step()
-        if self._guard is not None:
-            self._guard.before_step()
-            # Several ranks must fail together, so they leave this to the collective check before the next update.
-            if self._ranks.count == 1 and self._guard.is_known_tripped:
-                raise ModelError(f"{_REPLACED}. {_REMEDY}")
+        self._weight_checks.before_step()
         apply_outer_step_limits(self.param_groups, self.outer_step)
 
     def _warn_of_step_alone(self) -> None:
@@ -722,27 +676,3 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 self.final_round,
             )
         self._has_stepped_alone = True
-
-    def _has_foreign_weights(self) -> bool:
-        """Return whether the loop has replaced weights on any rank."""
-        if self._guard is None:
-            return False
-        self._guard.before_step()
-        return self._ranks.any(condition=self._guard.is_tripped)
-
-    def _check_weights_before_first_step(self) -> None:
-        """Check once that the model still holds the base, so that an old checkpoint cannot become an update.
-
-        Raises:
-            ModelError: Something else has changed the weights.
-        """
-        if not self._is_before_first_step:
-            return
-        changed_name = self._inner_steps.first_changed_tensor()
-        if self._ranks.any(condition=changed_name is not None):
-            culprit = changed_name or "on another rank"
-            raise ModelError(
-                f"the model's weights ({culprit} first) were changed after run.wrap, which had loaded the Shared Base "
-                f"into them. {_REMEDY}"
-            )
-        self._is_before_first_step = False

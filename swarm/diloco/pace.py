@@ -1,18 +1,14 @@
 """Counts a training loop's steps and tokens, and decides from their pace when its update is due.
 
-`SwarmOptimizer` uses `StepPace` for the loop's own progress in a round, and `RunTokenEstimate` for that of the whole
-swarm, which the learning rate's schedule may follow.
+A trainer has one process, or *rank*, for each device. The first rank's clock decides for all ranks, so that they make
+the same number of steps.
 
-The charter chooses one of three kinds of round:
-
-    counted in steps  The update is due after `training.round_steps` steps, and `planned_s` is None.
-    token target      The node plans how long the swarm needs to reach the target. A loop may shorten its last step,
-                      by making it with a smaller batch, so that it ends on time. The first round is counted in steps.
-    timed             `training.round_seconds` is not 0. The node plans the time, and steps are never shortened.
+Some loops can *shorten* a step by making it with a smaller batch, so that a round ends on time. In several methods,
+`min_step_tokens` is the size of the smallest step that the loop can make, or None if it cannot shorten any.
 """
 
 import math
-from dataclasses import dataclass
+from enum import Enum, auto
 from typing import SupportsFloat
 
 from swarm.charter.manifest import Training
@@ -25,53 +21,96 @@ from swarm.sovereignty.privacy import Receipt
 _REPORT_EVERY_S = 0.5
 _LATEST_STEP_WEIGHT = 0.3
 """The weight of the latest step in the moving average of the pace."""
-_MAX_EXTRAPOLATED_ROUNDS = 2.0
-"""Other peers are assumed to keep pace with this one for at most this many rounds, because it may be cut off."""
+
+
+class _RoundKind(Enum):
+    """What makes a round's update due. The charter chooses this."""
+
+    STEP_COUNT = auto()
+    """The loop has made the charter's `round_steps`."""
+    TOKEN_TARGET = auto()
+    """The time is up in which the node expects the swarm to reach a number of tokens. A run's first round is a
+    `STEP_COUNT` round instead, because no pace is known yet."""
+    TIMED = auto()
+    """The round's time on the clock is up. The charter's `round_seconds` is 0 in the other two kinds."""
+
+
+class _StepTimer:
+    """Measures how long a loop's steps take for each token, as a moving average."""
+
+    def __init__(self, now_s: float) -> None:
+        self.seconds_per_token = 0.0
+        """The average, which is 0 before the first step."""
+        self.largest_step_tokens = 0
+        self._has_timed_step = False
+        self._step_began_s = now_s
+
+    def begin_step(self, now_s: float) -> None:
+        """Time the next step from now, instead of from the end of the last one."""
+        self._step_began_s = now_s
+
+    def end_step(self, now_s: float, tokens: int) -> None:
+        """Add a step that has just ended to the average."""
+        latest = (now_s - self._step_began_s) / tokens
+        average = self.seconds_per_token if self._has_timed_step else latest
+        self.seconds_per_token = (1 - _LATEST_STEP_WEIGHT) * average + _LATEST_STEP_WEIGHT * latest
+        self.largest_step_tokens = max(self.largest_step_tokens, tokens)
+        self._has_timed_step = True
+        self._step_began_s = now_s
+
+    def duration_s(self, tokens: int) -> float:
+        """Return how long this many tokens take at the current pace."""
+        return tokens * self.seconds_per_token
 
 
 class StepPace:
-    """Tracks the steps since the last update, and how fast they are.
+    """Tracks the steps since the last update, and the time that is left in the round.
 
-    The optimizer calls `begin_round` when a new Shared Base arrives, `report` and `count_step` for each step, and then
-    `is_due`. Once the update is due, it calls `update_made` and `restart`. A loop may keep training while it waits for
-    the next base, so the count of steps can restart well before the next round begins.
-
-    A trainer has one process, or *rank*, for each device. The first rank's clock decides for all ranks, so that they
-    make the same number of steps. In several methods, `min_step_tokens` is the size of the smallest step that the loop
-    can make, or None if it cannot shorten a step.
+    `SwarmOptimizer` calls `begin_round` when a new Shared Base arrives, `report` and `count_step` for each step, and
+    then `is_due`. Once the update is due, it calls `describe_update` and `reset_counts`. A loop may keep training while
+    it waits for the next base, so the counts can start again well before the next round begins.
     """
 
     def __init__(self, training: Training, ranks: Ranks) -> None:
+        now_s = process_s()
         self._training = training
         self._ranks = ranks
+        self._timer = _StepTimer(now_s)
+        self._last_progress_report_s = now_s
+
+        # The work since the last update.
         self.steps = 0
         self.tokens = 0
         """The tokens of all ranks in these steps."""
         self._next_step_tokens = 0
         """The tokens that this rank has reported for its next step."""
         self._loss: SupportsFloat | None = None
-        self._full_step_tokens = 0
-        """The tokens of the largest step so far."""
-        self._token_s: float | None = None
-        """The moving average of the seconds per token, or None before the first step."""
-        self._planned_s: float | None = None
-        """The time from the round's start until its update is due, or None if the round is counted in steps."""
+        self._counts_reset_s = now_s
 
-        now_s = process_s()
-        self._counting_since_s = now_s  # the last `restart`, from which throughput is measured
-        self._round_began_s = now_s  # the time from which `_planned_s` counts
-        self._last_report_s = now_s  # the last progress report to the node
-        self._last_step_s = now_s  # the end of the last step, from which the next one is timed
+        # The current round.
+        self._kind = _RoundKind.STEP_COUNT
+        self._round_began_s = now_s
+        self._planned_s = 0.0
+        """The time from the round's start until its update is due. A `STEP_COUNT` round does not use it."""
 
     def begin_round(self, planned_s: float | None, since_s: float | None) -> None:
-        """Begin a round whose update is due `planned_s` after the time `since_s`, which defaults to now."""
-        self._planned_s = planned_s
+        """Begin a round as the node has planned it.
+
+        Args:
+            planned_s: How long to train, or None to make the charter's number of steps.
+            since_s: The time from which `planned_s` counts, or None for now.
+        """
+        if planned_s is None:
+            self._kind = _RoundKind.STEP_COUNT
+        else:
+            self._kind = _RoundKind.TIMED if self._training.round_seconds else _RoundKind.TOKEN_TARGET
+            self._planned_s = planned_s
         self._round_began_s = process_s() if since_s is None else min(since_s, process_s())
 
-    def restart(self) -> None:
+    def reset_counts(self) -> None:
         """Begin counting steps and tokens for the next update."""
-        self._counting_since_s = process_s()
-        self._last_step_s = self._counting_since_s
+        self._counts_reset_s = process_s()
+        self._timer.begin_step(self._counts_reset_s)
         self.steps = 0
         self.tokens = 0
         self._next_step_tokens = 0
@@ -87,38 +126,30 @@ class StepPace:
         self._next_step_tokens = 0
         self.steps += 1
         self.tokens += step_tokens
-        self._full_step_tokens = max(self._full_step_tokens, step_tokens)
+        self._timer.end_step(process_s(), step_tokens)
 
-        now_s = process_s()
-        latest_token_s = (now_s - self._last_step_s) / step_tokens
-        self._last_step_s = now_s
-        average_token_s = latest_token_s if self._token_s is None else self._token_s
-        self._token_s = (1 - _LATEST_STEP_WEIGHT) * average_token_s + _LATEST_STEP_WEIGHT * latest_token_s
-
-    def skip_wait(self) -> None:
-        """Exclude the time since the last step from the pace."""
-        self._last_step_s = process_s()
+    def exclude_wait(self) -> None:
+        """Keep the time since the last step out of the pace, because the loop has spent it waiting."""
+        self._timer.begin_step(process_s())
 
     def left_s(self) -> float:
-        """Return the time until the update is due, which is an estimate if the round is counted in steps."""
-        round_s = self._planned_s
-        if round_s is None:
-            round_s = self._duration_s(self._training.round_steps * self._full_step_tokens)
+        """Return the time until the update is due, which is an estimate in a `STEP_COUNT` round."""
+        if self._kind is _RoundKind.STEP_COUNT:
+            round_s = self._timer.duration_s(self._training.round_steps * self._timer.largest_step_tokens)
+        else:
+            round_s = self._planned_s
         elapsed_s = process_s() - self._round_began_s
         return max(0.0, round_s - elapsed_s)
 
     def tokens_left(self) -> int | None:
-        """Return how many tokens still fit into a round with a token target.
-
-        Returns None in the other two kinds of round, and while the pace is still unknown.
-        """
-        if self._planned_s is None or not self._token_s or self._training.round_seconds:
+        """Return how many tokens still fit into a `TOKEN_TARGET` round, or None in other rounds or without a pace."""
+        if self._kind is not _RoundKind.TOKEN_TARGET or self._timer.seconds_per_token == 0:
             return None
-        return self._ranks.broadcast(int(self.left_s() / self._token_s))
+        return self._ranks.broadcast(int(self.left_s() / self._timer.seconds_per_token))
 
     def is_due(self, min_step_tokens: int | None) -> bool:
         """Return whether the round's steps are complete, or no further step fits into its planned time."""
-        if self._planned_s is None:
+        if self._kind is _RoundKind.STEP_COUNT:
             return self.steps >= self._training.round_steps
 
         elapsed_s = process_s() - self._round_began_s
@@ -128,13 +159,13 @@ class StepPace:
 
     def progress(self, round_number: int) -> Progress | None:
         """Return a progress report for the node, or None if it is not yet time for one."""
-        if not self._ranks.is_first or process_s() - self._last_report_s < _REPORT_EVERY_S:
+        if not self._ranks.is_first or process_s() - self._last_progress_report_s < _REPORT_EVERY_S:
             return None
-        self._last_report_s = process_s()
+        self._last_progress_report_s = process_s()
         tokens, tokens_per_s = self._throughput()
         return Progress(round_number, self.steps, self._finite_loss(), tokens, tokens_per_s)
 
-    def update_made(self, round_number: int, min_step_tokens: int | None, receipt: Receipt | None) -> UpdateMade:
+    def describe_update(self, round_number: int, min_step_tokens: int | None, receipt: Receipt | None) -> UpdateMade:
         """Return the message that announces an update of the steps so far.
 
         `receipt` states the update's differential privacy accounting, and is None without differential privacy.
@@ -147,18 +178,14 @@ class StepPace:
     def _throughput(self) -> tuple[int, float]:
         """Return the tokens since the last update, and their number per second."""
         tokens = self.tokens + self._next_step_tokens
-        elapsed_s = max(process_s() - self._counting_since_s, 1e-6)
+        elapsed_s = max(process_s() - self._counts_reset_s, 1e-6)
         return tokens, tokens / elapsed_s
 
     def _shortest_step_s(self, min_step_tokens: int | None) -> float:
         # Timed rounds never shorten a batch, because a step that does not fit simply counts in the next round.
         if self._training.round_seconds or not min_step_tokens:
-            return self._duration_s(self._full_step_tokens)
-        return self._duration_s(min_step_tokens)
-
-    def _duration_s(self, tokens: int) -> float:
-        """Return how long this many tokens take at the current pace, or 0 before the first step."""
-        return 0.0 if self._token_s is None else tokens * self._token_s
+            return self._timer.duration_s(self._timer.largest_step_tokens)
+        return self._timer.duration_s(min_step_tokens)
 
     def _finite_loss(self) -> float | None:
         """Return the last reported loss, or None if there is none or it is not finite."""
@@ -166,39 +193,3 @@ class StepPace:
             return None
         loss = float(self._loss)
         return loss if math.isfinite(loss) else None
-
-
-@dataclass
-class RunTokenEstimate:
-    """Estimates how many tokens all peers have trained on. The exact count arrives only once a round, with the base.
-
-    One round may hold a large share of a short run's tokens. A learning rate that changed only once a round would then
-    stay high past the end of its schedule.
-    """
-
-    on_record: int = 0
-    """The exact number of tokens, of all peers, on which the newest Shared Base has been trained."""
-    handed_over: int = 0
-    """The tokens in the update that this trainer has given to its node since that base arrived, or 0 if none."""
-    _round: int = 0
-    _own_per_round: int = 0
-    """This trainer's tokens in the last round."""
-    _others_per_round: int = 0
-    """All other peers' tokens in the last round."""
-
-    def on_base(self, round_number: int, on_record: int) -> None:
-        """Adopt the exact count that arrives with a new base, and learn from it how much the other peers train."""
-        if self.handed_over and round_number > self._round and on_record > self.on_record:
-            all_per_round = (on_record - self.on_record) // (round_number - self._round)
-            self._own_per_round = self.handed_over
-            self._others_per_round = max(0, all_per_round - self.handed_over)
-        self._round = round_number
-        self.on_record = on_record
-        self.handed_over = 0
-
-    def estimate(self, since_update: int) -> int:
-        """Return the estimate for all peers, given the tokens that this trainer has seen since its last update."""
-        own_tokens = self.handed_over + since_update
-        # If this trainer has done half of its usual round, assume that the others have done half of theirs.
-        rounds = min(_MAX_EXTRAPOLATED_ROUNDS, own_tokens / max(1, self._own_per_round))
-        return self.on_record + own_tokens + round(self._others_per_round * rounds)

@@ -1,7 +1,7 @@
 """The entry point of a node process: `python -m swarm.node CONFIG_JSON`.
 
-`tapestry join` and `swarm.join` start this process, and then send it orders as JSON lines on stdin. A `Look` asks it to
-inspect the run and print what it finds. A `Become` turns it into the peer's node for the rest of its life.
+`tapestry join` and `swarm.join` start this process, and then send it orders as JSON lines on stdin. It prints its
+findings after `Inspect` and `WaitForPassport`. `Become` turns it into the peer's node for the rest of its life.
 """
 
 import sys
@@ -13,7 +13,7 @@ from swarm.errors import TapestryError, UsageError
 from swarm.net.lifeline import die_with_parent, ignore_terminal_signals
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.heap import importing, keep_freed_chunks, schedule_as_batch
-from swarm.node.lifecycle.spawn import Become, Look, write_cause
+from swarm.node.lifecycle.spawn import Become, Inspect, Order, write_cause
 
 
 def main() -> None:
@@ -30,12 +30,13 @@ def main() -> None:
     schedule_as_batch()
     try:
         for line in sys.stdin.buffer:
-            order = msgspec.json.decode(line, type=Look | Become)
+            order: Order = msgspec.json.decode(line, type=Order)
             if isinstance(order, Become):
                 run_node(order.node)
                 return
-            report = uvloop.run(Preflight(config, waits=order.waits).run())
-            print(msgspec.json.encode(report).decode(), flush=True)
+            preflight = Preflight(config)
+            findings = uvloop.run(preflight.inspect() if isinstance(order, Inspect) else preflight.wait_for_passport())
+            print(msgspec.json.encode(findings).decode(), flush=True)
     except TapestryError as error:
         write_cause(error)
         sys.exit(2 if isinstance(error, UsageError) else 1)

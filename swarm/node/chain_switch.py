@@ -31,6 +31,7 @@ from functools import partial
 from swarm import events
 from swarm.chain.position import ChainPosition, stored_digest, stored_position
 from swarm.chain.restarts import ballot_term, read_restarts
+from swarm.chain.roster import Roster
 from swarm.chain.voter_set import sample_peers
 from swarm.charter.restart import Restart
 from swarm.clock import monotonic_s
@@ -60,6 +61,21 @@ _PEERS_PER_COMPARISON = 2
 _MAX_FAILURES = 3
 _IGNORE_FOR_S = 600.0
 """How long a peer is ignored after it has proven a better chain, but repeatedly failed to provide its state."""
+
+
+@dataclass(frozen=True)
+class _BranchPoint:
+    """The place at which another chain branches off from this peer's."""
+
+    shared: ChainPosition
+    """The last position that both chains have."""
+    restarted: ChainPosition | None = None
+    """The same position with the voters that a restart names, if the other chain begins with that restart."""
+
+    @property
+    def start(self) -> ChainPosition:
+        """The position from which the other chain's records are verified."""
+        return self.shared if self.restarted is None else self.restarted
 
 
 class _StagingStore(MemoryStore):
@@ -97,6 +113,7 @@ class ChainSwitch:
 
     `RoundLoop` clears it after dropping the trainer's work.
     """
+    _skipped_roster: Roster | None = field(default=None, init=False)
     _reported_restart: Restart | None = field(default=None, init=False)
     _awaited_restart: Restart | None = field(default=None, init=False)
     _failures: int = field(default=0, init=False)
@@ -112,32 +129,34 @@ class ChainSwitch:
     async def keep_comparing(self) -> None:
         """Periodically ask a few peers for their heads, to find forks and restarts that either side has missed."""
         ctx = self.ctx
-        skipped_roster = None
         for turn in itertools.count():
-            peers = set(ctx.peer.announced())
-            if ctx.voter_set.term:
-                # A bootstrap node that was lost returns with an empty DHT, so its former peers must tell it of
-                # restarts.
-                peers.update(ctx.peer.seeds)
-            peers.discard(ctx.me)
-            if self.may_fork:
-                # The peers that a partition has cut off are those outside the voter set.
-                peers -= ctx.voter_set.peers
-
-            reduction = ctx.aggregator.reduction
-            roster = None if reduction is None else reduction.roster
-            if roster is not None and roster is not skipped_roster and not ctx.run.charter.training.round_seconds:
-                # The participants of the current all-reduce joined on this same head seconds ago, so asking them would
-                # reveal nothing. Each roster is skipped only once, in case its round gets stuck.
-                peers = peers - roster.index.keys()
-                skipped_roster = roster
-            if ctx.open_round.partition.was_reported:
-                # The first silent voter that answers again shows how far the swarm has got.
-                peers |= ctx.voter_set.peers & ctx.open_round.partition.silent
-
-            sample = sample_peers(sorted(peers), _PEERS_PER_COMPARISON, f"{ctx.me}/{turn}")
+            sample = sample_peers(sorted(self._peers_to_compare()), _PEERS_PER_COMPARISON, f"{ctx.me}/{turn}")
             await asyncio.gather(*map(self._compare, sample))
             await asyncio.sleep(max(COMPARE_EVERY_S, ctx.run.charter.training.round_seconds))
+
+    def _peers_to_compare(self) -> set[PeerId]:
+        """Return the peers whose chain may differ from this one."""
+        ctx = self.ctx
+        peers = set(ctx.peer.announced())
+        if ctx.voter_set.term:
+            # A bootstrap node that was lost returns with an empty DHT, so its former peers must tell it of restarts.
+            peers.update(ctx.peer.seeds)
+        peers.discard(ctx.me)
+        if self.may_fork:
+            # The peers that a partition has cut off are those outside the voter set.
+            peers -= ctx.voter_set.peers
+
+        reduction = ctx.aggregator.reduction
+        roster = None if reduction is None else reduction.roster
+        if roster is not None and roster is not self._skipped_roster and not ctx.run.charter.training.round_seconds:
+            # The participants of the current all-reduce joined on this same head seconds ago, so asking them would
+            # reveal nothing. Each roster is skipped only once, in case its round gets stuck.
+            peers = peers - roster.index.keys()
+            self._skipped_roster = roster
+        if ctx.open_round.partition.was_reported:
+            # The first silent voter that answers again shows how far the swarm has got.
+            peers |= ctx.voter_set.peers & ctx.open_round.partition.silent
+        return peers
 
     async def _ask_status(self, peer: PeerId) -> wire.Status | None:
         caller = self.ctx.peer.caller
@@ -208,7 +227,8 @@ class ChainSwitch:
 
         rounds_lost = ctx.head.round - position.round
         choose_sources = partial(sources_in_term, ctx.peer, ballot_term(ctx.run, restart), sources)
-        if not await self._switch(position, position.restarted(ctx.run, ctx.inbox.restarts), choose_sources):
+        branch = _BranchPoint(position, restarted=position.restarted(ctx.run, ctx.inbox.restarts))
+        if not await self._switch(branch, choose_sources):
             text = f"nobody gives the state of round {position.round} yet, where founders restart"
             self.sink(events.Note(text=text, holds_up="peer"))
             await asyncio.sleep(1.0)
@@ -249,7 +269,7 @@ class ChainSwitch:
 
             old_digest = ctx.head.record_digest
             choose_sources = partial(sources_in_term, ctx.peer, term, list(heads))
-            has_switched = await self._switch(fork.at, fork.at, choose_sources)
+            has_switched = await self._switch(_BranchPoint(fork.at), choose_sources)
             if has_switched and ctx.head.record_digest != old_digest:
                 if fork.ours:
                     self._report(fork.at, len(fork.ours), f"the chain of the founders' term {restart.term}")
@@ -276,7 +296,7 @@ class ChainSwitch:
         their_digests = {decided.digest for decided in fork.theirs}
         answers = await survey(self.caller, sources)
         on_their_chain = [other for other, status in answers.statuses.items() if status.head_digest in their_digests]
-        if not await self._switch(fork.at, fork.at, [peer, *on_their_chain]):
+        if not await self._switch(_BranchPoint(fork.at), [peer, *on_their_chain]):
             await self._retry_or_ignore(peer)
             return False
 
@@ -303,55 +323,53 @@ class ChainSwitch:
         self._ignored_until_s[peer] = now_s + _IGNORE_FOR_S
         self._note(f"{peer} does not give the state of its heavier chain: this peer continues, and asks again later")
 
-    async def _switch(self, at: ChainPosition, start: ChainPosition, sources: Sequence[PeerId] | ChooseSources) -> bool:
+    async def _switch(self, branch: _BranchPoint, sources: Sequence[PeerId] | ChooseSources) -> bool:
         """Continue from the other chain's latest verified state, or return False if none is available.
 
-        Args:
-            at: The last position that the two chains share.
-            start: That position with the voter set that continues from it. This is `at` itself after a partition, and
-                has the restart's voters after a restart.
-            sources: The peers to download from, or a function that chooses them.
+        `sources` are the peers to download from, or a function that chooses them.
         """
-        staged = _StagingStore(self.ctx.replica.store, at.round)
-        head = await self._fetch_head(at, start, sources, staged)
+        staged = _StagingStore(self.ctx.replica.store, branch.shared.round)
+        head = await self._fetch_head(branch, sources, staged)
         if head is None:
             return False
         with head:
-            await self._adopt(at, start, head, staged)
+            await self._adopt(branch, head, staged)
         return True
 
     async def _fetch_head(
-        self, at: ChainPosition, start: ChainPosition, sources: Sequence[PeerId] | ChooseSources, staged: Store
+        self, branch: _BranchPoint, sources: Sequence[PeerId] | ChooseSources, staged: Store
     ) -> Head | None:
         """Catch up with the other chain in `staged`, starting from this peer's own state at the fork if it has that."""
         catch_up = CatchUp(self.ctx.run.whole, staged, self.caller, sources, self.partials, self.sink)
-        restored = await self.restorer.take(at)
+        restored = await self.restorer.take(branch.shared)
         with nullcontext() if restored is None else restored:
-            base = None
-            if restored is not None and restored.position == at:
-                base = replace(restored, voter_set=start.voter_set)
+            own_state = None
+            if restored is not None and restored.position == branch.shared:
+                own_state = replace(restored, voter_set=branch.start.voter_set)
 
             try:
-                caught_up = await catch_up.run(base, start=start)
+                caught_up = await catch_up.run(own_state, start=branch.start)
             except NetworkError as error:
                 self._note(str(error))
                 # With nothing to download, a restart can still proceed from this peer's own state at that record. After
-                # a partition (`start is at`), continuing from there would only begin a third chain.
-                if base is None or start is at:
+                # a partition, continuing from there would only begin a third chain.
+                if own_state is None or branch.restarted is None:
                     return None
-                return base.pin()
+                return own_state.pin()
             return caught_up.head
 
-    async def _adopt(self, at: ChainPosition, start: ChainPosition, head: Head, staged: MemoryStore) -> None:
+    async def _adopt(self, branch: _BranchPoint, head: Head, staged: MemoryStore) -> None:
         """Make the other chain's head this peer's own (steps 2 to 4 in the module's docstring)."""
         ctx = self.ctx
         store = ctx.replica.store
+        shared = branch.shared
+        start = branch.start
         term = max(head.voter_set.term, start.voter_set.term)
-        if head.round == at.round:
-            head = replace(head, voter_set=at.voter_set)  # The next round puts the restart in force.
+        if head.round == shared.round:
+            head = replace(head, voter_set=shared.voter_set)  # The next round puts the restart in force.
 
         await self.checkpoints.finish()
-        if head.round == at.round and at.round not in store.snapshots():
+        if head.round == shared.round and shared.round not in store.snapshots():
             # Once a restart is on disk, this peer always follows it. Its state must be saved first, because no other
             # process may have it.
             with suppress(StateError):  # `_replace_stored_chain` may free space, and then tries again.
@@ -363,9 +381,9 @@ class ChainSwitch:
             if start.voter_set.restarts:
                 await store.save_restarts(encode_restarts(start.voter_set.restarts))
             # Votes that the founders have overruled must not decide a round again.
-            await ctx.replica.acceptor.begin_term(at.round, term)
+            await ctx.replica.acceptor.begin_term(shared.round, term)
 
-        is_rollback = term > ctx.voter_set.term and at.round < ctx.head.round
+        is_rollback = term > ctx.voter_set.term and shared.round < ctx.head.round
         if is_rollback:
             self.has_rolled_back = True
             store.drop_residual()
@@ -373,25 +391,25 @@ class ChainSwitch:
             await ctx.aggregator.masks.forget_spent()
 
         async with self.restorer.lock:
-            await self._replace_stored_chain(at, head, staged)
+            await self._replace_stored_chain(shared, head, staged)
         ctx.replica.move_head(head.pin())
         ctx.begin_round()
 
-    async def _replace_stored_chain(self, at: ChainPosition, head: Head, staged: MemoryStore) -> None:
-        """Set aside the snapshots and records after `at`, and write those of the new chain."""
+    async def _replace_stored_chain(self, shared: ChainPosition, head: Head, staged: MemoryStore) -> None:
+        """Set aside the snapshots and records after `shared`, and write those of the new chain."""
         store = self.ctx.replica.store
         for round_number in store.snapshots():
-            if round_number > at.round:
+            if round_number > shared.round:
                 store.set_aside_snapshot(round_number)
 
-        last_round = at.round
+        last_round = shared.round
         while store.load_record(last_round + 1) is not None:
             last_round += 1
         # Going from newest to oldest means that a crash never leaves a gap in the chain.
-        for round_number in range(last_round, at.round, -1):
+        for round_number in range(last_round, shared.round, -1):
             store.set_aside_record(round_number)
 
-        for round_number in range(at.round + 1, head.round + 1):
+        for round_number in range(shared.round + 1, head.round + 1):
             record = staged.load_record(round_number)
             assert record is not None, "a head has every record before it"
             await store.save_record(round_number, record)
@@ -402,12 +420,12 @@ class ChainSwitch:
             await store.save_snapshot(head.round, head.vectors)
 
     def _report(
-        self, at: ChainPosition, rounds_lost: int, reason: str, *, weight_lost: int = 0, weight_won: int = 0
+        self, shared: ChainPosition, rounds_lost: int, reason: str, *, weight_lost: int = 0, weight_won: int = 0
     ) -> None:
         self.sink(
             events.ChainSwitched(
-                fork_round=at.round,
-                from_round=at.round + rounds_lost,
+                fork_round=shared.round,
+                from_round=shared.round + rounds_lost,
                 to_round=self.ctx.head.round,
                 rounds_lost=rounds_lost,
                 weight_lost=weight_lost,

@@ -45,11 +45,6 @@ _RETRIES_PER_ROUND = 20
 _PAUSE_AFTER_S = 30.0
 """A catch-up pauses the trainer if it takes longer than this, and longer than half a round."""
 _REMIND_EVERY_S = 300.0
-_LONE_ROUND_VECTORS = 2
-"""While others follow a lone peer, its rounds last at least this many times `Run.vector_transfer_s`, which is the time
-that one update takes over the charter's slowest link."""
-_FOLLOWED_FOR_S = 60.0
-"""How long after serving a download a lone peer assumes that a newcomer is still following it."""
 Reconnect = Callable[[int], Awaitable[Sequence[PeerId]]]
 """A function that dials some remembered peers, others for each attempt number, and returns those that answer."""
 
@@ -75,35 +70,17 @@ def choose_sources(
     return chosen
 
 
-async def wait_for_slower_peers(ctx: Context, last_served_s: float) -> None:
-    """Slow down a peer that trains alone, which would otherwise commit rounds faster than newcomers can follow.
+class _TrainerPause:
+    """Pauses a trainer at most once during a catch-up, and remembers whether it has."""
 
-    This does nothing if the charter fixes the length of a round (`round_seconds`).
+    def __init__(self, pause_trainer: Callable[[], None]) -> None:
+        self._pause_trainer = pause_trainer
+        self.has_begun = False
 
-    Args:
-        last_served_s: The time at which this peer last served a download. This reveals newcomers, which announce
-            themselves only once they have a state.
-    """
-    min_round_s = _LONE_ROUND_VECTORS * ctx.run.vector_transfer_s
-    if not min_round_s or ctx.run.charter.training.round_seconds:
-        return
-
-    other_voters = ctx.voter_set.peers - {ctx.me}
-    if not other_voters:
-        has_neighbours = bool(ctx.peer.announced().keys() - {ctx.me})
-        has_served_recently = monotonic_s() - last_served_s < _FOLLOWED_FOR_S + min_round_s
-        if has_neighbours or has_served_recently:
-            await asyncio.sleep(ctx.open_round.began_s + min_round_s - monotonic_s())
-        return
-
-    # The first round with other peers needed none of their votes, so they may still be receiving its results.
-    previous = ctx.replica.archive.committed(ctx.head.round - 1)
-    if previous is None or previous.roster.peers != (ctx.me,):
-        return
-    while monotonic_s() < ctx.open_round.began_s + min_round_s:
-        if all(entry.round >= ctx.round for peer, entry in ctx.peer.announced().items() if peer in other_voters):
-            return
-        await asyncio.sleep(min(_RETRY_S, min_round_s))
+    def begin(self) -> None:
+        if not self.has_begun:
+            self.has_begun = True
+            self._pause_trainer()
 
 
 @dataclass
@@ -175,10 +152,8 @@ class ChainSync:
                 if on_disk is not None:
                     return CaughtUp(on_disk, True, catch_up.received_bytes)
 
-                # Verified records prove that the run exists, so this peer waits for their state unless all refuse it.
                 last = catch_up.records.position  # The newest record that has been verified so far.
-                is_refused = bool(catch_up.answers.refusals) and not catch_up.answers.statuses
-                is_waiting = catch_up.is_queued or (last.round > 0 and not is_refused)
+                is_waiting = _is_state_expected(catch_up)
                 if is_waiting or catch_up.received_bytes > bytes_before:
                     fruitless_tries = 0
                 else:
@@ -205,34 +180,28 @@ class ChainSync:
             Whether the trainer needs a new base, because the head has moved or `pause` was called.
         """
         self.is_stale = False
-        is_paused = False
+        trainer_pause = _TrainerPause(pause)
         must_switch = _must_leave_chain(ctx)
         catch_up = self._make_catch_up(sorted(ctx.voter_set.peers))
 
-        def stop_training() -> None:
-            nonlocal is_paused
-            if not is_paused:
-                is_paused = True
-                pause()
-
-        async def stop_training_if_slow() -> None:
-            while not is_paused:
+        async def pause_if_slow() -> None:
+            while not trainer_pause.has_begun:
                 await asyncio.sleep(max(_PAUSE_AFTER_S, ctx.run.charter.training.round_seconds / 2))
                 # Only proof that this peer is behind stops its trainer, and never another peer's mere claim.
                 if must_switch or catch_up.records.position.round > ctx.head.round:
-                    stop_training()
+                    trainer_pause.begin()
 
-        watchdog = asyncio.create_task(stop_training_if_slow())
+        watchdog = asyncio.create_task(pause_if_slow())
         try:
             if must_switch:
-                has_moved = await self._leave_chain(ctx, chains, stop_training)
+                has_moved = await self._leave_chain(ctx, chains, trainer_pause)
             else:
-                has_moved = await self._advance_head(ctx, catch_up, stop_training)
+                has_moved = await self._advance_head(ctx, catch_up, trainer_pause)
         finally:
             watchdog.cancel()
-        return has_moved or is_paused
+        return has_moved or trainer_pause.has_begun
 
-    async def _leave_chain(self, ctx: Context, chains: ChainSwitch, stop_training: Callable[[], None]) -> bool:
+    async def _leave_chain(self, ctx: Context, chains: ChainSwitch, trainer_pause: _TrainerPause) -> bool:
         """Try to leave this chain for as long as it is known to have lost, and return whether the head has moved."""
         while True:
             sources = await self._find_sources(sorted(ctx.voter_set.peers), ctx.head.position)
@@ -241,9 +210,9 @@ class ChainSync:
                 return True
             if not _must_leave_chain(ctx):
                 return False
-            stop_training()
+            trainer_pause.begin()
 
-    async def _advance_head(self, ctx: Context, catch_up: CatchUp, stop_training: Callable[[], None]) -> bool:
+    async def _advance_head(self, ctx: Context, catch_up: CatchUp, trainer_pause: _TrainerPause) -> bool:
         """Move the head to the last verified record unless its chain loses meanwhile. Return whether it has moved."""
         first_round = ctx.head.round
         while True:
@@ -252,11 +221,12 @@ class ChainSync:
             if ctx.head.round == catch_up.records.position.round:
                 break
 
+            # Records are ahead, but their state has not come. A later term reveals that the founders have restarted.
             for peer, status in catch_up.answers.statuses.items():
                 if status.term > ctx.voter_set.term:
                     ctx.receive_status(peer, status)
             if not _must_leave_chain(ctx):
-                stop_training()
+                trainer_pause.begin()
                 await self._pause_before_retry(catch_up.records.position)
             # Check again, because a restart may have arrived during the pause.
             if _must_leave_chain(ctx):
@@ -301,6 +271,16 @@ class ChainSync:
         recent_voters = sorted(voters) if last.round else ()
         candidates = [peer for peer in dict.fromkeys((*announced, *recent_voters, *contacts)) if peer != self.me]
         return choose_sources(candidates, voters, announced, f"{self.me}/{self._tries}")
+
+
+def _is_state_expected(catch_up: CatchUp) -> bool:
+    """Return whether a try that brought no state has at least given a sign that one will come."""
+    if catch_up.is_queued:
+        return True
+    # Verified records prove that the run exists, so this peer waits for their state unless all peers refuse it.
+    has_records = catch_up.records.position.round > 0
+    is_refused = bool(catch_up.answers.refusals) and not catch_up.answers.statuses
+    return has_records and not is_refused
 
 
 def _must_leave_chain(ctx: Context) -> bool:

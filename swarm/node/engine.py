@@ -40,9 +40,11 @@ from swarm.node.discovery.reachability import Reach
 from swarm.node.membership import Membership
 from swarm.node.reporting.evidence import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService
+from swarm.node.reporting.traffic import TrafficReporter
 from swarm.node.rollbacks import report_rollback, serve_rollback
-from swarm.node.round_loop import RoundLoop, TrafficReporter, TrainerRounds
+from swarm.node.round_loop import RoundLoop
 from swarm.node.spot_checks.trainer_side import CheckedTrainer, serve_spot_check
+from swarm.node.trainer_rounds import TrainerRounds
 from swarm.node.training.interface import Trainer
 from swarm.round import handover
 from swarm.round.acceptor import Acceptor
@@ -414,6 +416,7 @@ class Engine:
         """Pass an admitted peer's request to the component that answers it."""
         match request:
             case wire.GetRecords(first, may_refer=True) if self.ctx is not None and self.ctx.head.round == first:
+                # For its newest record, this peer may refer the asker to others that hold it, as it does in a round.
                 await serve_round(self.ctx, stream, request, passport.region)
             case wire.GetRecords():
                 await self._state_server.give_records(stream, request)

@@ -5,8 +5,7 @@ peer then stops with an explanation, but first finishes any all-reduce that it i
 """
 
 import asyncio
-import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from swarm import events
@@ -25,7 +24,7 @@ from swarm.storage.documents import Rulebook
 
 _CHECK_INTERVAL_S = 1.0
 OVERTIME_S = 600.0
-"""How long a peer asks others for an extension before it ends with the run, in case it has missed an amendment."""
+"""How long after the run's expiry a peer keeps asking others for an extension, in case it has missed an amendment."""
 _POLL_INTERVAL_S = 30.0
 _PEERS_PER_POLL = 3
 _OUTLASTS_RUN_WARNING = (
@@ -48,6 +47,10 @@ class Membership:
     """The context of the rounds, which is set once the peer has a state."""
     outlasts_run: bool = False
     """Whether this node stays after the run has expired, as the run's server does."""
+    _overtime_end_s: float | None = field(default=None, init=False)
+    """When this peer stops asking for an extension, or None while the run has not expired."""
+    _reported_end_s: int = field(default=0, init=False)
+    """The expiry of which a node that outlasts the run has last warned."""
 
     def judge(self, signed: SignedPassport, remote: PeerId) -> Admitted | Refused:
         """Admit or refuse another peer. A passport that expires during an all-reduce stays valid until that ends."""
@@ -65,37 +68,46 @@ class Membership:
             PassportError: The run no longer admits this peer.
             RunExpiredError: This peer's member has left, or the run has expired and the passport has no end of its own.
         """
-        stop_at_s = math.inf  # It is finite only during the overtime after the run has expired.
-        reported_end_s = 0
         while True:
             signed = ctx.peer.passport.signed()
-            verdict = ctx.run.rules.admit(signed, ctx.me, self.wall_clock())
-            if isinstance(verdict, Refused):
-                # `is_in_group` means that an all-reduce is under way, which this peer finishes first.
-                if not ctx.is_in_group and verdict.reason is not Reason.NOT_YET_VALID:
-                    raise _refusal_error(ctx, signed, verdict)
-                pause_s = _CHECK_INTERVAL_S
-            else:
-                pause_s = max(_CHECK_INTERVAL_S, idle_period_s(ctx.run))
+            pause_s = self._check_own_passport(ctx, signed)
 
             ends_with_run = ctx.peer.passport.is_volunteer or signed.payload.expires == RUN_END
             if ends_with_run and await self._has_run_expired(ctx):
-                pause_s = _POLL_INTERVAL_S
-                stop_at_s = min(stop_at_s, monotonic_s() + OVERTIME_S)
-                if self.outlasts_run:
-                    stop_at_s = math.inf
-                    if reported_end_s != self._run_end_s():
-                        reported_end_s = self._run_end_s()
-                        ctx.sink(events.Note(text=_OUTLASTS_RUN_WARNING, is_warning=True))
+                pause_s = self._handle_expired_run(ctx)
             else:
-                stop_at_s = math.inf
-
-            if monotonic_s() >= stop_at_s:
-                if not ctx.is_in_group:
-                    day = datetime.fromtimestamp(self._run_end_s(), UTC).date().isoformat()
-                    raise RunExpiredError(f"the run {ctx.run.charter.run.name} ended on {day}, when its days ran out")
-                pause_s = _CHECK_INTERVAL_S
+                self._overtime_end_s = None
             await asyncio.sleep(pause_s)
+
+    def _check_own_passport(self, ctx: Context, signed: SignedPassport) -> float:
+        """Raise an error if the run refuses this peer's passport for good. Return the time until the next check."""
+        verdict = ctx.run.rules.admit(signed, ctx.me, self.wall_clock())
+        if not isinstance(verdict, Refused):
+            return max(_CHECK_INTERVAL_S, idle_period_s(ctx.run))
+
+        is_in_all_reduce = ctx.is_in_group
+        if is_in_all_reduce or verdict.reason is Reason.NOT_YET_VALID:
+            return _CHECK_INTERVAL_S
+        raise _refusal_error(ctx, signed, verdict)
+
+    def _handle_expired_run(self, ctx: Context) -> float:
+        """Raise `RunExpiredError` once the overtime is over. Return the time until the next check."""
+        if self.outlasts_run:
+            if self._reported_end_s != self._run_end_s():
+                self._reported_end_s = self._run_end_s()
+                ctx.sink(events.Note(text=_OUTLASTS_RUN_WARNING, is_warning=True))
+            return _POLL_INTERVAL_S
+
+        if self._overtime_end_s is None:
+            self._overtime_end_s = monotonic_s() + OVERTIME_S
+        if monotonic_s() < self._overtime_end_s:
+            return _POLL_INTERVAL_S
+
+        is_in_all_reduce = ctx.is_in_group
+        if is_in_all_reduce:
+            return _CHECK_INTERVAL_S
+        day = datetime.fromtimestamp(self._run_end_s(), UTC).date().isoformat()
+        raise RunExpiredError(f"the run {ctx.run.charter.run.name} ended on {day}, when its days ran out")
 
     async def _has_run_expired(self, ctx: Context) -> bool:
         """Return whether the run has expired, even after asking a few peers for amendments that extend it."""

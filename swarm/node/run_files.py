@@ -1,36 +1,31 @@
-"""Fetches the files that a run provides: the model's files for every peer, and corpora for peers without data.
+"""Supplies a trainer that has no data of its own with the run's *corpora*, the open texts that its charter names.
 
-The node downloads them from other peers, and tells the trainer through its scratch folder (`swarm.corpora.mailbox`)
-once they are complete. A peer that trains on the run's corpora does so under a data policy that is derived from the
-charter. In an *adapter run*, which trains only a small adapter such as LoRA, the run also provides the *frozen weights*
-of the underlying model.
+The node downloads the corpora from other peers in *shards*, and tells the trainer about them through files in its
+scratch folder (`swarm.corpora.mailbox`). The *mixture* there says how much to train on each corpus. Like any data, the
+corpora need a data policy, which is derived here from the charter.
+
+`make_tasks` also starts the download of the model's own files (`model_downloads.py`), which every peer needs.
 """
 
 import asyncio
-import math
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
 import msgspec
 import tomli_w
-from multiaddr import Multiaddr
 
 from swarm import events
-from swarm.chain.voter_set import sample_peers
 from swarm.charter.manifest import Charter, Corpus
-from swarm.clock import monotonic_s
-from swarm.corpora import frozen, mailbox, model_files
-from swarm.corpora.contents import pieces_of
-from swarm.corpora.folder import CorpusFolder
-from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
+from swarm.corpora import mailbox
+from swarm.corpora.supply import NodeView, ShardSupply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of, first_of
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CORPORA_NAME
+from swarm.node.model_downloads import Downloads
 from swarm.node.spot_checks.trainer_side import SpotCheckFiles
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.artefacts import DataUsed
@@ -42,12 +37,7 @@ from swarm.storage.disk import disk_errors, replace_file
 from swarm.storage.policies import keep_policy
 from swarm.storage.tokens import read_claims
 
-_RETRY_S = 5.0
 _CORPORA_POLL_S = 2.0
-_TURN_POLL_S = 0.2
-_MAX_SOURCES = 8
-_NO_SOURCE_ERROR = "no peer has it"
-_NO_SOURCE_REMEDY = "start a peer that has them, or give `--adopt FOLDER` to this peer or to the bootstrap node"
 
 
 def with_corpus_policy(config: NodeConfig, charter: Charter) -> NodeConfig:
@@ -100,20 +90,6 @@ def _format_policy(corpora: Sequence[Corpus], charter: Charter) -> str:
     return tomli_w.dumps({"version": POLICY_VERSION, "dataset": tables})
 
 
-def reset_model_offers(config: NodeConfig, charter: Charter) -> None:
-    """Withdraw an earlier node's claim that the model's files are complete. Call this before the trainer starts.
-
-    Raises:
-        StateError: The disk failed.
-    """
-    state = Path(config.state)
-    if model_files.digest_of(charter):
-        mailbox.offer_model_files(state / SCRATCH_NAME, are_whole=False)
-    if charter.model.is_adapter:
-        mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=False)
-        _end_turn(state)
-
-
 def make_tasks(
     config: NodeConfig,
     engine: Engine,
@@ -136,7 +112,7 @@ def make_tasks(
 
 
 async def _keep_supplying(
-    config: NodeConfig, engine: Engine, downloads: "Downloads", relabel: Callable[[NodeConfig], None]
+    config: NodeConfig, engine: Engine, downloads: Downloads, relabel: Callable[[NodeConfig], None]
 ) -> None:
     """Supply the trainer with shards, and start again under a new policy whenever the run changes its corpora."""
     while True:
@@ -173,7 +149,7 @@ async def _until_corpora_change(config: NodeConfig, engine: Engine) -> None:
             return
 
 
-def _make_supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> list[ShardSupply]:
+def _make_supplies(config: NodeConfig, engine: Engine, downloads: Downloads) -> list[ShardSupply]:
     """Create one shard supply for each share of the trainer's mixture, and report that it waits for the first shard.
 
     Args:
@@ -216,163 +192,3 @@ def _make_supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -
         )
         for folder in folders
     ]
-
-
-@dataclass
-class Downloads:
-    """Fetches the model's files and an adapter run's frozen weights from other peers, and serves them in turn."""
-
-    config: NodeConfig
-    engine: Engine
-    seeds: Sequence[PeerId]
-    """The peers that this one joined through."""
-    sink: events.Sink
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held during a download, and shared with the shard supplies as `NodeView.downloading`."""
-
-    def all_sources(self) -> list[PeerId]:
-        """Return all peers that can be asked for a file, the most promising first."""
-        announced = self.engine.announced()
-        # Corpora that were added later are uploaded to auxiliary peers.
-        auxiliary = [peer for peer, entry in announced.items() if entry.phase == "auxiliary"]
-        candidates = dict.fromkeys((*self.seeds, *auxiliary, *announced))
-        return [peer for peer in candidates if peer != self.engine.caller.peer_id]
-
-    async def run(self) -> None:
-        """Fetch the files, and then wait until cancelled.
-
-        Errors are those of `model_files.fetch` and `frozen_weights`.
-        """
-        charter = self.engine.run_now.charter
-        if not model_files.digest_of(charter):
-            charter = self.engine.run_info.charter  # The trainer knows no amendment, and waits for this one's files.
-
-        # Without files of its own, the model uses a corpus's tokenizer, which the shard supply fetches anyway.
-        comes_with_shards = self.config.corpora_bytes and not charter.model.files_digest
-        if model_files.digest_of(charter) and not comes_with_shards:
-            await self._fetch_model_files(charter)
-        if charter.model.is_adapter:
-            await self.frozen_weights()
-        await asyncio.Event().wait()  # Returning would stop the node, which ends when any of its tasks does.
-
-    async def _fetch_model_files(self, charter: Charter) -> None:
-        """Keep asking other peers until the model's files are complete, and warn once if that takes long."""
-        state = Path(self.config.state)
-        caller = self.engine.caller
-        warn_at_s = monotonic_s() + PATIENCE_S
-        errors: dict[PeerId, str] = {}
-        while True:
-            async with self.lock:
-                folder = await model_files.fetch(caller, self._sample_sources(), charter, state, errors.__setitem__)
-            if folder:
-                break
-
-            if monotonic_s() >= warn_at_s:
-                warn_at_s = math.inf
-                first_error = next(iter(errors.values()), _NO_SOURCE_ERROR)
-                remedy = "start its bootstrap node, or use `join --adopt`"
-                text = f"nobody gives the model's tokenizer so far ({first_error}): {remedy}"
-                self.sink(events.Note(text=text, is_warning=True, holds_up="files" if self.config.has_trainer else ""))
-            await asyncio.sleep(_RETRY_S)
-
-        # A tokenizer shares its corpus's digest, and must not replace the whole corpus if this peer serves that.
-        if not self.engine.corpus_server.has(folder.digest):
-            self.engine.corpus_server.offer(folder)
-        mailbox.offer_model_files(state / SCRATCH_NAME, are_whole=True)
-
-    async def frozen_weights(self) -> None:
-        """Serve each complete file of the frozen weights from now on, and return once the trainer has them all.
-
-        The model's files must already be here. The node takes turns with the supervisor, which searches this machine
-        and the Hugging Face Hub for the same files (`peers.models.resolver`).
-
-        Raises:
-            ModelError: The list of contents names files that do not belong to a model.
-            StateError: The disk failed, or is too small.
-        """
-        state = Path(self.config.state)
-        folder = frozen.folder_in(state, self.engine.run_info.charter.model.adapter)
-        self.engine.corpus_server.offer(folder)
-        if not self.config.needs_frozen:
-            return
-
-        bad_sources: set[PeerId] = set()
-        reported: set[PeerId] = set()
-        last_error = _NO_SOURCE_ERROR
-        warn_at_s = monotonic_s() + PATIENCE_S
-        progress = frozen.Progress("come from other peers", folder.contents.bytes, self.sink)
-
-        def on_progress(done_bytes: int) -> None:
-            nonlocal warn_at_s
-            warn_at_s = monotonic_s() + PATIENCE_S
-            progress(done_bytes)
-
-        def on_error(source: PeerId, error: str) -> None:
-            nonlocal last_error
-            last_error = error
-            if source in bad_sources and source not in reported:
-                reported.add(source)
-                text = f"{source} gives other frozen weights than the charter's ({error}): this peer asks the others"
-                self.sink(events.Note(text=text, is_warning=True))
-
-        await _wait_for_turn(state)
-        while folder.lacking():
-            async with self.lock:
-                sources = self._sample_sources()
-                if await frozen.fetch(self.engine.caller, sources, folder, bad_sources, on_error, on_progress):
-                    break
-
-            if monotonic_s() >= warn_at_s:
-                warn_at_s = math.inf
-                name = folder.files[folder.lacking()[0]].name
-                text = f"nobody gives {name} of the frozen weights so far ({last_error}): {_NO_SOURCE_REMEDY}"
-                self.sink(events.Note(text=text, is_warning=True, holds_up="files"))
-            _end_turn(state)
-            await asyncio.sleep(_RETRY_S)
-            await _wait_for_turn(state)
-
-        self.sink(events.Note(text="the frozen weights are here, checked against the charter", holds_up="files"))
-        mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=True)
-
-    def _sample_sources(self) -> Sequence[PeerId]:
-        return sample_peers(self.all_sources(), _MAX_SOURCES, f"{self.engine.caller.peer_id}/{monotonic_s()}")
-
-
-async def _wait_for_turn(state: Path) -> None:
-    """Wait until the supervisor has finished its search for the frozen weights, which it signals with a file."""
-    while not (state / frozen.SEARCHED_NAME).exists():  # noqa: ASYNC110 - another process writes it
-        await asyncio.sleep(_TURN_POLL_S)
-
-
-def _end_turn(state: Path) -> None:
-    """Let the supervisor search for the frozen weights again."""
-    with disk_errors(state):
-        (state / frozen.SEARCHED_NAME).unlink(missing_ok=True)
-
-
-@dataclass(frozen=True)
-class Hosting:
-    """What a bootstrap node does beyond an auxiliary peer: it serves a run's first corpora and its initial weights."""
-
-    corpora: Sequence[CorpusFolder]
-    opened: Callable[[Engine, Sequence[Multiaddr], Sequence[Multiaddr]], Coroutine[None, None, None]] | None = None
-    """Called once the node has its state and answers requests, with its own addresses and `Network.outside`."""
-    stays: bool = False
-    """Whether the node keeps running after the run's last round, to serve the model."""
-    watch: "Callable[[Engine], Coroutine[None, None, None]] | None" = None
-    """A task that runs beside the rounds."""
-
-    def keep_tokenizer(self, charter: Charter, state: Path) -> bool:
-        """Copy the tokenizer to where `tapestry export STATE` looks for it, or return False if no corpus has it.
-
-        Raises:
-            StateError: The disk failed.
-        """
-        for corpus in self.corpora:
-            if corpus.digest != model_files.digest_of(charter):
-                continue
-            destination = CorpusFolder.begin(state / model_files.FOLDER_NAME, corpus.encoded)
-            for file in corpus.contents.common:
-                replace_file(destination.path / file.name, pieces_of(corpus.path / file.name))
-            return True
-        return False

@@ -18,6 +18,17 @@ _BESIDES_SWARM = {
 _NEVER_CONSTRUCTED = ("Swarm", "SwarmOptimizer")
 _INTERNAL = ("_", "on_", "where", "wait_until", "has_own_node", "watch_loop", "release_loop", "finish")
 """Prefixes of methods that only Tapestry or transformers calls."""
+_OPTIMIZER_HOOKS = (
+    "receipt",
+    "score_with",
+    "score_pieces_with",
+    "before_update",
+    "handed_over",
+    "at_final_base",
+    "base_N",
+    "stored_base_N",
+)
+"""The members of `SwarmOptimizer` through which Tapestry's own trainers attach to it."""
 _SIGNATURE_WIDTH = 80
 
 
@@ -55,13 +66,16 @@ def _function(name: str, function: ast.FunctionDef) -> Blocks:
 def _class(cls: ast.ClassDef) -> Blocks:
     """Methods without a docstring are left out, such as those that override torch's."""
     yield from prose(ast.get_docstring(cls))
+    hidden = _OPTIMIZER_HOOKS if cls.name == "SwarmOptimizer" else ()
     for method in (node for node in cls.body if isinstance(node, ast.FunctionDef)):
         if method.name == "__init__":
             if cls.name not in _NEVER_CONSTRUCTED:
                 yield from _function(cls.name, method)
-            rows = ((f"`{name}`", text) for name, text in of_assignments(method).items() if not name.startswith("_"))
+            attributes = of_assignments(method)
+            listed = [name for name in attributes if not name.startswith("_") and name not in hidden]
+            rows = ((f"`{name}`", attributes[name]) for name in listed)
             yield grid(("attribute", "meaning"), rows)
-        elif not method.name.startswith(_INTERNAL) and ast.get_docstring(method):
+        elif not method.name.startswith(_INTERNAL) and method.name not in hidden and ast.get_docstring(method):
             yield f"### `{cls.name}.{method.name}`"
             yield from _function(method.name, method)
 

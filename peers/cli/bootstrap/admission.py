@@ -35,7 +35,7 @@ def await_admission(config: NodeConfig, report: Callable[[str], None], *, anyway
 
     with StateLock(state):
         # The first preflight fetches the charter and tests the connection. The second one waits for the passport.
-        findings = run_until_signal(Preflight(config, waits=False).run())
+        findings = run_until_signal(Preflight(config).inspect())
         # A server counts as dialable for good, and would lead rounds that nobody can reach.
         if findings.reachable and findings.reachable.how in ("behind NAT", "through a proxy") and not anyway:
             raise NetworkError(f"nobody can dial this server: open {config.listen[0]}, or try --anyway")
@@ -45,5 +45,5 @@ def await_admission(config: NodeConfig, report: Callable[[str], None], *, anyway
         invite = encode(Invite(config.run_id, config.join[:MAX_ADDRESSES]))
         report("this server waits to be admitted. Type this line where the founder's or a member's key file KEY is:")
         report(f"tapestry admit {findings.peer_id} --invite {invite} --identity KEY --jurisdiction {code}")
-        run_until_signal(Preflight(config, waits=True).run())
+        run_until_signal(Preflight(config).wait_for_passport())
     return charter, passport

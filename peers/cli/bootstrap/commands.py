@@ -140,7 +140,7 @@ def bootstrap(
     from swarm.node.discovery.network import open_network
     from swarm.node.lifecycle.config import NodeConfig
     from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
-    from swarm.node.run_files import Hosting
+    from swarm.node.lifecycle.hosting import Hosting
     from swarm.storage.store import DiskStore
 
     keep_freed_chunks()

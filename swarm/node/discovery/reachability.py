@@ -94,6 +94,37 @@ class Reach:
         return ranked[0] if ranked else ""
 
 
+class _NatArrivals:
+    """Tracks whether the peers behind NAT, which dial every announced address, connect within `limit_s`."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s = limit_s
+        self._deadlines: dict[PeerId, float] = {}
+        self.has_connected: dict[PeerId, bool] = {}
+        """True for each that has connected from another machine, and False if it is overdue. Others are left out."""
+
+    def update(self, announced_at: Mapping[PeerId, float], is_remote: Mapping[PeerId, bool]) -> None:
+        """Compare the announcements with the open connections.
+
+        Args:
+            announced_at: The time of the latest announcement of each peer behind NAT.
+            is_remote: For each connected peer, whether it is on another machine.
+        """
+        self._deadlines = {
+            peer: self._deadlines.get(peer, at + self._limit_s)
+            for peer, at in announced_at.items()
+            if peer not in is_remote
+        }
+        # A deadline is compared with the peer's newest announcement, so a peer that has died never becomes overdue.
+        overdue = {peer: False for peer, deadline in self._deadlines.items() if announced_at[peer] >= deadline}
+        arrived = {peer: True for peer in announced_at if is_remote.get(peer)}
+        self.has_connected = overdue | arrived
+
+    def clear(self) -> None:
+        self._deadlines = {}
+        self.has_connected = {}
+
+
 @dataclass(eq=False)
 class ReachabilityCheck:
     """Determines this peer's `Reach` from other peers' dial-backs, and reports when it changes."""
@@ -110,25 +141,20 @@ class ReachabilityCheck:
     """The time for which other peers may leave the DHT unread."""
 
     def __post_init__(self) -> None:
-        self.reach = Reach(True, (), ())
+        self.reach = Reach(is_dialable=True, addresses=(), relays=())
         """The latest result. Until a peer has answered, this one counts as dialable."""
         self._reported: events.Reachable | None = None
         self._verdict: DialBackVerdict | None = None
+        """What the dial-backs so far have shown, or None while they have shown nothing."""
         self._local_verdict: DialBackVerdict | None = None
         """The last verdict that came from peers on this machine."""
         self._responders: list[PeerId] = []
         """The peers that answered the last time, which are the candidates for relays."""
         self._has_public_answer = False
+        """Whether the verdict rests on the answer of a peer on the internet."""
         self._verdict_used_nat_peers = False
         """Whether peers behind NAT were part of the last verdict from other machines."""
-        self._nat_arrivals: dict[PeerId, bool] = {}
-        """Whether each peer behind NAT on another machine has connected (True) or is overdue (False)."""
-        self._arrival_limit_s = ARRIVAL_LIMIT_S + 2 * self.idle_period_s
-        self._arrival_deadlines: dict[PeerId, float] = {}
-        """When each peer behind NAT should have connected.
-
-        This is compared with the time of its newest announcement, so a peer that has died never becomes overdue.
-        """
+        self._nat_arrivals = _NatArrivals(limit_s=ARRIVAL_LIMIT_S + 2 * self.idle_period_s)
         self._doubted = asyncio.Event()
 
     async def ask(self, peers: Sequence[PeerId]) -> Reach:
@@ -184,7 +210,7 @@ class ReachabilityCheck:
         tunnelled = sorted(self.transport.tunnelled, key=lambda peer: peer not in self.reach.relays)
         self._responders = tunnelled[: wire.MAX_RELAYS]
         self._verdict = DialBackVerdict(is_dialable=False, host="", asked=0)
-        self.reach = Reach(False, (), self._choose_relays(), is_proxied=True)
+        self.reach = Reach(is_dialable=False, addresses=(), relays=self._choose_relays(), is_proxied=True)
 
         proxy = self.transport.proxy
         self._report(events.Reachable(how="through a proxy", host="", relays=self.reach.relays, asked=0, proxy=proxy))
@@ -234,26 +260,17 @@ class ReachabilityCheck:
                 self._doubted.clear()
                 return
 
-            previous = self._nat_arrivals
-            self._nat_arrivals = await self._check_nat_arrivals(undialable())
-            if self._nat_arrivals != previous:
+            previous = self._nat_arrivals.has_connected
+            await self._check_nat_arrivals(undialable())
+            if self._nat_arrivals.has_connected != previous:
                 return
 
-    async def _check_nat_arrivals(self, announced_at: Mapping[PeerId, float]) -> dict[PeerId, bool]:
-        """Return True for each peer behind NAT that has connected from another machine, and False if it is overdue."""
+    async def _check_nat_arrivals(self, announced_at: Mapping[PeerId, float]) -> None:
+        """Find out which peers behind NAT have connected, unless that would prove nothing new."""
         if self._has_public_answer or not self.reach.addresses or not announced_at:
-            self._arrival_deadlines = {}
-            return {}
-
-        is_remote = await self.transport.connected()
-        self._arrival_deadlines = {
-            peer: self._arrival_deadlines.get(peer, at + self._arrival_limit_s)
-            for peer, at in announced_at.items()
-            if peer not in is_remote
-        }
-        overdue = {peer: False for peer, deadline in self._arrival_deadlines.items() if announced_at[peer] >= deadline}
-        arrived = {peer: True for peer in announced_at if is_remote.get(peer)}
-        return overdue | arrived
+            self._nat_arrivals.clear()
+        else:
+            self._nat_arrivals.update(announced_at, is_remote=await self.transport.connected())
 
     async def _collect_verdict(self, peers: Sequence[PeerId]) -> DialBackVerdict | None:
         """Ask for dial-backs and weigh the answers. Those from this machine count only if there are no others."""
@@ -268,8 +285,10 @@ class ReachabilityCheck:
         keeps_public_success = self._has_public_answer and self.reach.is_dialable and not remote
         self._has_public_answer = keeps_public_success or any(answer.is_from_internet for answer in remote)
 
-        nat_peers = () if self._has_public_answer else sample_peers(list(self._nat_arrivals), MAX_DIAL_BACKS, "")
-        arrived = [peer for peer in nat_peers if self._nat_arrivals[peer]]
+        # Without an answer from the internet, peers behind NAT are heard too. An overdue one counts as a failure.
+        has_connected = self._nat_arrivals.has_connected
+        nat_peers = () if self._has_public_answer else sample_peers(list(has_connected), MAX_DIAL_BACKS, "")
+        arrived = [peer for peer in nat_peers if has_connected[peer]]
         nat_answers = await self._ask_dial_backs(arrived)
         remote += nat_answers.values()
         if remote or nat_peers:
@@ -329,9 +348,10 @@ class ReachabilityCheck:
 
         addresses = tuple(dict.fromkeys((*external, *map(str, own_addresses))))
         if verdict is None or verdict.is_dialable:
-            return Reach(True, addresses, (), host, chosen)
+            return Reach(is_dialable=True, addresses=addresses, relays=(), host=host, announced=chosen)
         # Peers behind NAT keep dialling announced addresses, and so they notice if the port is opened later.
-        return Reach(False, addresses if self._verdict_used_nat_peers else (), self._choose_relays(), host)
+        kept_addresses = addresses if self._verdict_used_nat_peers else ()
+        return Reach(is_dialable=False, addresses=kept_addresses, relays=self._choose_relays(), host=host)
 
     def _choose_relays(self) -> tuple[PeerId, ...]:
         """Return some of the peers that have just answered, or the previous relays if none has."""

@@ -2,14 +2,14 @@
 
 This runs in the process that later becomes the node (see `preflight_process.py`), and does one of two things:
 
-    look    fetch, verify and store the charter, then check the clock, the DHT, the port and the speed of the link
-    wait    ask for a passport until a member has signed one, and store it
+    inspect  fetch, verify and store the charter, then check the clock, the DHT, the port and the speed of the link
+    wait     ask for a passport until a member has signed one, and store it
 
 Everything that is sent is recorded in the peer's ledger. The process has no data, and fetches nothing of the model.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -31,7 +31,6 @@ from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
-from swarm.net.libp2p import LibP2PTransport
 from swarm.net.link_trial import LOADS_BYTES, LinkRates, try_link
 from swarm.net.offered import parse_announced
 from swarm.net.server import ASK_EVERY_S
@@ -60,15 +59,15 @@ _MAX_TRIAL_BYTES = 4 * _MAX_TRIAL_PEERS * sum(LOADS_BYTES)
 """The most traffic that measuring the link can cause: two trials with each of those peers, in both directions."""
 _ENOUGH_BPS = 20e6
 """No further trial follows once one has reached this rate in both directions."""
+_Work = Callable[[AuditedTransport, Network, Sequence[Multiaddr]], Awaitable[Findings]]
+"""A job that gets a transport for requests, the network under it, and the addresses of the peers that answered."""
 
 
 class Preflight:
     """One inspection of a run, or one wait for a passport."""
 
-    def __init__(self, config: NodeConfig, *, waits: bool) -> None:
-        """Prepare to inspect the run, or with `waits` to wait for a passport after an earlier inspection."""
+    def __init__(self, config: NodeConfig) -> None:
         self._config = config
-        self._waits = waits
         self._state = Path(config.state)
         self._key_path = Path(config.identity or self._state / IDENTITY_NAME)
         self._identity = Identity.load_or_make(self._key_path)
@@ -76,20 +75,24 @@ class Preflight:
         self._address_book = AddressBook(self._state / "addresses", self._identity.peer_id, quiet)
         self._notes: list[str] = []
 
-    async def run(self) -> Findings:
-        """Inspect or wait, and return the findings.
+    async def inspect(self) -> Findings:
+        """Inspect the run, and return the findings.
 
         Raises:
             TapestryError: There is a problem that a person has to fix.
         """
         with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
-            if self._waits:
-                return await run_as_client(self._key_path, partial(self._run_on_network, ledger))
             opening = open_peer_network(self._key_path, self._config, self._address_book.port, self._notes.append)
             async with opening as network:
-                return await network.daemon.during(self._run_on_network(ledger, network))
+                return await network.daemon.during(self._enter_then(self._inspect, ledger, network))
 
-    async def _run_on_network(self, ledger: Ledger, network: Network) -> Findings:
+    async def wait_for_passport(self) -> Findings:
+        """After an inspection, wait until a member has signed a passport for this peer. Errors are as in `inspect`."""
+        with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
+            return await run_as_client(self._key_path, partial(self._enter_then, self._poll_for_passport, ledger))
+
+    async def _enter_then(self, work: _Work, ledger: Ledger, network: Network) -> Findings:
+        """Dial the run's peers, and do `work` with those that answer."""
         # Remembered peers allow entering the run even if its bootstrap node is down.
         earlier_run = read_stored_run(self._state)
         if earlier_run is not None:
@@ -105,10 +108,7 @@ class Preflight:
             remedy = "this machine may be offline, the run's bootstrap node off, or the run over: ask for a new invite"
             raise unreachable_error(transport, self._join_addresses, cause, remedy)
 
-        audited = request_only_transport(transport, ledger)
-        if self._waits:
-            return await self._wait_for_passport(transport, Caller(audited), [peer_of(address) for address in reached])
-        return await self._inspect(audited, network, reached)
+        return await work(request_only_transport(transport, ledger), network, reached)
 
     async def _inspect(self, transport: AuditedTransport, network: Network, addresses: Sequence[Multiaddr]) -> Findings:
         """Fetch the charter, and collect figures on the swarm and on this machine's connection to it."""
@@ -164,13 +164,17 @@ class Preflight:
         """Ask the peers to dial back, and return the event that describes the result."""
         emitted: list[events.AnyEvent] = []
         chosen_hosts = parse_announced(self._config.announce)
-        await ReachabilityCheck(network.transport, emitted.append, chosen_hosts, router_port=network.router_port).ask(
-            peers
-        )
+        check = ReachabilityCheck(network.transport, emitted.append, chosen_hosts, router_port=network.router_port)
+        await check.ask(peers)
         return next(event for event in emitted if isinstance(event, events.Reachable))
 
-    async def _wait_for_passport(self, transport: LibP2PTransport, caller: Caller, peers: Sequence[PeerId]) -> Findings:
-        """Wait until a member has signed a passport for this peer, and one of the peers in `join` hands it over."""
+    async def _poll_for_passport(
+        self, audited: AuditedTransport, network: Network, addresses: Sequence[Multiaddr]
+    ) -> Findings:
+        """Wait until one of the peers in `join` hands over a passport that admits this peer."""
+        transport = network.transport
+        caller = Caller(audited)
+        peers = [peer_of(address) for address in addresses]
         genesis = read_stored_run(self._state)
         assert genesis is not None, "an inspection has stored the charter"
         run = await apply_documents(genesis, (), DiskStore(self._state))

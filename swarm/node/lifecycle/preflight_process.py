@@ -13,7 +13,7 @@ import msgspec
 from swarm import events
 from swarm.errors import NetworkError
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.spawn import Child, Look, describe_exit, make_shared_fd, read_cause
+from swarm.node.lifecycle.spawn import Child, Inspect, WaitForPassport, describe_exit, make_shared_fd, read_cause
 
 PASSPORT_NAME = "passport"
 """The file in the state folder that holds a passport which a member has signed for this peer."""
@@ -49,7 +49,7 @@ class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
     def __init__(self, settings: NodeConfig, data: Sequence[Path]) -> None:
         """Start the process and its inspection. The caller must hold the state folder's lock."""
         super().__init__(settings, data, make_shared_fd())
-        self._send_order(Look(waits=False))
+        self._send_order(Inspect())
 
     def found(self) -> Findings:
         """Wait for the result of the last order.
@@ -70,7 +70,7 @@ class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
 
     def wait_for_passport(self) -> Findings:
         """Wait until a member has admitted this peer. Errors are those of `found`."""
-        self._send_order(Look(waits=True))
+        self._send_order(WaitForPassport())
         return self.found()
 
     def __exit__(self, *_: object) -> None:

@@ -62,14 +62,15 @@ from swarm.node.lifecycle import session
 from swarm.node.lifecycle.config import NodeConfig, require_label
 from swarm.node.lifecycle.credentials import Credentials, import_initial_weights, read_stored_run
 from swarm.node.lifecycle.full_disk import outlast_full_disk
+from swarm.node.lifecycle.hosting import Hosting
 from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.stopping import Stopping, leave
+from swarm.node.model_downloads import reset_model_offers
 from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.evidence import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService, PeerStatus
-from swarm.node.run_files import Hosting
 from swarm.node.sinks.services import Services
 from swarm.node.spot_checks.coordinator import SpotCheckCoordinator
 from swarm.node.training.link import NodeEnd
@@ -180,7 +181,7 @@ class Node:
         # Some settings depend on the charter. It may even supply the data, which the passport check must then see.
         self._config = run_files.with_corpus_policy(self._config, self._run_at_start.charter)
         self._config = session.with_placement(self._config, charter, self._sink)
-        run_files.reset_model_offers(self._config, charter)
+        reset_model_offers(self._config, charter)
         credentials.config = self._config
         passport = credentials.passport(self._run_at_start, outlasts_run=self._hosting is not None)
 
@@ -246,14 +247,7 @@ class Node:
         seeds = self._seeds
 
         # Whether this peer can be dialled determines how it joins the DHT.
-        reachability = ReachabilityCheck(
-            transport,
-            self._sink,
-            self._announced_hosts,
-            router_port=network.router_port,
-            is_entry=self._hosting is not None,
-            idle_period_s=idle_period_s(run),
-        )
+        reachability = self._make_reachability_check(network, run)
         reach = await reachability.ask(seeds)
         dht = await network.join_dht(self._current_run, seeds, is_dialable=reach.is_dialable)
         if not self._address_book.port:
@@ -261,6 +255,8 @@ class Node:
             self._address_book.use_port(transport.port.number)
 
         gate = self._open_gate(run, payload, store)
+        # Peers behind NAT reach each other through relays. This transport and the engine need each other, so the
+        # engine's parts are plugged in below, and the lambda runs only after that.
         audited = AuditedTransport(transport, self._ledger, gate.protocol_permit, min_release(run.charter))
         relay_caller = Caller(audited, lambda: wire.Hello(run.id, engine.passport.encoded()))
         relayed = RelayedTransport(transport, relay_caller, self._identity, run.id)
@@ -292,33 +288,60 @@ class Node:
         self._stack.push_async_callback(leave, engine, self._sink)
         relayed.park_at(reach.relays, reach.host)
 
+        self._spawn_network_tasks(network, engine, contacts, reachability, relayed)
+        self._spawn_service_tasks(engine, payload, gate, store, has_model_files=has_model_files)
+        return engine
+
+    def _spawn_network_tasks(
+        self,
+        network: Network,
+        engine: Engine,
+        contacts: Contacts,
+        reachability: ReachabilityCheck,
+        relayed: RelayedTransport,
+    ) -> None:
+        """Start the tasks that keep this peer connected, and that watch its clock, its port and its traffic."""
+
         def on_reach_changed(new_reach: Reach) -> None:
             engine.set_reach(new_reach)
             relayed.park_at(new_reach.relays, new_reach.host)
 
-        clock_caller = Caller(request_only_transport(transport, self._ledger))
-        coroutines: list[Coroutine[Any, Any, None]] = [
-            contacts.keep_connected(),
-            contacts.keep_entered(),
-            self._clock_check.keep_checking(clock_caller, contacts.everybody),
-            reachability.keep(contacts.dialable, on_reach_changed, contacts.undialable),
-            report_traffic(network, run.charter.training.round_seconds, self._sink),
-            contacts.keep_passing_on(),
-        ]
-        is_member = payload.member != OPEN_MEMBER
+        clock_caller = Caller(request_only_transport(network.transport, self._ledger))
+        self._spawn(contacts.keep_connected())
+        self._spawn(contacts.keep_entered())
+        self._spawn(self._clock_check.keep_checking(clock_caller, contacts.everybody))
+        self._spawn(reachability.keep(contacts.dialable, on_reach_changed, contacts.undialable))
+        self._spawn(report_traffic(network, engine.run_info.charter.training.round_seconds, self._sink))
+        self._spawn(contacts.keep_passing_on())
+
+    def _spawn_service_tasks(
+        self, engine: Engine, passport: Passport, gate: Gate, store: DiskStore, *, has_model_files: bool
+    ) -> None:
+        """Start the tasks that depend on this peer's role: proposals, downloads, and a server's duties."""
+        coroutines: list[Coroutine[Any, Any, None]] = []
+        is_member = passport.member != OPEN_MEMBER
         if is_member:
             board = proposals.open_board(engine, self._state / BOARD_NAME)
             coroutines.append(proposals.keep_sharing(engine, board))
         if not has_model_files:
-            relabel = partial(self._relabel, gate, store, payload)
-            coroutines += run_files.make_tasks(self._config, engine, seeds, self._sink, relabel)
+            relabel = partial(self._relabel, gate, store, passport)
+            coroutines += run_files.make_tasks(self._config, engine, self._seeds, self._sink, relabel)
         if is_member and not self._config.has_trainer:
             coroutines += self._make_server_tasks(engine)
         if self._hosting is not None and self._hosting.watch is not None:
             coroutines.append(self._hosting.watch(engine))
         for coroutine in coroutines:
             self._spawn(coroutine)
-        return engine
+
+    def _make_reachability_check(self, network: Network, run: Run) -> ReachabilityCheck:
+        return ReachabilityCheck(
+            network.transport,
+            self._sink,
+            self._announced_hosts,
+            router_port=network.router_port,
+            is_entry=self._hosting is not None,
+            idle_period_s=idle_period_s(run),
+        )
 
     def _open_gate(self, run: Run, passport: Passport, store: DiskStore) -> Gate:
         """Create the policy gate, record the data that this session trains on, and start the permitted metrics."""

@@ -1,7 +1,7 @@
 """The parent's side of a node process: starting it in its sandbox, reading its events, and explaining why it ended.
 
 The process runs `python -m swarm.node`, and follows orders from its standard input. It may first be told to inspect the
-run (`Look`, the *preflight*), and is finally told to run as a node (`Become`). `Child` is the process before that
+run (`Inspect`, the *preflight*), and is finally told to run as a node (`Become`). `Child` is the process before that
 order, and `NodeProcess` after it. This module imports neither torch nor hivemind.
 
 A node that votes on rounds does not stop at once. It first *hands over* its vote, by staying until a commit record has
@@ -47,17 +47,21 @@ CUT_OFF = events.Note(
 )
 
 
-class Look(msgspec.Struct, frozen=True, tag=True):
-    """The order to inspect the run, or to wait for a passport after an inspection (`preflight.py`)."""
+class Inspect(msgspec.Struct, frozen=True, tag=True):
+    """The order to inspect the run (`preflight.py`)."""
 
-    waits: bool
-    """True to wait for a passport, and False to inspect the run."""
+
+class WaitForPassport(msgspec.Struct, frozen=True, tag=True):
+    """The order to wait, after an inspection, until a member has signed a passport for this peer."""
 
 
 class Become(msgspec.Struct, frozen=True, tag=True):
     """The final order, to run as a node with this config."""
 
     node: NodeConfig
+
+
+Order = Inspect | WaitForPassport | Become
 
 
 class Child:
@@ -104,7 +108,7 @@ class Child:
             self._send_order(Become(msgspec.structs.replace(settings, **self._parent_fields)))
         return self.process
 
-    def _send_order(self, order: Look | Become) -> None:
+    def _send_order(self, order: Order) -> None:
         assert self.process.stdin is not None
         with suppress(BrokenPipeError):  # The process has ended, and its output explains why.
             self.process.stdin.write(msgspec.json.encode(order) + b"\n")

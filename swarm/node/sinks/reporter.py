@@ -60,7 +60,7 @@ class Client(Protocol):
         ...
 
     async def end(self, web: AuditedWeb) -> None:
-        """Tell the service that no more figures will come. Errors are those of `tell`."""
+        """Tell the service that no more figures will come. Errors are those of `send_figures`."""
         ...
 
 
@@ -69,7 +69,7 @@ class HeartbeatClient(Protocol):
     """A client whose service needs heartbeats, because it takes a long silence for a crash."""
 
     async def send_heartbeat(self, web: AuditedWeb) -> None:
-        """Send a heartbeat. Errors are those of `Client.tell`."""
+        """Send a heartbeat. Errors are those of `Client.send_figures`."""
         ...
 
 

@@ -39,8 +39,8 @@ _FROM_SINKS = msgspec.json.Decoder(FromSinks)
 class MetricsProcess:
     """The node's handle on a running metrics process.
 
-    The process may send the node only a limited number of bytes, as a trainer may (`ControlSocket`), and `tell` renews
-    that allowance. If it sends more, or anything that is not a valid message, it is killed.
+    The process may send the node only a limited number of bytes, as a trainer may (`ControlSocket`). Each round's
+    figures renew that allowance. If it sends more, or anything that is not a valid message, it is killed.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class MetricsProcess:
         Args:
             keys: Environment variables that only this process gets.
             record: Records a request in the ledger, and returns whether it may be sent.
-            say: Shows the user a note.
+            notify: Shows the user a note.
         """
         self._record = record
         self._note = notify

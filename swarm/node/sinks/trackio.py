@@ -38,7 +38,7 @@ class Trackio:
         self._id = blake3.blake3(f"{author.run_id}/{author.peer}".encode()).hexdigest()[:_NAME_CHARACTERS]
 
     async def send_figures(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
-        """Send the figures of some rounds (see `Client.tell`)."""
+        """Send the figures of some rounds (see `Client.send_figures`)."""
         if self._is_space and self._hf_token is None:
             raise WebRefusedError("a Hugging Face Space wants a token that may write to it: set HF_TOKEN")
 

@@ -72,7 +72,7 @@ class Wandb:
         """The number of history lines that the server has."""
 
     async def send_figures(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
-        """Send the figures of some rounds (see `Client.tell`), after opening the W&B run if necessary."""
+        """Send the figures of some rounds (see `Client.send_figures`), after opening the W&B run if necessary."""
         if not self._stream_path:
             await self._open_run(web)
 

@@ -6,7 +6,7 @@ compute gradients:
 
   1. During a round, the coordinator keeps a few chunks of the updates of the peers that are due for a check.
   2. It asks each of those peers for its *claim*, which lists the sequences that it has trained on. It samples some of
-     them, and as many control sequences from the same shards.
+     them, and as many control sequences from the same shards (`claims.py`).
   3. A checker at another address gets the chunks and the shuffled sequences. It answers with the cosine between each
      sequence's gradient and each update.
   4. The findings add up to a verdict (`verdicts.py`), which reaches the commit record through the coordinator's join
@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from random import Random
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 
@@ -38,8 +38,8 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer, StreamLostError
+from swarm.node.spot_checks.claims import CheckText, ShardReader, sample_sequences
 from swarm.node.spot_checks.trainer_side import (
-    MAX_CLAIMED,
     TRANSFER_LIMIT_S,
     chunk_slices,
     claimed_rounds,
@@ -82,27 +82,13 @@ _FULL_REPORTERS = 2
 _MAX_CASES = 4 * wire.MAX_PEERS
 """The number of peers for which verdicts and cases are kept in memory."""
 
-_Text = list[tuple[str, bytes]]
-"""The sequences for one checked peer, controls first, each with the digest of its corpus."""
-
-
-class ShardReader(Protocol):
-    """Access to the tokens of the run's shards, as bytes."""
-
-    def shard_bytes(self, corpus: str, shard: int) -> int:
-        """Return the size of a shard, or 0 if this peer does not know it."""
-        ...
-
-    def read_shard(self, corpus: str, shard: int, start: int, count: int) -> bytes:
-        """Return `count` bytes of a shard, or raise `OSError` if it is not stored here."""
-        ...
-
 
 @dataclass
 class _Case:
     """What the coordinator knows about one peer since its last verdict."""
 
     due_round: int
+    """The round from which the peer should be checked. Peers with lower numbers go first."""
     findings: deque[Finding] = field(default_factory=lambda: deque[Finding](maxlen=KEPT_FINDINGS))
     pending_until: int = 0
     """While a check of this peer is unanswered, no other one starts before this round."""
@@ -142,15 +128,6 @@ class _Sample(NamedTuple):
         return complete
 
 
-class _ClaimedSequence(NamedTuple):
-    """The location of one sequence in a claim."""
-
-    source: wire.Sequences
-    start: int
-    start_limit: int
-    """The first token of the shard at which no whole sequence can start any more."""
-
-
 def spot_check_bytes(run: Run, chunks: int) -> float:
     """Return an upper estimate of the traffic for one spot check that uses this many chunks of each update."""
     text_bytes = wire.MAX_CHECKED_SEQUENCES * 4 * run.charter.training.sequence_length  # At most 4 bytes per token.
@@ -165,7 +142,7 @@ class SpotCheckCoordinator:
 
     def __init__(self, ctx: Context, text: ShardReader, random: Random) -> None:
         self._ctx = ctx
-        self._text = text
+        self._shards = text
         self._random = random
         self._cases = defaultdict[PeerId, _Case](lambda: _Case(ctx.round))
         self._verdicts: dict[bytes, Verdict] = {}
@@ -204,7 +181,7 @@ class SpotCheckCoordinator:
         """Return whether this peer stores any corpus. One that has only the tokenizer knows the shards' sizes too."""
         try:
             for corpus in self._ctx.run.charter.data.corpora:
-                if self._text.shard_bytes(corpus.digest, 0) and self._text.read_shard(corpus.digest, 0, 0, 1):
+                if self._shards.shard_bytes(corpus.digest, 0) and self._shards.read_shard(corpus.digest, 0, 0, 1):
                     return True
         except OSError:
             return False
@@ -372,6 +349,7 @@ class SpotCheckCoordinator:
 
         self._busy_checkers.add(checker)
         for peer in peers:
+            # A doubtful peer may be in several checks at once, so that its verdict comes sooner.
             pending_rounds = 1 if cases[peer].is_doubtful else _CHECKER_ROUNDS // 2
             cases[peer].pending_until = roster.round + pending_rounds
         return checker, peers
@@ -441,13 +419,13 @@ class SpotCheckCoordinator:
 
     async def _sample_texts(
         self, round_number: int, peers: Sequence[PeerId], claims: Sequence[wire.Claim]
-    ) -> tuple[dict[PeerId, _Text], list[int]]:
+    ) -> tuple[dict[PeerId, CheckText], list[int]]:
         """Return the sequences to test for each peer that has a usable claim, and the tokens in their updates."""
         ctx = self._ctx
         records = [self._committed(number) for number in claimed_rounds(ctx.run, round_number)]
         rosters = [decided.roster for decided in records if decided is not None]
 
-        texts: dict[PeerId, _Text] = {}
+        texts: dict[PeerId, CheckText] = {}
         tokens: list[int] = []
         for peer, claim in zip(peers, claims, strict=True):
             recorded_tokens = [
@@ -455,7 +433,9 @@ class SpotCheckCoordinator:
             ]
             with suppress(OSError):  # This machine lacks a shard, which is not the peer's fault.
                 seed = self._random.random()
-                text = await in_thread(self._sample_sequences, claim, recorded_tokens, Random(seed))
+                text = await in_thread(
+                    sample_sequences, self._shards, ctx.run.charter, claim, recorded_tokens, Random(seed)
+                )
                 if text:
                     texts[peer] = text
                     tokens.append(max(SEQUENCES * ctx.run.charter.training.sequence_length, sum(recorded_tokens)))
@@ -463,51 +443,7 @@ class SpotCheckCoordinator:
                     self._note_missing_claim(peer)
         return texts, tokens
 
-    def _sample_sequences(self, claim: wire.Claim, recorded_tokens: Sequence[int], random: Random) -> _Text:
-        """Read `SEQUENCES` controls, followed by a sample of the claimed sequences. An empty claim yields nothing.
-
-        Raises:
-            OSError: A shard is not stored here.
-        """
-        length = self._ctx.run.charter.training.sequence_length
-        listed = self._list_claimed_sequences(claim)
-        if not listed:
-            return []
-
-        # Draw from all the sequences that the peer got credit for. Those that its claim does not list are replaced by
-        # random text, so overstating its tokens lowers its t statistic.
-        credited = sum(min(MAX_CLAIMED, tokens // length) for tokens in recorded_tokens)
-        total = max(len(listed), credited)
-        drawn = random.sample(range(total), min(total, SEQUENCES))
-
-        def read(number: int, *, is_control: bool) -> tuple[str, bytes]:
-            source, start, start_limit = listed[number % len(listed)]
-            if is_control or number >= len(listed):
-                start = random.randrange(start_limit)
-            size = source.token_bytes
-            return source.corpus, self._text.read_shard(source.corpus, source.shard, start * size, (length + 1) * size)
-
-        # The controls come from the same shards as the drawn sequences.
-        controls = [read(drawn[row % len(drawn)], is_control=True) for row in range(SEQUENCES)]
-        return controls + [read(number, is_control=False) for number in drawn]
-
-    def _list_claimed_sequences(self, claim: wire.Claim) -> list[_ClaimedSequence]:
-        """Return the claimed sequences that exist in the run's corpora, counting each stretch of a shard only once."""
-        charter = self._ctx.run.charter
-        length = charter.training.sequence_length
-        corpora = {corpus.digest for corpus in charter.data.corpora}
-
-        listed: dict[tuple[str, int, int], _ClaimedSequence] = {}
-        for source in claim.read:
-            if source.corpus not in corpora:
-                continue
-            start_limit = self._text.shard_bytes(source.corpus, source.shard) // source.token_bytes - length
-            for start in source.starts:
-                if start < start_limit:
-                    listed[source.corpus, source.shard, start // length] = _ClaimedSequence(source, start, start_limit)
-        return list(listed.values())
-
-    async def _measure(self, sample: _Sample, checker: PeerId, texts: dict[PeerId, _Text]) -> list[float]:
+    async def _measure(self, sample: _Sample, checker: PeerId, texts: dict[PeerId, CheckText]) -> list[float]:
         """Return each peer's t statistic from the checker's answer, or nothing if no valid answer comes in time."""
         ctx = self._ctx
         roster = sample.roster
@@ -516,6 +452,7 @@ class SpotCheckCoordinator:
         # Shuffling hides from the checker which sequences are controls, and whose they are.
         order = self._random.sample(range(len(rows)), len(rows))
         request = wire.OpenAudit(self._random.getrandbits(60), roster.round, sample.chunks, len(texts), len(rows))
+        # A checker gets more time if the sequences have more tokens than it trains on in a round.
         allowed_rounds = _CHECKER_ROUNDS * max(1, len(rows) * training.sequence_length / sample.tokens[checker])
 
         try:
@@ -540,7 +477,7 @@ class SpotCheckCoordinator:
         return statistics
 
     async def _ask_cosines(
-        self, sample: _Sample, checker: PeerId, request: wire.OpenAudit, peers: Iterable[PeerId], sequences: _Text
+        self, sample: _Sample, checker: PeerId, request: wire.OpenAudit, peers: Iterable[PeerId], sequences: CheckText
     ) -> wire.Cosines | None:
         """Send the checker its task and poll until it answers. Return None if a corpus has just been withdrawn."""
         ctx = self._ctx

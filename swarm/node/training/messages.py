@@ -169,7 +169,7 @@ class Base(Message, frozen=True):
     """How long to train, or None for the charter's number of inner steps."""
     lr_decay: RateDecay = RateDecay()
     """The learning rate decay in force, which members may have amended."""
-    keeps_steps: bool = False
+    keeps_steps: bool = msgspec.field(default=False, name="keeps")
     """Whether the steps since the last update are reapplied to the base, and go into the next update."""
     is_fresh: bool = False
     """Whether the inner optimizer forgets its state."""

@@ -1,26 +1,26 @@
 """Turns a trainer's updates into offers for the rounds, and keeps in the residual whatever no round has counted.
 
-An *offer* is the vector that this peer submits to a round. Every round has three steps:
+An *offer* is the vector that this peer submits to a round, and the *residual* is its error feedback buffer:
 
-    hand over   x = scale * update + residual       this offer stays unchanged until its round's record is known
-    commit      the trainer moves to the new base, and reapplies the steps made since (`diloco/inner_steps.py`)
-    settle      residual = x - the counted values   (`round/aggregation.py`)
+    before a round    offer = scale * update + residual
+    after it          residual = offer - the values that the round has counted
 
 After a normal round, the residual holds only what quantisation has lost. If a round goes by without the offer, the
-entire offer can become the residual instead. Such a *whole update* is *carried* into the next offer, with its tokens.
+entire offer can become the residual instead. It is then *carried* into the next offer, together with its tokens.
 
 Under secure aggregation, a peer hides its update with a random *self-mask*, which it reveals to let the sum be read.
 The update is then *spent*: it must not enter a second sum, because the difference between two sums could expose it.
 
-This file talks to the trainer and works on the vectors. The decisions about late and lost work are made by the state
+This file talks to the trainer and works on the vectors. Whether late work is carried or dropped is decided by the state
 machine in `update_states.py`. `UpdateTracker._apply` sends it an event, and may get back a *request* for work on a
 vector, whose outcome is then sent as the next event.
 
-Shapes: N is the number of elements in the model, and F the number in a round's fragment. The trainer's buffer has room
-for N elements, but a round uses only the first F, so `update_N`, `x_N` and `x_F` all refer to that one buffer.
+Shapes: `_N` marks the buffer in which an update arrives, and is then turned into the offer. A round uses only its first
+elements, one for each element of the *fragment*, which is the part of the model that this round averages.
 """
 
 import asyncio
+from dataclasses import dataclass
 
 from swarm import events
 from swarm.chain.records import Decided
@@ -42,15 +42,23 @@ from swarm.vector import threads
 from swarm.vector.grid import Readable
 
 
+@dataclass(frozen=True)
+class _RequestedUpdate:
+    """An update that the trainer was asked for."""
+
+    round: int
+    future: "asyncio.Future[Update]"
+
+
 class UpdateTracker:
     """Drives a trainer from round to round.
 
     The calls in each round are, in order:
 
-    1. `begin` plans how long the trainer may take.
+    1. `begin_round` plans how long the trainer may take.
     2. `next_offer` runs as a task beside the round, which may end before the offer is ready.
-    3. `ended` finds out, once the round is over, whether there is an offer to settle.
-    4. `end` updates the residual according to the round's record.
+    3. `collect_offer` finds out, once the round is over, whether an offer was made.
+    4. `end_round` updates the residual according to the round's record.
     """
 
     def __init__(
@@ -62,7 +70,7 @@ class UpdateTracker:
         sink: events.Sink,
         carried_tokens: int = 0,
     ) -> None:
-        """Take over the residual of earlier rounds. `carried_tokens` counts the tokens of the whole updates in it."""
+        """Take over the residual of earlier rounds. `carried_tokens` counts the tokens of the offers carried in it."""
         self._rulebook = rulebook
         self._me = me
         self._trainer = trainer
@@ -70,12 +78,11 @@ class UpdateTracker:
         self._sink = sink
         self._state = states.TrackerState(inherited_tokens=carried_tokens)
         self._budget = step_budget(rulebook.run.charter.training, me, sink)
-        self._requested: asyncio.Future[Update] | None = None
+        self._requested: _RequestedUpdate | None = None
         """The update that the trainer was last asked for."""
-        self._requested_round = 0
         self._scale = 1.0
-        """The factor for this peer's updates, from the last round in which it had tokens (`Run.update_scale`)."""
-        self._adding = asyncio.Lock()
+        """The factor for this peer's updates, which is above 1 if it makes far fewer steps than the fastest peer."""
+        self._addition_lock = asyncio.Lock()
         """Held while vectors are being added, because cancelling a task in the middle would leave half a sum."""
 
     @property
@@ -90,11 +97,11 @@ class UpdateTracker:
 
     @property
     def carried_tokens(self) -> int:
-        """The tokens of the whole updates in the residual."""
+        """The tokens of the offers that are carried in the residual."""
         return self._state.carried_tokens
 
     def carried_into(self, round_number: int) -> int:
-        """Return the tokens of the whole updates that will go into this peer's offer for a round."""
+        """Return the tokens that are carried into this peer's offer for a round."""
         return self._state.carried_into(self.run, round_number)
 
     def set_spent_round(self, round_number: int) -> None:
@@ -110,15 +117,19 @@ class UpdateTracker:
 
     # --- making an offer ----------------------------------------------------------------------------------------------
 
-    def begin(self, head: Head, last: Roster | None, due_in_s: float = 0.0) -> None:
-        """Plan the round after `head`. `last` is the roster in the head's record, or None if there is none."""
+    def begin_round(self, head: Head, last_roster: Roster | None, due_in_s: float = 0.0) -> None:
+        """Plan the round after `head`, whose record has the roster `last_roster` if there is one."""
         self._apply(states.RoundBegan(head.round + 1))
-        self._budget.plan(self.run.charter.training, head, last, due_in_s)
-        if last is not None and self._me in last.index:
-            own_tokens = last.participants[last.index[self._me]].tokens
-            if own_tokens:
-                max_tokens = max((entry.tokens for entry in last.participants if entry.contributes), default=0)
-                self._scale = self.run.update_scale(own_tokens, max_tokens)
+        self._budget.plan(self.run.charter.training, head, last_roster, due_in_s)
+        if last_roster is not None and self._me in last_roster.index:
+            self._adjust_scale(last_roster)
+
+    def _adjust_scale(self, roster: Roster) -> None:
+        """Derive the factor for this peer's updates from a roster, unless it had no tokens in that round."""
+        own_tokens = roster.participants[roster.index[self._me]].tokens
+        if own_tokens:
+            max_tokens = max((entry.tokens for entry in roster.participants if entry.contributes), default=0)
+            self._scale = self.run.update_scale(own_tokens, max_tokens)
 
     async def next_offer(self, head: Head) -> Offer:
         """Have the trainer make an update for the round after `head`, and return it with the residual added."""
@@ -129,29 +140,26 @@ class UpdateTracker:
 
         tokens = await self._effective_tokens(update, round_number)
         tokens += self.carried_into(round_number)
-        x_F = update.update_N
-        async with self._adding:
-            rms = await self._residual.add_to(self._fragment(round_number), x_F, self._scale)
+        async with self._addition_lock:
+            rms = await self._residual.add_to(self._fragment(round_number), update.update_N, self._scale)
 
         self._apply(states.OfferMade(round_number))
         is_spent = round_number == self._state.spent_round
-        return Offer(x_F, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent, rms=rms)
+        return Offer(update.update_N, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent, rms=rms)
 
     async def _request_update(self, head: Head) -> Update:
         """Give the trainer the base of `head`, and wait for its update."""
         round_number = head.round + 1
-        steps = self._state.steps
+        keeps_steps = self._state.steps is StepsFate.KEPT
+        resets_optimizer = self._state.steps is StepsFate.DIVERGED
         is_late = self._state.is_late(self.run, round_number)
         seconds = self._budget.seconds(is_late=is_late, has_carried=self.carried_into(round_number) > 0)
-        # `keeps` reapplies the trainer's uncounted steps to the new base, and `is_fresh` resets its optimizer.
-        self._requested = self._trainer.begin(
-            head, seconds, keeps_steps=steps is StepsFate.KEPT, is_fresh=steps is StepsFate.DIVERGED
-        )
-        self._requested_round = round_number
+        future = self._trainer.begin(head, seconds, keeps_steps=keeps_steps, is_fresh=resets_optimizer)
+        self._requested = _RequestedUpdate(round_number, future)
         self._apply(states.TrainerAsked())
 
         # If the round ends first, this task is cancelled. The shield lets the next round pick up the late update.
-        update = await asyncio.shield(self._requested)
+        update = await asyncio.shield(future)
         if is_late:
             # Joining ahead of the planned time would start the leader's deadline, and make the other peers late.
             await self._budget.wait_until_planned_time()
@@ -159,6 +167,11 @@ class UpdateTracker:
         self._budget.step_s = update.step_s
         self._apply(states.UpdateArrived(is_in_time=True))
         return update
+
+    @property
+    def _open_request(self) -> _RequestedUpdate | None:
+        """The update that the trainer was asked for, unless this tracker has already taken it."""
+        return self._requested if self._state.activity is Activity.ASKED else None
 
     async def _effective_tokens(self, update: Update, round_number: int) -> int:
         """Return the tokens to claim for an update, or 0 if the trainer's steps have stopped changing weights.
@@ -179,21 +192,23 @@ class UpdateTracker:
 
     async def _store_late_update(self) -> None:
         """If the requested update has arrived after its round was over, add it to the residual or drop it."""
-        if self._state.activity is not Activity.ASKED or self._requested is None or not self._requested.done():
+        requested = self._open_request
+        if requested is None or not requested.future.done():
             return
-        round_number = self._requested_round
-        update = self._requested.result()
+        round_number = requested.round
+        update = requested.future.result()
         self._apply(states.UpdateArrived(is_in_time=False))
         self._budget.step_s = update.step_s
 
         if self._state.steps is not StepsFate.KEPT:
+            # The update is dropped. That happens to every update if one step outlasts the rounds that may be missed.
             limit_s = (max_missed_rounds(self.run) - 1) * self.run.charter.training.round_seconds
             self._budget.warn_if_slow(round_number, limit_s)
             return
-        async with self._adding:
+        async with self._addition_lock:
             await self._residual.add_to(self._fragment(round_number), update.update_N, self._scale)
             request = self._apply(states.LateUpdateAdded(round_number, update.tokens))
-            await self._store_leftover(request, update.update_N)
+            await self._carry_if_requested(request, update.update_N)
 
     async def replace_offer(self, head: Head, lost: Offer) -> Offer:
         """Drop an offer that no attempt can take, together with the residual in it, and return a new one."""
@@ -204,7 +219,8 @@ class UpdateTracker:
     def hurry(self) -> None:
         """Ask the trainer for its update now, because the other peers are ready."""
         self._budget.mark_due()  # a trainer that does not have this round's base yet gets no more time either
-        if self._state.activity is Activity.ASKED and self._requested is not None and not self._requested.done():
+        requested = self._open_request
+        if requested is not None and not requested.future.done():
             self._trainer.finish()
 
     def keep_training(self) -> bool:
@@ -217,54 +233,64 @@ class UpdateTracker:
 
     # --- ending a round -----------------------------------------------------------------------------------------------
 
-    async def collect_offer(self, pending: "asyncio.Future[Offer]", offer: Offer | None) -> Offer | None:
-        """Return the offer to pass to `end`, or None if the trainer delivered none for the round that has ended.
+    async def collect_offer(self, offer_task: "asyncio.Future[Offer]", submitted: Offer | None) -> Offer | None:
+        """Return the offer that was made for the round that is now over, or None if the trainer delivered none.
 
-        The caller may cancel `pending` right afterwards, because this waits until no vector addition is half done.
+        The caller may cancel `offer_task` right afterwards, because this waits until no vector addition is half done.
 
         Args:
-            pending: The task that runs `next_offer`. Its result is returned if it finished too late for the round.
-            offer: The offer that the round saw, if any.
+            offer_task: The task that runs `next_offer`. It may have finished too late for the round.
+            submitted: The offer that the round saw, if any.
         """
-        async with self._adding:
-            is_ready = pending.done() and not pending.cancelled() and pending.exception() is None
-        return pending.result() if offer is None and is_ready else offer
+        async with self._addition_lock:
+            has_succeeded = offer_task.done() and not offer_task.cancelled() and offer_task.exception() is None
+        if submitted is None and has_succeeded:
+            return offer_task.result()
+        return submitted
 
-    async def end(
-        self, round_number: int, offer: Offer | None, decided: Decided | None, reduction: Reduction | None, tokens: int
+    async def end_round(
+        self,
+        round_number: int,
+        offer: Offer | None,
+        decided: Decided | None,
+        reduction: Reduction | None,
+        step_tokens: int,
     ) -> None:
-        """Settle this peer's offer for a round that is over, and report what becomes of any steps it has not counted.
+        """Update the residual after a round, and report what becomes of any steps that the round has not counted.
 
         Args:
-            offer: The result of `ended`.
-            decided: The round's record, or None if nobody can say what the round counted.
+            offer: The result of `collect_offer`.
+            decided: The round's record, or None if this peer does not have it.
             reduction: This peer's all-reduce in that round, if it has one.
-            tokens: The tokens of the trainer's steps since its last update.
+            step_tokens: The tokens of the trainer's steps since its last update.
         """
         result = self._classify(offer, decided)
         summary = None if offer is None else _summarise(offer)
         is_counted = False
         if decided is not None and result in (RoundResult.LISTED, RoundResult.AVERAGED_ANOTHER):
             is_counted = decided.roster.index[self._me] in decided.counted
-        request = self._apply(states.RoundEnded(round_number, result, summary, tokens, is_counted))
+        request = self._apply(states.RoundEnded(round_number, result, summary, step_tokens, is_counted))
 
-        # The state machine asks for one of three things, or for nothing if it has dropped the offer:
-        #   SubtractResidual  the round counted an update from before a restart, which already included the residual
-        #   Settle            the roster has this peer's update, so only the part that was not counted is kept
-        #   CheckNorm         the round went by without the offer, which may be carried as a whole
         if offer is not None:
             if isinstance(request, states.SubtractResidual):
-                await self._residual.subtract_from(self._fragment(round_number), offer.x_N)
-                offer.tokens -= request.tokens
-                request = self._apply(states.ResidualSubtracted(round_number, _summarise(offer)))
+                request = await self._take_residual_out(offer, round_number, request.tokens)
             if isinstance(request, states.Settle):
                 assert decided is not None, "only a known round is settled"
-                self._apply(await self._settle(offer, decided, reduction))
+                self._apply(await self._keep_uncounted_part(offer, decided, reduction))
             else:
-                await self._store_leftover(request, offer.x_N)
+                await self._carry_if_requested(request, offer.x_N)
 
         if result is not RoundResult.EMPTY:
-            self._apply(states.RoundClosed(round_number, tokens))
+            self._apply(states.RoundClosed(round_number, step_tokens))
+
+    async def _take_residual_out(self, offer: Offer, round_number: int, tokens: int) -> states.Request | None:
+        """Subtract the residual and its tokens from an offer, and return the state machine's next request.
+
+        The round has counted an update from before this peer's restart, which already included that residual.
+        """
+        await self._residual.subtract_from(self._fragment(round_number), offer.x_N)
+        offer.tokens -= tokens
+        return self._apply(states.ResidualSubtracted(round_number, _summarise(offer)))
 
     def _classify(self, offer: Offer | None, decided: Decided | None) -> RoundResult:
         """Return what a round's record says about this peer and its offer.
@@ -285,8 +311,8 @@ class UpdateTracker:
             return RoundResult.AVERAGED_ANOTHER
         return RoundResult.LISTED
 
-    async def _settle(self, offer: Offer, decided: Decided, reduction: Reduction | None) -> states.Settled:
-        """Replace the residual by what a round has left of the offer."""
+    async def _keep_uncounted_part(self, offer: Offer, decided: Decided, reduction: Reduction | None) -> states.Settled:
+        """Replace the residual by the part of the offer that a round with this peer's update has not counted."""
         round_number = decided.value.round
         try:
             with self._residual.replacing(self._fragment(round_number)) as new_residual:
@@ -298,38 +324,38 @@ class UpdateTracker:
         is_left_out = decided.has_left_out(self._me)
         return states.Settled(round_number, offer.tokens, is_within_bound, is_left_out, decided.value.is_rejected)
 
-    async def _store_leftover(self, request: states.Request | None, x_F: Readable) -> None:
-        """Save an offer that no round has taken as the new residual, if the state machine requests that.
+    async def _carry_if_requested(self, request: states.Request | None, offer_N: Readable) -> None:
+        """Make an entire offer that no round has taken the new residual, unless the state machine drops it.
 
-        It first requests `CheckNorm`, and then `Store` unless it decides to drop the offer. None does nothing.
+        To carry an offer, it requests `CheckNorm` and then `Store`. To drop one, it stops making requests.
         """
         if isinstance(request, states.CheckNorm):
             run = self.run.of_round(request.leftover.round)
-            is_within_bound = await threads.largest_rms_async(x_F, run.grid) <= run.charter.reduce.max_rms
+            is_within_bound = await threads.largest_rms_async(offer_N, run.grid) <= run.charter.reduce.max_rms
             request = self._apply(states.NormChecked(request.leftover, is_within_bound))
 
         if isinstance(request, states.Store):
             try:
-                await self._residual.keep(self._fragment(request.leftover.round), x_F)
+                await self._residual.keep(self._fragment(request.leftover.round), offer_N)
             except StateError:
                 self._apply(states.DiskRefused(request.leftover))
             else:
                 self._apply(states.Stored(request.leftover))
 
-    def drop_after_head_jump(self, round_number: int, tokens: int) -> None:
+    def drop_after_head_jump(self, round_number: int, step_tokens: int) -> None:
         """Drop all uncounted steps, because the head has jumped far from the base on which they were made."""
         # Only rounds that are due by the clock let a cut-off trainer make steps without limit. In other runs the
         # uncounted steps are few, so the charter's `training.late` decides about them as usual.
         if self._budget.is_open_ended:
-            self._apply(states.HeadJumped(round_number, tokens))
+            self._apply(states.HeadJumped(round_number, step_tokens))
 
-    def drop_after_rollback(self, round_number: int, tokens: int) -> None:
+    def drop_after_rollback(self, round_number: int, step_tokens: int) -> None:
         """Drop all the trainer's work and its optimizer's state, because the founders have undone the last rounds."""
-        self._apply(states.RolledBack(round_number, tokens))
+        self._apply(states.RolledBack(round_number, step_tokens))
 
-    def leave(self, round_number: int, tokens: int) -> None:
+    def leave(self, round_number: int, step_tokens: int) -> None:
         """Report any late steps that are lost because this peer is stopping."""
-        self._apply(states.Leaving(round_number, tokens))
+        self._apply(states.Leaving(round_number, step_tokens))
 
     # --- the state machine --------------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ SLOW = 2
 def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypatch: pytest.MonkeyPatch) -> None:
     """No part of an update goes out under a permit for the one before it."""
     send = AuditedStream.send
-    end = UpdateTracker.end
+    end = UpdateTracker.end_round
     adding = Residual.add_to
     slow: set[str] = set()
     carried: dict[Residual, list[Any]] = {}
@@ -49,7 +49,7 @@ def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypat
         await adding(self, *what)
 
     monkeypatch.setattr(AuditedStream, "send", send_slowly)
-    monkeypatch.setattr(UpdateTracker, "end", end_and_note)
+    monkeypatch.setattr(UpdateTracker, "end_round", end_and_note)
     monkeypatch.setattr(Residual, "add_to", compare_and_add)
     sim: Simulation
 

@@ -21,7 +21,7 @@ from swarm.errors import ModelError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.run_files import Downloads
+from swarm.node.model_downloads import Downloads
 from tests.unit.corpora.town import Town
 from tests.unit.corpora.weights import FIRST, SECOND, files_in, flip, make_state, make_weights
 

@@ -37,11 +37,11 @@ def test_a_wait_for_a_passport_ends_with_its_daemon(tmp_path: Path, monkeypatch:
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(1).peer_id}"
     monkeypatch.setattr(Daemon, "start", noted)
     monkeypatch.setattr(preflight, "dial_all", answers)
-    monkeypatch.setattr(Preflight, "_wait_for_passport", waits)
+    monkeypatch.setattr(Preflight, "_poll_for_passport", waits)
 
     async def main() -> None:
         async with asyncio.timeout(20.0):
-            await Preflight(NodeConfig(join=(address,), run_id="0" * 64, state=str(tmp_path)), waits=True).run()
+            await Preflight(NodeConfig(join=(address,), run_id="0" * 64, state=str(tmp_path))).wait_for_passport()
 
     with pytest.raises(NetworkError, match="ended with code -9"):
         asyncio.run(main())

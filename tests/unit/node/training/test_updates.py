@@ -140,7 +140,7 @@ class Stage:
         return Head(round_number, b"", self._head.voter_set, self._head.vectors, b"", self._head.rules)
 
     async def begin(self, after: int, last: Any = None) -> "asyncio.Task[Offer]":
-        self.work.begin(self.head(after), last)
+        self.work.begin_round(self.head(after), last)
         task = asyncio.create_task(self.work.next_offer(self.head(after)))
         await asyncio.sleep(0.1)
         return task
@@ -174,7 +174,7 @@ class Stage:
         return decided
 
     async def miss(self, round_number: int, offer: Offer | None = None, tokens: int = 0) -> None:
-        await self.work.end(round_number, offer, self.decided(round_number, with_me=False), None, tokens)
+        await self.work.end_round(round_number, offer, self.decided(round_number, with_me=False), None, tokens)
 
     @property
     def said(self) -> list[tuple[int, int, bool, str]]:
@@ -232,7 +232,7 @@ def test_an_update_outside_of_the_roster_is_whole_in_the_next_one() -> None:
         assert whole(offer.x_N[:8]) == [1] * 7 + [0]
         assert offer.tokens == 70
         offer.ballots.add(BALLOT)
-        await stage.work.end(2, offer, stage.decided(2, with_me=True), None, 0)
+        await stage.work.end_round(2, offer, stage.decided(2, with_me=True), None, 0)
         assert stage.work.carried_tokens == 0
         assert np.abs(await stage.left_N()).max() < 0.01, "what quantising has taken, and nothing more"
 
@@ -250,7 +250,7 @@ def test_update_that_a_full_disk_cannot_store_is_dropped_and_reported() -> None:
         assert whole(offer.x_N[:8]) == [0] * 4 + [1] * 3 + [0]
         assert offer.tokens == 30
         offer.ballots.add(BALLOT)
-        await stage.work.end(2, offer, stage.decided(2, with_me=True), None, 0)
+        await stage.work.end_round(2, offer, stage.decided(2, with_me=True), None, 0)
         assert stage.residual.is_empty
         assert "dropped: cannot write" in stage.notes[-1]
 
@@ -285,7 +285,7 @@ def test_update_excluded_three_times_by_all_owners_is_dropped(counted: int, left
         for number in range(1, MAX_MISSED + 1):
             offer = await stage.offer(number - 1, 1)
             offer.ballots.add(BALLOT)
-            await stage.work.end(number, offer, stage.decided(number, with_me=True, counted=counted), None, 0)
+            await stage.work.end_round(number, offer, stage.decided(number, with_me=True, counted=counted), None, 0)
         assert sum(whole(await stage.left_N())) == left
         assert stage.said == ([] if left else [(MAX_MISSED, 10, False, TOO_OLD)])
 
@@ -325,7 +325,7 @@ def test_possibly_counted_update_is_dropped_but_later_steps_are_kept() -> None:
         assert stage.work.keep_training()
         assert not stage.work.keep_training()
         stage.trainer.step(4)
-        await stage.work.end(2, offer, None, None, 40)
+        await stage.work.end_round(2, offer, None, None, 40)
         assert stage.said[1:] == [(2, 50, False, UNKNOWN), (2, 40, True, PARTITIONED)]
         coming = await stage.begin(30)
         stage.trainer.hand_over()
@@ -344,7 +344,7 @@ def test_steps_made_while_an_offer_was_pending_become_the_next_update() -> None:
         stage.trainer.step(4)
         stage.work.hurry()
         assert stage.trainer.asked[1:] == ["go on"], "the round has its update"
-        await stage.work.end(1, offer, stage.decided(1, with_me=True), None, 40)
+        await stage.work.end_round(1, offer, stage.decided(1, with_me=True), None, 40)
         assert stage.said == [(1, 40, True, PARTITIONED)]
         await stage.leave(np.zeros(N))
         coming = await stage.begin(1)
@@ -359,7 +359,7 @@ def test_after_a_rejected_round_the_trainer_begins_again() -> None:
         stage = Stage()
         offer = await stage.offer(0, 5)
         offer.ballots.add(BALLOT)
-        await stage.work.end(1, offer, stage.decided(1, with_me=True, is_rejected=True), None, 0)
+        await stage.work.end_round(1, offer, stage.decided(1, with_me=True, is_rejected=True), None, 0)
         assert not (await stage.left_N()).any()
         await stage.begin(1)
         assert stage.trainer.asked[-1] == "begin 1"
@@ -412,7 +412,7 @@ def test_update_counted_before_a_restart_is_not_offered_again(is_spent: bool) ->
         offer = await stage.offer(0, 8)
         offer.ballots.add(wire.Ballot(0, 2, ME))
         offer.is_spent = is_spent
-        await stage.work.end(1, offer, stage.decided(1, with_me=True), None, 0)
+        await stage.work.end_round(1, offer, stage.decided(1, with_me=True), None, 0)
         (reported,) = stage.said
         assert reported == ((1, 80, False, RESTARTED) if is_spent else (1, 80, True, NOT_IN_ROSTER))
         assert sum(whole(await stage.left_N())) == (0 if is_spent else 8)
@@ -426,7 +426,7 @@ def test_residual_counted_before_a_restart_is_cleared_even_without_a_new_update(
         stage = Stage(carried_tokens=70)
         await stage.leave(np.full(N, 0.5))
         (await stage.begin(0)).cancel()
-        await stage.work.end(1, None, stage.decided(1, with_me=True), None, 30)
+        await stage.work.end_round(1, None, stage.decided(1, with_me=True), None, 30)
         assert not (await stage.left_N()).any()
         assert stage.work.carried_tokens == 0
         assert stage.said == [(1, 30, True, NOT_READY)]

@@ -11,7 +11,7 @@ from peers.founding.throughput import step_seconds
 from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
 from swarm.charter.manifest import MIN_SHARE, SecureSum
-from swarm.diloco.pace import RunTokenEstimate
+from swarm.diloco.token_estimate import RunTokenEstimate
 from swarm.storage.tokens import count_tokens
 from tests.unit.peers.founding.charters import founded
 

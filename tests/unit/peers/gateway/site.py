@@ -79,7 +79,7 @@ class Site(ExitStack):
 
     def begin(self, **fields: Any) -> None:
         self.round += 1
-        self.tell(messages.Base(self.round, table=self.table(self.base_N), **{"keeps": True} | fields))
+        self.tell(messages.Base(self.round, table=self.table(self.base_N), **{"keeps_steps": True} | fields))
 
     def hear(self, kind: Any) -> Any:
         until_s = time.monotonic() + LIMIT_S

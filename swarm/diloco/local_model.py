@@ -1,0 +1,157 @@
+"""Moves weights between a training loop's model and the vectors that it shares with its node.
+
+`SwarmOptimizer` decides when to make an update or to load a new Shared Base (*base*), and `LocalModel` does that work.
+In the charter's mode `diloco`, the update is the change of the weights (`inner_steps.py`). In mode `gradient`, it is
+the mean of the steps' gradients. Buffers take part too if the charter includes them (`buffers.py`).
+
+A *rank* is one of the trainer's processes, of which there is one for each device. A *fragment* is the part of the model
+that one round averages. Shapes: N elements of the whole model, F of a fragment.
+"""
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+
+import numpy as np
+import torch
+from torch import nn
+
+from swarm.charter.manifest import Training
+from swarm.diloco.buffers import Buffers
+from swarm.diloco.inner_steps import InnerSteps, copy_from_first
+from swarm.diloco.parameters import add_gradients, drop_gathered_weights
+from swarm.diloco.ranks import Ranks
+from swarm.diloco.scoring import temporarily_load
+from swarm.errors import ModelError
+from swarm.node.training.messages import (
+    Base,
+)
+from swarm.node.training.shared_vectors import SharedVectors
+from swarm.vector.flatten import check_length, schema, schema_digest, tensor_spans, write_spans
+from swarm.vector.grid import Fragments, Grid, Readable
+from swarm.vector.stored import StoredVector
+
+
+class LocalModel:
+    """One rank's model, together with the newest base and the work that is in no update yet.
+
+    Args:
+        module: The model that the loop trains.
+        named: The tensors that form the run's vector.
+        buffers: The model's buffers.
+        shared: The memory through which bases and updates are exchanged with the node.
+        training: The charter's training settings.
+        chunk_elements: The charter's chunk size, by which the model is cut into fragments.
+        ranks: This process's place among the trainer's ranks.
+
+    Raises:
+        ModelError: The run's mode does not support several ranks.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        *,
+        named: Mapping[str, torch.Tensor],
+        buffers: Buffers,
+        shared: SharedVectors,
+        training: Training,
+        chunk_elements: int,
+        ranks: Ranks,
+    ) -> None:
+        self.module = module
+        self._named = named
+        self._buffers = buffers
+        self._shared = shared
+        self._training = training
+        self._ranks = ranks
+
+        self.weights = tensor_spans(named)
+        """Each tensor, with its position in the run's vector."""
+        self._replicated = [span for span in self.weights if not span.is_shard]
+        """The parameters that every rank has in full. Only the first rank computes their update."""
+        own_weights = self.weights if ranks.is_first else [span for span in self.weights if span.is_shard]
+        if ranks.count > 1 and training.mode == "gradient":
+            raise ModelError("runs of mode `gradient` are for one device: start one rank (`join --devices 1`)")
+
+        self._gradient_sum_N = np.zeros(shared.grid.elements, np.float32) if training.mode == "gradient" else None
+        model_grid = Grid(shared.grid.elements, chunk_elements)
+        self.fragments = Fragments(model_grid, training.fragments, training.fragment_layout)
+        self.base_N = StoredVector.zeros(shared.grid, shared.bases)
+        """The newest base, which is borrowed from the node."""
+        self.inner_steps = InnerSteps(own_weights, self.base_N, self.fragments)
+
+    def schema_digest(self) -> str:
+        """Return the digest of the tensors' names and shapes, which the node compares with the charter's."""
+        return schema_digest(schema(self._named.items()))
+
+    # --- making updates -----------------------------------------------------------------------------------------------
+
+    @property
+    def sums_gradients(self) -> bool:
+        """Whether the run is in mode `gradient`."""
+        return self._gradient_sum_N is not None
+
+    def add_gradients(self) -> None:
+        """In mode `gradient`, add the model's current gradients to the sum for the next update."""
+        if self._gradient_sum_N is not None:
+            add_gradients(self.weights, self._gradient_sum_N)
+
+    def clear_gradient_sum(self) -> None:
+        """In mode `gradient`, start a new sum."""
+        if self._gradient_sum_N is not None:
+            self._gradient_sum_N[:] = 0
+
+    def write_update(self, round_number: int, steps: int) -> None:
+        """Write this rank's part of a round's update, which has `steps` inner steps, to the shared vector."""
+        update_F = self._shared.update_F
+        self._buffers.read()
+        if steps:
+            self._buffers.warn_of_unshared()
+
+        if self._gradient_sum_N is None:
+            fragment = self.fragments.of_round(round_number)
+            self.inner_steps.take_update(fragment, update_F, keeps_training=not self._training.waits)
+        else:
+            self._gradient_sum_N /= np.float32(max(1, steps))
+            update_F[:] = self._gradient_sum_N
+
+    # --- loading bases ------------------------------------------------------------------------------------------------
+
+    def load_base(self, base: Base, *, previous_round: int, steps: int) -> None:
+        """Load a new base into the model, keeping the steps that are in no update yet if the node allows that.
+
+        Args:
+            base: The node's message.
+            previous_round: The round that the loop has trained for so far, or 0 before the first base.
+            steps: The inner steps since the last update.
+        """
+        self.base_N = self._shared.base(base.table)
+        check_length(self._named, self.base_N)
+        drop_gathered_weights(self.module)
+
+        # With several fragments, even a trainer that has waited holds unsent steps in the other fragments.
+        has_unsent_steps = steps > 0 or (previous_round > 0 and self.fragments.count > 1)
+        if base.keeps_steps and has_unsent_steps and not self.sums_gradients:
+            changed_fragments = self.fragments.changed(previous_round, base.round - 1)
+            self._buffers.read()
+            self.inner_steps.follow(self.base_N, changed_fragments)
+            copy_from_first(self._replicated, self._ranks)
+            # Running statistics are measurements, so adding their change to a base that has made the same change would
+            # overshoot. A trainer that has waited has no such change, and takes the base's statistics so that its last
+            # ones do not recur in a second secure sum.
+            self._buffers.write(statistics=self._training.waits and not steps)
+        else:
+            self.inner_steps.begin(self.base_N)
+            # On later ranks, `inner_steps` covers only the sharded parameters.
+            write_spans(self.base_N, () if self._ranks.is_first else self._replicated)
+            self._buffers.write()
+
+    def restore_base(self) -> None:
+        """Load the newest base into the model, discarding all changes since."""
+        drop_gathered_weights(self.module)
+        write_spans(self.base_N, self.weights)
+        self._buffers.write()
+
+    def temporarily_load(self, base_N: Readable) -> AbstractContextManager[nn.Module]:
+        """Return a context manager inside which the model holds `base_N` instead of its own weights."""
+        return temporarily_load(self.module, self.weights, base_N, self._buffers)
