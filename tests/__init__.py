@@ -22,6 +22,5 @@ install_aliases(
         "tests.scale": "tests.simulated.scale",
         "tests.scale.shared": "benchmarks.shared_work",
         "tests.soak": "tests.lab.soak",
-        "tests.unequal": "tests.lab.unequal",
     }
 )

@@ -159,3 +159,11 @@ def test_only_compat_asks_which_release_wrote_a_charter_or_a_record() -> None:
         assert not re.search(rb"is_clocked|is_legacy|_is_old\(|_OldFormat", path.read_bytes()), name_of(path)
     questions = {name for path in compat for name in re.findall(r"(?m)^def ([a-z]\w+)\(.*-> bool:", path.read_text())}
     assert questions == {"is_outdated", "is_outdated_witness"}
+
+
+def test_no_file_imports_a_test_module() -> None:
+    """Shared helpers belong in a module of their own, so that a test file can change without breaking others."""
+    imports_test_module = re.compile(r"^\s*(from|import) tests[\w.]*\.test_", re.MULTILINE)
+    files = sorted((ROOT / "tests").rglob("*.py"))
+
+    assert [path for path in files if imports_test_module.search(path.read_text(encoding="utf-8"))] == []
