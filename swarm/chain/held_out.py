@@ -1,234 +1,165 @@
-"""Reads the held-out loss from the records, and raises an alarm when it jumps or stops falling.
+"""Reads the curve of the held-out loss from the records.
 
-Trainers on a run's shared corpus all score the same held-out sequences. Each states its newest score in its join,
-together with the age of the scored base. So every peer reads the same curve from the records, and raises the same
-alarms: a *jump* when the loss is well above its usual value, and a *stall* when it has long stopped improving.
-
-Alarms compare against two figures. The *usual* loss is the second lowest so far, and the *level* is the median of the
-last few scores. A *gain* is an improvement of the level.
+Trainers on a run's shared corpus all score the same held-out sequences. When a trainer joins a round, it states its
+newest loss and that loss's *age*, which is how many rounds old the scored base is. The round's roster keeps these
+statements, so every peer reads the same curve from the records, and raises the same alarms (`loss_alarms.py`).
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Set
+from dataclasses import dataclass, field
 from functools import cache
-from statistics import median_high, median_low
+from statistics import median_low
+from typing import NamedTuple
 
+from swarm.chain.loss_alarms import MIN_IMPROVEMENT, RECENT_SCORES, Alarm, JumpDetector, Score, StallDetector
 from swarm.chain.participant import MAX_HELD_OUT_AGE
 from swarm.chain.roster import Roster
 
-Score = tuple[int, float]
-"""A round, and the held-out loss of the state after it."""
 RosterOf = Callable[[int], Roster | None]
 """Returns the roster of a round's record, if it is stored."""
 
-_JUMP_NATS = 0.25
-_JUMP_SHARE = 0.1
-"""A jump exceeds the usual loss by a margin that is the larger of these two."""
-_SOUND_SHARE = 0.2
-"""A state is worth rolling back to if its loss is within this share of that margin."""
-_RECENT_SCORES = 7
-"""The *level* of the loss is the median of this many scores. A stall lasts for at least as many."""
-_MIN_GAIN = 0.001
-"""A loss counts as better if it is lower by this share."""
-_CREEP = 0.02
-"""The loss is creeping upwards if all recent scores are above its best level by this share."""
-_PATIENCE = 1.25
-"""Losses fall ever more slowly, so after a gain in round R, a flat loss is no stall before this multiple of R."""
-_MAX_WAIT_ROUNDS = 600
-"""The limit on `Curve.wait_rounds`. That is two days of a public run, whose loss rises every morning when the PCs that
-trained overnight leave."""
+
+class _StatedLoss(NamedTuple):
+    age: int
+    loss: float
 
 
 def loss_in(roster: Roster) -> Score | None:
-    """Return the newest loss that a roster's participants know, or None if none states one.
+    """Return the newest score that a roster's participants know, or None if none states one.
 
     Both the round and the loss are medians, so that fewer than half of those participants cannot move them.
     """
-    scores = [(entry.held_out_age, entry.held_out) for entry in roster.participants if entry.held_out is not None]
-    if not scores:
+    stated = [
+        _StatedLoss(participant.held_out_age, participant.held_out)
+        for participant in roster.participants
+        if participant.held_out is not None
+    ]
+    if not stated:
         return None
-    median_age = median_low(age for age, _ in scores)
+    median_age = median_low(entry.age for entry in stated)
 
-    # An even number of scores has two middle losses. The lower one may be an old score from before some damage, so take
+    # An even number of losses has two middle ones. The lower one may be an old loss from before some damage, so take
     # the one whose age is nearer the median.
-    by_loss = sorted(scores, key=lambda score: score[1])
-    middle_scores = by_loss[(len(scores) - 1) // 2 : len(scores) // 2 + 1]
-    _, loss = min(middle_scores, key=lambda score: abs(score[0] - median_age))
-    return max(0, roster.round - 1 - median_age), loss  # an age of 0 means the base that this round started from
+    by_loss = sorted(stated, key=lambda entry: entry.loss)
+    middle = by_loss[(len(stated) - 1) // 2 : len(stated) // 2 + 1]
+    median_loss = min(middle, key=lambda entry: abs(entry.age - median_age)).loss
+
+    scored_round = roster.round - 1 - median_age  # an age of 0 means the base that this round started from
+    return Score(max(0, scored_round), median_loss)
 
 
-def loss_near(roster_of: RosterOf, state: int, fragments: int = 1) -> Score | None:
-    """Return the first loss measured at or after round `state`, or failing that, the last one before it.
+def loss_near(roster_of: RosterOf, state_round: int, fragments: int = 1) -> Score | None:
+    """Return the first score measured at or after `state_round`, or failing that, the last one before it.
 
-    A later loss is preferred, because it shows any damage to that round's state.
-
-    Trainers score once per pass over the fragments, which may take more rounds than a join repeats a score for.
+    A later score is preferred, because it shows any damage to that round's state.
     """
-    last_round = state + max(MAX_HELD_OUT_AGE, 2 * fragments)
+    # Trainers score once per pass over the fragments, which may take more rounds than they repeat a score for.
+    last_round = state_round + max(MAX_HELD_OUT_AGE, 2 * fragments)
     nearest = None
-    for round_number in range(max(1, state), last_round + 1):
+    for round_number in range(max(1, state_round), last_round + 1):
         roster = roster_of(round_number)
         if roster is None:
             break
-        point = loss_in(roster)
-        if point is not None:
-            nearest = point
-            scored_round, _ = point
-            if scored_round >= state:
+        score = loss_in(roster)
+        if score is not None:
+            nearest = score
+            if score.round >= state_round:
                 break
     return nearest
-
-
-@dataclass(frozen=True)
-class Alarm:
-    """The cause of an alarm, which is either a jump or a stall."""
-
-    good_round: int
-    """The last round whose state had a usual loss, or for a stall, the round of the last gain."""
-    good_loss: float
-    round: int
-    """The first round whose loss raised the alarm."""
-    loss: float
-
-    @property
-    def before(self) -> int:
-        """The value for `tapestry run rollback --before`."""
-        return self.good_round + 1
 
 
 @dataclass(frozen=True)
 class Curve:
     """A summary of a chain's held-out losses, which is all that the alarms need to remember."""
 
-    round: int = -1
-    """The round of the newest score."""
-    lowest: tuple[float, ...] = ()
-    """The two lowest losses. The higher one is the *usual* loss, so that a single false claim raises no alarm."""
-    good: Score = (0, 0.0)
-    """The last score that was close to the usual loss."""
-    jump: Alarm | None = None
-    """The current jump, which lasts until the loss is usual again."""
-    stall: Alarm | None = None
-    """The current stall, which lasts until the level improves or the loss jumps."""
     recent: tuple[Score, ...] = ()
-    """The last `_RECENT_SCORES` scores, oldest first."""
+    """The last few scores, oldest first."""
     best: Score | None = None
     """The lowest score so far."""
-    gain: Score | None = None
-    """The round of the level's last improvement, and the level that it reached."""
-    since_gain: int = 0
-    """The number of scores since then."""
-    noise: float = 0.0
-    """A moving average of the change from one score to the next."""
-    wait_rounds: int = 0
-    """Twice the length of the longest stall that ended with a gain after all. Shorter stalls raise no more alarms."""
-    low_round: int = 0
-    """The last round in which the loss was not creeping upwards."""
+    jump_detector: JumpDetector = field(default_factory=JumpDetector)
+    stall_detector: StallDetector = field(default_factory=StallDetector)
 
     @property
-    def better(self) -> Score | None:
-        """The best score, if it is clearly better than the newest."""
-        if self.best is None:
-            return None
-        _, best_loss = self.best
-        _, newest_loss = self.recent[-1]
-        return self.best if best_loss < (1 - _MIN_GAIN) * newest_loss else None
+    def round(self) -> int:
+        """The round of the newest score, or -1 before the first."""
+        return self.recent[-1].round if self.recent else -1
+
+    @property
+    def jump(self) -> Alarm | None:
+        """The current jump, which lasts until the loss is usual again."""
+        return self.jump_detector.alarm
+
+    @property
+    def stall(self) -> Alarm | None:
+        """The current stall, which lasts until the loss improves or jumps."""
+        return self.stall_detector.alarm
+
+    @property
+    def better(self) -> tuple[int, float] | None:
+        """The round and the loss of the best score, if it is clearly better than the newest."""
+        if self.best is not None and self.best.loss < (1 - MIN_IMPROVEMENT) * self.recent[-1].loss:
+            return self.best.round, self.best.loss
+        return None
 
     def after(self, roster: Roster) -> "Curve":
         """Return the curve with the score in the roster of the chain's next record, if it has one."""
-        point = loss_in(roster)
-        return self if point is None else self.with_loss(*point)
+        score = loss_in(roster)
+        return self if score is None else self.with_loss(score.round, score.loss)
 
     def with_loss(self, round_number: int, loss: float) -> "Curve":
         """Return the curve with one more score, unless it already has one that is as new."""
         if round_number <= self.round:
             return self
-        point = (round_number, loss)
-        best = point if self.best is None or loss <= self.best[1] else self.best
-        recent = (*self.recent, point)[-_RECENT_SCORES:]
-        curve = replace(self, round=round_number, recent=recent, best=best)
+        score = Score(round_number, loss)
+        best = score if self.best is None or loss <= self.best.loss else self.best
+        recent = (*self.recent, score)[-RECENT_SCORES:]
 
-        # A loss near the usual one ends a jump, and one above the whole margin begins a jump.
-        # Between these two thresholds the alarm stays as it is, so that a noisy loss does not switch it on and off.
-        usual_loss = max(self.lowest, default=loss)
-        margin = max(_JUMP_NATS, _JUMP_SHARE * usual_loss)
-        if loss <= usual_loss + _SOUND_SHARE * margin:
-            two_lowest = tuple(sorted((*self.lowest, loss))[:2])
-            curve = replace(curve, lowest=two_lowest, good=point, jump=None)
-        elif self.jump is not None or loss > usual_loss + margin:
-            jump = Alarm(*self.good, *point) if self.jump is None else self.jump
-            return replace(curve, jump=jump, stall=None, since_gain=0)
-
-        change = abs(loss - self.recent[-1][1]) if self.recent else 0.0
-        return replace(curve, noise=0.9 * self.noise + 0.1 * change)._with_level()
-
-    def _with_level(self) -> "Curve":
-        """Compare the level of the recent scores with its last gain, and begin or end a stall."""
-        losses = [loss for _, loss in self.recent]
-        level = median_high(losses)
-        if self.gain is None or level < (1 - _MIN_GAIN) * self.gain[1]:
-            return self._with_gain(level)
-
-        gain_round, gain_level = self.gain
-        scores = self.since_gain + 1
-        is_creeping = min(losses) - gain_level > max(_CREEP * gain_level, 4 * self.noise)
-        low_round = self.low_round if is_creeping else self.round
-        has_crept_long = self.round > low_round + self.wait_rounds
-
-        # The noisier the scores are, the more of them it takes to rule out a gain.
-        has_enough_scores = scores * _MIN_GAIN * level >= min(2 * self.noise, max(losses) - min(losses))
-        has_waited = self.round >= max(_PATIENCE * gain_round, gain_round + self.wait_rounds)
-        is_flat = has_enough_scores and has_waited
-
-        stall = self.stall
-        if stall is None and scores >= _RECENT_SCORES and (is_flat or has_crept_long):
-            stall = Alarm(*self.gain, *self.recent[-1])
-        return replace(self, since_gain=scores, low_round=low_round, stall=stall)
-
-    def _with_gain(self, level: float) -> "Curve":
-        """Note that the level has improved, which ends any stall."""
-        reached_round = min(round_number for round_number, loss in self.recent if loss <= (1 + _MIN_GAIN) * level)
-        wait_rounds = self.wait_rounds
-        if self.stall is not None:
-            stalled_rounds = self.round - self.stall.good_round
-            wait_rounds = max(wait_rounds, min(2 * stalled_rounds, _MAX_WAIT_ROUNDS))
-        return replace(
-            self, gain=(reached_round, level), since_gain=0, stall=None, wait_rounds=wait_rounds, low_round=self.round
-        )
+        jump_detector = self.jump_detector.with_score(score)
+        if jump_detector.alarm is None:
+            stall_detector = self.stall_detector.with_scores(recent)
+        else:
+            stall_detector = self.stall_detector.after_jump()
+        return Curve(recent, best, jump_detector, stall_detector)
 
 
-def curve_at(roster_of: RosterOf, head: int, evenly: int = 1) -> Curve:
-    """Return the curve of a stored chain, from a number of records that is logarithmic in its length.
+def curve_at(roster_of: RosterOf, head: int, even_samples: int = 1) -> Curve:
+    """Return the curve of a stored chain up to round `head`, reading a number of records that is logarithmic in that.
 
-    It samples records at doubling distances from both ends, and up to `evenly` more at equal distances. If they show a
-    jump, bisection then finds where it began.
+    It samples records at doubling distances from both ends, and up to `even_samples` more at equal distances. If they
+    show a jump, bisection then finds where it began.
     """
 
     @cache
-    def point_in(round_number: int) -> Score | None:
-        roster = roster_of(round_number) if round_number <= head else None
+    def score_in(record_round: int) -> Score | None:
+        roster = roster_of(record_round) if record_round <= head else None
         return None if roster is None else loss_in(roster)
 
     from_start = [2**power for power in range(head.bit_length())]
     from_end = [head + 1 - distance for distance in from_start]
-    stride = 1 + head // evenly
-    sampled = {*from_start, *from_end, *range(head, 0, -stride)}
+    stride = 1 + head // even_samples
+    sampled_rounds = {*from_start, *from_end, *range(head, 0, -stride)}
 
     curve = Curve()
-    for _ in range(2 * head.bit_length()):
+    max_bisections = 2 * head.bit_length()
+    for _ in range(max_bisections):
         curve = Curve()
-        scored_rounds: dict[int, int] = {}
-        for round_number in sorted(sampled):
-            point = point_in(round_number)
-            if point is not None:
-                scored_rounds[round_number] = point[0]
-                curve = curve.with_loss(*point)
+        scores: dict[int, Score] = {}
+        for record_round in sorted(sampled_rounds):
+            score = score_in(record_round)
+            if score is not None:
+                scores[record_round] = score
+                curve = curve.with_loss(score.round, score.loss)
         if curve.jump is None:
             break
-
-        # Add the record halfway between the last good sample and the next sample.
-        good_round, _ = curve.good
-        last_good = max(record for record, scored_round in scored_rounds.items() if scored_round <= good_round)
-        next_sample = min((record for record in sampled if record > last_good), default=last_good)
-        sampled.add((last_good + next_sample) // 2)
+        sampled_rounds.add(_next_to_sample(sampled_rounds, scores, curve.jump_detector.last_good))
     return curve
+
+
+def _next_to_sample(sampled_rounds: Set[int], scores: dict[int, Score], last_good: Score) -> int:
+    """Return the round halfway between the last sampled record with a good score and the sampled record after it.
+
+    `scores` has the score in each sampled record, by the round of that record.
+    """
+    good_record = max(record_round for record_round, score in scores.items() if score.round <= last_good.round)
+    later_records = (record_round for record_round in sampled_rounds if record_round > good_record)
+    return (good_record + min(later_records, default=good_record)) // 2

@@ -1,16 +1,17 @@
 """Reads the statements that owners sign about their means, and decides which of them prove a fault.
 
-With each mean of a chunk, its owner signs a *statement* (`wire.MeanMade`). It gives the mean's root mean square `rms`,
-the minimum `min_rms` and maximum `max_rms` that the round allows, and the mean's *agreement* with the updates:
+With each mean of a chunk, its owner signs a *statement* (`wire.MeanMade`) with two measurements of that mean:
 
-    agreement = <weighted average of the updates, mean> / <mean, mean>
+    rms         its root mean square, together with the `min_rms` and `max_rms` that the round allows
+    agreement   <weighted average of the updates, mean> / <mean, mean>
 
-This is 1 for the true mean, 2 for a mean that was halved, and 0.5 for one that was doubled. If either figure is out of
-range, the statement is a *proof* of a fault, which anybody can check without the mean's bytes. Proofs exist because an
-owner with faulty hardware still measures and signs what it has computed (`swarm.reduce.inspector`).
+The agreement is 1 for the true mean, 2 for a mean that was halved, and 0.5 for one that was doubled. If either
+measurement is out of range, the statement is a *proof* of a fault, which anybody can check without the mean's bytes. An
+owner does sign such proofs against itself, because faulty hardware corrupts a mean before the owner measures it.
 
-A peer that has refused a mean passes the statement on in its next *join*, its signed request to enter a roster. The
-roster carries it into the round's record, which bars the owner that signed a proof from owning chunks for a while.
+A peer that receives a wrong mean refuses it, and passes the statement on when it joins the next attempt. The roster
+carries the statement into the round's record. If it is a proof, its author is then *barred* from owning chunks for a
+while.
 """
 
 import math
@@ -27,9 +28,9 @@ MAX_REFUSED = 8
 MIN_AGREEMENT = 0.55
 MAX_AGREEMENT = 1.6
 """The range of an honest mean's agreement. Noise has 0, and a negated mean has -1 (`make lab NAME=lengths`)."""
-_SCALED_FROM = 0.3
-"""An honest owner scales an overlong mean down to the limit, which raises its agreement. So `MAX_AGREEMENT` does not
-apply to a mean above this share of `max_rms`."""
+_SCALED_DOWN_SHARE = 0.3
+"""A mean above this share of `max_rms` may have been scaled down to the limit by an honest owner. That raises its
+agreement, so `MAX_AGREEMENT` does not apply to it."""
 _MAX_STATEMENT_BYTES = 512
 
 
@@ -61,9 +62,9 @@ def read_statements(statements: tuple[wire.Sealed, ...], run_id: str) -> list[wi
 
 
 def is_proof(statement: wire.MeanMade) -> bool:
-    """Return whether a statement's norm is outside its own limits, or its agreement cannot be honest."""
-    may_be_scaled = statement.rms > _SCALED_FROM * statement.max_rms
-    max_agreement = math.inf if may_be_scaled else MAX_AGREEMENT
+    """Return whether a statement's rms is outside its own limits, or its agreement cannot be honest."""
+    may_be_scaled_down = statement.rms > _SCALED_DOWN_SHARE * statement.max_rms
+    max_agreement = math.inf if may_be_scaled_down else MAX_AGREEMENT
     # Both conditions test for being in range, so that a NaN fails them.
     is_norm_honest = statement.min_rms <= statement.rms <= statement.max_rms
     is_agreement_honest = MIN_AGREEMENT <= statement.agreement <= max_agreement

@@ -1,16 +1,22 @@
-"""Derives everything that follows from the charter in force: the chunk grid, codecs, outer rule, weights and limits.
+"""Defines `Run`, which derives from a charter what the protocol needs: the chunk grid, codecs, sizes and weights.
 
-Most of the protocol receives a `Run` instead of a charter. There is one `Run` for each set of rules that has been in
-force, and `under` leads from any of them to any other. If the model has several fragments, `of_round` gives a view
-whose grid and sizes are those of the fragment that one round averages.
+Most of the protocol receives a `Run` instead of a charter. Two things change while a run lasts, and a `Run` is
+immutable, so each of them leads to another instance:
+
+    run.under(rules)       the same run under other *rules*, which are the charter with its amendments and revocations
+    run.genesis            the same run under the rules that it began with
+    run.of_round(number)   a view of the one *fragment* of the model that this round averages, with its grid and sizes
+    run.whole              the view of the whole model again
+
+A *part* is one chunk of one peer's update, a *sum* is a group's mean of a chunk, and a *result* is its final mean.
 """
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from statistics import median_low
 
+from swarm.chain.link_times import local_pass_s, transfer_s
+from swarm.chain.token_weights import slow_update_scale, uncapped_weights
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Outer, Reduce, SecureSum
 from swarm.charter.sizes import fragments_of
@@ -25,24 +31,12 @@ from swarm.vector.weights import capped_members, capped_weights
 
 KEPT_ROUNDS = 8
 """For how many rounds of each fragment every peer keeps the results."""
-_MAX_CLAIMS = 16
-"""A peer's claimed tokens count for at most this many times the median claim. That is roughly how much faster the best
-accelerator is than a common one."""
-_FULL_STEPS = 32
-"""An update with this many inner steps is long enough for the outer rate, so `update_scale` leaves it alone."""
-_MAX_SLOWER = 10.0
-"""`update_scale` treats no peer as more than this many times slower than the fastest, lest a large model diverge."""
 _CHUNKS_AHEAD = 16
 """How many chunks on other streams may travel ahead of one that was asked for."""
-_BEATS_PER_ROUND = 60
-_LONGEST_BEAT_S = 5.0
-_PASS_RATE = 100
-"""A machine passes over its state at least this many times as fast as the charter's slowest link carries bytes. At 10
-Mbit/s that is 125 MB per second, for hashing, arithmetic and disk together."""
-_MAX_PASS_BYTES_PER_S = 500e6
-"""The fastest pass that is assumed, because a fast link does not make the processor or the disk faster."""
+_HEARTBEATS_PER_ROUND = 60
+_MAX_HEARTBEAT_S = 5.0
 _NORM_GROWTH = {"int2": 1.62, "int3": 1.6}
-"""By what factor quantising may lengthen a vector."""
+"""By what factor quantising may lengthen a vector, for the codecs with the fewest bits."""
 _OTHER_NORM_GROWTH = 1.05
 
 
@@ -66,76 +60,86 @@ class Run:
 
     charter: Charter
     """The charter in force, which is the original one or that of an amendment."""
-    amended: Rules | None = None
-    """The rules in force, or None under the original charter while nothing is revoked."""
-    round: int = 0
-    """0 for the whole model. Otherwise `grid` is that of the fragment which this round averages."""
-    _origin: "Run | None" = field(default=None, repr=False)
-    """The run under the original charter, unless this is that run."""
-    _by_rules: "dict[Rules, Run]" = field(default_factory=dict["Rules", "Run"], repr=False)
-    _views: "list[Run]" = field(default_factory=list["Run"], repr=False)
-    """This run with the grid of each fragment."""
+    amended_rules: Rules | None = None
+    """The rules in force, if an amendment or a revocation has changed them. Read `rules` instead."""
+    fragment: int | None = None
+    """The fragment that this instance is a view of, if it is not for the whole model."""
+    _genesis: "Run | None" = field(default=None, repr=False)
+    """What `genesis` returns, unless that is this instance."""
     _whole: "Run | None" = field(default=None, repr=False)
-    """The run for the whole model, if this one is a fragment's view."""
+    """What `whole` returns, unless that is this instance."""
 
-    # --- rules and views ----------------------------------------------------------------------------------------------
+    # --- rules --------------------------------------------------------------------------------------------------------
 
     @cached_property
     def rules(self) -> Rules:
-        return Rules.genesis(self.charter) if self.amended is None else self.amended
-
-    @property
-    def genesis(self) -> "Run":
-        """This run under its original charter."""
-        return self if self._origin is None else self._origin
-
-    def under(self, rules: Rules) -> "Run":
-        """Return this run under other rules. The same rules always give the same instance."""
-        genesis = self.genesis
-        if rules == genesis.rules:
-            return genesis
-        if rules not in genesis._by_rules:
-            genesis._by_rules[rules] = Run(rules.charter, rules, _origin=genesis)
-        return genesis._by_rules[rules]
-
-    def of_round(self, round_number: int) -> "Run":
-        """Return this run with the grid of a round's fragment. The same fragment always gives the same instance."""
-        whole = self.whole
-        if self.fragments.count == 1:
-            return whole
-        if not whole._views:
-            for first_round in range(1, self.fragments.count + 1):
-                whole._views.append(Run(whole.charter, whole.amended, first_round, _origin=whole.genesis, _whole=whole))
-        return whole._views[self.fragments.of_round(round_number)]
-
-    @property
-    def whole(self) -> "Run":
-        """This run with the grid of the whole model."""
-        return self if self._whole is None else self._whole
+        """The rules in force."""
+        return Rules.genesis(self.charter) if self.amended_rules is None else self.amended_rules
 
     @property
     def id(self) -> str:
         """The run id, which is the same under all rules."""
         return self.rules.run_id
 
+    @property
+    def genesis(self) -> "Run":
+        """This run under the rules that it began with."""
+        return self if self._genesis is None else self._genesis
+
+    def under(self, rules: Rules) -> "Run":
+        """Return this run under other rules. The same rules always give the same instance."""
+        original = self.genesis
+        if rules == original.rules:
+            return original
+        if rules not in original._amended_runs:
+            original._amended_runs[rules] = Run(rules.charter, amended_rules=rules, _genesis=original)
+        return original._amended_runs[rules]
+
+    @cached_property
+    def _amended_runs(self) -> "dict[Rules, Run]":
+        """The cache of `under`."""
+        return {}
+
     @cached_property
     def genesis_members(self) -> Mapping[PeerId, str]:
-        """The member of each genesis peer, as far as the charter names them."""
-        genesis = self.charter.genesis
-        return {peer: member for peer, member in zip(genesis.peers, genesis.members, strict=False) if member}
+        """The member of each peer that the charter names as a voter of round 1, as far as it names their members."""
+        first_voters = self.charter.genesis
+        pairs = zip(first_voters.peers, first_voters.members, strict=False)
+        return {peer: member for peer, member in pairs if member}
+
+    # --- views of fragments -------------------------------------------------------------------------------------------
+
+    @property
+    def whole(self) -> "Run":
+        """This run with the grid of the whole model."""
+        return self if self._whole is None else self._whole
+
+    def of_round(self, round_number: int) -> "Run":
+        """Return this run with the grid of a round's fragment. The same fragment always gives the same instance."""
+        if self.fragments.count == 1:
+            return self.whole
+        return self.whole._fragment_views[self.fragments.of_round(round_number)]
+
+    @cached_property
+    def _fragment_views(self) -> "list[Run]":
+        return [
+            Run(self.charter, self.amended_rules, fragment, _genesis=self.genesis, _whole=self)
+            for fragment in range(self.fragments.count)
+        ]
 
     # --- the model and its outer step ---------------------------------------------------------------------------------
 
     @cached_property
     def fragments(self) -> Fragments:
+        """The division of the model into fragments, which rounds average in turn."""
         return fragments_of(self.charter)
 
     @cached_property
     def grid(self) -> Grid:
         """The division into chunks of this view's fragment, or of the whole model."""
-        if not self.round:
+        if self.fragment is None:
             return self.fragments.whole
-        return self.fragments.grid(self.fragments.of_round(self.round))
+        return self.fragments.grid(self.fragment)
 
     @property
     def state_bytes(self) -> int:
@@ -155,7 +159,7 @@ class Run:
 
     @cached_property
     def outer_optimizer(self) -> OuterRule:
-        """The outer optimizer."""
+        """The optimizer that applies each round's mean to the Shared Base."""
         return outer_rule(self.charter.outer)
 
     @property
@@ -167,12 +171,12 @@ class Run:
 
     @cached_property
     def codec(self) -> Codec:
-        """The codec of *parts*, which are chunks of single updates, and of the sums of regions or groups."""
+        """The codec of parts and sums."""
         return make_codec(self.charter.reduce.codec, self.charter.reduce.block_elements)
 
     @cached_property
     def result_codec(self) -> Codec:
-        """The codec of *results*, which are the final means."""
+        """The codec of results."""
         name = self.charter.reduce.result_codec
         return make_codec(name, BLOCK_ELEMENTS.get(name, 1)) if name else self.codec
 
@@ -228,8 +232,7 @@ class Run:
             raise ProtocolError("a chunk above the charter's norm bound (reduce.max_rms)")
 
     # --- sizes and times ----------------------------------------------------------------------------------------------
-    # If the charter names a slowest link (`deadlines.slowest_bps`), deadlines can be *scaled*: they then grow with the
-    # time that the model takes over that link. With *unscaled* deadlines, the transfer times below are 0.
+    # Transfer times are those of the charter's slowest link, and are 0 if it names none (`link_times.py`).
 
     def encoded_bytes(self, chunk: int) -> int:
         """Return the size of a chunk's encoded result."""
@@ -268,31 +271,26 @@ class Run:
     @property
     def min_heartbeat_s(self) -> float:
         """The shortest pause between heartbeats and similar signs of life, or 0 without `round_seconds`."""
-        return min(self.genesis.charter.training.round_seconds / _BEATS_PER_ROUND, _LONGEST_BEAT_S)
+        return min(self.genesis.charter.training.round_seconds / _HEARTBEATS_PER_ROUND, _MAX_HEARTBEAT_S)
 
     @cached_property
     def vector_transfer_s(self) -> float:
-        """How long an update, or all results, take over the charter's slowest link. It is 0 with unscaled deadlines."""
-        if self.secure is not None:
-            return self._slowest_link_s(self.encoded_bytes_total + UINT16.itemsize * self.grid.elements)
-        return self._slowest_link_s(max(self.encoded_bytes_total, self.part_bytes_total))
+        """How long it takes to send an update and to receive its results."""
+        if self.secure is None:
+            size_bytes = max(self.encoded_bytes_total, self.part_bytes_total)  # both directions are busy at once
+        else:
+            size_bytes = self.encoded_bytes_total + self.part_bytes_total  # no result comes before the last part
+        return transfer_s(self.charter.deadlines, size_bytes)
 
     @property
     def chunk_transfer_s(self) -> float:
-        """How long one chunk may take over the slowest link during a round. It is 0 with unscaled deadlines."""
+        """How long one chunk may take while a round shares the link."""
         return _CHUNKS_AHEAD * self.vector_transfer_s / self.grid.chunks
 
     @cached_property
     def state_pass_s(self) -> float:
-        """How long the slowest machine takes to hash, compute or store the state. It is 0 with unscaled deadlines."""
-        by_link_s = self._slowest_link_s(self.state_bytes) / _PASS_RATE
-        if not by_link_s:
-            return 0.0
-        return max(by_link_s, self.state_bytes / _MAX_PASS_BYTES_PER_S)
-
-    def _slowest_link_s(self, size_bytes: int) -> float:
-        deadlines = self.charter.deadlines
-        return 8 * size_bytes / deadlines.slowest_bps if deadlines.are_scaled else 0.0
+        """How long the slowest machine takes to hash, compute or store the state."""
+        return local_pass_s(self.charter.deadlines, self.state_bytes)
 
     # --- weights ------------------------------------------------------------------------------------------------------
 
@@ -302,33 +300,14 @@ class Run:
         Raises:
             ValueError: No weights can keep the charter's cap on one member's share.
         """
-        return capped_weights(self._claims(tokens), members, self.charter.weights.cap)
+        uncapped = uncapped_weights(self.charter, tokens, is_guarded=self.is_guarded)
+        return capped_weights(uncapped, members, self.charter.weights.cap)
 
     def capped(self, tokens: Sequence[int], members: Sequence[str]) -> tuple[str, ...]:
         """Return the sorted members whose weights the cap lowers. `weights` must have accepted the same arguments."""
-        return capped_members(self._claims(tokens), members, self.charter.weights.cap)
-
-    def _claims(self, tokens: Sequence[int]) -> list[int]:
-        """Return each peer's weight before the cap. With guards, none is more than `_MAX_CLAIMS` times the median."""
-        if self.charter.weights.policy == "uniform":
-            return [1] * len(tokens)
-        claims = [max(1, count) for count in tokens]
-        if not self.is_guarded or not claims:
-            return claims
-        max_claim = _MAX_CLAIMS * median_low(claims)
-        return [min(claim, max_claim) for claim in claims]
+        uncapped = uncapped_weights(self.charter, tokens, is_guarded=self.is_guarded)
+        return capped_members(uncapped, members, self.charter.weights.cap)
 
     def update_scale(self, tokens: int, max_tokens: int) -> float:
-        """Return the factor for the updates of a peer that makes `tokens` per round, if the fastest makes `max_tokens`.
-
-        An update of only a few steps is short, and would shorten the mean. Its length grows roughly with the square
-        root of its steps, so this factor brings it to the length of the others. It applies only in runs whose outer
-        rate follows the number of peers.
-        """
-        training = self.charter.training
-        outer = self.charter.outer
-        if not (isinstance(outer, Nesterov) and outer.full_lr_peers and self.charter.weights.policy == "tokens"):
-            return 1.0
-        full_tokens = _FULL_STEPS * training.batch_size * training.sequence_length / training.fragments
-        times_slower = min(max_tokens, full_tokens) / max(1, tokens)
-        return math.sqrt(min(_MAX_SLOWER, max(1.0, times_slower)))
+        """Return the factor that lengthens a slow peer's updates, given its tokens per round and the fastest peer's."""
+        return slow_update_scale(self.charter, tokens, max_tokens)

@@ -5,15 +5,17 @@ by its *index* in the roster. A *part* is one chunk of one peer's update, a *sum
 way to a higher owner, and a *result* is the final mean of a chunk. Read the modules in this order:
 
     reduction.py       one peer's all-reduce in one attempt: lanes, and the takeover of a failed owner's chunks
-    plan.py            which peer owns which chunk (`cohorts.py` sizes the groups of large regions)
+    plan.py            the routes of chunks to their owners, in the tree of `groups.py` and `cohorts.py`
     attempt.py         the state that the modules share during an attempt
     exchange.py        the sender's side of a lane
     owner.py           the owner's side: when a sum is complete, and where it goes
     open_sums.py       the arithmetic of the sums
     branch_senders.py  who may send the sum of another group
     delivery.py        quantisation and error feedback
-    guarded_sum.py     robust aggregation, with the evidence that `judge.py` keeps across rounds
-    inspector.py       signatures and checks on the owners' means
+    guarded_sum.py     robust aggregation of `mean_inputs.py`, which has two guards:
+      length_guard.py    scales down overlong updates, with the help of `peaks.py`
+      judge.py           leaves out contradicting peers, by what `evidence.py` and `magnitudes.py` measure
+    inspector.py       signatures and checks on the owners' means, which `mean_limiting.py` prepares for them
     pacing.py          keeps lanes at equal progress
     arrivals.py        timings for adaptive deadlines, and the detection of slow senders
     silence.py         the detection of dead peers

@@ -3,10 +3,10 @@
 A mean is either a *result*, the final mean of a chunk, or a *sum*, a group's mean on its way to a higher owner. Its
 *length* is its size as a root mean square, or as a Euclidean norm where a name has `length` rather than `rms`.
 
-An honest owner scales its mean down to the limit, encodes it, measures the root mean square of the encoding, and signs
-a *statement* (`wire.MeanMade`) with these figures. A receiver verifies the signature, measures the same bytes, and
-refuses a mean of more than twice the limit. Quantising never doubles a vector's length, so no updates, however wrong,
-can make an honest owner fail this check. Secure sums have no such checks.
+An honest owner scales its mean down to the limit (`mean_limiting.py`), encodes it, measures the root mean square of the
+encoding, and signs a *statement* (`wire.MeanMade`) with these figures. A receiver verifies the signature, measures the
+same bytes, and refuses a mean of more than twice the limit. Quantising never doubles a vector's length, so no updates,
+however wrong, can make an honest owner fail this check. Secure sums have no such checks.
 
 A length says nothing about the direction. Under `aggregation.checked`, the owner therefore also signs the inner product
 of each update with the encoded mean, divided by the mean's squared norm. For a true mean, the weighted average of these
@@ -32,48 +32,28 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.delivery import AuxiliaryResidual, Delivery
-from swarm.reduce.guarded_sum import GuardedSum
+from swarm.reduce.guarded_sum import GuardedSum, InnerProduct
+from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH, limit_mean, rms_of
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.codec_base import Codec
 from swarm.vector.digest import chunk_digest
-from swarm.vector.grid import Buffer, Vector, sum_of_squares
+from swarm.vector.grid import Buffer, Vector
 from swarm.vector.kernels import kernels
 from swarm.vector.threads import on_loop, scratch
 
-MAX_QUANTISATION_GROWTH = 2.0
-"""Quantising lengthens a vector by at most this factor."""
-_MAX_QUANTISATION_SHRINKAGE = 64.0
-"""Quantising shortens a vector by at most this factor."""
-_CANCELLED_SHARE = 1e-4
-"""A mean below this share of its updates' length is mostly rounding error, and would agree with none of them."""
-# An auxiliary peer's residual is in no update, so it distorts the agreement. It is added to a checked mean only if its
-# norm, and its component along that mean, are at most these shares of the mean.
-_MAX_RESIDUAL_SHARE = 0.5
-_MAX_RESIDUAL_SHARE_ALONG = 0.15
-# An owner keeps the agreement of its encoded mean within this range, which is a little narrower than what `is_proof`
-# allows. The upper end does not apply once the mean has reached `_NEAR_LIMIT_SHARE` of its limit.
-_MIN_OWN_AGREEMENT = 0.65
-_MAX_OWN_AGREEMENT = 1.5
-_NEAR_LIMIT_SHARE = 0.7
 _PRODUCT_TOLERANCE = 1e-3
 """The inner products that two machines compute differ by less than this share of the product of the norms."""
 _WIRE_FLOAT = np.dtype("<f4")
 PRODUCT_BYTES = 2 * _WIRE_FLOAT.itemsize
-"""The size of one contributor's row in a mean's `products`: the factor from the guards, and the inner product."""
+"""The size of one contributor's row in a mean's `products` (see `_product_row`)."""
 
 Mean = TypeVar("Mean", wire.ChunkResult, wire.Sum)
 
 
 class WrongMeanError(ProtocolError):
     """An owner has signed a mean that no honest owner would compute."""
-
-
-def rms_of(values_n: Vector) -> float:
-    """Return the root mean square of a vector, without warning if it is infinite or NaN."""
-    with np.errstate(over="ignore", invalid="ignore"):
-        return math.sqrt(sum_of_squares(values_n) / values_n.size)
 
 
 def measure_rms(codec: Codec, data: Buffer, elements: int) -> float:
@@ -161,50 +141,17 @@ class Inspector:
         share: float = 1.0,
         codec: Codec | None = None,
     ) -> ClosedSum:
-        """Adjust a mean in place, so that it passes the receivers' checks once it is encoded.
-
-        Args:
-            chunk: The chunk's number.
-            closed: The mean.
-            residual: The quantisation error that an auxiliary peer has kept from its earlier means, or None for a peer
-                that trains. It is added to the mean.
-            share: The mean's weight in the round's result.
-            codec: The codec that will encode the mean. By default, that of results.
-
-        Returns:
-            `closed`, or an empty mean that counts no update if it is nearly zero in a chunk that should not be.
-        """
-        bitmap = self.roster.bitmap(closed.counted)
-        mean_n = closed.values_n
-        length_per_rms = math.sqrt(mean_n.size)
-        rms = rms_of(mean_n)
-        max_rms = self.limits.max_rms(chunk, bitmap)
-
-        # A mean that is far longer than its updates is this machine's own fault. Scaling it down would hide that.
-        plausible_rms = MAX_QUANTISATION_GROWTH * closed.length_of_updates / length_per_rms
-        if not math.isfinite(rms) or rms > max(max_rms, plausible_rms):
-            return closed
-
-        if self.run.checks_means and rms < _CANCELLED_SHARE * closed.length_of_updates / length_per_rms:
-            mean_n[:] = 0.0
-            rms = 0.0
-        true_mean_n = mean_n.copy() if self.run.checks_means else None
-
-        if residual is not None and closed.counted:
-            error_n = np.zeros_like(mean_n)
-            residual.add_error(chunk, error_n, share)
-            if not self.run.checks_means or _is_minor_error(error_n, mean_n + error_n):
-                mean_n += error_n
-            rms = rms_of(mean_n)
-
-        if rms > max_rms:
-            np.multiply(mean_n, np.float32(max_rms / rms), out=mean_n)
-        if true_mean_n is not None:
-            _keep_agreement(true_mean_n, mean_n, codec or self.run.result_codec, max_rms)
-
-        if min(rms, max_rms) < _MAX_QUANTISATION_SHRINKAGE * self.limits.min_rms(chunk, bitmap):
-            return ClosedSum(frozenset(), np.zeros_like(mean_n))
-        return closed
+        """Make a mean pass the receivers' checks, as `limit_mean` describes. The default codec is that of results."""
+        return limit_mean(
+            chunk,
+            closed,
+            run=self.run,
+            roster=self.roster,
+            limits=self.limits,
+            codec=codec or self.run.result_codec,
+            residual=residual,
+            share=share,
+        )
 
     def attach_products(self, mean: Mean, updates: GuardedSum | None) -> Mean:
         """Return this peer's mean together with its inner products with the updates, if the charter requires them."""
@@ -220,9 +167,10 @@ class Inspector:
         if not ZERO_RMS / 2 < rms < math.inf:
             return mean
 
-        mean_n /= np.float32(rms * rms * mean_n.size)
+        mean_n /= np.float32(rms * rms * mean_n.size)  # its squared norm
         products = updates.products(mean_n)
-        rows = [products[self.roster.peers[index]] for index in self.roster.contributors(mean.contributors)]
+        peers = [self.roster.peers[index] for index in self.roster.contributors(mean.contributors)]
+        rows = [_product_row(products[peer]) for peer in peers]
         return msgspec.structs.replace(mean, products=np.array(rows, _WIRE_FLOAT).tobytes())
 
     def sign(self, mean: Mean) -> Mean:
@@ -284,9 +232,9 @@ class Inspector:
 
         offset = PRODUCT_BYTES * contributors.index(own_index)
         factor, stated_product = np.frombuffer(result.products, _WIRE_FLOAT, count=2, offset=offset).tolist()
-        # A negative factor marks the product of a whole group's sum, which only that group's owner knows.
-        if factor == 0 or (factor < 0 and self.plan.depth > 1):
-            return
+        is_of_group = factor < 0 and self.plan.depth > 1
+        if factor == 0 or is_of_group:
+            return  # the product of a whole group's sum is known only to that group's owner
         if not ZERO_RMS / 2 < rms < math.inf:
             return
         x_n = delivery.as_received(result.chunk)
@@ -344,7 +292,7 @@ class Inspector:
         weights = [self.roster.weights[index] for index in self.roster.contributors(mean.contributors)]
         if not any(weights) or len(mean.products) != PRODUCT_BYTES * len(weights):
             return math.nan
-        rows_C2 = np.frombuffer(mean.products, _WIRE_FLOAT).reshape(-1, 2)  # see `PRODUCT_BYTES` for the two columns
+        rows_C2 = np.frombuffer(mean.products, _WIRE_FLOAT).reshape(-1, 2)  # see `_product_row` for the two columns
         if not np.isfinite(rows_C2).all():
             return math.nan
 
@@ -358,33 +306,13 @@ class Inspector:
         return self.run.codec if isinstance(mean, wire.Sum) else self.run.result_codec
 
 
-def _keep_agreement(true_mean_n: Vector, mean_n: Vector, codec: Codec, max_rms: float) -> None:
-    """Rescale `mean_n` in place, in the rare case that quantising would push its agreement out of range.
+def _product_row(product: InnerProduct) -> tuple[float, float]:
+    """Return a contributor's row in a mean's `products`: the factor that scaled its update, and the inner product.
 
-    For example, a codec with few bits shrinks a sparse mean by a third.
+    The wire format marks the product of a whole group's mean by negating the factor.
     """
-    data = codec.encode(mean_n)
-    decoded_n = scratch(mean_n.size)
-    codec.decode_into(data, decoded_n, is_checked=True)
-    rms = rms_of(decoded_n)
-    if not rms > ZERO_RMS / 2:
-        return
-
-    # The agreement is inversely proportional to the scale of the mean.
-    agreement = float(np.dot(true_mean_n, decoded_n)) / (rms * rms * decoded_n.size)
-    if agreement < _MIN_OWN_AGREEMENT:
-        mean_n *= np.float32(agreement / _MIN_OWN_AGREEMENT)
-    elif agreement > _MAX_OWN_AGREEMENT:
-        growth = min(agreement / _MAX_OWN_AGREEMENT, _NEAR_LIMIT_SHARE * max_rms / rms)
-        mean_n *= np.float32(max(1.0, growth))
-
-
-def _is_minor_error(error_n: Vector, corrected_n: Vector) -> bool:
-    """Return whether a residual is small enough to be added to a checked mean, which would give `corrected_n`."""
-    corrected_squared = sum_of_squares(corrected_n)
-    along_mean = abs(float(np.dot(error_n, corrected_n)))
-    is_short = sum_of_squares(error_n) <= _MAX_RESIDUAL_SHARE**2 * corrected_squared
-    return is_short and along_mean <= _MAX_RESIDUAL_SHARE_ALONG * corrected_squared
+    signed_factor = -product.factor if product.is_of_group else product.factor
+    return signed_factor, product.value
 
 
 def _subject(statement: wire.MeanMade) -> tuple[int, bytes, int, bool, bytes, bytes]:

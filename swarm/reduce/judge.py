@@ -1,57 +1,43 @@
-"""Finds peers whose updates contradict all others or are mere noise, from the chunks that one owner sees.
+"""Decides which peers' updates to leave out of means, because they contradict all others or are mere noise.
 
 Peers with different data pull the Shared Base in different directions, and late in a run even honest updates point away
 from each other, so one differing update proves nothing. However, as long as the other updates agree among themselves,
-an honest update agrees with them too, whereas a negated one does not. Noise is revealed in the same way, by its
-magnitudes (`Pattern`). An owner therefore collects evidence only while the others agree, and keeps its verdicts in
-between, until its process ends.
+an honest update agrees with them too, whereas a negated one does not. Noise is revealed in the same way, by comparing
+the magnitudes of the values instead of their direction. An owner therefore collects evidence only while the others
+agree, and keeps its verdicts in between, until its process ends.
 
-`GuardedSum` measures the agreements in each chunk, and reports them to the `Judge`. Peers do not vote on verdicts: an
-owner may leave out any update, which shows in the result's list of contributors.
-
-Shape letters: n elements of the chunk, s elements of the sample, F frequencies.
+`evidence.py` measures both agreements in each chunk that this peer owns, and the `Judge` adds them up. Peers do not
+vote on verdicts: an owner may leave out any update, which shows in the result's list of contributors.
 """
 
-import math
 import threading
-from collections.abc import Callable, Collection, Mapping, Set
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field
-
-import numpy as np
+from enum import StrEnum
+from typing import NamedTuple
 
 from swarm.charter.manifest import Training
 from swarm.identity.peer_id import PeerId
-from swarm.vector.grid import Vector
-
-# Patterns of magnitudes.
-_SAMPLE_ELEMENTS = 4096
-"""Roughly how many elements of a chunk are sampled, if it has that many."""
-_UNTOUCHED_SHARE = 0.05
-"""An element is untouched below this share of the touched ones' magnitude. Weight decay keeps it from being zero."""
-_SPARSE_SHARE = 0.5
-"""An update is sparse if more than this share of its elements is untouched. Gaussian noise has 0.05."""
-_PARTLY_SPARSE_SHARE = 0.2
-_TWIN_CORRELATION = 0.75
-"""Weight decay alone gives every peer the same pattern, whose copies correlate above this even in int2."""
+from swarm.reduce.peaks import Peaks
 
 # How well the other peers must agree among themselves for a chunk to count as evidence.
 _MIN_COSINE = 0.2
 """The others' mean cosine must exceed this, as it does early in a run and seldom later. The only peer of a language can
 contradict others that agree less."""
-_MIN_COSINE_IF_SPARSE = 0.5
-"""The threshold in sparse and idle chunks, where a few rows agree or contradict each other by chance."""
+_MIN_COSINE_IF_EXCUSED = 0.5
+"""The threshold in chunks of which peers train only a few rows, because those agree or contradict by chance."""
 _MIN_COSINE_IF_LEFT_OUT = 0.05
 """The threshold for a peer that is left out, which could otherwise not return if the others never agree well again."""
 MIN_MAGNITUDE_AGREEMENT = 0.05
 """The mean correlation of the others' magnitudes must exceed this."""
 
-# Verdicts, which compare a peer's agreement with the others to their agreement among themselves.
+# Verdicts rest on a peer's *share*: its agreement with the others, divided by their agreement among themselves.
 _CONTRADICTING_SHARE = -0.5
-"""A peer is left out if its directions agree by less than this share. In the runs of `tapestry bench curves`, a negated
-update is near -0.9, and the only peer of a language is above -0.2."""
+"""A peer is left out if its share in directions is below this. In the runs of `tapestry bench curves`, a negated update
+is near -0.9, and the only peer of a language is above -0.2."""
 _NOISE_SHARE = 0.1
-"""A peer is left out if its magnitudes agree by less than this share. Noise is near 0.03, and the only peer of a
-language is above 0.25."""
+"""A peer is left out if its share in magnitudes is below this. Noise is near 0.03, and the only peer of a language is
+above 0.25."""
 _RECOVERED_SHARE = 2 * _NOISE_SHARE
 """A peer that was left out for noise counts again above this share."""
 _MIN_NOISE_EVIDENCE = 0.5
@@ -59,152 +45,28 @@ _MIN_NOISE_EVIDENCE = 0.5
 _EVIDENCE_DECAY = 0.95
 """The factor by which older evidence shrinks with each new chunk."""
 
-_PEAK_SPAN_SWEEPS = 4
-"""A peak lasts for one to two such spans, because an owner of few chunks does not see a busy one in every round."""
 _REPORT_AT_ONCE_FACTOR = 32
 """An update this many times over its limit is reported at once. Honest owners reach 9 in `bench home --rough`."""
 _MAX_TRACKED_PEERS = 10_000
 
-# The faults of a peer's updates, worded to complete a sentence.
-_CONTRADICT = "contradict all others"
-_ARE_NOISE = "are noise beside all others"
 
-Agreements = Mapping[PeerId, tuple[float, float]]
-"""For each peer, its mean agreement with the others, and the mean agreement of those others among themselves."""
+class Agreement(NamedTuple):
+    """How well one update agrees with the others in one chunk, as a mean cosine or correlation."""
 
+    with_others: float
+    among_others: float
+    """How well those others agree with each other, which is the yardstick for `with_others`."""
 
-@dataclass(frozen=True)
-class Pattern:
-    """The places where an update is large, which distinguish it from noise.
-
-    Peers with different data produce updates that point in different directions, but that are large and small in
-    related places. The magnitudes of noise are unrelated to those of any other update. Sparse updates are an exception,
-    because peers of different languages touch unrelated rows of an embedding.
-
-    When training from scratch, especially with Muon, even the dense updates of two languages can be unrelated. Such an
-    update still has rows and columns of different sizes, which independent noise lacks (`structure_score`).
-    """
-
-    magnitudes_s: Vector
-    """The sampled magnitudes, centred and normalised, so that the inner product of two is their correlation."""
-    untouched: float
-    """The share of elements that are nearly zero."""
-
-    @property
-    def is_sparse(self) -> bool:
-        """Whether most elements are untouched."""
-        return self.untouched > _SPARSE_SHARE
-
-    def may_differ_from(self, usual: "Pattern") -> bool:
-        """Return whether so many rows are untouched that an honest pattern may be unrelated to the usual one."""
-        return usual.is_sparse or min(self.untouched, usual.untouched) > _PARTLY_SPARSE_SHARE
-
-    def is_twin_of(self, other: "Pattern") -> bool:
-        """Return whether two patterns are as similar as those of pure weight decay."""
-        return float(np.dot(self.magnitudes_s, other.magnitudes_s)) > _TWIN_CORRELATION
+    def raised_to(self, minimum: float) -> "Agreement":
+        """Return this agreement with `with_others` at least as high as `minimum`."""
+        return Agreement(max(self.with_others, minimum), self.among_others)
 
 
-def magnitude_pattern(values_n: Vector) -> Pattern | None:
-    """Return the pattern of an update's chunk, or None if all sampled magnitudes are equal."""
-    stride = max(1, values_n.size // _SAMPLE_ELEMENTS) | 1  # odd, so that the sample covers all columns of a matrix
-    sample_s = np.abs(values_n[::stride])
-    centred_s = sample_s - sample_s.mean()
-    norm = float(np.linalg.norm(centred_s))
-    if not norm > 0:
-        return None
+class _Fault(StrEnum):
+    """Why a peer's updates are left out, worded to complete "its updates ..."."""
 
-    # Weighting each magnitude by itself gives a mean in which untouched elements hardly count.
-    touched_magnitude = float(np.dot(sample_s, sample_s)) / float(sample_s.sum())
-    untouched = float(np.mean(sample_s < _UNTOUCHED_SHARE * touched_magnitude))
-    return Pattern(centred_s / np.float32(norm), untouched)
-
-
-def structure_score(values_n: Vector) -> float:
-    """Return by how many standard deviations the spectrum of the magnitudes is less flat than that of noise.
-
-    Rows and columns of different sizes cause peaks in this spectrum, whatever the width of the matrix. The signs would
-    reveal nothing, because orthogonalising an update leaves them as uncorrelated as those of noise.
-    """
-    power_F = np.square(np.abs(np.fft.rfft(np.abs(values_n))[1:]), dtype=np.float64)
-    total_power = float(power_F.sum())
-    if not total_power > 0:
-        return 0.0
-
-    # The powers of noise are exponentially distributed, which gives this ratio the mean 2 and the variance 4 / F.
-    ratio = power_F.size * float(np.dot(power_F, power_F)) / total_power**2
-    return (ratio - 2) * math.sqrt(power_F.size) / 2
-
-
-def magnitude_agreements(patterns: Mapping[PeerId, Pattern], counted: Set[PeerId]) -> dict[PeerId, tuple[float, float]]:
-    """Return each pattern's mean correlation with the other counted ones, and their mean correlation with each other.
-
-    The first value has no sign, because an update that is large where the others are small is related to them too.
-    Peers with fewer than two others to compare with are omitted.
-    """
-    counted_magnitudes = [patterns[peer].magnitudes_s for peer in patterns if peer in counted]
-    if not counted_magnitudes:
-        return {}
-
-    # Patterns are unit vectors, so all sums of correlations follow from inner products with their sum.
-    sum_s = np.sum(counted_magnitudes, axis=0)
-    sum_squared = float(np.dot(sum_s, sum_s))
-    agreements: dict[PeerId, tuple[float, float]] = {}
-    for peer, pattern in patterns.items():
-        times_in_sum = 1 if peer in counted else 0
-        others = len(counted_magnitudes) - times_in_sum
-        if others < 2:
-            continue
-        projection = float(np.dot(pattern.magnitudes_s, sum_s))
-        # If the pattern u is in the sum S, the others' sum is S - u, and |S - u|^2 = |S|^2 - 2<u,S> + 1.
-        # Subtracting each other pattern's product with itself, which is 1, leaves the sum over all pairs.
-        other_sum_squared = sum_squared - times_in_sum * (2 * projection - 1)
-        with_others = abs(projection - times_in_sum) / others
-        among_others = (other_sum_squared - others) / (others * (others - 1))
-        agreements[peer] = with_others, among_others
-    return agreements
-
-
-class Peaks:
-    """Each peer's *peak*, the largest root mean square among its recent chunks at this owner.
-
-    Most peers leave some chunks idle, such as the rows of foreign tokens, rare experts and frozen layers. The median
-    length in such a chunk says nothing about the length of an honest update. Peaks do, as every peer trains somewhere.
-    """
-
-    def __init__(self) -> None:
-        self._training = Training()
-        self._span = 0
-        self._current: dict[PeerId, float] = {}
-        self._previous: dict[PeerId, float] = {}
-
-    @property
-    def presumed_rms(self) -> float:
-        """The peak to assume for a peer that has sent only zeros. An Adam step moves a weight by about its rate."""
-        return self._training.inner_lr * self._training.inner_steps
-
-    def begin(self, sweep: int, training: Training) -> None:
-        """Start an attempt, and forget old peaks, because updates shrink during a run.
-
-        `sweep` is the round's number divided by `Fragments.sweep_rounds`. Counting in sweeps lets a peak outlast the
-        rounds in which only idle layers are averaged.
-        Peaks are kept for the current and the previous *span*, which is `_PEAK_SPAN_SWEEPS` sweeps long.
-        """
-        self._training = training
-        span = sweep // _PEAK_SPAN_SWEEPS
-        if span != self._span:
-            self._span = span
-            self._previous = self._current
-            self._current = {}
-
-    def observe(self, peers: Collection[PeerId], rms: float) -> float:
-        """Record one chunk of a peer or a group, and return its peak, which is at least `rms`.
-
-        A group's peak is the lowest among its peers, because a higher one may stem from an earlier group.
-        """
-        for peer in peers:
-            self._current[peer] = max(self._current.get(peer, 0.0), rms)
-        peaks = (max(self._current[peer], self._previous.get(peer, 0.0)) for peer in peers)
-        return min(peaks, default=rms)
+    CONTRADICTION = "contradict all others"
+    NOISE = "are noise beside all others"
 
 
 @dataclass
@@ -230,22 +92,22 @@ class _PeerHistory:
 
     directions: _Evidence = field(default_factory=_Evidence)
     magnitudes: _Evidence = field(default_factory=_Evidence)
-    left_out_for: str = ""
-    """The fault for which the peer is left out, or "" if its updates count."""
+    left_out_for: _Fault | None = None
+    """The fault for which the peer is left out, if it is."""
 
     @property
-    def fault(self) -> str:
-        """The fault that the evidence shows, or "" if it shows none."""
+    def fault(self) -> _Fault | None:
+        """The fault that the evidence shows, if any."""
         if self.directions.share < _CONTRADICTING_SHARE:
-            return _CONTRADICT
+            return _Fault.CONTRADICTION
         if self.magnitudes.among_others > _MIN_NOISE_EVIDENCE and self.magnitudes.share < _NOISE_SHARE:
-            return _ARE_NOISE
-        return ""
+            return _Fault.NOISE
+        return None
 
     @property
     def has_recovered(self) -> bool:
         """Whether a peer that is left out may count again. This takes clearly more than not being at fault."""
-        if self.left_out_for == _CONTRADICT:
+        if self.left_out_for is _Fault.CONTRADICTION:
             return self.directions.share > 0
         return self.magnitudes.share > _RECOVERED_SHARE
 
@@ -263,11 +125,16 @@ class Judge:
         self._own_peer = own_peer
         self._histories: dict[PeerId, _PeerHistory] = {}
         self._attempts = 0
+        """How many attempts have begun, which is the clock for reports of overlong updates."""
         self._patience_attempts = 0
-        self._long_since: dict[PeerId, float] = {}
-        """The attempt since which all of a peer's chunks have been far too long, or infinity once that is reported."""
-        self._reported_too_long: set[PeerId] = set()
+        self._overlong_since: dict[PeerId, int] = {}
+        """For each peer whose chunks are all far over their limits, the attempt in which that began."""
+        self._reported_overlong: set[PeerId] = set()
+        """Those of them that have been reported."""
+        self._reported_impossible: set[PeerId] = set()
+        """The peers that `report_too_long` has reported."""
         self.peaks = Peaks()
+        """The size of each peer's largest recent chunk. It is kept here because it, too, outlives an attempt."""
         self.lock = threading.Lock()
         """Must be held for every change, because threads sum several chunks at once. `begin` takes it itself."""
 
@@ -281,19 +148,24 @@ class Judge:
     def leaves_out(self, peer: PeerId) -> bool:
         """Return whether this owner currently leaves out a peer's updates."""
         history = self._histories.get(peer)
-        return history is not None and bool(history.left_out_for)
+        return history is not None and history.left_out_for is not None
 
     def shares(self, peer: PeerId) -> tuple[float, float]:
         """Return a peer's agreement in directions and in magnitudes, each as a share of the others' agreement."""
         history = self._histories.get(peer, _PeerHistory())
         return history.directions.share, history.magnitudes.share
 
-    def observe_chunk(self, directions: Agreements, magnitudes: Agreements, excused: Set[PeerId] = frozenset()) -> None:
+    def observe_chunk(
+        self,
+        directions: Mapping[PeerId, Agreement],
+        magnitudes: Mapping[PeerId, Agreement],
+        excused: Set[PeerId] = frozenset(),
+    ) -> None:
         """Add the evidence from one chunk, and update the verdicts.
 
         Args:
             directions: The mean cosines of the updates.
-            magnitudes: The mean correlations of their patterns.
+            magnitudes: The mean correlations of their magnitudes.
             excused: Peers that may have trained different rows than the others. Their magnitudes can only help them.
         """
         updated: dict[PeerId, _PeerHistory] = {}
@@ -313,7 +185,7 @@ class Judge:
     def _min_cosine(self, peer: PeerId, excused: Set[PeerId]) -> float:
         """Return how well the others must agree for a chunk's directions to be evidence about this peer."""
         if peer in excused:
-            return _MIN_COSINE_IF_SPARSE
+            return _MIN_COSINE_IF_EXCUSED
         if self.leaves_out(peer):
             return _MIN_COSINE_IF_LEFT_OUT
         return _MIN_COSINE
@@ -322,7 +194,7 @@ class Judge:
         suspects: list[tuple[float, PeerId]] = []
         for peer, history in histories.items():
             if history.left_out_for and history.has_recovered:
-                history.left_out_for = ""
+                history.left_out_for = None
                 self._report(f"{self._name_updates(peer)} agree with the others' again: this peer counts them")
             elif not history.left_out_for and history.fault:
                 suspects.append((min(self.shares(peer)), peer))
@@ -343,19 +215,20 @@ class Judge:
         are that long for one pass, because they carry the quantisation errors of the earlier means.
         """
         if ratio <= 2 * max_ratio:
-            self._long_since.pop(peer, None)
+            self._overlong_since.pop(peer, None)
+            self._reported_overlong.discard(peer)
             return
 
         patience = 0 if ratio > _REPORT_AT_ONCE_FACTOR * max_ratio else self._patience_attempts
-        long_since = self._long_since.setdefault(peer, self._attempts)
-        if self._attempts >= long_since + patience:
-            self._long_since[peer] = math.inf
+        first_attempt = self._overlong_since.setdefault(peer, self._attempts)
+        if peer not in self._reported_overlong and self._attempts >= first_attempt + patience:
+            self._reported_overlong.add(peer)
             self._report(f"an update of {peer} is {ratio:.3g} times as long as most: it counts as {max_ratio:g} times")
 
     def report_too_long(self, peer: PeerId) -> None:
         """Report, only once, a peer whose update is too long to have come from inner steps at the charter's rate."""
-        if peer not in self._reported_too_long and len(self._reported_too_long) < _MAX_TRACKED_PEERS:
-            self._reported_too_long.add(peer)
+        if peer not in self._reported_impossible and len(self._reported_impossible) < _MAX_TRACKED_PEERS:
+            self._reported_impossible.add(peer)
             updates = self._name_updates(peer)
             self._report(f"{updates} are too long for the charter's inner_lr: this peer leaves them out")
 

@@ -31,13 +31,8 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer
-from swarm.reduce.inspector import (
-    MAX_QUANTISATION_GROWTH,
-    Inspector,
-    describe_length_fault,
-    describe_proven_fault,
-    measure_rms,
-)
+from swarm.reduce.inspector import Inspector, describe_length_fault, describe_proven_fault, measure_rms
+from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH
 from swarm.reduce.plan import ReducePlan
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica

@@ -28,7 +28,8 @@ from swarm.charter.needs import with_needs
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.reduce.guarded_sum import GuardedSum
-from swarm.reduce.inspector import MAX_QUANTISATION_GROWTH, Inspector, rms_of
+from swarm.reduce.inspector import Inspector
+from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH, rms_of
 from swarm.reduce.open_sums import ClosedSum
 from swarm.storage.head import Head
 from swarm.vector.digest import state_digest

@@ -14,7 +14,8 @@ import msgspec
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.page.sums import Point, Sums, Totals
-from swarm.chain.held_out import Alarm, Curve
+from swarm.chain.held_out import Curve
+from swarm.chain.loss_alarms import Alarm
 from swarm.chain.verdicts import Standing
 from swarm.charter.countries import name_of
 from swarm.charter.epochs import Rules

@@ -1,7 +1,7 @@
 """Reads which chunks a peer owned, and what the others reported about it."""
 
 from swarm import events
-from swarm.reduce.inspector import rms_of
+from swarm.reduce.mean_limiting import rms_of
 from swarm.storage.stored_chain import Archive
 from tests.simulated.home import context
 from tests.simulation import Simulation

@@ -23,7 +23,7 @@ from swarm import events
 from swarm.clock import monotonic_s
 from swarm.net import wire
 from swarm.net.transport import Stream, StreamLostError
-from swarm.reduce.judge import Judge
+from swarm.reduce.judge import Agreement, Judge
 from swarm.telemetry import warnings
 from tests.unit.benchmarks.home_runs import CHARTER, HIDDEN, OPEN, OTHER, PIECE, PIECE_S, PUBLIC, bench, three_pcs
 from tests.unit.benchmarks.stored_results import STORED
@@ -126,7 +126,7 @@ def test_guard_warnings_count_as_naming_a_pc_but_connection_notes_do_not() -> No
         judge = Judge(lambda text: conduct.add_event(events.Note(text=text)))
         judge.observe_length(SOUND, 5, 2)
         for agreement in (-1, 1, 1):  # it is left out, and then pardoned
-            judge.observe_chunk({SOUND: (agreement, 1)}, {})
+            judge.observe_chunk({SOUND: Agreement(agreement, 1)}, {})
         conduct.add_event(events.Note(text=warnings.useless_updates(1, [SOUND], 2)))
         conduct.add_event(events.Note(text=f"{BROKEN} announces addresses that do not work"))
         assert [(case.host, case.messages) for case in conduct.honest_named.values()] == [(0, 3)]

@@ -10,7 +10,8 @@ from random import Random
 
 import pytest
 
-from swarm.chain.held_out import Alarm, Curve, curve_at, loss_in
+from swarm.chain.held_out import Curve, curve_at, loss_in
+from swarm.chain.loss_alarms import Alarm
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.identity.peer_id import PeerId

@@ -6,9 +6,10 @@ import pytest
 from swarm.charter.manifest import Training
 from swarm.diloco.algorithm import all_reduce
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.guarded_sum import MAX_MEDIAN_LENGTHS
-from swarm.reduce.judge import Judge, Peaks
+from swarm.reduce.judge import Judge
+from swarm.reduce.length_guard import MAX_MEDIAN_LENGTHS
 from swarm.reduce.open_sums import GuardedOpenSums
+from swarm.reduce.peaks import Peaks
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
 from tests.unit.reduce.guarded_sums import CODEC, LENGTH, ME, merging, part

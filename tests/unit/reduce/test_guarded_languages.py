@@ -5,7 +5,8 @@ import pytest
 
 from swarm.charter.manifest import BLOCK_ELEMENTS
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.judge import Judge, structure_score
+from swarm.reduce.judge import Judge
+from swarm.reduce.magnitudes import structure_score
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Vector
 from tests.unit.reduce.guarded_sums import LENGTH, part, rounds_with

@@ -13,8 +13,9 @@ from swarm.diloco.algorithm import all_reduce
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.guarded_sum import MAX_MEDIAN_LENGTHS, GuardedSum
+from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
+from swarm.reduce.length_guard import MAX_MEDIAN_LENGTHS
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
