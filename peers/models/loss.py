@@ -8,12 +8,13 @@ forward pass keeps only each token's log-sum-exp, and the backward pass computes
 Gradients are therefore made after fp16's loss scale has arrived. Each row of the head is read once a pass, and its
 gradient is written once. Products have autocast's precision, while the softmax and all sums over pieces are float32.
 
-In a compiled pass the model has a `compiler`, which fuses the work on logits, so that float32 ones never reach memory.
+Under `using_compiler`, the work on logits is fused, so that float32 ones never reach memory.
 
 Shapes: B sequences of L tokens, T tokens in all, D hidden values, a vocabulary of V, of which one piece has v.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -99,8 +100,18 @@ def single_sequence_loss(model: Any) -> Loss:
     return loss_at_targets
 
 
+@contextmanager
+def using_compiler(model: Any, compiler: Callable[[Loss], Loss]) -> Generator[None]:
+    """Make the losses of this module compile their work on a model's logits, for the duration of the context."""
+    model.compiler = compiler
+    try:
+        yield
+    finally:
+        del model.compiler
+
+
 def _compiler_of(model: Any) -> Callable[[Loss], Loss]:
-    """Return the `compiler` that a model has during a compiled pass, and otherwise the identity."""
+    """Return the compiler that `using_compiler` has set, and otherwise the identity."""
     return vars(model).get("compiler") or (lambda function: function)
 
 

@@ -27,7 +27,8 @@ from peers.running.stall_watch import StallWatch
 from peers.running.trainer_launch import TrainerLaunch
 from peers.terminal.figures import format_size
 from peers.training.config import TrainerConfig
-from peers.training.launcher import NODE_GONE, Launch, ProgressMonitor, StderrTail, kill_sandboxed
+from peers.training.launcher import NODE_GONE, Launch
+from peers.training.process_watch import ProgressMonitor, StderrTail, kill_sandboxed
 from peers.training.state.files import remove_saved_state
 from swarm import events
 from swarm.charter import files

@@ -6,6 +6,9 @@ When other programs give memory back, the search restarts from the largest micro
 
 The forward and backward passes run in the device's precision. In fp16, `Accumulator.scaler` scales the gradients.
 
+A *rank* is one of the trainer's processes, of which there is one for each device. A *target* is a token that the model
+is trained to predict.
+
 Shapes: B sequences of L tokens each, plus the token to predict.
 """
 
@@ -78,13 +81,13 @@ class Accumulator:
         self._is_checkpointing: bool = getattr(model, "is_activation_checkpointing", False)
         self._largest_setting = self.setting
         self._compiled: tuple[Loss, Setting] | None = None
-        self._fitted: Setting | None = None
+        self._last_fitting_setting: Setting | None = None
         """The setting in which the last batch fitted."""
         self._shortage = MemoryShortage(device)
         self._last_growth_s = -math.inf
         self._unreported_reason = ""
         """The reason for the latest change. It is reported only once a batch fits, to keep messages to the node few."""
-        self._total = torch.zeros(())
+        self._total_loss = torch.zeros(())
         """The loss [] of the current batch."""
         self._sums = GradientSums(device)
 
@@ -135,20 +138,22 @@ class Accumulator:
             self._prepare_retry(failure, tokens_BL)
             failure = self.attempt(tokens_BL)
 
-        self._fitted = self.setting
+        self._last_fitting_setting = self.setting
         if self._unreported_reason:
             self.report(self._unreported_reason)
             self._unreported_reason = ""
-        return self._total
+        return self._total_loss
 
     def _prepare_retry(self, failure: Failed, tokens_BL: Tensor) -> None:
         """Apply the mildest remedy for a failed attempt. Raises NoMemoryError if none is left."""
-        if failure.is_out_of_memory and self._fitted == self.setting:
+        if failure.is_out_of_memory and self._last_fitting_setting == self.setting:
             # This setting has fitted before. The allocator's cache may only have been fragmented, and is empty now.
-            self._fitted = None
+            self._last_fitting_setting = None
             return
         if failure.is_out_of_memory and self.shrink(len(tokens_BL), failure.cause):
             return
+
+        # The last remedy, and the only one for a compiler's error, is to give up compiled code.
         if self.compiled is None:
             what = f"one sequence of {tokens_BL.shape[1] - 1} tokens"
             raise NoMemoryError(what, self._device, failure.cause)
@@ -168,12 +173,16 @@ class Accumulator:
             return failure
 
         if self.ranks.count > 1:
-            to_sum = [self._total]
-            if not is_sharded(self._model):  # FSDP has already reduced the gradients
-                to_sum += [parameter.grad for parameter in self._model.parameters() if parameter.grad is not None]
-            self.ranks.add_up(to_sum)
-            self._total /= self.ranks.count
+            self._combine_ranks()
         return None
+
+    def _combine_ranks(self) -> None:
+        """Sum the gradients of all ranks, and average their losses."""
+        to_sum = [self._total_loss]
+        if not is_sharded(self._model):  # FSDP has already reduced the gradients
+            to_sum += [parameter.grad for parameter in self._model.parameters() if parameter.grad is not None]
+        self.ranks.add_up(to_sum)
+        self._total_loss /= self.ranks.count
 
     def restart_search(self, reason: str) -> None:
         """Return to the largest micro-batch, because there is more memory. The next batch reports the reason."""
@@ -194,10 +203,10 @@ class Accumulator:
         return [count_targets(piece_bL) / targets_per_rank for piece_bL in tokens_BL.split(self.micro_batch)]
 
     def _accumulate(self, tokens_BL: Tensor, shares: list[Tensor]) -> None:
-        """Run the passes of all micro-batches, and leave this rank's loss in `_total`."""
+        """Run the passes of all micro-batches, and leave this rank's loss in `_total_loss`."""
         for parameter in self._parameters or self._model.parameters():
             parameter.grad = None
-        self._total = torch.zeros((), device=self._device.kind)
+        self._total_loss = torch.zeros((), device=self._device.kind)
 
         # Replicas sum their gradients afterwards, whereas FSDP takes the mean over ranks by itself.
         divisor = 1 if is_sharded(self._model) else self.ranks.count
@@ -210,7 +219,7 @@ class Accumulator:
                 loss = compute_loss(self._model, piece_bL)
             with self._sums.adding(self._parameters or (), index):  # rounds long sums of bf16 gradients stochastically
                 self.scaler.scale(loss * (share / divisor).float()).backward()
-            self._total += loss.detach() * share.float()
+            self._total_loss += loss.detach() * share.float()
 
     def shrink(self, rows: int, cause: str) -> bool:
         """Make the next attempt on `rows` sequences need less memory. Return False if nothing more can be saved."""

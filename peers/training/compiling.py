@@ -1,62 +1,75 @@
-"""Compiles the built-in trainer's passes with `torch.compile`, and keeps the result if it is measurably faster.
+"""Decides by trial whether the built-in trainer uses `torch.compile`: it keeps compiled code that is measurably faster.
 
 Accelerators gain much, so they compile before the first round. A CPU gains little and compiles for a minute or more,
 so it tries only after the trainer has worked for a while. Compiled code is cached in the trainer's scratch folder.
 
-Layers are compiled one by one, and equal layers share their code. One graph of the whole model would take longer with
-every layer, and would return all gradients at once, in addition to the sums of earlier micro-batches.
-
-A *plain* pass is an uncompiled forward and backward pass. A *setting* is the size of the micro-batch together with
-whether activation checkpointing is on, and compiled code is valid for one setting only.
+The trial drives the trainer's `Accumulator`, which computes a batch's gradient in micro-batches. Its `compiled` is the
+compiled loss, or None for *plain* (uncompiled) passes. Its `setting` is the size of the micro-batch together with
+whether activation checkpointing is on. Compiled code is valid for one setting only.
 """
 
 import re
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
-from functools import cache, partial
+from collections.abc import Callable
+from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
 import torch
-from torch import nn
-from torch._inductor.custom_graph_pass import CustomGraphPass
-from torch.utils.checkpoint import CheckpointPolicy
 
 from peers.machine.accelerator import Device
 from peers.machine.device import wait_for
 from peers.models.loss import Loss
-from peers.models.torch_modes import replaced_forwards
 from peers.training.accumulation import Accumulator, Setting
 from peers.training.attempts import Failed, clean_up
-from peers.training.summing import bf16_embeddings, summing_forward
 from swarm.clock import process_s, thread_cpu_s
 
 COMPILE_INTERVAL_S = 1800.0
 """The seconds of work before a CPU compiles, and before any device compiles for another micro-batch."""
-# Each way is timed at least `_MIN_TIMINGS` times. Short passes vary more, so they are repeated within a budget.
+# Plain and compiled passes are each timed at least `_MIN_TIMINGS` times.
+# Short passes vary more, so they are repeated within a budget.
 _MIN_TIMINGS = 3
 _MAX_TIMINGS = 15
 _TIMING_BUDGET_S = 1.0
-TINY_PARAMETERS = 2_000_000
-"""A model with fewer parameters may be compiled as one graph."""
+_TRIAL_MICRO_BATCHES = 2
+"""Two micro-batches behave like a whole batch: the first allocates the gradients, and the second adds to them."""
 _MISSING_COMPILER = r"C(\+\+)? compiler|Python\.h"
 _INSTALL_HINT = "; for faster steps, install g++ and Python's headers (python3-dev)"
+
+
+@dataclass(frozen=True)
+class _Timed:
+    """The outcome of a trial in which both plain and compiled passes fitted into memory."""
+
+    time_ratio: float
+    """The time of a compiled pass, divided by that of a plain one."""
+
+
+class _OnlyCompiledFits:
+    """The outcome of a trial in a setting for which plain passes need too much memory."""
+
+
+_Outcome = _Timed | _OnlyCompiledFits | Failed
 
 
 class StepCompiler:
     """Decides whether an accumulator uses a compiled loss. All ranks make the same calls and reach the same outcome."""
 
     def __init__(
-        self, accumulator: Accumulator, make: Callable[[], Loss], model: Any, device: Device, shape: tuple[int, int]
+        self,
+        accumulator: Accumulator,
+        make_compiled_loss: Callable[[], Loss],
+        model: Any,
+        device: Device,
+        shape: tuple[int, int],
     ) -> None:
         """Prepare to compile, without doing so yet.
 
         Args:
-            make: Returns a compiled loss for the accumulator's current setting.
+            make_compiled_loss: Returns a compiled loss for the accumulator's current setting.
             shape: The shape of this rank's tokens in a step.
         """
         self._accumulator = accumulator
-        self._make_compiled_loss = make
+        self._make_compiled_loss = make_compiled_loss
         self._model = model
         self._device = device
         self._shape = shape
@@ -83,78 +96,82 @@ class StepCompiler:
         vocabulary_size = self._model.get_input_embeddings().weight.shape[0]
         tokens_BL = torch.randint(vocabulary_size, self._shape)
 
-        # Find the setting in which plain passes fit. Two micro-batches represent a whole batch, since the second one
-        # finds gradients in place.
-        accumulator.compiled = None
         initial_setting = accumulator.setting
-        accumulator.backward(tokens_BL[: 2 * accumulator.micro_batch])
-        plain_setting = accumulator.setting
-        self.unused_parameters = {parameter for parameter in self._model.parameters() if parameter.grad is None}
-
-        if self._device.kind == "cpu":
-            torch._inductor.config.compile_threads = torch.get_num_threads()  # pyright: ignore
+        plain_setting = self._find_plain_setting(tokens_BL)
         accumulator.setting = initial_setting  # compiled passes need less memory, so they search from the start
-        time_ratio = self._compile_and_time(tokens_BL)
-        clean_up(self._model)  # the allocator's cache has the blocks of both ways
+        outcome = self._run_compiled_trial(tokens_BL)
+        clean_up(self._model)  # the allocator's cache has the blocks of both kinds of passes
         self._tried_setting = accumulator.setting
         self._tried_at_s = process_s()
 
-        if isinstance(time_ratio, Failed):
-            outcome = _describe_failure(time_ratio)
-        elif time_ratio is None:
-            return "steps are compiled"
-        elif accumulator.ranks.broadcast(time_ratio < 1):
-            return f"steps are compiled, and take {time_ratio:.0%} of the time"
-        else:
-            outcome = "steps are not compiled: that would not make them faster"
+        match outcome:
+            case _OnlyCompiledFits():
+                return "steps are compiled"
+            case _Timed(time_ratio):
+                if accumulator.ranks.broadcast(time_ratio < 1):  # the first rank's timing decides for all
+                    return f"steps are compiled, and take {time_ratio:.0%} of the time"
+                self._return_to_plain(plain_setting)
+                return "steps are not compiled: that would not make them faster"
+            case Failed():
+                self._return_to_plain(plain_setting)
+                return _describe_failure(outcome)
 
+    def _find_plain_setting(self, tokens_BL: torch.Tensor) -> Setting:
+        """Return the setting in which plain passes fit, and note which parameters get no gradient in them."""
+        accumulator = self._accumulator
         accumulator.compiled = None
-        accumulator.setting = plain_setting
-        self._tried_setting = plain_setting
-        return outcome
+        accumulator.backward(tokens_BL[: _TRIAL_MICRO_BATCHES * accumulator.micro_batch])  # shrinks until it fits
+        self.unused_parameters = {parameter for parameter in self._model.parameters() if parameter.grad is None}
+        return accumulator.setting
 
-    def _compile_and_time(self, tokens_BL: torch.Tensor) -> float | Failed | None:
-        """Compile for ever smaller settings until one fits, and return its failure or the result of `_time_ratio`."""
+    def _return_to_plain(self, plain_setting: Setting) -> None:
+        self._accumulator.compiled = None
+        self._accumulator.setting = plain_setting
+        self._tried_setting = plain_setting
+
+    def _run_compiled_trial(self, tokens_BL: torch.Tensor) -> _Outcome:
+        """Compile for ever smaller settings until one fits into memory, and time the passes in that setting."""
+        if self._device.kind == "cpu":
+            torch._inductor.config.compile_threads = torch.get_num_threads()  # pyright: ignore
+
         accumulator = self._accumulator
         while True:
             torch.compiler.reset()  # after eight variants of a function, torch would silently stop compiling it
             compiled = self._make_compiled_loss()
             accumulator.compiled = compiled
-            rows = 2 * accumulator.micro_batch
+            rows = _TRIAL_MICRO_BATCHES * accumulator.micro_batch
 
-            outcome = accumulator.attempt(tokens_BL[:rows])
-            if outcome is None:
-                outcome = self._time_ratio(tokens_BL[:rows], compiled)
-            if not isinstance(outcome, Failed) or not outcome.is_out_of_memory:
-                return outcome
-            if not accumulator.shrink(rows, outcome.cause):
-                return outcome
+            failure = accumulator.attempt(tokens_BL[:rows])  # the first pass compiles, so it is not timed
+            outcome = self._compare_times(tokens_BL[:rows], compiled) if failure is None else failure
+            if isinstance(outcome, Failed) and outcome.is_out_of_memory and accumulator.shrink(rows, outcome.cause):
+                continue
+            return outcome
 
-    def _time_ratio(self, tokens_BL: torch.Tensor, compiled: Loss) -> float | Failed | None:
-        """Return a compiled gradient's time divided by a plain one's, or None if only the compiled one fits."""
+    def _compare_times(self, tokens_BL: torch.Tensor, compiled: Loss) -> _Outcome:
+        """Time plain and compiled passes. They take turns, since the speed of a shared machine changes."""
         plain_times: list[float] = []
         compiled_times: list[float] = []
-        agree = self._accumulator.ranks.broadcast
-
-        def has_budget() -> bool:
-            return len(plain_times) < _MAX_TIMINGS and sum(plain_times) < _TIMING_BUDGET_S
-
-        # The two ways take turns, since the speed of a shared machine changes.
-        while len(plain_times) < _MIN_TIMINGS or agree(has_budget()):
-            plain_s = self._time_gradient(tokens_BL, None)
+        while self._needs_another_timing(plain_times):
+            plain_s = self._time_gradient(tokens_BL, compiled=None)
             compiled_s = self._time_gradient(tokens_BL, compiled)
             if isinstance(compiled_s, Failed):
                 return compiled_s
             if isinstance(plain_s, Failed):
-                return None
+                return _OnlyCompiledFits()
             plain_times.append(plain_s)
             compiled_times.append(compiled_s)
 
         plain_s = median(plain_times)
-        return median(compiled_times) / max(plain_s, 1e-9)
+        return _Timed(median(compiled_times) / max(plain_s, 1e-9))
+
+    def _needs_another_timing(self, plain_times: list[float]) -> bool:
+        if len(plain_times) < _MIN_TIMINGS:
+            return True
+        has_budget = len(plain_times) < _MAX_TIMINGS and sum(plain_times) < _TIMING_BUDGET_S
+        return self._accumulator.ranks.broadcast(has_budget)  # all ranks must make equally many passes
 
     def _time_gradient(self, tokens_BL: torch.Tensor, compiled: Loss | None) -> float | Failed:
-        """Return the seconds that one gradient takes, or its failure."""
+        """Return the seconds that one gradient takes with this compiled loss, or without one, or else its failure."""
         # On a shared CPU, wall time often makes the slower way look faster.
         now_s = thread_cpu_s if self._device.kind == "cpu" else process_s
         self._accumulator.compiled = compiled
@@ -172,61 +189,3 @@ def _describe_failure(failure: Failed) -> str:
     reason = "that needs more memory" if failure.is_out_of_memory else "torch cannot do that here"
     hint = _INSTALL_HINT if re.search(_MISSING_COMPILER, failure.cause) else ""
     return f"steps are not compiled, for {reason} ({failure.cause}){hint}"
-
-
-def compile_as_one_graph(loss: Loss) -> Loss:
-    """Return the loss compiled as a whole. A tiny model on a CPU would take 6 % longer with a call for each layer."""
-    compiler: Any = cache(partial(torch.compile, dynamic=False))
-
-    def compiled(model: Any, tokens_BL: torch.Tensor) -> Any:
-        return compiler(loss)(model, tokens_BL)
-
-    return compiled
-
-
-def compile_by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) -> Loss:
-    """Return the loss with compiled layers, final norm and work on logits. Outside its calls, the model stays plain.
-
-    Args:
-        summing: The linear layers that add straight into their weights' gradients (`peers.training.summing`).
-    """
-    options: Any = {"joint_custom_post_pass": _SaveResidual()} if summing else None
-    compiler = cache(partial(torch.compile, dynamic=False, options=options))
-
-    children = list(model.get_decoder().children())
-    modules: list[nn.Module] = []
-    for child in children:
-        if isinstance(child, nn.ModuleList):
-            modules.extend(child)
-    modules += [child for child in children if "Norm" in type(child).__name__]
-
-    def compiled(model: Any, tokens_BL: torch.Tensor) -> Any:
-        # `torch.compile` refuses some Pythons, so it is first called in a pass, whose failure all ranks hear of.
-        forwards = {module: compiler(module.forward) for module in modules}
-        summing_forwards = {linear: summing_forward(linear) for linear in summing}
-        with (
-            replaced_forwards(forwards | summing_forwards),
-            model.get_input_embeddings().register_forward_hook(bf16_embeddings) if summing else nullcontext(),
-        ):
-            model.compiler = compiler  # the loss uses it for its work on logits
-            try:
-                return loss(model, tokens_BL)
-            finally:
-                del model.compiler
-
-    return compiled
-
-
-class _SaveResidual(CustomGraphPass):
-    """Keeps the residual stream after attention for the backward pass, which would otherwise add it up again.
-
-    Both norms' gradients would then read the layer's input, and Inductor would fuse them in a way that reads more.
-    """
-
-    def __call__(self, graph: Any) -> None:
-        for node in graph.find_nodes(op="call_function", target=torch.ops.aten.add.Tensor):
-            if node.meta.get("partitioner_tag") == "is_forward" and node.all_input_nodes[0].op == "placeholder":
-                node.meta["recompute"] = CheckpointPolicy.MUST_SAVE
-
-    def uuid(self) -> str:
-        return "save-residual-1"  # a part of the key of Inductor's cache

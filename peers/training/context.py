@@ -1,4 +1,4 @@
-"""What the trainer's set-up hands to its two training loops, `inner_loop.py` and `private_loop.py`."""
+"""What the trainer's set-up hands to the two ways of training, `token_training.py` and `private_loop.py`."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -43,6 +43,8 @@ class TrainerContext:
     """How text is turned into this model's tokens."""
     model: Any
     """The model, which is not yet on its device."""
+    model_files: Path | None = None
+    """The folder with the model's other files, such as its tokenizer, if it has any."""
     frozen: FrozenWeights | None = None
     """Puts the model on its device. Only adapter runs have it."""
     mode_selector: MemoryModeSelector | None = None

@@ -110,18 +110,18 @@ class MuonSteps(torch.optim.Optimizer, ABC, Generic[M]):
         self._ranks = ranks
 
     @abstractmethod
-    def _begin(self, group: dict[str, Any]) -> tuple[list[M], list[M]]:
+    def _begin_step(self, group: dict[str, Any]) -> tuple[list[M], list[M]]:
         """Begin a step. Return the matrices that all ranks step together, and those that only this rank has."""
 
     @abstractmethod
-    def _nesterov(self, stack: Sequence[M], momentum: float, *, is_own: bool) -> Tensor | None:
-        """Return the whole Nesterov momenta [S, R, C] to orthogonalise, or None if it is another rank's turn."""
+    def _lookaheads(self, stack: Sequence[M], momentum: float, *, is_own_turn: bool) -> Tensor | None:
+        """Return the Nesterov lookaheads [S, R, C] to orthogonalise, or None if it is another rank's turn."""
 
     @abstractmethod
     def _subtract(self, stack: Sequence[M], steps_SRC: Tensor, rate: float, group: dict[str, Any]) -> None:
         """Subtract `rate` times the orthogonalised steps from a stack's weights."""
 
-    def _computes_on(self, weights: Tensor) -> str:
+    def _compute_device_kind(self, weights: Tensor) -> str:
         """Return the kind of device on which these weights are stepped."""
         return weights.device.type
 
@@ -130,8 +130,8 @@ class MuonSteps(torch.optim.Optimizer, ABC, Generic[M]):
             loss = None if closure is None else closure()
         for group in self.param_groups:
             # Autocast would change the type of the products, if a loop steps inside it.
-            with torch.no_grad(), torch.autocast(self._computes_on(group["params"][0]), enabled=False):
-                shared, own = self._begin(group)
+            with torch.no_grad(), torch.autocast(self._compute_device_kind(group["params"][0]), enabled=False):
+                shared, own = self._begin_step(group)
                 self._step_matrices(shared, group, self._ranks)
                 self._step_matrices(own, group, ALONE)
         return loss
@@ -145,10 +145,10 @@ class MuonSteps(torch.optim.Optimizer, ABC, Generic[M]):
         """Step several stacks, of which rank i orthogonalises stack i. The last ranks may have none."""
         own_SRC: Tensor | None = None
         for number, stack in enumerate(stacks):
-            ahead_SRC = self._nesterov(stack, group["momentum"], is_own=number == ranks.number)
-            if ahead_SRC is not None:
-                own_SRC = normalise(ahead_SRC, self._dtype)
-            del ahead_SRC
+            lookaheads_SRC = self._lookaheads(stack, group["momentum"], is_own_turn=number == ranks.number)
+            if lookaheads_SRC is not None:
+                own_SRC = normalise(lookaheads_SRC, self._dtype)
+            del lookaheads_SRC
         if own_SRC is not None:
             own_SRC = orthogonalise(own_SRC)
 
@@ -158,7 +158,7 @@ class MuonSteps(torch.optim.Optimizer, ABC, Generic[M]):
             if own_SRC is not None and number == ranks.number:
                 steps_SRC = own_SRC
             else:
-                kind = self._computes_on(stack[0].weights)
+                kind = self._compute_device_kind(stack[0].weights)
                 steps_SRC = torch.empty((len(stack), rows, columns), dtype=self._dtype, device=kind)
             stop_if_another_failed(ranks)
             ranks.copy([steps_SRC], number)
@@ -194,7 +194,7 @@ class Muon(MuonSteps[_Matrix]):
         group = {"params": list(matrices), "lr": lr, "weight_decay": weight_decay, "momentum": momentum}
         super().__init__(group, dtype, ranks)
 
-    def _begin(self, group: dict[str, Any]) -> tuple[list[_Matrix], list[_Matrix]]:
+    def _begin_step(self, group: dict[str, Any]) -> tuple[list[_Matrix], list[_Matrix]]:
         matrices = [
             _Matrix(parameter, parameter.grad, self._momentum_of(parameter))
             for parameter in group["params"]
@@ -215,6 +215,7 @@ class Muon(MuonSteps[_Matrix]):
             if matrix.weights.ndim == 2:
                 shared.append(matrix)
                 continue
+            # Cut the stacked weights, gradient and momentum into one matrix for each expert.
             experts = map(_Matrix, *(local(tensor).unbind() for tensor in matrix))
             if is_shard(matrix.weights):  # FSDP gives each rank whole experts
                 own.extend(experts)
@@ -228,16 +229,16 @@ class Muon(MuonSteps[_Matrix]):
             state["momentum_buffer"] = torch.zeros_like(parameter)
         return state["momentum_buffer"]
 
-    def _nesterov(self, stack: Sequence[_Matrix], momentum: float, *, is_own: bool) -> Tensor | None:
+    def _lookaheads(self, stack: Sequence[_Matrix], momentum: float, *, is_own_turn: bool) -> Tensor | None:
         # Shards are gathered on every rank, because the rank whose turn it is needs all of them.
-        if not is_own and not is_shard(stack[0].weights):
+        if not is_own_turn and not is_shard(stack[0].weights):
             return None
 
         gradients = [matrix.gradient for matrix in stack]
         momenta = [matrix.momentum for matrix in stack]
         lookaheads = _foreach._foreach_lerp(gradients, momenta, momentum)
         gathered = [transpose_if_tall(matrix, matrix) for matrix in map(whole, lookaheads)]
-        return torch.stack(gathered) if is_own else None
+        return torch.stack(gathered) if is_own_turn else None
 
     def _subtract(self, stack: Sequence[_Matrix], steps_SRC: Tensor, rate: float, group: dict[str, Any]) -> None:
         steps = [

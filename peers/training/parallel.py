@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, cast
 
 import msgspec
@@ -108,6 +109,12 @@ def _init_process_group(kind: str, rank: int, count: int, store: Any) -> Ranks:
     with report_waiting(rank):
         dist.init_process_group(backend, store=store, rank=rank, world_size=count, timeout=timeout)
         return create_ranks(rank, count)
+
+
+def broadcast_path(ranks: Ranks, find: Callable[[], Path]) -> Path:
+    """Call `find` on the first rank, and return its path on all ranks."""
+    encoded_path = ranks.broadcast_bytes(lambda: os.fsencode(find()))
+    return Path(os.fsdecode(encoded_path))
 
 
 def start_devices(kind: str, ranks: Ranks) -> Device | None:

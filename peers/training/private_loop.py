@@ -37,9 +37,10 @@ from peers.privacy.keystream import Keystream
 from peers.training.accumulation import enable_activation_checkpointing, return_freed_between_layers
 from peers.training.attempts import MemoryWaiter, attempt, clean_up, require
 from peers.training.context import TrainerContext
-from peers.training.inner_optimizer import Updater, inner_optimizer
+from peers.training.inner_optimizer import inner_optimizer
 from peers.training.learning_rate import set_rate
 from peers.training.state.files import remove_saved_state
+from peers.training.updater import Updater
 from swarm.charter.manifest import Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
@@ -244,39 +245,19 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
     Raises:
         PolicyError: The privacy unit does not fit the data or the account.
     """
-    model = context.model
-    frozen = context.frozen
-    device = context.device
-
     context.end.send(Busy("the trainer reads your examples"))
-    encoding = context.reading.encoding
-    reader = ExampleReader(
-        sequence_length=context.charter.training.sequence_length,
-        tokenizer=context.reading.folder,
-        encoding=encoding if isinstance(encoding, TokenizerEncoding) else None,
-        scratch=context.scratch,
-        progress=ReadProgress(context.scratch).report,
-    )
+    reader = _make_reader(context)
     examples = reader.read(context.data.trained, rules.unit, context.data.held_out)
     remove_saved_state(context.scratch)  # the states of plain training may reveal examples that are private now
     training, description = private_hyperparameters(context.charter.training, rules.batch_size)
-    precision = "fp32" if frozen is None else frozen.precision
+    precision = "fp32" if context.frozen is None else context.frozen.precision
 
-    def place_model() -> None:
-        if frozen is None:
-            require("the model", lambda: model.to(device.kind), device, context.ranks)
-        else:
-            frozen.place()
-
-    keep_within_free(device)
-    context.run_when_memory_allows(place_model)
-    if frozen is not None and frozen.uses_checkpointing:
-        enable_activation_checkpointing(model)
-        if device.kind == "cpu":
-            return_freed_between_layers(model)
-
+    model = context.model
+    device = context.device
+    _prepare_model(context)
     inner = inner_optimizer(model.train(), training, context.options.inner_state)
     updater = Updater(model, inner, training, device)
+
     budget = budget_of(rules, context.charter.privacy.delta)
     account = Account(context.scratch / ACCOUNT)
     steps = PrivateSteps(model, examples, training, budget, account, device, in_bf16=precision == "bf16")
@@ -286,24 +267,56 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
     )
     leave_remarks(context.scratch, [*reader.remarks.lines, *reader.tally.lines, plan])
 
-    def rehearse() -> None:
-        # Only made-up tokens may decide the form of the frozen weights, since it changes every example's gradient.
-        while True:
-            place_model()
-            try:
-                updater.make_states()
-                steps.rehearse()
-                return
-            except NoMemoryError:
-                if frozen is None or not frozen.step_down():
-                    raise
-
-    context.run_when_memory_allows(rehearse)
+    context.run_when_memory_allows(lambda: _rehearse_until_fits(context, updater, steps))
     if steps.uses_checkpointing:
         description += ", and activations are computed twice"
-    context.report_set_up(precision, 1, description)
+    context.report_set_up(precision, micro_batch=1, reason=description)
 
     optimizer = context.join(inner, context.charter.training)
     waiter = MemoryWaiter(device, context.ranks, context.warn_of_wait)
     train_privately(optimizer, steps, updater, waiter, context.charter.training)
     return optimizer.stored_base_N
+
+
+def _make_reader(context: TrainerContext) -> ExampleReader:
+    encoding = context.reading.encoding
+    return ExampleReader(
+        sequence_length=context.charter.training.sequence_length,
+        tokenizer=context.reading.folder,
+        encoding=encoding if isinstance(encoding, TokenizerEncoding) else None,
+        scratch=context.scratch,
+        progress=ReadProgress(context.scratch).report,
+    )
+
+
+def _prepare_model(context: TrainerContext) -> None:
+    """Put the model on its device, waiting for memory if necessary, and turn on any planned checkpointing."""
+    keep_within_free(context.device)
+    context.run_when_memory_allows(lambda: _place_model(context))
+    if context.frozen is not None and context.frozen.uses_checkpointing:
+        enable_activation_checkpointing(context.model)
+        if context.device.kind == "cpu":
+            return_freed_between_layers(context.model)
+
+
+def _place_model(context: TrainerContext) -> None:
+    if context.frozen is None:
+        require("the model", lambda: context.model.to(context.device.kind), context.device, context.ranks)
+    else:
+        context.frozen.place()
+
+
+def _rehearse_until_fits(context: TrainerContext, updater: Updater, steps: PrivateSteps) -> None:
+    """Try a step on made-up tokens. If it does not fit, quantise a LoRA run's frozen weights and try again.
+
+    Real examples must not decide the format of the frozen weights, since it changes every example's gradient.
+    """
+    while True:
+        _place_model(context)
+        try:
+            updater.make_states()
+            steps.rehearse()
+            return
+        except NoMemoryError:
+            if context.frozen is None or not context.frozen.step_down():
+                raise

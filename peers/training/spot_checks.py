@@ -52,8 +52,9 @@ class SpotChecker:
         self._step = step
         self._files = files
         self._starts = starts
-        self._claimed = 0
-        self._work: Iterator[None] = iter(())
+        self._claimed_sequences = 0
+        self._current_check: Iterator[None] = iter(())
+        """The unfinished spot check. Each item that is taken from it computes one sequence."""
 
     def claim(self, round_number: int, taken: int) -> None:
         """Write the list of the sequences read since the last claim. Call it before each update.
@@ -62,10 +63,11 @@ class SpotChecker:
             taken: The number of all sequences that steps have taken so far.
         """
         # `_starts` also holds sequences that were drawn ahead and that no step has taken yet. Those stay in the queue.
-        count = min(len(self._starts), taken - self._claimed)
+        count = min(len(self._starts), taken - self._claimed_sequences)
         starts = [self._starts.popleft() for _ in range(count)]
-        self._claimed = taken
+        self._claimed_sequences = taken
 
+        # Group the sequences by the shard of text that they come from, and by the size of its tokens.
         offsets_by_shard = defaultdict[tuple[str, int, wire.TokenBytes], list[int]](list)
         for shard, token_bytes, offset in islice(filter(None, starts), MAX_CLAIMED):
             offsets_by_shard[*shard, token_bytes].append(offset)
@@ -84,10 +86,10 @@ class SpotChecker:
             return
         request = self._files.take()
         if request is not None:
-            self._work = self._check(request)
+            self._current_check = self._check(request)
 
         try:
-            for _ in islice(self._work, math.ceil(self._step.rows / 2)):
+            for _ in islice(self._current_check, math.ceil(self._step.rows / 2)):
                 pass
         except (NoMemoryError, RuntimeError) as error:
             # A lack of memory only drops this check, and another peer is asked instead.
@@ -96,37 +98,47 @@ class SpotChecker:
 
     def _check(self, request: SpotCheck) -> Iterator[None]:
         """Compute and write the cosines of one spot check. This generator pauses before each sequence."""
-        step = self._step
         began_s = process_s()
         pieces = self._find_pieces(request)
         directions_Pn = torch.stack([_direction(pieces, update_n) for update_n in request.updates(self._run)])
         whitenings = [_Whitening() for _ in pieces]
-        covariance_sequences = request.sequences[:_COVARIANCE_PASSES]
-        vocabulary_size = step.model.get_input_embeddings().num_embeddings
         work_s = process_s() - began_s
 
-        cosines: list[tuple[float, ...]] = []
-        for index, data in enumerate(covariance_sequences + request.sequences):
+        # The first few sequences estimate the covariances by which all gradients are whitened.
+        for sequence in request.sequences[:_COVARIANCE_PASSES]:
             yield
-            torch.zeros((), device=step.device.kind).item()  # wait for the last step, which must not be timed
-            began_s = process_s()
+            began_s = self._start_timing()
+            self._compute_gradient(sequence)
+            for whitening, piece in zip(whitenings, pieces, strict=True):
+                whitening.add(piece.gradient())
+            work_s += process_s() - began_s
 
-            token_bytes = len(data) // (step.training.sequence_length + 1)
-            tokens_L = np.frombuffer(data, f"<u{token_bytes}").astype(np.int64)
-            # A false claim can name bytes that are no tokens.
-            step.accumulator.backward(torch.from_numpy(tokens_L % vocabulary_size)[None])
-
-            pairs = zip(whitenings, map(_Piece.gradient, pieces), strict=True)
-            if index < len(covariance_sequences):
-                for whitening, gradient_TRC in pairs:
-                    whitening.add(gradient_TRC)
-            else:
-                gradient_n = _unit_vector(whiten(gradient_TRC) for whiten, gradient_TRC in pairs).cpu()
-                cosines_P = (directions_Pn @ gradient_n).clamp(-1, 1)
-                cosines.append(tuple(cosines_P.tolist()))
+        # Each sequence then gets one cosine for each checked peer.
+        cosines: list[tuple[float, ...]] = []
+        for sequence in request.sequences:
+            yield
+            began_s = self._start_timing()
+            self._compute_gradient(sequence)
+            whitened = (whiten(piece.gradient()) for whiten, piece in zip(whitenings, pieces, strict=True))
+            cosines_P = (directions_Pn @ _unit_vector(whitened).cpu()).clamp(-1, 1)
+            cosines.append(tuple(cosines_P.tolist()))
             work_s += process_s() - began_s
 
         self._files.keep_cosines(wire.Cosines(request.opened.id, tuple(cosines), work_s))
+
+    def _start_timing(self) -> float:
+        """Wait until the device has finished the last step, which must not be timed, and return the time."""
+        torch.zeros((), device=self._step.device.kind).item()
+        return process_s()
+
+    def _compute_gradient(self, sequence: bytes) -> None:
+        """Leave the gradient of one sequence, given as little-endian tokens, in the model's parameters."""
+        step = self._step
+        token_bytes = len(sequence) // (step.training.sequence_length + 1)
+        tokens_L = np.frombuffer(sequence, f"<u{token_bytes}").astype(np.int64)
+        # A false claim can name bytes that are no tokens.
+        vocabulary_size = step.model.get_input_embeddings().num_embeddings
+        step.accumulator.backward(torch.from_numpy(tokens_L % vocabulary_size)[None])
 
     def _find_pieces(self, request: SpotCheck) -> "list[_Piece]":
         """Return the parts of the model's tensors that fall into the checked chunks."""

@@ -21,7 +21,7 @@ Shapes: B sequences of L tokens each, plus the token to predict.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypeVar
@@ -45,9 +45,10 @@ from peers.training.accumulation import (
     return_freed_between_layers,
 )
 from peers.training.attempts import attempt, clean_up, require, reserve_memory
-from peers.training.compiling import TINY_PARAMETERS, StepCompiler, compile_as_one_graph, compile_by_layer
+from peers.training.compiled_loss import TINY_PARAMETERS, compile_as_one_graph, compile_by_layer
+from peers.training.compiling import StepCompiler
 from peers.training.frozen_weights import FrozenWeights
-from peers.training.inner_optimizer import Updater, inner_optimizer, trained_parameters
+from peers.training.inner_optimizer import inner_optimizer, trained_parameters
 from peers.training.lean.optimizer import step_down
 from peers.training.lean.stepping import PLAIN_TERMS
 from peers.training.lean.weights import make_lean
@@ -56,6 +57,7 @@ from peers.training.sharding import shard
 from peers.training.streamed.accumulator import StreamedAccumulator
 from peers.training.streamed.parts import NotStreamableError, check_chain, split_model
 from peers.training.streamed.passage import make_gradients
+from peers.training.updater import Updater
 from swarm.charter.manifest import Training
 from swarm.diloco.ranks import ALONE, Ranks
 
@@ -224,17 +226,20 @@ class InnerStep:
             return False
 
         # Check the model before it is converted. A refusal afterwards would end a trainer that could have waited.
-        if lower_mode == "streamed" and self._prepared_mode == self.memory_mode:
-            try:
-                if attempt(self._check_streamable, self.options.ranks) is not None:
-                    return False
-            except NotStreamableError as refusal:
-                selector.rule_out(lower_mode, refusal.why)
-                self.report("memory has run out")
-                return False
-
+        is_between_modes = self._prepared_mode != self.memory_mode
+        if lower_mode == "streamed" and not is_between_modes and not self._try_streaming(selector):
+            return False
         selector.step_down(lower_mode, what)
         return True
+
+    def _try_streaming(self, selector: MemoryModeSelector) -> bool:
+        """Return whether the model passes a trial of streaming. If it never can, that mode is ruled out."""
+        try:
+            return attempt(self._check_streamable, self.options.ranks) is None
+        except NotStreamableError as refusal:
+            selector.rule_out("streamed", refusal.why)
+            self.report("memory has run out")
+            return False
 
     def _check_streamable(self) -> None:
         loss = self._make_loss(router=self.training.router_loss)
@@ -254,15 +259,19 @@ class InnerStep:
             self._move_model()
             self._set_up_passes()
         elif self._prepared_mode != self.memory_mode:
-            if self._refusing_hook is not None:
-                self._refusing_hook.remove()
-            try:
-                self._move_model_and_states()
-                self._set_up_passes()
-            except NoMemoryError:
-                self._refusing_hook = self.model.register_forward_pre_hook(_refuse_pass, prepend=True)
-                raise
-            self.accumulator.restart_search("weights and optimizer state are kept")
+            self._change_memory_mode()
+
+    def _change_memory_mode(self) -> None:
+        """Convert the model to the current memory mode. If that stops halfway, the model refuses calls meanwhile."""
+        if self._refusing_hook is not None:
+            self._refusing_hook.remove()
+        try:
+            self._move_model_and_states()
+            self._set_up_passes()
+        except NoMemoryError:
+            self._refusing_hook = self.model.register_forward_pre_hook(_refuse_pass, prepend=True)
+            raise
+        self.accumulator.restart_search("weights and optimizer state are kept")
 
     @property
     def _storage_kind(self) -> str:
@@ -328,12 +337,12 @@ class InnerStep:
         is_lean = self.memory_mode == "lean"
         # In these two cases, only activation checkpointing makes the passes fit.
         is_adapter_short_of_memory = options.frozen is not None and options.frozen.uses_checkpointing and is_on_cpu
-        is_widened = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
+        is_lean_in_fp32 = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
 
         # Under FSDP each micro-batch gathers the model, so a few large ones with checkpointing are faster.
-        if options.is_sharded or is_adapter_short_of_memory or is_widened:
+        if options.is_sharded or is_adapter_short_of_memory or is_lean_in_fp32:
             enable_activation_checkpointing(self.model)
-        if is_on_cpu and (is_adapter_short_of_memory or is_widened):
+        if is_on_cpu and (is_adapter_short_of_memory or is_lean_in_fp32):
             return_freed_between_layers(self.model)
 
         if not is_on_cpu:
@@ -363,42 +372,49 @@ class InnerStep:
         """Return a compiled loss for the accumulator's current setting."""
         micro_batch, is_checkpointing = self.accumulator.setting
         has_spare_memory = not is_checkpointing and self._precision != "fp32" and self.options.frozen is None
-        # Computing all logits at once saves a matrix product over computing them in pieces. When compiled and in 16
-        # bits they take a third of their usual memory, so only a third of the sequences is budgeted for.
-        logit_rows = micro_batch / 3 if has_spare_memory and micro_batch > 1 else 0
-        loss = self._make_loss(router=self.training.router_loss, rows=logit_rows)
+        if has_spare_memory and micro_batch > 1:
+            # Computing all logits at once saves a matrix product over computing them in pieces. When compiled and in 16
+            # bits they take a third of their usual memory, so only a third of the sequences is budgeted for.
+            loss = self._make_loss(router=self.training.router_loss, logit_rows=micro_batch / 3)
+        else:
+            loss = self._make_loss(router=self.training.router_loss)
 
         is_plain_cpu = self.device.kind == "cpu" and self.memory_mode == "float32" and self.options.frozen is None
         if is_plain_cpu and self.rows <= micro_batch and self.model.num_parameters() < TINY_PARAMETERS:
             return compile_as_one_graph(loss)
+        return compile_by_layer(loss, self.model, self._summing_layers(micro_batch) if has_spare_memory else ())
+
+    def _summing_layers(self, micro_batch: int) -> Sequence[torch.nn.Module]:
+        """Return the linear layers that may add straight into their gradients (`summing.py`), which needs cuBLAS."""
+        has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
+        # Such layers cannot round stochastically, which bf16 gradients need in a sum of many micro-batches.
+        needs_stochastic_rounding = self.memory_mode != "float32" and self.rows > PLAIN_TERMS * micro_batch
+        if not has_cublas or needs_stochastic_rounding:
+            return ()
 
         modules = (*self.model.get_decoder().modules(), self.model.get_output_embeddings())
-        linear_layers = [
+        return [
             module
             for module in modules
             if type(module) in (torch.nn.Linear, Bf16Head) and module.weight not in self.compiler.unused_parameters
         ]
-        has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
-        # The linear layers of `summing.py` add straight into their gradients. They cannot round stochastically, which
-        # bf16 gradients need in a sum of more than `PLAIN_TERMS` micro-batches.
-        adds_plainly = self.memory_mode == "float32" or self.rows <= PLAIN_TERMS * micro_batch
-        may_sum_in_place = has_spare_memory and has_cublas and adds_plainly
-        return compile_by_layer(loss, self.model, linear_layers if may_sum_in_place else ())
 
-    def _make_loss(self, *, router: bool, rows: float = 0) -> Loss:
-        """Return the loss function.
+    def _make_loss(self, *, router: bool, logit_rows: float | None = None) -> Loss:
+        """Return the loss function. It computes its logits all at once if they fit, and otherwise in pieces.
 
         Args:
             router: Whether the loss includes the routers' load balancing.
-            rows: The number of sequences whose logits are budgeted for, or 0 for this rank's whole batch.
+            logit_rows: The number of sequences whose logits are budgeted for, by default this rank's whole batch.
         """
         options = self.options
-        tokens = round((rows or self.rows) * self.training.sequence_length)
-        # With a memory budget of 0, `loss_for` computes the logits in pieces. Sharded models and adapter runs are
-        # always that short of memory. So are lean and streamed models, unless the caller has found that `rows` fit.
-        is_lean_and_tight = self.memory_mode != "float32" and not rows
+        rows = self.rows if logit_rows is None else logit_rows
+        tokens = round(rows * self.training.sequence_length)
+        # Sharded models and adapter runs never have memory for all logits. Lean and streamed models have it only if the
+        # caller has set a smaller budget.
+        is_lean_and_tight = self.memory_mode != "float32" and logit_rows is None
         is_memory_short = options.is_sharded or options.frozen is not None or is_lean_and_tight
-        loss = loss_for(self.model, tokens, 0 if is_memory_short else self.device.memory_bytes, router=router)
+        memory_bytes = 0 if is_memory_short else self.device.memory_bytes
+        loss = loss_for(self.model, tokens, memory_bytes, router=router)
 
         if options.boundary is not None:
             loss = within_documents(self.model, loss, options.boundary, options.bos)

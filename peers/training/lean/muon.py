@@ -2,7 +2,7 @@
 
 *Corrected* weights are bfloat16 values (`rounded`) with one more byte of precision (`correction`). The algorithm is in
 `peers.training.muon`, and this module supplies the storage. Only the stack of matrices that is being orthogonalised
-exists in float32.
+exists in float32. All other work is done on one small piece at a time, as a `TensorWork` (`stepping.py`).
 
 Shapes: S matrices of R rows and C columns, R <= C; B blocks of K values (moments.py).
 """
@@ -30,6 +30,16 @@ class _Matrix(NamedTuple):
     correction_BK: Tensor
     momentum: Moment
     seed: Seed
+    """Selects the random numbers for stochastic rounding, which differ by step and by matrix."""
+
+
+def _split_into_matrices(parameter: Tensor, state: dict[str, Any], number: int) -> Iterator[_Matrix]:
+    """Yield the matrices in parameter `number` of a group. There are several if it is a stack of experts."""
+    weights = parameter.detach().view(-1, *parameter.shape[-2:]).unbind()
+    tensors = (*block_views(parameter), *Moment.of(state, "momentum"))
+    per_matrix = zip(weights, *(tensor.chunk(len(weights)) for tensor in tensors), strict=True)
+    for index, (matrix, gradient, rounded, correction, codes, scales) in enumerate(per_matrix):
+        yield _Matrix(matrix, gradient, rounded, correction, Moment(codes, scales), seed=(state["step"], number, index))
 
 
 class LeanMuon(MuonSteps[_Matrix]):
@@ -42,40 +52,34 @@ class LeanMuon(MuonSteps[_Matrix]):
         super().__init__(group, dtype, ranks)
         self._stepper = stepper
 
-    def _computes_on(self, weights: Tensor) -> str:
+    def _compute_device_kind(self, weights: Tensor) -> str:
         return self._stepper.device.kind
 
-    def _begin(self, group: dict[str, Any]) -> tuple[list[_Matrix], list[_Matrix]]:
+    def _begin_step(self, group: dict[str, Any]) -> tuple[list[_Matrix], list[_Matrix]]:
         matrices: list[_Matrix] = []
         for number, parameter in enumerate(group["params"]):
             if parameter.grad is None:
                 continue
             state = state_of(self, parameter, self.MOMENTS)
             state["step"] += 1
+            matrices += _split_into_matrices(parameter, state, number)
+        return matrices, []  # a lean model is never sharded, so no rank has matrices of its own
 
-            # A parameter of experts holds several matrices, so each of its tensors is cut into as many pieces.
-            weights = parameter.detach().view(-1, *parameter.shape[-2:]).unbind()
-            tensors = (*block_views(parameter), *Moment.of(state, "momentum"))
-            per_matrix = zip(weights, *(tensor.chunk(len(weights)) for tensor in tensors), strict=True)
-            for index, (matrix, gradient, rounded, correction, codes, scales) in enumerate(per_matrix):
-                seed = (state["step"], number, index)
-                matrices.append(_Matrix(matrix, gradient, rounded, correction, Moment(codes, scales), seed))
-        return matrices, []
-
-    def _nesterov(self, stack: Sequence[_Matrix], momentum: float, *, is_own: bool) -> Tensor | None:
+    def _lookaheads(self, stack: Sequence[_Matrix], momentum: float, *, is_own_turn: bool) -> Tensor | None:
         # Every rank updates its momentum, but only the one whose turn it is needs the lookaheads.
         kind = self._stepper.device.kind
-        lookaheads = [torch.empty(matrix.weights.shape, device=kind) if is_own else None for matrix in stack]
+        lookaheads = [torch.empty(matrix.weights.shape, device=kind) if is_own_turn else None for matrix in stack]
 
         def pieces() -> Iterator[TensorWork]:
             for matrix, lookahead in zip(stack, lookaheads, strict=True):
                 for part in self._stepper.piece_slices(matrix.gradient_BK):
                     lookahead_BK = None if lookahead is None else lookahead.view(matrix.gradient_BK.shape)[part]
-                    work = partial(self._update_momentum, momentum, lookahead_BK, (*matrix.seed, part.start, 1))
+                    seed = (*matrix.seed, part.start, 1)  # the 1 sets it apart from the seed for the weights
+                    work = partial(self._update_momentum, momentum, lookahead_BK, seed)
                     yield TensorWork(work, [matrix.gradient_BK[part]], matrix.momentum.part(part))
 
         process_pieces(pieces(), self._stepper.copies)
-        if not is_own:
+        if not is_own_turn:
             return None
         return torch.stack([transpose_if_tall(matrix, matrix) for matrix in lookaheads if matrix is not None])
 

@@ -2,6 +2,7 @@
 
 parts        divides a model into embedding, layers, head and the rest, and checks that the layers can run one by one
 passage      takes several micro-batches through the model layer by layer, and sends their gradients to the host
+fetch_hooks  uploads the parts in turn when the model is called outside a passage, for example to score it
 accumulator  computes the gradient of a batch, in as few passages as fit
 
 `peers.training.copies` moves the tensors, as it does in the optimizer's step.

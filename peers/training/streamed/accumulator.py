@@ -11,8 +11,7 @@ Shapes: B sequences of L tokens each, plus the token to predict.
 """
 
 import math
-from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -24,7 +23,8 @@ from peers.machine.accelerator import Device, Precision
 from peers.machine.device import set_compute_device
 from peers.training.accumulation import MAX_TOKENS, Accumulator, Loss
 from peers.training.attempts import require
-from peers.training.copies import DeviceCopier, Upload
+from peers.training.copies import DeviceCopier
+from peers.training.streamed.fetch_hooks import FetchHooks
 from peers.training.streamed.parts import Parts, check_chain, split_model
 from peers.training.streamed.passage import Gradients, MicroBatch, Passage
 from swarm.diloco.ranks import ALONE
@@ -33,74 +33,6 @@ ACTIVE_HIDDEN_STATES = 3
 """The hidden states that each sequence has on the device in any case: a layer's input, its output, and a gradient."""
 _INPUTS_SHARE = 2 / 3
 """The layer inputs' share of the device memory beside weights and gradients. The rest is for activations."""
-
-
-class FetchHooks:
-    """Hooks that upload each part of a model just before it runs, so that a model in host memory can be called."""
-
-    def __init__(self, parts: Parts, copies: DeviceCopier) -> None:
-        model = parts.model
-        self._copies = copies
-        self._rest = parts.rest
-        self._order = [parts.embedding, *parts.layers, parts.head]
-        self._is_enabled = True
-        self._is_in_call = False
-        self._call_stack = ExitStack()
-        """Holds the device copy of `parts.rest`, such as the final norm, during a call of the model."""
-        self._part_stack = ExitStack()
-        """Holds the device copy of the part that is running."""
-        self._prefetched: dict[int, Upload] = {}
-
-        modules = (model.get_input_embeddings(), *parts.layer_modules, model.get_output_embeddings())
-        fetches = {module: partial(self._fetch, index) for index, module in enumerate(modules)}
-        pre_hooks = {model: self._begin_call} | fetches
-        self._hooks = [module.register_forward_pre_hook(hook, prepend=True) for module, hook in pre_hooks.items()]
-        # The head stays on the device until the call ends, because a loss that is computed in pieces reads its weights
-        # in an earlier forward hook.
-        self._hooks.append(model.register_forward_hook(self._end_call, always_call=True))
-
-    @contextmanager
-    def paused(self) -> Generator[None]:
-        """Disable the hooks for a caller that uploads the parts itself."""
-        self._is_enabled = False
-        try:
-            yield
-        finally:
-            self._is_enabled = True
-
-    def remove(self) -> None:
-        """Remove the hooks from the model."""
-        for hook in self._hooks:
-            hook.remove()
-
-    def _begin_call(self, *_: Any) -> None:
-        if self._is_enabled:
-            self._is_in_call = True
-            weights = self._copies.upload(self._rest.parameters).wait()
-            self._call_stack.enter_context(self._rest.using(weights))
-
-    def _fetch(self, index: int, *_: Any) -> None:
-        """Replace the previous part on the device by part `index`, and start to upload the next one."""
-        if not self._is_in_call:
-            return
-
-        self._part_stack.close()
-        part = self._order[index]
-        upload = self._prefetched.pop(index, None)
-        if upload is None:
-            upload = self._copies.upload(part.parameters)
-        self._part_stack.enter_context(part.using(upload.wait()))
-
-        if index + 1 < len(self._order) and not self._prefetched:
-            self._prefetched[index + 1] = self._copies.upload(self._order[index + 1].parameters)
-
-    def _end_call(self, *_: Any) -> None:
-        if self._is_in_call:
-            self._is_in_call = False
-            self._copies.finish()
-            self._prefetched.clear()
-            self._part_stack.close()
-            self._call_stack.close()
 
 
 @dataclass(frozen=True)
@@ -124,19 +56,29 @@ def plan_passages(
         host_bytes: The budget for those that the device cannot keep.
     """
 
-    def layers_beyond_device(at_once: int) -> int:
-        return max(0, layers + ACTIVE_HIDDEN_STATES - device_bytes // (at_once * input_bytes))
+    # `passage_size` is a number of micro-batches.
+    def layers_beyond_device(passage_size: int) -> int:
+        return max(0, layers + ACTIVE_HIDDEN_STATES - device_bytes // (passage_size * input_bytes))
 
-    def max_layers_on_host(at_once: int) -> int:
-        return min(layers, host_bytes // (at_once * input_bytes))
+    def max_layers_on_host(passage_size: int) -> int:
+        return min(layers, host_bytes // (passage_size * input_bytes))
 
     largest = max(micro_batches, 1)
     while largest > 1 and layers_beyond_device(largest) > max_layers_on_host(largest):
         largest -= 1
 
     passages = math.ceil(micro_batches / largest)
-    at_once = math.ceil(micro_batches / passages)
-    return StreamingPlan(at_once, min(layers_beyond_device(at_once), max_layers_on_host(at_once)))
+    passage_size = math.ceil(micro_batches / passages)
+    return StreamingPlan(passage_size, min(layers_beyond_device(passage_size), max_layers_on_host(passage_size)))
+
+
+def _input_budget_bytes(parts: Parts, device: Device) -> int:
+    """Return the device memory that the layers' inputs may take at most."""
+    # On the device, a part takes four times its bf16 weights: one for those, one for a gradient, and two for that
+    # gradient's float32 sum. A layer takes three more, for the next layer and two gradients in transit.
+    part_bytes = max(4 * parts.embedding.size_bytes, 4 * parts.head.size_bytes, 7 * parts.layer_bytes)
+    spare_bytes = (device.free_bytes or device.memory_bytes) - part_bytes - 4 * parts.rest.size_bytes
+    return max(0, int(_INPUTS_SHARE * spare_bytes))
 
 
 class StreamedAccumulator(Accumulator):
@@ -180,11 +122,7 @@ class StreamedAccumulator(Accumulator):
             raise
         set_compute_device(model, device.kind)
 
-        # On the device, a part takes four times its bf16 weights: one for those, one for a gradient, and two
-        # for that gradient's float32 sum. A layer takes three more, for the next layer and two gradients in transit.
-        part_bytes = max(4 * parts.embedding.size_bytes, 4 * parts.head.size_bytes, 7 * parts.layer_bytes)
-        spare_bytes = (device.free_bytes or device.memory_bytes) - part_bytes - 4 * parts.rest.size_bytes
-        self._max_budget_bytes = max(0, int(_INPUTS_SHARE * spare_bytes))
+        self._max_budget_bytes = _input_budget_bytes(parts, device)
         self._budget_bytes = self._max_budget_bytes
         """The device memory that the layers' inputs may take."""
 
@@ -223,7 +161,7 @@ class StreamedAccumulator(Accumulator):
         return plan_passages(micro_batches, len(self._parts.layers), input_bytes, self._budget_bytes, self._host_bytes)
 
     def _accumulate(self, tokens_BL: Tensor, shares: list[Tensor]) -> None:
-        self._total = torch.zeros((), device=self._device.kind)
+        self._total_loss = torch.zeros((), device=self._device.kind)
         planned = self._plan(len(tokens_BL))
         gradients = Gradients(self._parameters or [], self.copies, self._sums)
         passage = Passage(
@@ -250,7 +188,7 @@ class StreamedAccumulator(Accumulator):
 
     def _weigh(self, share: Tensor, loss: Tensor) -> Tensor:
         """Add a micro-batch's share of the loss to the total, and return it scaled for the backward pass."""
-        self._total += loss.detach() * share.float()
+        self._total_loss += loss.detach() * share.float()
         return self.scaler.scale(loss * share.float())
 
     def shrink(self, rows: int, cause: str) -> bool:

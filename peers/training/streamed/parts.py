@@ -156,8 +156,11 @@ def hidden_states_of(output: Any) -> Tensor:
 
 
 def as_output(hidden_BLD: Tensor, extra_outputs: int | None) -> Any:
-    """Return hidden states as a layer would: alone if `others` is None, or else in a tuple with that many Nones."""
-    return hidden_BLD if extra_outputs is None else (hidden_BLD, *[None] * extra_outputs)
+    """Return hidden states as a layer would: alone, or in a tuple with a None for each of its `extra_outputs`."""
+    if extra_outputs is None:
+        return hidden_BLD
+    placeholders = [None] * extra_outputs
+    return (hidden_BLD, *placeholders)
 
 
 @contextmanager
@@ -201,14 +204,62 @@ def check_chain(parts: Parts, loss_of: Callable[[Tensor], Tensor], kind: str, se
     """
     model = parts.model
     length = min(_TRIAL_TOKENS, sequence_length)
-    embedded: list[Tensor] = []
-    outputs: list[Any] = []
+    trial = _ChainTrial(parts)
+    try:
+        with replaced_forwards(trial.stand_ins()), torch.enable_grad():
+            loss = loss_of(torch.zeros(1, length + 1, dtype=torch.int64, device=kind))
+    except (RuntimeError, LookupError, TypeError, ValueError, AttributeError) as error:
+        if is_out_of_memory(error):
+            raise
+        reason = f"a layer fails by itself ({type(error).__name__}: {cause_of(error)})"
+        raise NotStreamableError(model, reason) from None
 
-    def embedding(forward: Callable[..., Tensor], *arguments: Any, **named: Any) -> Tensor:
-        embedded.append(forward(*arguments, **named).detach().requires_grad_())
-        return embedded[-1].clone()
+    outputs = trial.layer_outputs
+    if len(outputs) != len(parts.layers) or len(trial.embedding_outputs) != 1:
+        raise NotStreamableError(model, "it does not call its embedding and each of its layers once")
+    if trial.depends_on_earlier_outputs(loss):
+        raise NotStreamableError(model, "its loss takes more than the output of the last layer")
 
-    def layer(index: int, forward: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+    max_hidden_bytes = max(hidden_states_of(output).nbytes for output in outputs)
+    return Chain(
+        extra_outputs=[None if isinstance(output, Tensor) else len(output) - 1 for output in outputs],
+        token_bytes=math.ceil(max_hidden_bytes / length),
+    )
+
+
+class _ChainTrial:
+    """Records one forward pass, in which the output of the embedding and of each layer becomes a leaf for autograd."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self.embedding_outputs: list[Tensor] = []
+        self.layer_outputs: list[Any] = []
+
+    def stand_ins(self) -> dict[nn.Module, Callable[..., Any]]:
+        """Return the recording `forward` for each layer and for the embedding."""
+        forwards: dict[nn.Module, Callable[..., Any]] = {}
+        for index, module in enumerate(self._parts.layer_modules):
+            forwards[module] = partial(self._run_layer, index, module.forward)
+        embedding = self._parts.model.get_input_embeddings()
+        forwards[embedding] = partial(self._run_embedding, embedding.forward)
+        return forwards
+
+    def depends_on_earlier_outputs(self, loss: Tensor) -> bool:
+        """Return whether the loss depends on any recorded output but the last layer's hidden states."""
+        last_1LD = hidden_states_of(self.layer_outputs[-1])
+        leaves = _tensors_in((self.embedding_outputs, self.layer_outputs))
+        other_leaves = [leaf for leaf in leaves if leaf is not last_1LD and leaf.requires_grad]
+        gradients: Any = torch.autograd.grad(loss, other_leaves, allow_unused=True)
+        return any(gradient is not None for gradient in gradients)
+
+    def _run_embedding(self, forward: Callable[..., Tensor], *arguments: Any, **named: Any) -> Tensor:
+        leaf = forward(*arguments, **named).detach().requires_grad_()
+        self.embedding_outputs.append(leaf)
+        return leaf.clone()
+
+    def _run_layer(self, index: int, forward: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        model = self._parts.model
+        outputs = self.layer_outputs
         hidden_1LD, call = LayerCall.capture(arguments, named)
         is_next = index == len(outputs) and (not outputs or hidden_1LD is hidden_states_of(outputs[-1]))
         if not (is_next and isinstance(hidden_1LD, Tensor)):
@@ -220,31 +271,6 @@ def check_chain(parts: Parts, loss_of: Callable[[Tensor], Tensor], kind: str, se
             output = call.replay(forward, hidden_1LD)
         outputs.append(tree_map_only(Tensor, _as_leaf, output))
         return outputs[-1]
-
-    table = model.get_input_embeddings()
-    forwards = {module: partial(layer, index, module.forward) for index, module in enumerate(parts.layer_modules)}
-    try:
-        with replaced_forwards(forwards | {table: partial(embedding, table.forward)}), torch.enable_grad():
-            loss = loss_of(torch.zeros(1, length + 1, dtype=torch.int64, device=kind))
-    except (RuntimeError, LookupError, TypeError, ValueError, AttributeError) as error:
-        if is_out_of_memory(error):
-            raise
-        reason = f"a layer fails by itself ({type(error).__name__}: {cause_of(error)})"
-        raise NotStreamableError(model, reason) from None
-    if len(outputs) != len(parts.layers) or len(embedded) != 1:
-        raise NotStreamableError(model, "it does not call its embedding and each of its layers once")
-
-    last_1LD = hidden_states_of(outputs[-1])
-    other_leaves = [leaf for leaf in _tensors_in((embedded, outputs)) if leaf is not last_1LD and leaf.requires_grad]
-    gradients: Any = torch.autograd.grad(loss, other_leaves, allow_unused=True)
-    if any(gradient is not None for gradient in gradients):
-        raise NotStreamableError(model, "its loss takes more than the output of the last layer")
-
-    max_hidden_bytes = max(hidden_states_of(output).nbytes for output in outputs)
-    return Chain(
-        extra_outputs=[None if isinstance(output, Tensor) else len(output) - 1 for output in outputs],
-        token_bytes=math.ceil(max_hidden_bytes / length),
-    )
 
 
 def _as_leaf(tensor: Tensor) -> Tensor:

@@ -11,6 +11,9 @@ This is the core of the streamed memory mode, in which the model stays in host m
 
 While a layer computes, the next one is being uploaded. Its gradient is summed over the micro-batches in float32.
 
+A *part* is a group of weights that visit the device together: the embedding, a layer, or the head. All other weights
+are the `rest`, which stays there. A *router* chooses the experts in a mixture-of-experts layer.
+
 Shapes: b sequences of L tokens each (`tokens_bL` has the token to predict, too), D hidden values.
 """
 
@@ -108,16 +111,17 @@ class MicroBatch:
     """A micro-batch on its way through a passage, with all that its backward pass needs."""
 
     tokens_bL: Tensor
-    weigh: Callable[[Tensor], Tensor]
+    weigh_loss: Callable[[Tensor], Tensor]
     """Adds the micro-batch's loss to the total, and returns the value whose gradient is wanted."""
     carried_bLD: Tensor = field(init=False)
     """The hidden states on the way to the head, and their gradient on the way back."""
     zeros_like_embeddings: Callable[[], Tensor] = field(init=False)
+    """Makes the embedding's dummy output for stage 3, in which its weights are not on the device."""
     calls: list[LayerCall] = field(default_factory=list[LayerCall])
     """Each layer's other arguments."""
     inputs: list[Tensor] = field(default_factory=list[Tensor])
     """Each layer's input."""
-    routed: list[list[Tensor]] = field(default_factory=list[list[Tensor]])
+    router_logits: list[list[Tensor]] = field(default_factory=list[list[Tensor]])
     """Each layer's router logits, as leaves of the loss."""
     rng_states: list[list[Tensor]] = field(default_factory=list[list[Tensor]])
     """The random generators' states before the embedding and before each layer."""
@@ -176,6 +180,7 @@ class Passage:
             batch.zeros_like_embeddings = partial(torch.zeros, output.shape, dtype=output.dtype, device=output.device)
             return output
 
+        # No layer computes here. Each notes its arguments and passes its input on, and the last one ends the call.
         def layer(index: int, *arguments: Any, **named: Any) -> Any:
             if index == len(batch.calls):
                 batch.carried_bLD, call = LayerCall.capture(arguments, named)
@@ -198,9 +203,9 @@ class Passage:
             for batch in batches:
                 batch.rng_states.append(_get_rng_states(self.copies.kind))
                 batch.inputs.append(self._store_input(batch.carried_bLD, index))
-                with self.autocast(), collect_router_logits() as routed:
+                with self.autocast(), collect_router_logits() as router_logits:
                     batch.carried_bLD = hidden_states_of(batch.calls[index].replay(module, batch.carried_bLD))
-                batch.routed.append([logits.detach().requires_grad_() for logits in routed])
+                batch.router_logits.append([logits.detach().requires_grad_() for logits in router_logits])
 
     def _store_input(self, hidden_bLD: Tensor, index: int) -> Tensor:
         """Return a layer's input where it waits for the backward pass, which is on the host for the first layers."""
@@ -220,6 +225,7 @@ class Passage:
         self.gradients.add(self.parts.head, head)
 
     def _backward_from_loss(self, batch: MicroBatch) -> None:
+        """Run the model with stand-ins that return the last layer's known output, so that only the head computes."""
         leaf_bLD = batch.carried_bLD.detach().requires_grad_()
         output_bLD = leaf_bLD.clone()
 
@@ -227,13 +233,13 @@ class Passage:
             return batch.zeros_like_embeddings()
 
         def layer(index: int, *_: Any, **__: Any) -> Any:
-            supply_router_logits(batch.routed[index])
+            supply_router_logits(batch.router_logits[index])
             return as_output(output_bLD, self.chain.extra_outputs[index])
 
         forwards = {module: partial(layer, index) for index, module in enumerate(self.parts.layer_modules)}
         with replaced_forwards(forwards | {self.parts.model.get_input_embeddings(): embedding}):
             loss = self.loss_of(batch.tokens_bL)
-        batch.weigh(loss).backward()
+        batch.weigh_loss(loss).backward()
         batch.carried_bLD = _gradient_of(leaf_bLD)
 
     def _upload_inputs(self, batches: Sequence[MicroBatch], index: int) -> Upload:
@@ -250,11 +256,11 @@ class Passage:
             for batch in batches:
                 input_bLD = inputs.pop(0).detach().requires_grad_()
                 same_randomness = _replay_rng(batch.rng_states.pop(), self.copies.kind)
-                with same_randomness, self.autocast(), collect_router_logits() as routed:
-                    outputs = [hidden_states_of(batch.calls.pop().replay(module, input_bLD)), *routed]
+                with same_randomness, self.autocast(), collect_router_logits() as router_logits:
+                    outputs = [hidden_states_of(batch.calls.pop().replay(module, input_bLD)), *router_logits]
 
                 # Router logits that the loss did not use have no gradient.
-                grads = [batch.carried_bLD, *(logits.grad for logits in batch.routed.pop())]
+                grads = [batch.carried_bLD, *(logits.grad for logits in batch.router_logits.pop())]
                 used_outputs = [output for output, grad in zip(outputs, grads, strict=True) if grad is not None]
                 torch.autograd.backward(used_outputs, [grad for grad in grads if grad is not None])
                 batch.carried_bLD = _gradient_of(input_bLD)

@@ -11,13 +11,13 @@ from peers.machine import spare_memory
 from peers.machine.accelerator import MemoryMode
 from peers.machine.decoder_shape import shape_of
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
-from peers.training import compiling
+from peers.training import step as inner_step
 from tests.lab.cuda.cards import CACHE_SPEEDUP, RUNS, Card, operations_per_token
 from tests.lab.cuda.steps import Case, Counts, count, step_of
 
 _LAYERS = 2
 """Of the shallower model."""
-_SEARCHES_COMPILED = hasattr(compiling, "compile_by_layer")
+_SEARCHES_COMPILED = hasattr(inner_step, "compile_by_layer")
 """The baseline compiles only the micro-batch that fits without compiling."""
 _count = cache(count)
 

@@ -19,6 +19,7 @@ from peers.machine.trainer_memory import AdapterLayout
 from peers.models.lora import frozen
 from peers.models.lora.adapter import add_adapter
 from peers.training.accumulation import Setting
+from peers.training.compiling import _OnlyCompiledFits
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.held_out import HeldOutText
 from peers.training.step import InnerStep, StepOptions, model_for
@@ -122,7 +123,7 @@ def _compile(step: InnerStep) -> None:
 
     with (
         patch.object(step.accumulator, "backward", plain_pass),
-        patch.object(step.compiler, "_time_ratio", return_value=None),
+        patch.object(step.compiler, "_compare_times", return_value=_OnlyCompiledFits()),
         patch("torch.compiler.reset"),
         torch._dynamo.config.patch(recompile_limit=256),
     ):

@@ -25,9 +25,10 @@ from peers.privacy.account import ACCOUNT, Account, Charge, epsilon_of
 from peers.privacy.examples import Examples, PoissonSampler, sample_rate
 from peers.privacy.gradients import PerSample
 from peers.privacy.keystream import Keystream
-from peers.training.inner_optimizer import Updater, inner_optimizer
+from peers.training.inner_optimizer import inner_optimizer
 from peers.training.learning_rate import share_at
 from peers.training.private_loop import PrivateSteps, private_hyperparameters
+from peers.training.updater import Updater
 from swarm.charter.manifest import Charter, Nesterov, SecureSum, Training
 from swarm.sovereignty.privacy import Budget, Spent
 from swarm.vector.flatten import gather

@@ -165,7 +165,7 @@ def test_check_detects_the_missing_options_of_an_earlier_join_command() -> None:
     assert ("peers.machine.fit", "--anyway") in found
     assert {("peers.machine.comparison", option) for option in ("--device", "--checkpoints")} <= found
     assert ("swarm.node.lifecycle.credentials", "--passport") in found, "the node process"
-    assert ("peers.training.trainer", "--inner-state") in found, "the trainer process"
+    assert ("peers.training.set_up", "--inner-state") in found, "the trainer process"
 
 
 @pytest.mark.parametrize(

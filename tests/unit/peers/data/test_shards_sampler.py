@@ -16,7 +16,7 @@ from peers.data.shards.resuming import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
 from peers.models.loss import causal_loss
 from peers.models.packing import positions, within_documents
-from peers.training.inner_loop import save_position
+from peers.training.token_training import save_position
 from swarm.charter.manifest import Mean, SecureSum, Training
 from swarm.errors import DataError, StateError
 from tests.unit.charter import samples

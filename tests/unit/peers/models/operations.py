@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from peers.training.compiling import compile_by_layer
+from peers.training.compiled_loss import compile_by_layer
 
 _PRODUCTS = ("mm", "addmm", "baddbmm", "_grouped_mm")
 

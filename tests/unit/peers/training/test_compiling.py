@@ -18,7 +18,8 @@ from peers.machine.sandboxed import run_inside
 from peers.models.loss import causal_loss, routed_loss
 from peers.models.model import build
 from peers.training.accumulation import Accumulator
-from peers.training.compiling import compile_by_layer
+from peers.training.compiled_loss import compile_by_layer
+from peers.training.compiling import _OnlyCompiledFits
 from peers.training.lean.weights import make_lean
 from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Training
@@ -242,7 +243,7 @@ def summing_step(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Any], In
         return step
 
     monkeypatch.setattr("torch.compile", lambda function, **_: function)
-    monkeypatch.setattr("peers.training.compiling.StepCompiler._time_ratio", lambda *_: None)
+    monkeypatch.setattr("peers.training.compiling.StepCompiler._compare_times", lambda *_: _OnlyCompiledFits())
     monkeypatch.setattr("peers.training.attempts.release_memory", lambda: None)
     with _scoped_library("aten", "IMPL") as library:
         library.impl("addmm.dtype_out", as_cublas, "CPU")

@@ -14,16 +14,16 @@ from peers.data.handover import TrainerData
 from peers.running import supervisor
 from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer
 from peers.running.trainer_launch import TrainerLaunch
-from peers.training import launcher
-from peers.training.launcher import MAX_STDERR_BYTES, ProgressMonitor, StderrTail
+from peers.training import process_watch
+from peers.training.process_watch import MAX_STDERR_BYTES, ProgressMonitor, StderrTail
 from swarm import events
 from swarm.node.lifecycle.config import NodeConfig
 
 
-@pytest.fixture(params=sorted({False, launcher._LISTS_CHILDREN}))
+@pytest.fixture(params=sorted({False, process_watch._LISTS_CHILDREN}))
 def any_kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Not every kernel lists a process's children."""
-    monkeypatch.setattr(launcher, "_LISTS_CHILDREN", request.param)
+    monkeypatch.setattr(process_watch, "_LISTS_CHILDREN", request.param)
 
 
 def test_verbose_process_does_not_block_and_its_stderr_tail_is_kept() -> None:
@@ -47,7 +47,7 @@ class Clock:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 1000.0
-        for module in (supervisor, launcher):
+        for module in (supervisor, process_watch):
             monkeypatch.setattr(module, "process_s", lambda: self.now_s)
 
 
@@ -120,8 +120,8 @@ def test_cpu_use_counts_as_progress_only_when_requested(tmp_path: Path, monkeypa
     try:
         movement = ProgressMonitor(busy.pid, tmp_path, OUTPUT)
         movement.quiet_s(counts_work=True)
-        seen = launcher.cpu_s(busy.pid)
-        while launcher.cpu_s(busy.pid) == seen:
+        seen = process_watch.cpu_s(busy.pid)
+        while process_watch.cpu_s(busy.pid) == seen:
             pass
         clock.now_s += 5.0
         assert movement.quiet_s(counts_work=True) == 0.0
@@ -144,7 +144,7 @@ def test_a_foreign_process_that_is_hidden_does_not_hide_our_own(monkeypatch: pyt
         return plain(path, *more, **named)
 
     monkeypatch.setattr("builtins.open", hiding)
-    assert launcher.cpu_s(os.getpid()) > 0
+    assert process_watch.cpu_s(os.getpid()) > 0
 
 
 # The shell's child plays a program that is stuck in a driver: it outlives the shell, until its input is closed.
@@ -155,7 +155,7 @@ OUTLIVES_ITS_LAUNCHER = ("sh", "-c", "exec 3<&0; cat <&3 & echo started; wait")
 def test_a_trainer_that_survives_sigkill_is_given_up_with_the_remedy(
     launcher_survives: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(launcher, "_KILL_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(process_watch, "_KILL_TIMEOUT_S", 0.05)
     seen: list[events.Stamped] = []
     training = TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
@@ -171,5 +171,5 @@ def test_a_trainer_that_survives_sigkill_is_given_up_with_the_remedy(
 
 def test_a_trainer_that_dies_is_waited_for() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as trainer:
-        assert launcher.kill_sandboxed(trainer)
+        assert process_watch.kill_sandboxed(trainer)
         assert trainer.returncode == -9

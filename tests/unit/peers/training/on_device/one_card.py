@@ -379,6 +379,6 @@ def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: 
 
 
 def test_one_card_needs_no_distributed_checkpoints() -> None:
-    for name in ("trainer", "private_loop"):
+    for name in ("trainer", "set_up", "token_training", "private_loop"):
         import_module(f"peers.training.{name}")
     assert "peers.training.state.sharded" not in sys.modules

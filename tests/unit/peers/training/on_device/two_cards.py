@@ -169,7 +169,10 @@ def test_shards_shrink_the_micro_batch_wherever_one_rank_runs_out_of_memory() ->
     of_weights = [number for number, name in enumerate(allocations) if name.endswith("alloc_storage")]
     others = range(1, len(allocations), 11 if IS_THOROUGH else len(allocations) // 3)
     for number in (*of_collectives[:: 1 if IS_THOROUGH else 3], of_collectives[-1], of_weights[-1], *others):
-        step.accumulator.micro_batch, step.accumulator._fitted = 2, None  # else the same size is tried again
+        step.accumulator.micro_batch, step.accumulator._last_fitting_setting = (
+            2,
+            None,
+        )  # else the same size is tried again
         with failing(on_second(number)):
             step.accumulator.backward(OURS_BL)
         assert step.accumulator.micro_batch == 1, number

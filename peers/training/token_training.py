@@ -1,0 +1,280 @@
+"""Sets up ordinary training, without differential privacy, and runs it with `inner_loop.py`.
+
+`train_on_tokens` prepares the *packed* (tokenized) text, the step, the saved optimizer state and the held-out loss. The
+text is either the peer's own, or *provided* by the run, in which case its shards are downloaded from other peers.
+
+With several devices, each has its own process (*rank*). Only the first rank reads text, and shares it with the others.
+"""
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
+
+import numpy as np
+
+from peers.data.handover import ReadProgress, leave_remarks
+from peers.data.shards.mixture import Mixture
+from peers.data.shards.own import packed_text
+from peers.data.shards.resuming import CorpusPosition
+from peers.data.shards.sampler import PackedSampler
+from peers.machine.device import NoMemoryError
+from peers.machine.trainer_memory import inner_state_bytes
+from peers.models.packing import PackedText
+from peers.training.context import TrainerContext
+from peers.training.feed import Feed
+from peers.training.held_out import HeldOutText
+from peers.training.inner_loop import run_inner_loop
+from peers.training.parallel import RankedFeed, broadcast_path, rank_and_world_size
+from peers.training.spot_checks import SpotChecker
+from peers.training.state.inner_state import InnerState, setup_digest
+from peers.training.state.whole import StateKeeper
+from peers.training.step import InnerStep, StepOptions
+from swarm.chain.run import Run
+from swarm.charter.manifest import Charter, SecureSum
+from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.errors import StateError
+from swarm.node.spot_checks.trainer_side import SpotCheckFiles
+from swarm.node.training.messages import Busy, HeldOut
+from swarm.storage import write_budget
+from swarm.vector.grid import Readable
+
+
+def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
+    """Train on packed tokens until the node stops, and return the Shared Base."""
+    training = context.charter.training
+    packed = context.packed
+    if packed is None:
+        packed = _pack_text(context, packed_folder)
+    sampler, position = _open_sampler(context, packed)
+
+    step = _make_step(context, packed)
+    keeper = _load_optimizer_state(context, step)
+    held_out = _HeldOutReporter(context, step, sampler)
+    if context.device.kind != "cpu" and step.may_compile:  # this happens while the node fetches the state
+        step.report(context.run_when_memory_allows(lambda: _compile(context, step)))
+    optimizer = context.join(step.inner, training)
+    optimizer.at_final_base = partial(held_out.report_final, optimizer)
+
+    warn_once = cache(context.warn)
+
+    def at_base() -> None:
+        for sentence in sampler.warnings:  # the run's shards are opened one by one, in the feed's thread
+            warn_once(sentence)
+        _compile_if_due(context, step)
+        held_out.report(optimizer)
+
+    if context.ranks.is_first:
+        _run_first_rank(context, optimizer, step, keeper, sampler, position, at_base)
+    else:
+        tokens = RankedFeed(None, context.ranks, training)
+        run_inner_loop(optimizer, step, tokens, context.end, keeper, at_base)
+    return optimizer.stored_base_N
+
+
+def _open_sampler(
+    context: TrainerContext, packed: PackedText
+) -> tuple[PackedSampler | Mixture, CorpusPosition | Mixture]:
+    """Return the object that draws sequences, and the one that saves how many have been drawn."""
+    if context.provided is not None:
+        return context.provided, context.provided  # a `Mixture` of the run's corpora does both jobs
+
+    training = context.charter.training
+    seed = context.options.seed
+    position = CorpusPosition(context.scratch, training, seed, packed.digest)
+    sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, position.load())
+    return sampler, position
+
+
+def _run_first_rank(
+    context: TrainerContext,
+    optimizer: SwarmOptimizer,
+    step: InnerStep,
+    keeper: StateKeeper,
+    sampler: PackedSampler | Mixture,
+    position: CorpusPosition | Mixture,
+    at_base: Callable[[], None],
+) -> None:
+    """Run the loop on the rank that draws the tokens, saves the position in the text, and makes spot checks."""
+    source = "the disk" if context.provided is None else "other peers"
+    report_wait = partial(context.end.send, Busy(f"the trainer waits for more text from {source}"))
+    with Feed(sampler.batches(), context.device, sampler.drawn, report_wait) as feed:
+        checker = _make_spot_checker(context, step)
+
+        def before_update() -> None:
+            save_position(position.keep, feed.taken, context.charter)
+            if checker is not None:
+                checker.claim(optimizer.round, feed.taken)
+
+        optimizer.before_update = before_update
+        tokens = feed if context.ranks.count == 1 else RankedFeed(feed, context.ranks, context.charter.training)
+        between_steps = checker.advance if checker else lambda: None
+        run_inner_loop(optimizer, step, tokens, context.end, keeper, at_base, between_steps)
+        with suppress(StateError):  # no update has left with the steps since the last save
+            position.keep(feed.taken)
+
+
+def _make_spot_checker(context: TrainerContext, step: InnerStep) -> SpotChecker | None:
+    """Return the trainer's part in spot checks, in which volunteers test each other's updates on the run's text."""
+    # It is made even while spot checks are off, because an amendment may turn them on.
+    if context.provided is None or not context.charter.admits_volunteers:
+        return None
+    return SpotChecker(Run(context.charter), step, SpotCheckFiles(context.scratch), context.provided.starts)
+
+
+class _HeldOutReporter:
+    """Measures each Shared Base's loss on held-out text, and sends it to the node. All ranks make the same calls."""
+
+    def __init__(self, context: TrainerContext, step: InnerStep, sampler: PackedSampler | Mixture) -> None:
+        tokens_HL, self._is_shared = _broadcast_held_out(context, lambda: sampler.held_out().tobytes())
+        self._text = HeldOutText(tokens_HL, step, context.warn)
+        self._end = context.end
+        self._final_round = 0
+
+    def report(self, optimizer: SwarmOptimizer) -> None:
+        """Report the loss of the current Shared Base, unless `report_final` has done so."""
+        if optimizer.round != self._final_round:
+            self._measure_and_send(optimizer)
+
+    def report_final(self, optimizer: SwarmOptimizer) -> None:
+        """Report the loss of the run's last Shared Base."""
+        self._final_round = optimizer.round
+        self._measure_and_send(optimizer)
+
+    def _measure_and_send(self, optimizer: SwarmOptimizer) -> None:
+        nats = optimizer.evaluate_base(self._text.loss_of)
+        if nats is not None:
+            loss = float(nats) if math.isfinite(nats) else None
+            self._end.send(HeldOut(optimizer.round - 1, loss, is_shared=self._is_shared))
+
+
+def save_position(save: Callable[[int], None], sequences: int, charter: Charter) -> None:
+    """Save the position in the text before an update leaves. A failure raises StateError only under secure sums."""
+    try:
+        save(sequences)
+    except StateError as error:
+        # After a restart, the peer would repeat its batches. The same update in two secure sums cancels out of their
+        # difference, and so no longer hides the other members' updates.
+        if isinstance(charter.aggregation, SecureSum):
+            rule = "Under secure sums, no update leaves before the position in the text is saved"
+            raise StateError(f"{error}. {rule}: repair the disk or make room, and start again") from error
+
+
+def _broadcast_held_out(context: TrainerContext, read_own: Callable[[], bytes]) -> tuple[np.ndarray, bool]:
+    """Return the held-out tokens [H, L+1] on all ranks, and whether they are those that the whole run shares."""
+
+    def read_shared() -> bytes:
+        return b"" if context.provided is None else context.provided.shared_held_out().tobytes()
+
+    data = context.ranks.broadcast_bytes(read_shared)
+    is_shared = bool(data)
+    if not is_shared:
+        data = context.ranks.broadcast_bytes(read_own)
+    tokens = np.frombuffer(data, np.int64).copy()
+    return tokens.reshape(-1, context.charter.training.sequence_length + 1), is_shared
+
+
+def _compile_if_due(context: TrainerContext, step: InnerStep) -> None:
+    if step.may_compile and context.ranks.broadcast(step.compiler.is_due):
+        with suppress(NoMemoryError):  # the next step waits for memory
+            step.report(_compile(context, step))
+
+
+def _compile(context: TrainerContext, step: InnerStep) -> str:
+    context.end.send(Busy("the trainer compiles its steps, which may take minutes"))
+    return step.compile()
+
+
+def _pack_text(context: TrainerContext, folder: Path) -> PackedText:
+    """Tokenize the peer's text into `folder` on the first rank, and open the result on all ranks."""
+    context.end.send(Busy("the trainer packs your text into tokens"))
+    tokenizer_digest = context.charter.model.tokenizer_digest
+    progress = ReadProgress(context.scratch)
+    read_bytes = 0
+
+    def on_read(size_bytes: int) -> None:
+        nonlocal read_bytes
+        read_bytes += size_bytes
+        progress.report(read_bytes)
+
+    def pack() -> Path:
+        reading = context.reading
+        on_remarks = partial(leave_remarks, context.scratch)
+        return packed_text(
+            context.data, folder, reading.encoding, tokenizer_digest, on_read, context.warn, reading.folder, on_remarks
+        )
+
+    return PackedText(broadcast_path(context.ranks, pack))
+
+
+def _describe_ranks(context: TrainerContext) -> str:
+    """Return the end of a report that says how the devices are used. It is empty if there is only one."""
+    training = context.charter.training
+    count = context.ranks.count
+    text = ""
+    if count != 1:
+        portion = "a part" if context.is_sharded else "all"
+        text = f", each of {count} ranks with {portion} of the model"
+
+    _, world_size = rank_and_world_size()
+    idle_devices = world_size - count
+    if idle_devices:
+        if training.mode == "gradient":
+            reason = "mode `gradient` uses one"
+        else:
+            reason = f"a batch of {training.batch_size} cannot be shared evenly with them"
+        text += f"; {idle_devices} more devices rest: {reason}"
+    return text
+
+
+def _make_step(context: TrainerContext, packed: PackedText) -> InnerStep:
+    """Put the model on its device and return its step, waiting for memory if necessary."""
+    ranks_note = _describe_ranks(context)
+    options = StepOptions(
+        ranks=context.ranks,
+        is_sharded=context.is_sharded,
+        trainer_options=context.options,
+        boundary=packed.boundary,
+        bos=context.reading.bos,
+        frozen=context.frozen,
+        mode_selector=context.mode_selector,
+        host_bytes=0 if context.mode_selector is None else context.mode_selector.host_bytes,
+    )
+
+    def on_change(micro_batch: int, reason: str) -> None:
+        precision = context.device.precision if context.frozen is None else context.frozen.precision
+        context.report_set_up(precision, micro_batch, reason + ranks_note)
+
+    if context.frozen is not None and context.frozen.form == "nf4":
+        context.end.send(Busy("the trainer quantises the frozen weights, which takes a CPU minutes"))
+    training = context.charter.training
+    return context.run_when_memory_allows(
+        lambda: InnerStep(context.model, training, context.device, options, on_change)
+    )
+
+
+def _load_optimizer_state(context: TrainerContext, step: InnerStep) -> StateKeeper:
+    """Allocate the inner optimizer's state, load what an earlier trainer saved into it, and return its keeper."""
+    context.run_when_memory_allows(step.make_states)
+
+    files = [file.path for file in context.data.trained]
+    # A state that was saved under the other value of `--inner-state` is usable too, after a conversion.
+    states = context.options.inner_state
+    other_states = "8bit" if states == "full" else "full"
+    digest = setup_digest(context.charter, files, states)
+    convertible = [setup_digest(context.charter, files, other_states)]
+
+    bytes_per_parameter = inner_state_bytes(context.charter, context.options, step.memory_mode)
+    pause_s = write_budget.save_interval_s(context.charter, bytes_per_parameter * context.charter.model.parameters)
+    if not context.is_sharded:
+        return InnerState(
+            context.scratch, context.model, step.inner, digest, context.ranks, pause_s, convertible_digests=convertible
+        )
+
+    # Torch's distributed checkpoints take a second to import.
+    from peers.training.state.sharded import ShardedInnerState
+
+    return ShardedInnerState(
+        context.scratch, context.model, step.inner, digest, context.ranks, pause_s, convertible_digests=convertible
+    )
