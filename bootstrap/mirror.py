@@ -21,7 +21,8 @@ from swarm.observer.restorable import restore_limit_s
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES
 from swarm.sync.download import Download
-from swarm.sync.partial import DownloadStore, Target
+from swarm.sync.download_file import Target
+from swarm.sync.partial import DownloadStore
 
 _POLL_EVERY_S = 1.0
 _TRY_AGAIN_S = 30.0

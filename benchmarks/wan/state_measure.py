@@ -161,7 +161,7 @@ def state_rounds_result(
 def _start_scenario(scenario: StateScenario) -> AbstractContextManager[tuple[Lab, Workers]]:
     """Start a lab with source peers that hold the state, and a newcomer that knows them."""
     honest_sources = scenario.peers - scenario.liars - 1
-    worker_classes = ["Liar"] * scenario.liars + ["Donor"] * honest_sources + ["Newcomer"]
+    worker_classes = ["Liar"] * scenario.liars + ["SourcePeer"] * honest_sources + ["Newcomer"]
     sites = tuple(
         Site(jurisdiction=host.region, worker=f"{_WORKER_MODULE}:{worker_class}")
         for host, worker_class in zip(scenario.topology.hosts, worker_classes, strict=True)
@@ -183,7 +183,7 @@ def _measure_join(scenario: StateScenario, lab: Lab, workers: Workers) -> Sample
 
     figures: JoinFigures = newcomer.ask("go", watch=meter.watch)[0]
     if not figures.is_right:
-        raise BenchError(f"{scenario.name}: the newcomer took a state that is not the one its donors hold")
+        raise BenchError(f"{scenario.name}: the newcomer took a state that is not the one its source peers hold")
     return asdict(figures) | {
         "cpu_s": newcomer.cpu_s() - newcomer_cpu_before_s,
         "donor_cpu_s": (sources.cpu_s() - sources_cpu_before_s) / len(sources.peers),

@@ -18,7 +18,8 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.sync.sources import STALL_LIMIT_S, PieceDownload, PieceScheduler
+from swarm.sync.piece_scheduler import PieceScheduler
+from swarm.sync.sources import STALL_LIMIT_S, PieceDownload
 
 _CONTENTS_LIMIT_S = 120.0
 """This is enough for the largest list of files, 32 MiB, at 3 Mbit/s."""
@@ -122,7 +123,7 @@ class FileFetch(PieceDownload):
 
     def _report_progress(self, *, is_due: bool) -> None:
         assert self._pieces is not None, "a piece has come"
-        self.progress(max(0, self._file.bytes - self._pieces.left * PIECE_BYTES))
+        self.progress(max(0, self._file.bytes - self._pieces.missing_count * PIECE_BYTES))
 
     async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting:
         async with asyncio.timeout(STALL_LIMIT_S):

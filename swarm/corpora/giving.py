@@ -19,15 +19,16 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
-from swarm.sync.upload import BUSY, IDLE_LIMIT_S, DownloadSlots, PieceRequests, Upload
+from swarm.sync.download_slots import BUSY, IDLE_LIMIT_S, DownloadSlots, PieceRequests
+from swarm.sync.upload import Upload
 
 MAX_DOWNLOADERS = 8
 """The number of peers that may download at the same time, unless the uplink is fast."""
-_REMEMBERED = 256
+_MAX_CACHED_FILES = 256
 """The number of files whose pieces' digests are cached. They take about 2 KiB for a shard, or 32 KiB per gigabyte."""
 _PIECES_AT_ONCE = 64
 """The number of pieces that one call to a worker thread hashes."""
-_READING_S = 20.0
+_HASHING_LIMIT_S = 20.0
 """How long a downloader waits while a file is hashed. It is then told to retry, before it takes this peer for lost."""
 _FileVersion = tuple[int, int, int]
 """A file's inode, modification time and change time, which together reveal any change."""
@@ -43,7 +44,7 @@ class CorpusServer:
         self._folders: dict[str, CorpusFolder] = {}
         self._digests: dict[tuple[str, int, _FileVersion], asyncio.Task[bytes | None]] = {}
         """The tasks that compute the digests of a file's pieces, by corpus, file and version of that file."""
-        self._reading = asyncio.Lock()
+        self._hashing_lock = asyncio.Lock()
 
     def offer(self, folder: CorpusFolder) -> None:
         """Serve the files in this folder that are complete, now or later."""
@@ -99,7 +100,7 @@ class CorpusServer:
         if not 0 <= number < len(folder.files):
             raise ProtocolError(f"a corpus has {len(folder.files)} files, there is no file {number}")
         try:
-            async with asyncio.timeout(_READING_S):
+            async with asyncio.timeout(_HASHING_LIMIT_S):
                 digests = await self._digests_of(folder, number)
         except TimeoutError:
             await stream.send(wire.Refusal(BUSY, "this peer checks its copy of the file just now"))
@@ -142,7 +143,7 @@ class CorpusServer:
         version = (status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
         key = (folder.digest, number, version)
         if key not in self._digests:
-            if len(self._digests) >= _REMEMBERED:
+            if len(self._digests) >= _MAX_CACHED_FILES:
                 del self._digests[next(iter(self._digests))]
             self._digests[key] = asyncio.create_task(self._hash_file(folder, number))
         return await asyncio.shield(self._digests[key])
@@ -153,7 +154,7 @@ class CorpusServer:
         pieces = pieces_of(path)
         batches: list[bytes] = []
         try:
-            async with self._reading:
+            async with self._hashing_lock:
                 # Hash in batches, because a node that is stopping has to wait for its threads.
                 while batch := await asyncio.to_thread(piece_digests, islice(pieces, _PIECES_AT_ONCE)):
                     batches.append(batch)

@@ -40,9 +40,17 @@ from swarm.net.tunnels import Tunnels
 from swarm.vector.threads import busy_s
 from swarm.versioning import serialization
 
-_CALLS = ("identify", "connect", "list_peers", "disconnect", "stream_open", "stream_handler", "remove_stream_handler")
+_CONTROL_CALLS = (
+    "identify",
+    "connect",
+    "list_peers",
+    "disconnect",
+    "stream_open",
+    "stream_handler",
+    "remove_stream_handler",
+)
 """The methods of hivemind's `ControlClient` that `close_failed_calls` wraps."""
-_opened: ContextVar[list[asyncio.StreamWriter]] = ContextVar("opened")
+_opened_writers: ContextVar[list[asyncio.StreamWriter]] = ContextVar("opened")
 """The connections to p2pd that the current call has opened."""
 _Call = Callable[..., Awaitable[Any]]
 
@@ -59,7 +67,7 @@ datastructures.base58 = SimpleNamespace(b58encode=lru_cache(wire.MAX_PEERS)(b58e
 
 
 _FIRST_PROTOCOL = "/tapestry/1"
-_RELEASES = {
+_RELEASE_BY_PROTOCOL = {
     _FIRST_PROTOCOL if release == serialization.FIRST_RELEASE else f"/tapestry/{release}": release
     for release in reversed(serialization.RELEASES)
 }
@@ -70,11 +78,11 @@ _CONNECT_LIMIT_S = 10.0
 _IPV4_FIRST_S = 2.0
 _TICKET_LIMIT_S = 5.0
 _DIAL_BACK_LIMIT_S = 2 * DIAL_LIMIT_S + 2.0
-_MAX_DIALLING_BACK = 16
+_MAX_DIAL_BACKS = 16
 """The most dial-back questions that are answered at once; more are refused."""
 _MAX_TICKETS = 1024
 """The most tickets of other peers that are kept. The ticket that was used longest ago is dropped first."""
-_MAX_KNOWN = 4096
+_MAX_REMEMBERED_RELEASES = 4096
 """The most peers whose release is remembered."""
 _NO_LANE_S = 60.0
 """How long a peer that could not be dialled directly is reached over libp2p before a lane is tried again."""
@@ -97,9 +105,9 @@ class LibP2PTransport:
         self._tickets: dict[PeerId, Ticket] = {}
         """The last ticket of each peer that worked, for opening further lanes."""
         self._no_lane_until_s: dict[PeerId, float] = {}
-        self._reads: dict[PeerId, str] = {}
+        self._peer_releases: dict[PeerId, str] = {}
         """The newest release whose frames each peer can read."""
-        self._dialling_back = 0
+        self._active_dial_backs = 0
         assert p2p.peer_id is not None, "an attached P2P knows its id"
         self.peer_id = PeerId(p2p.peer_id.to_base58())
 
@@ -119,7 +127,7 @@ class LibP2PTransport:
         close_failed_calls(p2p._client.control)  # pyright: ignore
         transport = cls(p2p, port, notify)
         await transport.p2p.add_binary_stream_handler(TICKET_PROTOCOL, transport._give_ticket)
-        await transport.p2p.add_binary_stream_handler(DIAL_BACK_PROTOCOL, transport._dial_back)
+        await transport.p2p.add_binary_stream_handler(DIAL_BACK_PROTOCOL, transport._answer_dial_back)
         await port.serve(transport.lanes.accept)
         return transport
 
@@ -179,7 +187,7 @@ class LibP2PTransport:
         try:
             # hivemind's own call takes one protocol; its client lets libp2p choose among several.
             info, reader, writer = await self.p2p._client.stream_open(  # pyright: ignore
-                libp2p_id(peer), tuple(_RELEASES)
+                libp2p_id(peer), tuple(_RELEASE_BY_PROTOCOL)
             )
         except _GONE as error:
             raise StreamLostError(f"{peer} cannot be reached: {_one_line(error)}") from None
@@ -187,14 +195,15 @@ class LibP2PTransport:
         return LibP2PStream(peer, reader, writer)
 
     def reads(self, peer: PeerId) -> str:
-        return self._reads.get(peer, serialization.FIRST_RELEASE)
+        """Return the newest release whose frames a peer can read."""
+        return self._peer_releases.get(peer, serialization.FIRST_RELEASE)
 
     def _note_release(self, peer: PeerId, info: StreamInfo) -> None:
         """Remember which release a peer reads, as shown by the protocol that libp2p negotiated for a stream."""
-        self._reads.pop(peer, None)
-        self._reads[peer] = _RELEASES[info.proto]
-        if len(self._reads) > _MAX_KNOWN:
-            del self._reads[next(iter(self._reads))]
+        self._peer_releases.pop(peer, None)
+        self._peer_releases[peer] = _RELEASE_BY_PROTOCOL[info.proto]
+        if len(self._peer_releases) > _MAX_REMEMBERED_RELEASES:
+            del self._peer_releases[next(iter(self._peer_releases))]
 
     async def open_bulk(self, peer: PeerId) -> Stream:
         """Open a lane to a peer, or fall back to a libp2p stream if none can be opened."""
@@ -244,14 +253,14 @@ class LibP2PTransport:
     async def measure(self) -> None:
         await self.lanes.meter.measure(monotonic_s, busy_s)
 
-    async def _call(self, peer: PeerId, protocol: str) -> closing[LibP2PStream]:
+    async def _open_side_stream(self, peer: PeerId, protocol: str) -> closing[LibP2PStream]:
         """Open a stream of the ticket or dial-back protocol, for use in a `with` block."""
         _, reader, writer = await self.p2p.call_binary_stream_handler(libp2p_id(peer), protocol)
         return closing(LibP2PStream(peer, reader, writer))
 
     async def _ask_ticket(self, peer: PeerId) -> Ticket:
         try:
-            with await self._call(peer, TICKET_PROTOCOL) as stream:
+            with await self._open_side_stream(peer, TICKET_PROTOCOL) as stream:
                 async with asyncio.timeout(_TICKET_LIMIT_S):
                     return wire.decode(await stream.receive(MAX_TICKET_BYTES), Ticket)
         except (*_GONE, TimeoutError, ProtocolError) as error:
@@ -259,7 +268,7 @@ class LibP2PTransport:
 
     async def _give_ticket(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer a request for a ticket, listing the outside addresses before this machine's own."""
-        with _accepted(info, reader, writer) as stream, suppress(StreamLostError):
+        with _wrap_incoming(info, reader, writer) as stream, suppress(StreamLostError):
             outside = [(str(address).split("/")[2], port_of([address])) for address in self.outside]
             ticket = self.lanes.ticket_for(stream.remote, (*outside, *self.port.addresses()))
             await stream.send(serialization.to_msgpack(ticket))
@@ -306,7 +315,7 @@ class LibP2PTransport:
         question = AskDialBack(asked_ports, ticket)
         try:
             async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
-                with await self._call(peer, DIAL_BACK_PROTOCOL) as stream:
+                with await self._open_side_stream(peer, DIAL_BACK_PROTOCOL) as stream:
                     await stream.send(serialization.to_msgpack(question))
                     answer = wire.decode(await stream.receive(MAX_QUESTION_BYTES), DialledBack)
                     answer.check()
@@ -321,35 +330,37 @@ class LibP2PTransport:
             return ""
         return self.port.remote_host(Multiaddr(address)) or ""
 
-    async def _dial_back(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _answer_dial_back(
+        self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         """Answer `ask_dial_back`. Only the host that asked is dialled, so nobody can aim this node at another."""
-        with _accepted(info, reader, writer) as stream, suppress(StreamLostError, ProtocolError, TimeoutError):
+        with _wrap_incoming(info, reader, writer) as stream, suppress(StreamLostError, ProtocolError, TimeoutError):
             host = self._host_of(stream.remote, info)
-            if not host or self._dialling_back >= _MAX_DIALLING_BACK:
+            if not host or self._active_dial_backs >= _MAX_DIAL_BACKS:
                 return
 
-            self._dialling_back += 1
+            self._active_dial_backs += 1
             try:
                 async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
                     question = wire.decode(await stream.receive(MAX_QUESTION_BYTES), AskDialBack)
                     question.check()
                     has_lane, *has_libp2p = await asyncio.gather(
-                        self.lanes.answers(stream.remote, question.lane, host),
+                        self.lanes.is_dialable_at(stream.remote, question.lane, host),
                         *(answers_libp2p(host, port) for port in question.ports),
                     )
                     await stream.send(serialization.to_msgpack(DialledBack(host, any(has_libp2p), has_lane)))
             finally:
-                self._dialling_back -= 1
+                self._active_dial_backs -= 1
 
     async def serve(self, handler: StreamHandler) -> None:
         async def accept(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            with _accepted(info, reader, writer) as stream:
+            with _wrap_incoming(info, reader, writer) as stream:
                 self._note_release(stream.remote, info)
                 stream.find_host = partial(self._host_of, stream.remote, info)
                 await handler(stream)
 
         self.lanes.serve(handler)
-        for protocol in _RELEASES:
+        for protocol in _RELEASE_BY_PROTOCOL:
             await self.p2p.add_binary_stream_handler(protocol, accept)
 
     async def close(self) -> None:
@@ -358,7 +369,9 @@ class LibP2PTransport:
         await self.p2p.shutdown()
 
 
-def _accepted(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> closing[LibP2PStream]:
+def _wrap_incoming(
+    info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> closing[LibP2PStream]:
     """Wrap an incoming libp2p connection as a stream, for use in a `with` block."""
     return closing(LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer))
 
@@ -378,12 +391,12 @@ def close_failed_calls(control: Any) -> None:
 
     async def connect_and_track() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         reader, writer = await connect()
-        _opened.get([]).append(writer)
+        _opened_writers.get([]).append(writer)
         return reader, writer
 
     async def guarded(call: _Call, /, *args: object, **kwargs: object) -> Any:
         writers: list[asyncio.StreamWriter] = []
-        _opened.set(writers)
+        _opened_writers.set(writers)
         try:
             return await call(*args, **kwargs)
         except BaseException:
@@ -394,5 +407,5 @@ def close_failed_calls(control: Any) -> None:
             writers.clear()
 
     control.daemon_connector.open_connection = connect_and_track
-    for name in _CALLS:
+    for name in _CONTROL_CALLS:
         setattr(control, name, partial(guarded, getattr(control, name)))

@@ -79,6 +79,7 @@ class Tunnels:
         self.open: dict[PeerId, Target] = {}
         """The tunnels that carry libp2p now."""
         self._is_direct = False
+        """Whether a direct connection has worked, so that the proxy is no longer tried."""
         self._tunnelled_before: dict[PeerId, Sequence[Multiaddr]] = {}
         """The addresses of the peers that a tunnel has reached, for reconnecting."""
         self._forbidden: dict[Target, tuple[float, ForbiddenError]] = {}
@@ -156,6 +157,7 @@ class Tunnels:
         candidates = [address for address in addresses if host_of(address) or not self.proxy]
         probe = spawn(self._tasks, _find_direct_address(candidates))
         try:
+            # The probe gets a head start, unless this machine is already known to depend on its proxy.
             await asyncio.wait([probe], timeout=0 if self.proxy else DIRECT_FIRST_S)
             if await self._try_direct(addresses, probe):
                 return
@@ -165,11 +167,13 @@ class Tunnels:
             except ProxyError as error:
                 if peer in self._tunnelled_before and not self.open:
                     self._warn_once(f"{error}. This peer keeps trying")
+                # The proxy has failed, so the probe is the last chance.
                 await asyncio.wait([probe], timeout=DIRECT_FIRST_S if self.proxy else None)
                 if not await self._try_direct(addresses, probe):
                     raise
                 return
 
+            # The proxy works, but the probe may have succeeded meanwhile.
             if not await self._try_direct(addresses, probe):
                 await self._dial_by_tunnel(proxy, peer, target)
                 _remember(self._tunnelled_before, peer, addresses)

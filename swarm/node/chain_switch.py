@@ -45,14 +45,14 @@ from swarm.round.local_peer import SHORT_CALL_S
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.resume import Restorer
+from swarm.storage.restorer import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import StoredChain, encode_restarts, load_restarts
 from swarm.sync.catchup import CatchUp, ChooseSources
-from swarm.sync.client import survey
 from swarm.sync.forks import Fork, find_fork
 from swarm.sync.partial import DownloadStore
 from swarm.sync.records import peer_record_source
+from swarm.sync.survey import survey
 from swarm.vector.grid import Readable
 
 COMPARE_EVERY_S = 2.0

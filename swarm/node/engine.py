@@ -59,7 +59,7 @@ from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
 from swarm.storage.history import History
-from swarm.storage.resume import Restorer
+from swarm.storage.restorer import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
 from swarm.sync.partial import DownloadStore
@@ -122,7 +122,7 @@ class Engine:
 
         # The upload schedule gives priority to rounds, so it has to see their events.
         def emit(event: events.AnyEvent) -> None:
-            self._upload.see(event)
+            self._upload.on_event(event)
             sink(event)
 
         self._sink = emit

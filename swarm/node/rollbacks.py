@@ -24,9 +24,9 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.replica import Replica
-from swarm.storage.resume import Restorer
+from swarm.storage.restorer import Restorer
 from swarm.storage.stored_chain import load_restarts
-from swarm.sync.client import offers_initial_state, survey
+from swarm.sync.survey import offers_initial_state, survey
 
 _SURVEYED_VOTERS = 3
 _SURVEYED_OTHERS = 6

@@ -187,8 +187,8 @@ def _make_supplies(config: NodeConfig, engine: Engine, downloads: Downloads) -> 
             scratch=folder,
             limit_bytes=config.corpora_bytes // len(folders),
             sink=downloads.sink,
-            only=digest_by_folder.get(folder),
-            scored="" if main_corpus is None else main_corpus.digest,
+            only_corpus=digest_by_folder.get(folder),
+            held_out_corpus="" if main_corpus is None else main_corpus.digest,
         )
         for folder in folders
     ]

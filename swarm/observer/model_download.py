@@ -23,7 +23,8 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 from swarm.sync.download import Download
-from swarm.sync.partial import DownloadStore, Target
+from swarm.sync.download_file import Target
+from swarm.sync.partial import DownloadStore
 from swarm.sync.results import fetch_results
 from swarm.vector.stored import StoredVector, pin_all
 

@@ -25,7 +25,7 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.observer.entrance import ASK_LIMIT_S, Entrance
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
-from swarm.sync.upload import BUSY
+from swarm.sync.download_slots import BUSY
 from swarm.vector.digest import merkle_root_async
 
 _POLLS = 3

@@ -40,8 +40,8 @@ from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
-from swarm.sync.client import offers_initial_state
 from swarm.sync.records import fetch_records, peer_record_source
+from swarm.sync.survey import offers_initial_state
 
 _MAX_OFFERS = 100_000
 """The number of states that are read from one holder's list."""

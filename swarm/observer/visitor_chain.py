@@ -51,7 +51,7 @@ class VisitorChain(ChainClient):
         self._caller = caller
         # The cached records are available, but do not count until a source peer confirms them.
         stored.position = stored_end(run, stored.store.load_record)
-        self._end = stored.start
+        self._confirmed_end = stored.start
         self.source_peers: dict[PeerId, wire.Status] = {}
         """The nodes that answered the last `query_peers`, each with its status."""
         self.refusal = ""
@@ -116,7 +116,7 @@ class VisitorChain(ChainClient):
         await self.sync(self._caller, self.source_peers)
         restart = self.pending_restart
         if restart is not None:  # the founders have taken the later rounds back
-            self._end = self.position(min(self.end.round, restart.round))
+            self._confirmed_end = self.position(min(self.end.round, restart.round))
 
     async def _query(self, peer: PeerId) -> None:
         try:

@@ -2,7 +2,8 @@
 
 This is where an update meets the data-policy gate, which must permit it before the all-reduce (`swarm.reduce`) may send
 any of it. With secure sums, this file also decides which peers contribute under a roster, and what joins and values
-must state about them. Once a round is decided, `settle_residual` works out what remains of the update as the new residual.
+must state about them. Once a round is decided, `settle_residual` works out what remains of the update as the new
+residual.
 
 An *offer* is this peer's update plus its residual, and a *join* is its signed request to enter a roster. In a secure
 sum, the update is hidden by masks. Those shared within a *masking group* cancel in its sum, and the peer reveals its
@@ -43,9 +44,10 @@ from swarm.round.replica import Replica
 from swarm.sovereignty.permit import Denied, basis_of
 from swarm.sovereignty.reasons import Reason
 from swarm.vector.grid import Vector
+from swarm.vector.passes import largest_rms_async
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import Int8Chunks
-from swarm.vector.threads import largest_rms_async, map_chunks, on_loop
+from swarm.vector.threads import map_chunks, on_loop
 
 _SLOW_ROUNDS = 3
 """For how many rounds a link counts as slow after it has delayed one. `swarm.net.tcp.rates` remembers as many."""

@@ -49,7 +49,7 @@ from swarm.sovereignty.privacy import Budget, Receipt, check_receipt
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.vector.grid import Grid, Readable, is_encodable
-from swarm.vector.threads import largest_rms, largest_rms_async
+from swarm.vector.passes import largest_rms, largest_rms_async
 
 
 @dataclass(frozen=True)

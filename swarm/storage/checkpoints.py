@@ -6,8 +6,9 @@ written only when the peer leaves, and shortly before the rounds since the last 
 peers keep results. A peer that trains also stays within the budget of `write_budget.py`. If the disk cannot keep up,
 the rounds wait for it.
 
-The residual is in no record. It is saved after each round if the budget allows that, and otherwise only when the peer
-leaves. A crash before that write loses the residual, just as it loses the current inner steps.
+The residual, which is what rounds have not yet taken of this peer's updates, is in no record. It is saved after each
+round if the budget allows that, and otherwise only when the peer leaves. A crash before that write loses the residual,
+just as it loses the current inner steps.
 """
 
 import asyncio
@@ -81,7 +82,7 @@ class _LatestOnlyQueue(Generic[T]):
 
 
 class Checkpoints:
-    """Decides when one peer saves its state and residual. The `keep` methods queue writes, and `run` performs them."""
+    """Decides when one peer saves its state and residual. Writes are queued, and `run` performs them."""
 
     def __init__(self, run: Run, me: PeerId, store: Store, sink: events.Sink) -> None:
         self._run = run
@@ -89,16 +90,16 @@ class Checkpoints:
         self._store = store
         store.keeps_initial_state = run.charter.model.is_from_folder
         self._sink = sink
-        self._states = _LatestOnlyQueue[Head](Head.release)
-        self._residuals = _LatestOnlyQueue[Iterator[Buffer]]()
+        self._head_queue = _LatestOnlyQueue[Head](Head.release)
+        self._residual_queue = _LatestOnlyQueue[Iterator[Buffer]]()
         self._last_residual_failed = False
         """Whether the disk refused the last residual. Only the first failure in a row is reported."""
-        self._unsaved: tuple[Residual, int] | None = None
+        self._deferred_residual: tuple[Residual, int] | None = None
         """A residual that is saved only when the peer leaves, and the round after which it was last complete."""
 
     async def run(self) -> None:
         """Perform the queued writes until cancelled. Residuals have their own queue, so they never wait for a state."""
-        await all_of(self._residuals.run(self._write_residual), self._states.run(self._write_snapshot))
+        await all_of(self._residual_queue.run(self._write_residual), self._head_queue.run(self._write_snapshot))
 
     async def keep(self, head: Head, residual: Residual, carried_tokens: int) -> None:
         """Queue what a training peer should save after a round: its residual, and the head if a checkpoint is due.
@@ -107,13 +108,13 @@ class Checkpoints:
         """
         charter = head.rules.charter
         if not write_budget.fits_every_round(charter, self._run.grid.elements):  # one byte for each element
-            if self._unsaved is None:
+            if self._deferred_residual is None:
                 # The coming rounds use up the saved residual, and no newer one will replace its file.
                 self._store.drop_residual()
-            self._unsaved = residual, head.round
+            self._deferred_residual = residual, head.round
         elif self._store.keeps_residual:
-            self._unsaved = None
-            self._residuals.put(residual.parts(head.round, carried_tokens))
+            self._deferred_residual = None
+            self._residual_queue.put(residual.parts(head.round, carried_tokens))
 
         results_bytes = self._run.of_round(1).encoded_bytes_total
         await self.queue_head_if_due(
@@ -125,40 +126,40 @@ class Checkpoints:
         interval_rounds = max(min_rounds, default_interval_rounds(self._run))
 
         # A head that is being written keeps its chunks, so every later round takes space for one more fragment.
-        writing = self._states.writing
+        writing = self._head_queue.writing
         is_write_slow = writing is not None and head.round - writing.round >= _MARGIN_ROUNDS
-        if is_write_slow or head.round - self._newest_snapshot >= interval_rounds + _MARGIN_ROUNDS:
-            await self._states.idle.wait()
+        if is_write_slow or self._rounds_since_checkpoint(head) >= interval_rounds + _MARGIN_ROUNDS:
+            await self._head_queue.idle.wait()
 
-        if head.round - self._newest_snapshot >= interval_rounds and self._states.idle.is_set():
+        if self._rounds_since_checkpoint(head) >= interval_rounds and self._head_queue.idle.is_set():
             self.queue_head(head)
 
     def queue_head(self, head: Head) -> None:
         """Queue a head, however recent the last checkpoint is. The queue takes its own pin."""
-        self._states.put(head.pin())
+        self._head_queue.put(head.pin())
 
     def queue_unsaved(self, head: Head | None, carried_tokens: int) -> None:
         """Queue everything that is not saved yet, because the peer is leaving, perhaps in the middle of a round."""
-        if self._unsaved is not None and self._store.keeps_residual:
+        if self._deferred_residual is not None and self._store.keeps_residual:
             # The residual is labelled with its own round, because it may not reflect the head's round yet. If it does
             # not, `restore_residual` finds this peer in that round's roster, and drops it.
-            residual, round_number = self._unsaved
-            self._residuals.put(residual.parts(round_number, carried_tokens))
+            residual, round_number = self._deferred_residual
+            self._residual_queue.put(residual.parts(round_number, carried_tokens))
         if head is not None:
             self.queue_head(head)
 
     @property
     def exit_timeout_s(self) -> float:
         """How long a leaving peer waits for the writes of `queue_unsaved`. It is 0 if every round has saved enough."""
-        if self._unsaved is None:
+        if self._deferred_residual is None:
             return 0.0
         size_bytes = self._run.state_bytes + self._run.grid.elements
         return _MIN_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
 
     async def finish(self) -> None:
         """Wait until everything that was queued is on disk, or has been refused by the disk."""
-        await self._residuals.idle.wait()
-        await self._states.idle.wait()
+        await self._residual_queue.idle.wait()
+        await self._head_queue.idle.wait()
 
     async def restore_residual(self, head: Head) -> SavedResidual:
         """Return the residual from when this peer last stopped, or an empty one if that is unusable at `head`."""
@@ -195,6 +196,9 @@ class Checkpoints:
         except ProtocolError:  # a record's file is damaged
             return True
         return False
+
+    def _rounds_since_checkpoint(self, head: Head) -> int:
+        return head.round - self._newest_snapshot
 
     @property
     def _newest_snapshot(self) -> int:

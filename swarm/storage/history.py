@@ -3,13 +3,15 @@
 They are stored in STATE/snapshots together with the newest ones, so that restarts, downloads and exports find them. The
 newest `--checkpoints` and the initial state do not count against the budget. If the disk fills up, the older ones are
 deleted before anything else fails. Ages are counted in rounds, so a run that pauses for a week loses no checkpoint.
+
+A checkpoint's file is called a *snapshot*. A round's *results* are its averaged chunks, with which a rollback can also
+reach the rounds between two checkpoints. `checkpoint_ranking.py` decides which checkpoints are the most valuable.
 """
 
 import asyncio
 import math
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import chain, pairwise, zip_longest
+from collections.abc import Callable, Collection, Sequence
 
 from swarm import events
 from swarm.chain.held_out import loss_near
@@ -17,99 +19,26 @@ from swarm.chain.position import stored_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
+from swarm.storage.checkpoint_ranking import coverage, hour_rounds, rank_checkpoints
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 
-HOUR_S = 3600.0
-HOURS_A_DAY = 24
 _DAY_S = 86_400
 DISK_SHARE = 1 / 3
 """The default budget, as a share of the disk's free space. The records and the ledger grow beside it."""
-_CHOSEN_BY_LOSS = 2
-"""The maximum number of checkpoints that are kept because of their held-out loss."""
-_MIN_RISE = 0.02
-"""A smaller relative rise of the held-out loss is only noise."""
-# For the last hour, checkpoints are kept at spacings of 4, 8, 16 and more rounds, with six at each spacing.
-_SMALLEST_SPACING_ROUNDS = 4
-_KEPT_PER_SPACING = 6
-# A founder needs time to choose a round to roll back to. So the results of short rounds are kept for `_RECENT_S`, as
-# long as they take no more than `_RECENT_SHARE` of the budget.
-_RECENT_S = 600.0
-_RECENT_SHARE = 0.1
+# A founder needs time to choose a round to roll back to. So the results of short rounds are kept for this long,
+# provided that they take no more than this share of the budget.
+_RECENT_RESULTS_S = 600.0
+_RECENT_RESULTS_SHARE = 0.1
 _SMALL_FILES_BYTES = 4 * 2**20
 _CHECK_EVERY_S = 5.0
 _ASSUMED_ROUND_S = 60.0
 """The duration of a round that is assumed for spacing checkpoints, if the charter does not set one."""
 
 
-def hour_rounds(round_s: float) -> int:
-    """Return the number of rounds that count as one hour."""
-    return max(1, round(HOUR_S / round_s))
-
-
-def rank_checkpoints(rounds: Sequence[int], round_s: float, losses: Mapping[int, float]) -> list[int]:
-    """Return the rounds whose checkpoints are worth keeping, the most valuable first.
-
-    1. The one with the lowest held-out loss, and the one before the largest rise of that loss.
-    2. Alternately and newest first, the first of each day and the first of each of the last 24 hours.
-    3. A few within the last hour, which are denser the newer they are.
-
-    Even a small disk thus keeps both recent hours and older days, and the state before any damage is deleted last.
-    `losses` holds the held-out loss of those rounds for which it is known.
-    """
-    rounds_per_hour = hour_rounds(round_s)
-    hours_per_day = max(1, round(HOURS_A_DAY * HOUR_S / (rounds_per_hour * round_s)))
-    daily = _first_of_each_span(rounds, rounds_per_hour * hours_per_day)
-    hourly = _first_of_each_span(rounds, rounds_per_hour)[: HOURS_A_DAY + 1]
-
-    recent: list[list[int]] = []
-    spacing = _SMALLEST_SPACING_ROUNDS
-    while spacing <= rounds_per_hour:
-        recent.append(_first_of_each_span(rounds, spacing)[:_KEPT_PER_SPACING])
-        spacing *= 2
-
-    ranked = _choose_by_loss(rounds, losses) + _alternate([daily, hourly]) + _alternate(recent)
-    return list(dict.fromkeys(ranked))
-
-
-def _choose_by_loss(rounds: Sequence[int], losses: Mapping[int, float]) -> list[int]:
-    """Return the latest round with the lowest loss, and the round before the largest real rise, if there are such."""
-    scored = sorted(number for number in rounds if number in losses)
-    if not scored:
-        return []
-    chosen = [min(reversed(scored), key=lambda number: losses[number])]
-
-    rises = [(losses[later] - (1 + _MIN_RISE) * losses[earlier], earlier) for earlier, later in pairwise(scored)]
-    largest_rise, before_rise = max(rises, default=(0.0, 0))
-    if largest_rise > 0:
-        chosen.append(before_rise)
-    return chosen
-
-
-def _first_of_each_span(rounds: Sequence[int], span_rounds: int) -> list[int]:
-    """Return the first round in each span, newest first. Later checkpoints never displace it, so this is stable."""
-    first_by_span = {number // span_rounds: number for number in sorted(rounds, reverse=True)}
-    return list(first_by_span.values())
-
-
-def _alternate(lists: Sequence[list[int]]) -> list[int]:
-    """Return the first item of every list, then the second of every list, and so on."""
-    return [number for number in chain.from_iterable(zip_longest(*lists)) if number is not None]
-
-
-def coverage(count: int) -> tuple[int, int]:
-    """Return for how many hours back there is at least an hourly checkpoint, and for how many days a daily one.
-
-    `count` is the number of older checkpoints that fit into the budget.
-    """
-    chosen_by_age = max(0, count - _CHOSEN_BY_LOSS)
-    hours = min(HOURS_A_DAY, chosen_by_age // 2)
-    days = max(0, chosen_by_age - hours - 1)
-    return hours, days
-
-
 def bytes_needed_to_vote(run: Run) -> int:
     """Return the free space with which a peer can still vote, provided that it writes no checkpoint."""
+    # A peer saves a round's results before it votes. This leaves space for two sets of them.
     return 2 * run.of_round(1).encoded_bytes_total + _SMALL_FILES_BYTES
 
 
@@ -133,7 +62,7 @@ class History:
         self._store = store
         self._free_bytes = free_bytes
         self._sink = sink
-        self._always_kept = store.kept_snapshots
+        self._newest_count = store.kept_snapshots
         """The number of newest checkpoints, which are outside the budget."""
         store.kept_snapshots = sys.maxsize
 
@@ -142,10 +71,11 @@ class History:
             budget_bytes = int(DISK_SHARE * available_bytes)
         self._budget_bytes = budget_bytes
 
+        # A small part of the budget keeps the results of more rounds than usual, and checkpoints get the rest.
         results_bytes = run.of_round(1).encoded_bytes_total
-        recent_rounds = min(_RECENT_S / self._round_s, _RECENT_SHARE * budget_bytes / results_bytes)
+        recent_rounds = min(_RECENT_RESULTS_S / self._round_s, _RECENT_RESULTS_SHARE * budget_bytes / results_bytes)
         self._extra_result_rounds = max(0, int(recent_rounds) - run.kept_rounds)
-        self._max_older = (budget_bytes - self._extra_result_rounds * results_bytes) // run.state_bytes
+        self._max_older_count = (budget_bytes - self._extra_result_rounds * results_bytes) // run.state_bytes
         """The number of older checkpoints that fit into the budget."""
         self._losses: dict[bytes | None, float] = {}
         """A cache of the checkpoints' held-out losses, by the digest of their records."""
@@ -153,19 +83,19 @@ class History:
     @property
     def budget(self) -> events.CheckpointBudget:
         """The event that tells the user how far back a rollback can go."""
-        hours, days = coverage(self._max_older)
+        hours, days = coverage(self._max_older_count)
         run_days = (self._run.charter.run.expires - self._run.charter.run.created) / _DAY_S
         return events.CheckpointBudget(
             bytes=self._budget_bytes,
             checkpoint_bytes=self._run.state_bytes,
-            checkpoints=self._max_older,
+            checkpoints=self._max_older_count,
             hours=hours,
             days=min(days, math.ceil(run_days)),
         )
 
     def is_due(self, head_round: int) -> bool:
         """Return whether a checkpoint should be written, because the current hour has none yet."""
-        if self._max_older <= 0:
+        if self._max_older_count <= 0:
             return False
         rounds_per_hour = hour_rounds(self._round_s)
         snapshots = self._store.snapshots()
@@ -191,7 +121,7 @@ class History:
         """Delete the older checkpoints that do not fit the budget, sparing any that are newer than `snapshots`."""
         ranked = await self._rank_older()
         removable = set(self._older_snapshots()).intersection(snapshots)
-        for number in removable.difference(ranked[: self._max_older]):
+        for number in removable.difference(ranked[: self._max_older_count]):
             await self._store.remove_snapshot(number)
 
     async def free_space(self) -> bool:
@@ -222,7 +152,7 @@ class History:
         """
         missing = set(offered).difference(self._store.snapshots())
         ranked = await self._rank_older(missing - {0})
-        wanted = [number for number in (*ranked[: self._max_older], 0) if number in missing]
+        wanted = [number for number in (*ranked[: self._max_older_count], 0) if number in missing]
         if not wanted:
             return None
 
@@ -237,7 +167,7 @@ class History:
 
     def _older_snapshots(self) -> list[int]:
         """Return the checkpoints that count against the budget."""
-        older = self._store.snapshots()[self._always_kept :]
+        older = self._store.snapshots()[self._newest_count :]
         return [number for number in older if number != 0 or not self._store.keeps_initial_state]
 
     async def _rank_older(self, candidates: Collection[int] = ()) -> list[int]:

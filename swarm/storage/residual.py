@@ -22,12 +22,13 @@ from swarm.errors import ProtocolError
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Buffer, Fragments, Readable, Vector, Writable
+from swarm.vector.passes import root_of_largest
 from swarm.vector.stored import INT8_CODEC, Int8Chunks, int8_slot_bytes
-from swarm.vector.threads import Yielder, map_chunks, root_of_largest
+from swarm.vector.threads import Yielder, map_chunks
 
 _DIGEST_BYTES = 32
 _HEADER = struct.Struct("<QQ")
-_BY_CHUNK = 1 << 63
+_MODEL_ORDER_FLAG = 1 << 63
 """A flag in the header's round number, set if the model has several fragments. It says that the chunks are stored in
 the whole model's order. Release 0.5 stored them fragment by fragment, and did not set it."""
 
@@ -46,7 +47,7 @@ class Residual:
     def __init__(self, fragments: Fragments, chunks: ChunkStores | None = None) -> None:
         self._fragments = fragments
         self._store = residual_store(ChunkStores() if chunks is None else chunks, fragments)
-        self._kept: list[Int8Chunks | None] = [None] * fragments.count
+        self._by_fragment: list[Int8Chunks | None] = [None] * fragments.count
         """The residual of each fragment, or None for zeros."""
         self.statistics = 0
         """The number of leading elements that are running statistics (`model.statistics`). Each update already holds
@@ -55,7 +56,7 @@ class Residual:
     @property
     def is_empty(self) -> bool:
         """Whether no fragment has a residual."""
-        return all(chunks is None for chunks in self._kept)
+        return all(chunks is None for chunks in self._by_fragment)
 
     async def add_to(self, fragment: int, x_F: Writable, scale: float = 1.0) -> float | None:
         """Set `x = scale * x + residual`. Return the result's largest RMS in any chunk, or None if not measured."""
@@ -86,14 +87,14 @@ class Residual:
         new_chunks = self._zeros(fragment)
         try:
             yield new_chunks
-            self._kept[fragment] = new_chunks.pin()
+            self._by_fragment[fragment] = new_chunks.pin()
         finally:
             new_chunks.release()
 
     def forget(self, fragment: int) -> None:
         """Set a fragment's residual to zero."""
-        old_chunks = self._kept[fragment]
-        self._kept[fragment] = None
+        old_chunks = self._by_fragment[fragment]
+        self._by_fragment[fragment] = None
         if old_chunks is not None:
             old_chunks.release()
 
@@ -135,7 +136,7 @@ class Residual:
 
     def _pin(self, fragment: int) -> Int8Chunks:
         """Return a snapshot of a fragment's residual, which the caller must release."""
-        chunks = self._kept[fragment]
+        chunks = self._by_fragment[fragment]
         return self._zeros(fragment) if chunks is None else chunks.pin()
 
     def _zeros(self, fragment: int) -> Int8Chunks:
@@ -149,7 +150,7 @@ class Residual:
         snapshots = [self._pin(fragment) for fragment in range(self._fragments.count)]
         return _encode_file(self._fragments, snapshots, round_number, tokens)
 
-    async def load(self, read: Callable[[int], bytes], *, is_by_chunk: bool) -> None:
+    async def load(self, read: Callable[[int], bytes], *, is_in_model_order: bool) -> None:
         """Load the codes of a saved file. `read` returns the given number of bytes from the file's current position.
 
         Raises:
@@ -158,17 +159,17 @@ class Residual:
         """
         yielder = Yielder()
         loaded = [self._pin(fragment) for fragment in range(self._fragments.count)]
-        read_chunks = _read_chunks if is_by_chunk else _read_legacy_chunks
+        read_chunks = _read_chunks if is_in_model_order else _read_legacy_chunks
         for elements in read_chunks(self._fragments, loaded, read):
             await yielder.after(elements)
-        self._kept = list(loaded)
+        self._by_fragment = list(loaded)
 
 
 def _encode_file(
     fragments: Fragments, snapshots: Sequence[Int8Chunks], round_number: int, tokens: int
 ) -> Iterator[Buffer]:
     """Yield the parts of a saved residual, and then release the snapshots."""
-    flags = _BY_CHUNK if fragments.count > 1 else 0
+    flags = _MODEL_ORDER_FLAG if fragments.count > 1 else 0
     header = _HEADER.pack(round_number | flags, tokens)
     digest = blake3.blake3(header)
     try:
@@ -240,8 +241,10 @@ async def read_saved_residual(
 
     try:
         flagged_round, tokens = _HEADER.unpack(read(_HEADER.size))
-        saved = SavedResidual(Residual(fragments, chunks), flagged_round & ~_BY_CHUNK, tokens)
-        await saved.residual.load(read, is_by_chunk=fragments.count == 1 or bool(flagged_round & _BY_CHUNK))
+        saved = SavedResidual(Residual(fragments, chunks), flagged_round & ~_MODEL_ORDER_FLAG, tokens)
+        await saved.residual.load(
+            read, is_in_model_order=fragments.count == 1 or bool(flagged_round & _MODEL_ORDER_FLAG)
+        )
     except (ProtocolError, ValueError):
         return None
 

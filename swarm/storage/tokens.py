@@ -23,12 +23,12 @@ from swarm.storage.disk import read_file, replace_file
 from swarm.versioning import serialization
 
 # A claim counts for at most 16 times the tokens that the charter plans for a round, and 4 times the median claim.
-_MAX_USUAL_UPDATES = 16
-_MAX_MEDIANS = 4
+_MAX_TIMES_PLANNED = 16
+_MAX_TIMES_MEDIAN = 4
 # If the charter sets `round_seconds`, claims follow the peers' speeds, so both limits are wider. The first is what 200
 # gaming GPUs compute in a round. The second is three rounds' work of a peer with ten times the median speed.
-_MAX_FLOPS = 2e15
-_MAX_MEDIANS_IF_TIMED = 32
+_MAX_FLOPS_PER_S = 2e15
+_MAX_TIMES_MEDIAN_IF_TIMED = 32
 _FLOPS_PER_PARAMETER_AND_TOKEN = 6
 """The usual estimate for training: 2 in the forward pass, and 4 in the backward pass."""
 TOKENS_NAME = "tokens"
@@ -76,19 +76,19 @@ def count_tokens(charter: Charter, claims: Sequence[int]) -> int:
 def limit_claims(charter: Charter, claims: Sequence[int]) -> list[int]:
     """Return the number of tokens that each claim of one round counts for."""
     training = charter.training
-    usual_tokens = training.target_tokens
-    if not usual_tokens:
-        usual_tokens = training.round_steps * training.batch_size * training.sequence_length
+    planned_tokens = training.target_tokens
+    if not planned_tokens:
+        planned_tokens = training.round_steps * training.batch_size * training.sequence_length
 
-    max_tokens = _MAX_USUAL_UPDATES * usual_tokens
-    max_medians = _MAX_MEDIANS
+    max_tokens = _MAX_TIMES_PLANNED * planned_tokens
+    max_times_median = _MAX_TIMES_MEDIAN
     if training.due == "seconds":
         flops_per_token = _FLOPS_PER_PARAMETER_AND_TOKEN * charter.model.all_parameters
-        max_tokens = max(max_tokens, int(_MAX_FLOPS * training.round_seconds / flops_per_token))
-        max_medians = _MAX_MEDIANS_IF_TIMED
+        max_tokens = max(max_tokens, int(_MAX_FLOPS_PER_S * training.round_seconds / flops_per_token))
+        max_times_median = _MAX_TIMES_MEDIAN_IF_TIMED
 
     median = median_low(claims) if claims else 0
-    return [min(tokens, max_tokens, max_medians * median) for tokens in claims]
+    return [min(tokens, max_tokens, max_times_median * median) for tokens in claims]
 
 
 class _Total(NamedTuple):

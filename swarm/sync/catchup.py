@@ -3,7 +3,7 @@
 The peer makes passes with the following steps, using other peers (sources), until it has caught up:
 
 1. It fetches, verifies and saves the records after its own head (`client.py`).
-2. It fetches the results of the missed rounds and replays their outer steps (`results.py`), if that is cheap.
+2. It fetches the results of the missed rounds (`collected_results.py`) and replays their outer steps, if that is cheap.
 3. Otherwise it downloads the newest state in pieces, from all sources at once (`download.py`).
 
 Rounds continue during a download. Because the outer step works chunk by chunk, the pieces that have arrived can take
@@ -18,6 +18,7 @@ The *results* of a round are its averaged chunks, and a *piece* is one chunk of 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from itertools import cycle
 
 from swarm import events
@@ -30,12 +31,13 @@ from swarm.net.calls import Caller
 from swarm.net.tasks import first_of
 from swarm.storage.head import Head, replay_round
 from swarm.storage.store import Store
-from swarm.storage.stored_chain import Archive, StoredChain
-from swarm.sync.client import ChainClient, Survey, survey
+from swarm.storage.stored_chain import StoredChain
+from swarm.sync.client import ChainClient
+from swarm.sync.collected_results import CollectedResults
 from swarm.sync.download import Download
-from swarm.sync.partial import DownloadStore, Target
-from swarm.sync.results import fetch_results
-from swarm.vector.grid import Buffer
+from swarm.sync.download_file import Target
+from swarm.sync.partial import DownloadStore
+from swarm.sync.survey import Survey, survey
 
 _MAX_PASSES = 6
 """The maximum number of passes, in case rounds commit faster than a pass. The leader then supplies the last records."""
@@ -45,7 +47,7 @@ _BYTES_AT_ONCE = 2**22
 pause, and a peer that paid a round trip for each would never catch up."""
 _LONG_ROUND_S = 30.0
 """With rounds this long, a download moves to the new state at every commit. With shorter ones, sources pin a state."""
-_HELD_FOR_S = 300.0
+_MAX_PINNED_DOWNLOAD_S = 300.0
 """The download of a pinned state moves to a newer one after this time."""
 _COLLECTED_BYTES = 2**28
 """It also moves once the results of the rounds since that state take this much memory."""
@@ -64,6 +66,15 @@ class CaughtUp:
     head: Head
     replayed: bool
     bytes_received: int
+
+
+class _PassOutcome(Enum):
+    """What one pass has achieved for the state."""
+
+    REPLAYED_ALL = auto()
+    NEW_PIECES = auto()
+    OTHER = auto()
+    """The pass has replayed only some rounds, replayed them as a last resort, or achieved nothing."""
 
 
 class CatchUp:
@@ -89,19 +100,19 @@ class CatchUp:
         self._client = ChainClient(self.records, self._report_progress, self._log)
         self.answers = Survey()
         """The sources' answers to the latest survey."""
-        self._state_bytes = 0
         self.is_queued = False
         """Whether a source of the last download was too busy to serve this peer."""
+        self._results = CollectedResults(run, store, self.records, caller, sources=lambda: self.answers.sources)
         self._head: Head | None = None
-        self._has_begun = False
+        self._has_loaded_records = False
         self._has_downloaded = False
-        self._collected: dict[bytes, dict[int, Buffer]] = {}
-        """The fetched results that no outer step has used yet, by their value's digest and then by chunk."""
+        self._piece_bytes = 0
         self._reported_s = monotonic_s()
 
     @property
     def received_bytes(self) -> int:
-        return self._client.received_bytes + self._state_bytes
+        """The size of all records, results and pieces that have arrived."""
+        return self._client.received_bytes + self._results.received_bytes + self._piece_bytes
 
     async def run(self, head: Head | None, *, start: ChainPosition | None = None) -> CaughtUp:
         """Reach the newest state that a quorum has signed and the sources can supply. `records` may reach further.
@@ -120,15 +131,15 @@ class CatchUp:
             return await self._catch_up(start)
         finally:
             if self._head is not head:
-                self._move_to(None)
+                self._replace_head(None)
 
     async def _catch_up(self, start: ChainPosition | None) -> CaughtUp:
         initial_head = self._head
-        if not self._has_begun:
+        if not self._has_loaded_records:
             if initial_head is not None:
                 start = initial_head.position
             await self.records.load(start or self.records.start)
-            self._has_begun = True
+            self._has_loaded_records = True
 
         await self._run_passes()
 
@@ -137,15 +148,15 @@ class CatchUp:
             raise NetworkError(
                 f"none of {len(self.answers.sources)} peers gave a state that its quorum signed{self.answers.reasons}"
             )
-        return CaughtUp(self._head.pin(), not self._has_downloaded, self.received_bytes)
+        return CaughtUp(self._head.pin(), replayed=not self._has_downloaded, bytes_received=self.received_bytes)
 
     async def _run_passes(self) -> None:
         """Fetch records and then replay or download, until the head is at the last record or nothing changes."""
-        passes = 0
-        has_replayed_all = False
-        while passes < _MAX_PASSES:
+        counted_passes = 0
+        outcome = _PassOutcome.OTHER
+        while counted_passes < _MAX_PASSES:
             progress_before = (self._head_round, self.records.position)
-            if not has_replayed_all:
+            if outcome is not _PassOutcome.REPLAYED_ALL:
                 await self._sync_records()
             elif self.answers.sources:
                 # This peer is nearly there, so ask only the best source. Waiting for silent ones would cost time.
@@ -154,27 +165,41 @@ class CatchUp:
             if self._head_round == self.records.position.round or self._client.is_rolled_back:
                 return
 
-            prefers_replay = self._is_replay_cheap()
-            has_replayed_all = prefers_replay and await self._replay()
-            if not has_replayed_all and await self._download():
-                continue  # A pass that brings new pieces does not count against the limit.
-            if not prefers_replay:
-                await self._replay()
+            outcome = await self._advance_state()
+            if outcome is _PassOutcome.NEW_PIECES:
+                continue  # A download may take any number of passes, as long as it makes progress.
 
-            if passes and progress_before == (self._head_round, self.records.position):
+            has_progressed = progress_before != (self._head_round, self.records.position)
+            if counted_passes > 0 and not has_progressed:
                 return
-            passes += 1
+            counted_passes += 1
+
+    async def _advance_state(self) -> _PassOutcome:
+        """Try the cheaper of replaying and downloading first, and the other one if that fails."""
+        prefers_replay = self._is_replay_cheap()
+        if prefers_replay and await self._replay():
+            return _PassOutcome.REPLAYED_ALL
+        if await self._download():
+            return _PassOutcome.NEW_PIECES
+        if not prefers_replay:
+            await self._replay()
+        return _PassOutcome.OTHER
 
     def _is_replay_cheap(self) -> bool:
         """Return whether to replay: sources usually keep that many results, or they are smaller than the state."""
-        unfetched_rounds = self.records.position.round - self._head_round - len(self._collected)
-        rounds_per_state = self._run.state_bytes // self._run.of_round(1).encoded_bytes_total
+        unfetched_rounds = self.records.position.round - self._head_round - self._results.round_count
+        rounds_per_state = self._run.state_bytes // self._round_results_bytes
         return self._head is not None and unfetched_rounds <= max(self._run.kept_rounds, rounds_per_state)
 
-    def _move_to(self, head: Head | None) -> None:
+    def _replace_head(self, head: Head | None) -> None:
         if self._head is not None:
             self._head.release()
         self._head = head
+
+    @property
+    def _round_results_bytes(self) -> int:
+        """The size of one round's results. No round has more than the first."""
+        return self._run.of_round(1).encoded_bytes_total
 
     @property
     def _head_round(self) -> int:
@@ -205,41 +230,12 @@ class CatchUp:
 
     # --- results ------------------------------------------------------------------------------------------------------
 
-    async def _collect(self, number: int, chunks: Sequence[int] | None = None) -> bool:
-        """Collect the results of a round, or of some of its chunks, and return whether all of them are here."""
-        value, digest = self.records.value(number)
-        results = self._collected.setdefault(digest, {})
-        archive = Archive(self._run, self._store)
-        if value.keeps_base:
-            return True
-
-        # A peer that voted on the round has the results on its own disk.
-        wanted = range(len(value.chunk_digests)) if chunks is None else chunks
-        for chunk in wanted:
-            if chunk in results:
-                continue
-            saved = archive.result(value, digest, chunk)
-            if saved is not None:
-                results[chunk] = archive.hold(saved)
-                await asyncio.sleep(0)
-
-        while True:
-            missing = [chunk for chunk in wanted if chunk not in results]
-            if not missing:
-                return True
-            sources = self.answers.sources
-            fetched = await fetch_results(self._run, self._caller, sources, value, digest, missing, hold=archive.hold)
-            if not fetched:
-                return False
-            self._state_bytes += sum(map(len, fetched.values()))
-            results |= fetched
-
     async def _collect_with_retry(self, number: int, chunks: Sequence[int] | None = None) -> bool:
-        """Like `_collect`, but retry with fresh sources, because missing results cost a far larger download."""
-        if await self._collect(number, chunks):
+        """Collect a round's results, retrying with fresh sources because missing ones cost a far larger download."""
+        if await self._results.collect(number, chunks):
             return True
         await self._survey()
-        return await self._collect(number, chunks)
+        return await self._results.collect(number, chunks)
 
     async def _replay(self) -> bool:
         """Apply the missed rounds in order, and return whether all of them could be applied.
@@ -248,7 +244,7 @@ class CatchUp:
         """
         run = self._run
         last_round = self.records.position.round
-        rounds_at_once = min(_ROUNDS_AT_ONCE, _BYTES_AT_ONCE // run.of_round(1).encoded_bytes_total)
+        rounds_at_once = min(_ROUNDS_AT_ONCE, _BYTES_AT_ONCE // self._round_results_bytes)
         prefetched_round = 0
         while self._head is not None and self._head.round < last_round:
             head = self._head
@@ -260,16 +256,16 @@ class CatchUp:
 
             if number > prefetched_round:
                 prefetched_round = min(last_round, head.round + rounds_at_once)
-                await asyncio.gather(*map(self._collect, range(number, prefetched_round + 1)))
+                await asyncio.gather(*map(self._results.collect, range(number, prefetched_round + 1)))
             if not await self._collect_with_retry(number):
                 return False
 
-            results = [data for _, data in sorted(self._collected.pop(decided.digest).items())]
+            results = [data for _, data in sorted(self._results.pop(decided.digest).items())]
             new_head = await replay_round(run, head.pin(), decided, results)
             if new_head is None:
                 self._log(f"round {number} does not replay to the state its quorum signed; downloading instead")
                 return False
-            self._move_to(new_head)
+            self._replace_head(new_head)
             if not decided.value.keeps_base:
                 await self._store.save_results(number, decided.digest, results)
             if number < last_round:
@@ -286,7 +282,7 @@ class CatchUp:
         await self._roll_forward()
         newest = self.records.position
         download = await self._download_at(newest)
-        if download.leaves or not download.is_refused:  # It has Merkle leaves once any source has offered the state.
+        if download.was_offered or not download.is_refused:
             return download.has_new_pieces
 
         # Nobody has that state. Unless the run has simply moved on, settle for an older one.
@@ -294,12 +290,12 @@ class CatchUp:
         if self.records.position == newest:
             for older in self._older_states():
                 download = await self._download_at(older)
-                if download.leaves:
+                if download.was_offered:
                     break
         return download.has_new_pieces
 
     def _older_states(self) -> list[ChainPosition]:
-        """Return the states to try if no source has the newest: the previous one and their heads, newest first."""
+        """Return the states to try if no source has the newest: the previous one and their own, newest first."""
         newest = self.records.position
         partial_target = self._partials.target()
         candidates: list[ChainPosition | None] = []
@@ -335,23 +331,24 @@ class CatchUp:
             decided = None if before is None else self.records.after(before)
             if decided is None or not await self._collect_with_retry(number, self._partials.steppable_chunks(partial)):
                 break  # The pieces stay until a source shows a newer state, so an outage costs none of them.
-            await self._partials.step(partial, decided, self._collected.pop(decided.digest))
-        self._collected.clear()
+            await self._partials.step(partial, decided, self._results.pop(decided.digest))
+        self._results.clear()
 
     async def _download_at(self, wanted: ChainPosition) -> Download:
         """Download the pieces of one state, and make it the head if they are complete."""
         has_long_rounds = self.records.position.rules.charter.training.round_seconds >= _LONG_ROUND_S
+        # A download that *follows* the run moves to the new state at each commit, so sources need not pin this one.
         follows = has_long_rounds and wanted == self.records.position
         target = Target(wanted.round, wanted.state_digest)
         bad_sources = set(self._partials.bad_sources)
         download = Download(self._run, self._caller, self._partials, target, bad_sources, self._sink, follows=follows)
 
         await first_of(download.run(self.answers.sources), self._until_outdated(download))
-        self._state_bytes += download.received_bytes
+        self._piece_bytes += download.received_bytes
         self.is_queued = download.is_queued
         if download.vectors is not None:
             vectors = await self._partials.finish(self._store)
-            self._move_to(Head.at(wanted, vectors, download.leaves))
+            self._replace_head(Head.at(wanted, vectors, download.leaves))
             self._has_downloaded = True
         return download
 
@@ -367,12 +364,13 @@ class CatchUp:
             await asyncio.sleep(max(_MIN_POLL_S, round_s / _POLLS_PER_ROUND))
             await self._client.fetch(self._caller, source)
             while collected_round < self.records.position.round:
-                size_bytes = (collected_round - first_round) * self._run.of_round(1).encoded_bytes_total
-                if download.follows or size_bytes > _COLLECTED_BYTES or monotonic_s() - began_s > _HELD_FOR_S:
+                collected_bytes = (collected_round - first_round) * self._round_results_bytes
+                elapsed_s = monotonic_s() - began_s
+                if download.follows or collected_bytes > _COLLECTED_BYTES or elapsed_s > _MAX_PINNED_DOWNLOAD_S:
                     return
                 # Collect the results right away, because sources keep them for only a few rounds.
                 collected_round += 1
-                await self._collect(collected_round)
+                await self._results.collect(collected_round)
 
     def _report_progress(self, text: str) -> None:
         if monotonic_s() - self._reported_s >= _REPORT_EVERY_S:

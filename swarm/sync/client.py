@@ -3,7 +3,7 @@
 Peers, the bootstrap node, observers and the readers of state folders all use this client. `take` and `follow` read from
 one source of records. `sync` uses many peers at once, in three steps:
 
-1. Old records come in batches from all of them, and only their links and votes are checked (`records.py`).
+1. Old records come in batches from all of them, and only their links and votes are checked (`old_records.py`).
 2. The newest records come from one peer at a time, and are verified in full (`records.py`).
 3. If a peer is on a different chain, and that chain is better, it replaces the stored one (`forks.py`).
 
@@ -14,15 +14,13 @@ higher *term*, and a chain of a higher term always wins. Where a method takes a 
 must not be replaced, because the caller's own state depends on them.
 """
 
-import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import NoReturn
 
 from swarm.chain.position import ChainPosition, stored_digest
 from swarm.chain.records import Decided
-from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -30,67 +28,8 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.forks import Fork, find_fork
-from swarm.sync.records import OldRecords, RecordSource, peer_record_source, verify_records
-from swarm.vector.digest import merkle_root_async
-
-_SURVEY_LIMIT_S = 2.0
-"""Peers that take longer than this to report their status are tried last for everything else."""
-
-
-@dataclass
-class Survey:
-    """The heads that some peers claim to have. None of the claims has been verified."""
-
-    sources: list[PeerId] = field(default_factory=list[PeerId])
-    """All peers, ordered by the furthest head and then by the quickest answer. Those that gave none come last."""
-    statuses: dict[PeerId, wire.Status] = field(default_factory=dict[PeerId, wire.Status])
-    refusals: dict[PeerId, str] = field(default_factory=dict[PeerId, str])
-
-    @property
-    def furthest(self) -> int:
-        """The furthest round that any peer claims, or -1 if none answered."""
-        return max((status.head for status in self.statuses.values()), default=-1)
-
-    @property
-    def reasons(self) -> str:
-        """The refusals in parentheses, ready to append to a message, or an empty string if there were none."""
-        if not self.refusals:
-            return ""
-        return f" ({'; '.join(sorted(self.refusals.values()))})"
-
-
-async def survey(caller: Caller, peers: Sequence[PeerId]) -> Survey:
-    """Ask all peers for their heads at once, and rank them by their answers."""
-    result = Survey()
-
-    async def ask(peer: PeerId) -> None:
-        try:
-            async with asyncio.timeout(_SURVEY_LIMIT_S):
-                status = await caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _SURVEY_LIMIT_S)
-            result.statuses[peer] = status
-        except ProtocolError as error:
-            result.refusals[peer] = str(error)
-        except (StreamLostError, TimeoutError):
-            return
-
-    others = [peer for peer in dict.fromkeys(peers) if peer != caller.peer_id]
-    await asyncio.gather(*map(ask, others))
-    # The sort is stable, so peers with the same head stay in the order in which they answered.
-    result.sources = sorted(result.statuses, key=lambda peer: -result.statuses[peer].head)
-    result.sources += [peer for peer in others if peer not in result.statuses]
-    return result
-
-
-async def offers_initial_state(run: Run, caller: Caller, peers: Iterable[PeerId], limit_s: float) -> bool:
-    """Return whether any of these peers offers the initial weights that the charter names."""
-    for peer in peers:
-        answer = await caller.try_ask(peer, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
-        if answer is None or not answer.leaves:
-            continue
-        digest = await merkle_root_async(answer.leaves)
-        if digest.hex() == run.charter.model.state_digest:
-            return True
-    return False
+from swarm.sync.old_records import OldRecords
+from swarm.sync.records import RecordSource, peer_record_source, verify_records
 
 
 class ChainClient:
@@ -113,13 +52,15 @@ class ChainClient:
         self._progress = progress
         self._log = notify
         self._claimed_round = 0
-        self._end: ChainPosition | None = None
-        """The chain's end while later stored records do not count, such as cached ones that no peer confirms."""
+        """The furthest head that a peer has claimed, for messages about the progress."""
+        self._confirmed_end: ChainPosition | None = None
+        """Normally None, so that all stored records count. An observer begins with a cache of records that no peer has
+        confirmed yet, and this is then the last one that counts."""
 
     @property
     def end(self) -> ChainPosition:
         """The end of the best chain that has been verified."""
-        return self.stored.position if self._end is None else self._end
+        return self.stored.position if self._confirmed_end is None else self._confirmed_end
 
     def has(self, status: wire.Status) -> bool:
         """Return whether the head in a peer's status is part of the verified chain."""
@@ -146,7 +87,7 @@ class ChainClient:
                 continue
             if term < self.stored.position.voter_set.term:
                 # This peer's chain has lost. The fork may be months old, so it is not worth finding.
-                self._end = None
+                self._confirmed_end = None
                 self.proven_round = max(self.proven_round, status.head)
                 continue
 
@@ -181,25 +122,26 @@ class ChainClient:
             return ""
 
         our_end = self.stored.position
-        fork = await self._fork(source, our_end.round)
+        fork = await self._find_fork(source, our_end.round)
         if fork is None:
             return fault
-        await self._switch_if_better(fork, our_end, 0)
+        await self._switch_if_better(fork, our_end, floor=0)
         return ""
 
     async def switch(self, source: RecordSource, their_round: int, floor: int = 0) -> bool:
         """Switch to a source's chain if it is better and shares our records up to `floor`. Return whether it did."""
         our_end = self.stored.position
-        fork = await self._fork(source, their_round)
+        fork = await self._find_fork(source, their_round)
         if fork is None:
             return False
         return await self._switch_if_better(fork, our_end, floor)
 
-    async def _fork(self, source: RecordSource, their_round: int) -> Fork | None:
+    async def _find_fork(self, source: RecordSource, their_round: int) -> Fork | None:
         our_round = self.stored.position.round
         return await find_fork(self.stored, source, our_round=our_round, their_round=their_round, first_rounds_back=1)
 
     async def _switch_if_better(self, fork: Fork, our_end: ChainPosition, floor: int) -> bool:
+        """Switch to the other side of a fork if it is better and begins at or after `floor`. Return whether it did."""
         if not fork.theirs:
             return False
         if fork.at.round < floor:
@@ -209,11 +151,12 @@ class ChainClient:
 
         # Stored records after `end` do not count in our chain's favour.
         counted_rounds = max(0, self.end.round - fork.at.round)
-        if not replace(fork, ours=fork.ours[:counted_rounds]).is_theirs_better:
+        counted_fork = replace(fork, ours=fork.ours[:counted_rounds])
+        if not counted_fork.is_theirs_better:
             return False
         if not await self.stored.exchange(fork.at, our_end, fork.theirs):
             return False
-        self._end = None
+        self._confirmed_end = None
         return True
 
     def record(self, round_number: int) -> bytes | None:
@@ -238,19 +181,20 @@ class ChainClient:
         """Advance `end` through the stored records and beyond them, as far as these peers share the chain."""
         our_term = self.stored.position.voter_set.term
         current_peers = {peer: status for peer, status in peers.items() if status.term >= our_term}
-        await OldRecords(self.stored, caller, self._note_growth, self._blame).take(current_peers)
+        await OldRecords(self.stored, caller, self._note_growth, self._blame).fetch_from(current_peers)
         for peer, status in peers.items():
             if status.head > self.stored.position.round and peer in current_peers:
                 await self.fetch(caller, peer)
             elif status.head > self.end.round and self._is_stored(status):
-                self._end = self.position(status.head)
+                self._confirmed_end = self.position(status.head)
 
     def _is_stored(self, status: wire.Status) -> bool:
+        """Return whether a peer's head is among the stored records, even if that one does not count yet."""
         is_within = 0 <= status.head <= self.stored.position.round
         return is_within and stored_digest(self.stored.store.load_record, status.head) == status.head_digest
 
     def _note_growth(self, size_bytes: int) -> None:
-        self._end = None
+        self._confirmed_end = None
         self.received_bytes += size_bytes
         if self.end.round < self._claimed_round:
             self._progress(f"verifying the run's records: round {self.end.round} of {self._claimed_round}")

@@ -15,9 +15,12 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
-from swarm.sync.partial import DownloadStore, PartialState, Target
-from swarm.sync.sources import STALL_LIMIT_S, PieceDownload, PieceScheduler
+from swarm.sync.download_file import Target
+from swarm.sync.partial import DownloadStore, PartialState
+from swarm.sync.piece_scheduler import PieceScheduler
+from swarm.sync.sources import STALL_LIMIT_S, PieceDownload
 from swarm.vector.digest import LEAF_BYTES, chunk_bytes, merkle_root_async, state_leaf
+from swarm.vector.grid import FLOAT32
 from swarm.vector.stored import StoredVector
 
 _PROGRESS_EVERY_S = 0.5
@@ -47,11 +50,12 @@ class Download(PieceDownload):
         """
 
         def report(source: PeerId, reason: str) -> None:
+            # Events call a source peer a "donor".
             sink(events.PeerLost(round=target.round, peer=source, role="donor", reason=reason))
 
         super().__init__(caller, bad_sources, report, "the state")
         self._run = run
-        self._beat_s = run.min_heartbeat_s
+        self._poll_interval_s = run.min_heartbeat_s
         self._partials = partials
         self._target = target
         self._sink = sink
@@ -70,6 +74,11 @@ class Download(PieceDownload):
         """Download the state and return its vectors, or None if these sources cannot complete it."""
         await self.gather(sources)
         return self.vectors
+
+    @property
+    def was_offered(self) -> bool:
+        """Whether any source has shown that it has the state."""
+        return bool(self.leaves)
 
     @property
     def vectors(self) -> tuple[StoredVector, ...] | None:
@@ -116,7 +125,7 @@ class Download(PieceDownload):
         self._changed.fire()
 
     async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
-        limit_bytes = 4 * self._run.grid.chunk_elements + wire.MAX_CHUNK_OVERHEAD_BYTES
+        limit_bytes = FLOAT32.itemsize * self._run.grid.chunk_elements + wire.MAX_CHUNK_OVERHEAD_BYTES
         # `coarseness` is this run's chunk size as a multiple of the default, for which the stall limit is meant.
         async with asyncio.timeout(STALL_LIMIT_S * self._run.chunk_size_ratio + self._run.chunk_transfer_s):
             answer = await stream.receive(wire.StateChunk | wire.Waiting | wire.Missing, limit_bytes)
@@ -142,7 +151,7 @@ class Download(PieceDownload):
         self._sink(
             events.StateProgress(
                 round=self._target.round,
-                pieces=len(self.leaves) - self._pieces.left,
+                pieces=len(self.leaves) - self._pieces.missing_count,
                 pieces_total=len(self.leaves),
                 bytes_total=self._run.state_bytes,
                 bytes_received=self.received_bytes,

@@ -14,11 +14,9 @@ cannot be written, the download continues without it, and tells the user so.
 """
 
 import asyncio
-import os
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Generator, Mapping, Set
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import accumulate, product
 from pathlib import Path
 
 import numpy as np
@@ -28,97 +26,14 @@ from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
-from swarm.storage.disk import write_at
-from swarm.storage.store import DiskStore, Store, open_snapshot, snapshot_header
+from swarm.storage.store import DiskStore, Store, open_snapshot
+from swarm.sync.download_file import DownloadFile, Target
 from swarm.vector.digest import Buffer, chunk_bytes, merkle_root_async, state_leaves_async
-from swarm.vector.grid import DType, Grid, StateVector
+from swarm.vector.grid import StateVector
 from swarm.vector.stored import StoredVector, is_zeros, pin_all, release_all
 
-_OWNER_ONLY = 0o600
 MAX_BAD_SOURCES = 1000
 """The most bad sources that are remembered. An attacker with more identities is asked once for each."""
-
-
-@dataclass(frozen=True)
-class Target:
-    """The state to download, identified by its round and digest."""
-
-    round: int
-    state_digest: bytes
-
-
-class DownloadFile:
-    """The file that lets a download outlive its process. Every method may block, and may raise OSError.
-
-    The file does not list which pieces it has. Releases up to 0.8 wrote no header, and such a file stays without one.
-    """
-
-    def __init__(self, folder: Path, grid: Grid, dtypes: Sequence[DType]) -> None:
-        self.folder = folder
-        self._grid = grid
-        self._dtypes = dtypes
-        self._starts = [0, *accumulate(dtype.itemsize * grid.elements for dtype in dtypes)]
-        """The byte offset of each vector after the header, followed by their total size."""
-        self._header_bytes = 0
-
-    def path(self, target: Target) -> Path:
-        return self.folder / f"{target.round:09d}-{target.state_digest.hex()}"
-
-    def targets(self) -> list[Target]:
-        """Return the states that have a file in the folder."""
-        if not self.folder.is_dir():
-            return []
-        targets: list[Target] = []
-        for path in self.folder.iterdir():
-            number, dash, digest = path.name.partition("-")
-            if dash and number.isdecimal():
-                with suppress(ValueError):  # The file is not ours.
-                    targets.append(Target(int(number), bytes.fromhex(digest)))
-        return targets
-
-    def open(self, target: Target) -> bool:
-        """Create a state's file if necessary, remove those of other states, and return whether it existed before."""
-        path = self.path(target)
-        header = snapshot_header(self._grid.elements, self._dtypes)
-        size_bytes = len(header) + self._starts[-1]
-        self.folder.mkdir(parents=True, exist_ok=True)
-        self.remove_all_but(target)
-
-        existed = path.exists()
-        if not existed:
-            write_at(path, header, 0, mode=_OWNER_ONLY)
-            os.truncate(path, size_bytes)
-        with path.open("rb") as file:
-            # Either the header or the size may be damaged, so one of the two is enough.
-            has_header = file.read(len(header)) == header or path.stat().st_size == size_bytes
-        self._header_bytes = len(header) if has_header else 0
-        return existed
-
-    def pieces(self, target: Target) -> Iterator[tuple[int, StateVector]]:
-        """Yield the index and values of each piece that is not all zeros, even if the file has the wrong length."""
-        with self.path(target).open("rb") as file:
-            file.seek(self._header_bytes)
-            for index, (dtype, chunk) in enumerate(product(self._dtypes, range(self._grid.chunks))):
-                piece_n = np.zeros(self._grid.length(chunk), dtype)
-                if not file.readinto(chunk_bytes(piece_n)):
-                    return
-                if not is_zeros(piece_n):
-                    yield index, piece_n
-
-    def write(self, target: Target, index: int, data: Buffer) -> None:
-        """Write one piece at its position in the file."""
-        vector, chunk = divmod(index, self._grid.chunks)
-        offset_in_vector = self._dtypes[vector].itemsize * self._grid.bounds(chunk).start
-        offset = self._header_bytes + self._starts[vector] + offset_in_vector
-        write_at(self.path(target), data, offset, mode=_OWNER_ONLY)
-
-    def rename(self, before: Target, after: Target) -> None:
-        self.path(before).rename(self.path(after))
-
-    def remove_all_but(self, kept: Target | None) -> None:
-        for target in self.targets():
-            if target != kept:
-                self.path(target).unlink(missing_ok=True)
 
 
 @dataclass

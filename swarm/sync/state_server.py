@@ -26,8 +26,9 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.storage.head import Head
 from swarm.storage.store import Store
+from swarm.sync.download_slots import BUSY, IDLE_LIMIT_S, DownloadSlots, PieceRequests
 from swarm.sync.pinned_states import MAX_PINNED_STATES, AllStatesInUseError, PinnedStates
-from swarm.sync.upload import BUSY, IDLE_LIMIT_S, DownloadSlots, PieceRequests, Upload
+from swarm.sync.upload import Upload
 from swarm.vector.digest import chunk_bytes, merkle_root, state_leaf
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector

@@ -1,4 +1,4 @@
-"""Shares a peer's uplink between rounds and other peers' downloads, and limits how many peers download at once.
+"""Shares a peer's uplink between rounds and other peers' downloads.
 
 Between rounds, downloads get the whole uplink. From a round's roster until its end, training comes first. On a home
 link the round needs all of it, so downloads get only a tenth. A round can afford to lose a fifth, and a tenth lets
@@ -8,23 +8,18 @@ peers, so its downloads get whatever the round leaves.
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Collection
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 
 from swarm import events
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
-from swarm.errors import ProtocolError
-from swarm.identity.peer_id import PeerId
-from swarm.net import wire
-from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
 
 SHARE = 0.1
 """The minimum share of the measured uplink that downloads get during a round."""
 _UNMEASURED_BPS = 10_000_000
 """The uplink that is assumed until a round has measured it."""
-_MARGIN = 1.5
+_RESERVE_FACTOR = 1.5
 """A round reserves this many times the rate that it needs."""
 _WINDOW_S = 20.0
 """The period over which downloads measure the uplink. It is long enough for their buffers to matter little."""
@@ -32,12 +27,6 @@ _KEPT_WINDOWS = 30
 _LINKS_PER_SLOT = 5
 """The bandwidth of one download, in multiples of the charter's slowest link. That is half of a home PC's downlink."""
 _MAX_SLOTS = 32
-BUSY = "busy"
-"""The code of a refusal that asks the peer to try again a little later."""
-KEEP_ALIVE_EVERY_S = 10.0
-"""How often a downloader is told that its piece is waiting, because a slow uplink may take minutes to send one."""
-IDLE_LIMIT_S = 60.0
-"""How long a downloader may be silent before it loses its slot."""
 
 
 class Upload:
@@ -47,22 +36,22 @@ class Upload:
         """Create a pacer. `up_bps` returns the measured uplink in bits per second, or 0 before any measurement."""
         self._up_bps = up_bps
         self._run = run
-        self._round_bits = 0
+        self._max_round_bits = 0
         """The most that the current round can make this peer send."""
-        self._reduces_s = deque[float](maxlen=3)
+        self._reduce_durations_s = deque[float](maxlen=3)
         """The durations of the last all-reduces."""
         self._window_rates_bps = deque[float](maxlen=_KEPT_WINDOWS)
         """The rates that downloads achieved in recent windows of time."""
         self._window_began_s = 0.0
         self._window_bytes = 0
         self._is_in_round = False
-        self._free_s = 0.0
+        self._share_used_until_s = 0.0
         """The time at which the downloads' share will have carried everything that was let through so far."""
-        self._changed = Signal()
+        self._round_ended = Signal()
 
     @property
     def slot_count(self) -> int:
-        """The number of download slots that keep this uplink busy, or 0 if that is unknown."""
+        """The number of simultaneous downloads that keep this uplink busy, or 0 if that is unknown."""
         if self._run is None or not self._run.charter.deadlines.are_scaled:
             return 0
         slowest_bps = self._run.charter.deadlines.slowest_bps
@@ -73,7 +62,7 @@ class Upload:
         """The uplink's best known rate. Rounds among slow peers never show what a fast one can do, but downloads do."""
         return max([self._up_bps(), *self._window_rates_bps])
 
-    def see(self, event: events.AnyEvent) -> None:
+    def on_event(self, event: events.AnyEvent) -> None:
         """Track from this peer's own events whether a round is using the uplink.
 
         That lasts until the round ends, and not just until this peer has all results, because other peers may still
@@ -86,9 +75,9 @@ class Upload:
                     run = self._run.of_round(event.round)
                     # At worst, this peer owns every chunk and sends the means to all others, plus its own update.
                     means_bytes = (len(event.peers) - 1) * run.encoded_bytes_total
-                    self._round_bits = 8 * (means_bytes + run.part_bytes_total)
+                    self._max_round_bits = 8 * (means_bytes + run.part_bytes_total)
             case events.Reduced() if event.reduce_s > 0:
-                self._reduces_s.append(event.reduce_s)
+                self._reduce_durations_s.append(event.reduce_s)
             case (
                 events.RoundCommitted()
                 | events.RoundRejected()
@@ -98,8 +87,8 @@ class Upload:
                 | events.CaughtUp()
             ):
                 self._is_in_round = False
-                self._free_s = 0.0
-                self._changed.fire()
+                self._share_used_until_s = 0.0
+                self._round_ended.fire()
             case _:
                 pass
 
@@ -107,7 +96,10 @@ class Upload:
         """Wait until this many bytes may be sent."""
         if self._is_in_round:
             await self._wait_for_share(size_bytes)
+        self._measure_rate(size_bytes)
 
+    def _measure_rate(self, size_bytes: int) -> None:
+        """Count bytes that are about to be sent, and note the rate of each window of time when it ends."""
         elapsed_s = monotonic_s() - self._window_began_s
         if elapsed_s >= _WINDOW_S:
             self._window_rates_bps.append(8 * self._window_bytes / elapsed_s)
@@ -118,83 +110,25 @@ class Upload:
     async def _wait_for_share(self, size_bytes: int) -> None:
         """Wait until the downloads' share of the uplink covers these bytes, or until the round ends."""
         share_bps = SHARE * (self._up_bps() or _UNMEASURED_BPS)
-        if self._run is not None and self._reduces_s:
-            reserved_bps = _MARGIN * self._round_bits / min(self._reduces_s)
+        if self._run is not None and self._reduce_durations_s:
+            # Downloads may also have what remains after enough for the round to match the fastest recent all-reduce.
+            reserved_bps = _RESERVE_FACTOR * self._max_round_bits / min(self._reduce_durations_s)
             share_bps = max(share_bps, self._link_bps - reserved_bps)
 
         cost_s = 8 * size_bytes / share_bps
-        until_s = max(monotonic_s(), self._free_s) + cost_s
-        self._free_s = until_s
+        until_s = max(monotonic_s(), self._share_used_until_s) + cost_s
+        self._share_used_until_s = until_s
         try:
             while self._is_in_round:
                 left_s = until_s - monotonic_s()
                 if left_s <= 0:
                     break
-                await self._changed.wait_within(left_s)
+                await self._round_ended.wait_within(left_s)
         except asyncio.CancelledError:
-            self._free_s -= cost_s  # A downloader that gives up must not delay the others.
+            self._share_used_until_s -= cost_s  # A downloader that gives up must not delay the others.
             raise
 
 
 def unlimited_upload() -> Upload:
     """Return an `Upload` that never waits, for a node that takes part in no rounds."""
     return Upload(lambda: 0)
-
-
-class DownloadSlots:
-    """Limits the peers that download at the same time to `slots`, or to more on a fast uplink. Each gets one slot."""
-
-    def __init__(self, slots: int, upload: Upload) -> None:
-        self._min_slots = slots
-        self._upload = upload
-        self._served: dict[PeerId, asyncio.Task[None]] = {}
-
-    @asynccontextmanager
-    async def take_slot(self, downloader: PeerId) -> AsyncGenerator[bool]:
-        """Hold a slot for a peer while the block runs, and yield whether one was free."""
-        # A peer that asks again has given up its earlier stream, and inherits that stream's slot.
-        earlier = self._served.pop(downloader, None)
-        if earlier is not None:
-            earlier.cancel()
-        if len(self._served) >= max(self._min_slots, self._upload.slot_count):
-            yield False
-            return
-
-        task = asyncio.current_task()
-        assert task is not None
-        self._served[downloader] = task
-        try:
-            yield True
-        finally:
-            if self._served.get(downloader) is task:
-                del self._served[downloader]
-
-    async def wait_for_turn(self, stream: AuditedStream, size_bytes: int) -> None:
-        """Wait until this many bytes may be sent, and meanwhile send keep-alives so that the downloader waits too."""
-        turn = asyncio.create_task(self._upload.wait_for_turn(size_bytes))
-        try:
-            while True:
-                done, _ = await asyncio.wait([turn], timeout=KEEP_ALIVE_EVERY_S)
-                if done:
-                    return turn.result()
-                await stream.send(wire.Waiting(0, 0))
-        finally:
-            turn.cancel()
-
-
-class PieceRequests:
-    """The pieces that a downloader has requested on one stream. `subject` names the data in error messages."""
-
-    def __init__(self, piece_count: int, *, subject: str) -> None:
-        self._piece_count = piece_count
-        self._subject = subject
-        self._requested = set[int]()
-
-    def check_and_add(self, indices: Collection[int]) -> None:
-        """Add the pieces of one request. Raises ProtocolError if one does not exist, or was requested before."""
-        for index in indices:
-            if not 0 <= index < self._piece_count:
-                raise ProtocolError(f"{self._subject} has {self._piece_count} pieces, there is no piece {index}")
-            if index in self._requested:
-                raise ProtocolError(f"a request for the same piece of {self._subject} twice")
-            self._requested.add(index)

@@ -10,7 +10,8 @@ float32, so fused multiply-adds change nothing. A scale is zero or normal, so fl
 Encoding the decoded values gives the same bytes again. CPUs may encode a value differently if it is halfway between two
 codes, which is harmless because only one peer ever encodes it.
 
-The loops over the values are in `kernels`.
+The loops over the values are in `kernels`. In their arguments, `bits_K` holds the scales as the bits of bfloat16, and
+`lost_N` receives the quantisation error. Shapes: N values, K blocks.
 """
 
 from abc import abstractmethod
@@ -95,6 +96,7 @@ class BlockCodec(Codec):
         scale_bytes = self._blocks(elements) * _SCALE.itemsize
         bits_K = data[:scale_bytes].view(np.uint16)
         codes_N = self._code_buffer(data[scale_bytes:], elements)
+        # Like any int8 encoding, `error_out` holds the scales first, and then one byte for each value.
         error_bits = error_out[:-elements].view(np.uint16)
         error_codes_N = error_out[-elements:].view(np.int8)
 

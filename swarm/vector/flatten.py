@@ -13,24 +13,21 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from swarm.errors import ModelError
 from swarm.vector import corrected
 from swarm.vector.grid import Readable, Vector, Writable
+from swarm.vector.staging import download, upload
 
 Schema = tuple[tuple[str, tuple[int, ...]], ...]
 """The name and shape of every parameter, sorted by name."""
-TensorPairs = Iterable[tuple[Tensor, Tensor]]
-"""Pairs of a contiguous tensor on a device, and a float32 tensor of as many elements in host memory."""
 
 # On a CPU, a piece should stay in the cache. An accelerator prefers few, larger transfers.
 _CPU_PIECE_ELEMENTS = 2**17
-_PIECE_ELEMENTS = 2**20
+_DEVICE_PIECE_ELEMENTS = 2**20
 _BATCH_ELEMENTS = 2**23
 """Pieces are downloaded from a device in batches of about this size."""
-PIECE_ELEMENTS = 2**24
-"""The default size of a transfer in `download` and `upload`, which is 64 MiB in float32."""
 
 
 def named_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
@@ -115,10 +112,10 @@ class TensorSpan:
             return values_n
         return _as_tensor(values_n).to(self.whole.dtype).float().numpy()
 
-    def pieces(self, chunk_elements: int = _PIECE_ELEMENTS) -> Iterator["TensorPiece"]:
+    def pieces(self, chunk_elements: int = _DEVICE_PIECE_ELEMENTS) -> Iterator["TensorPiece"]:
         """Cut the span into small pieces that cross no chunk boundary. A non-contiguous tensor is a single piece."""
         tensor = self.tensor
-        max_elements = _CPU_PIECE_ELEMENTS if tensor.device.type == "cpu" else _PIECE_ELEMENTS
+        max_elements = _CPU_PIECE_ELEMENTS if tensor.device.type == "cpu" else _DEVICE_PIECE_ELEMENTS
         start = self.start
         while start < self.stop:
             chunk_end = (start // chunk_elements + 1) * chunk_elements
@@ -222,7 +219,7 @@ def read_pieces(pieces: Iterable[TensorPiece]) -> Iterator[tuple[TensorPiece, Ve
     """Yield each piece with its values in float32. The values may be a view of the tensor."""
     for batch in _batches(pieces):
         downloaded = {number: torch.empty(piece.size) for number, piece in enumerate(batch) if _is_staged(piece.span)}
-        download(((batch[number].tensor, on_host) for number, on_host in downloaded.items()), _PIECE_ELEMENTS)
+        download(((batch[number].tensor, on_host) for number, on_host in downloaded.items()), _DEVICE_PIECE_ELEMENTS)
         for number, piece in enumerate(batch):
             if piece.span.is_corrected:
                 values = corrected.values(piece.span.whole, piece.in_tensor)
@@ -245,7 +242,7 @@ def write_pieces(pieces: Iterable[tuple[TensorPiece, Vector]]) -> None:
             else:
                 piece.tensor.copy_(source.view(piece.tensor.shape))
 
-    upload(copy_or_stage(), _PIECE_ELEMENTS)
+    upload(copy_or_stage(), _DEVICE_PIECE_ELEMENTS)
 
 
 def _pieces_of(spans: Iterable[TensorSpan]) -> Iterator[TensorPiece]:
@@ -279,67 +276,3 @@ def _is_staged(span: TensorSpan) -> bool:
     """
     tensor = span.tensor
     return tensor.device.type != "cpu" and tensor.is_contiguous() and tensor.dtype == torch.float32
-
-
-# --- transfers to and from an accelerator -----------------------------------------------------------------------------
-#
-# An accelerator reads and writes pinned memory asynchronously, but the vectors are in shared memory, which is not
-# pinned. Each piece therefore passes through one of two pinned staging buffers, so that the transfer of one piece
-# overlaps with the host's copy of another. If memory cannot be pinned, nothing overlaps.
-
-
-def download(pairs: TensorPairs, piece_elements: int = PIECE_ELEMENTS) -> None:
-    """Copy the first tensor of each pair from its device into the second, and wait until all have arrived."""
-    for on_device, on_host, buffer in _staged_pieces(pairs, piece_elements):
-        buffer.elements[: len(on_device)].copy_(on_device, non_blocking=True)
-        buffer.mark_started(destination=on_host)
-
-
-def upload(pairs: TensorPairs, piece_elements: int = PIECE_ELEMENTS) -> None:
-    """Copy the second tensor of each pair into the first on its device, and wait until all have arrived."""
-    for on_device, on_host, buffer in _staged_pieces(pairs, piece_elements):
-        buffer.elements[: len(on_host)].copy_(on_host)
-        on_device.copy_(buffer.elements[: len(on_host)], non_blocking=True)
-        buffer.mark_started(destination=None)
-
-
-class _StagingBuffer:
-    """Pinned memory for one piece in transit. The device owns it from `mark_started` until `drain` returns."""
-
-    def __init__(self, device: torch.device, elements: int) -> None:
-        self._event: Any = None if device.type == "cpu" else torch.Event(device.type)
-        self._destination: Tensor | None = None
-        try:
-            self.elements = torch.empty(elements, pin_memory=device.type not in ("cpu", "mps"))
-        except RuntimeError:
-            self.elements = torch.empty(elements)
-
-    def mark_started(self, destination: Tensor | None) -> None:
-        """Note that a transfer has started. For a download, `destination` is where `drain` puts the elements."""
-        self._destination = destination
-        if self._event is not None:
-            self._event.record()
-
-    def drain(self) -> None:
-        """Wait for the running transfer, and copy a downloaded piece to its destination."""
-        if self._event is not None:
-            self._event.synchronize()
-        if self._destination is not None:
-            self._destination.copy_(self.elements[: len(self._destination)])
-            self._destination = None
-
-
-def _staged_pieces(pairs: TensorPairs, piece_elements: int) -> Iterator[tuple[Tensor, Tensor, _StagingBuffer]]:
-    """Yield matching flat pieces of each pair with a free staging buffer, and finally wait for the last transfers."""
-    buffers: list[_StagingBuffer] = []
-    for device_tensor, host_tensor in pairs:
-        device_pieces = device_tensor.view(-1).split(piece_elements)
-        host_pieces = host_tensor.view(-1).split(piece_elements)
-        for on_device, on_host in zip(device_pieces, host_pieces, strict=True):
-            if not buffers:
-                buffers = [_StagingBuffer(on_device.device, piece_elements) for _ in range(2)]
-            buffers[0].drain()
-            yield on_device, on_host, buffers[0]
-            buffers.reverse()
-    for buffer in buffers:
-        buffer.drain()

@@ -116,7 +116,13 @@ class OuterRule(ABC):
 
     @abstractmethod
     def _apply(
-        self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
+        self,
+        mean_N: Mean,
+        before: Vectors,
+        after: Vectors,
+        round_number: int,
+        peers: float,
+        scheduled: OuterStep | None,
     ) -> list[int]:
         """Implement `step`, reading the base and state from `before` and writing them to `after`."""
 
@@ -157,23 +163,29 @@ class NesterovRule(OuterRule):
         return 1 + (self._lr - 1) * max(0.0, peers - 1) / (self._full_lr_peers - 1)
 
     def _apply(
-        self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
+        self,
+        mean_N: Mean,
+        before: Vectors,
+        after: Vectors,
+        round_number: int,
+        peers: float,
+        scheduled: OuterStep | None,
     ) -> list[int]:
         lr = self.rate(peers)
-        if not self.vectors:
+        if not self.vectors:  # There is no momentum.
             return loops.descend(mean_N, before, after, _to_float32(lr))
 
-        if step is None:
+        if scheduled is None:
             momentum = self._momentum
             momentum_weight = self._momentum
-        elif peers:
-            lr = min(lr, step.lr)  # a chunk may have fewer contributors than its round
-            momentum = step.momentum
-            momentum_weight = step.fade * step.momentum_weight
+        elif peers != 0:
+            lr = min(lr, scheduled.lr)  # a chunk may have fewer contributors than its round
+            momentum = scheduled.momentum
+            momentum_weight = scheduled.fade * scheduled.momentum_weight
         else:
             # Nobody has contributed to this chunk, so its base stays as it is, and its momentum only decays.
             lr = 1.0
-            momentum = step.momentum
+            momentum = scheduled.momentum
             momentum_weight = 0.0
         return loops.nesterov(mean_N, before, after, _to_float32(lr, momentum, momentum_weight))
 
@@ -203,12 +215,18 @@ class AdamWRule(OuterRule):
         self._decay_factor = 1.0 - lr * weight_decay
 
     def _apply(
-        self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
+        self,
+        mean_N: Mean,
+        before: Vectors,
+        after: Vectors,
+        round_number: int,
+        peers: float,
+        scheduled: OuterStep | None,
     ) -> list[int]:
         beta1 = self._beta1
         beta2 = self._beta2
-        root_correction2 = math.sqrt(1.0 - _power(beta2, count))
-        step_size = self._lr / (1.0 - _power(beta1, count))
+        root_correction2 = math.sqrt(1.0 - _power(beta2, round_number))
+        step_size = self._lr / (1.0 - _power(beta1, round_number))
         constants = _to_float32(
             beta1, 1.0 - beta1, beta2, 1.0 - beta2, root_correction2, self._eps, step_size, self._decay_factor
         )

@@ -19,21 +19,20 @@ import math
 import os
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from queue import SimpleQueue
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, NamedTuple, TypeVar, TypeVarTuple
 
 import numpy as np
 
 from swarm.clock import process_s, thread_busy_s
-from swarm.vector.grid import Grid, Readable, Vector, Writable
-from swarm.vector.kernels import kernels
+from swarm.vector.grid import Grid, Vector
 
-_ELEMENTS_PER_YIELD = 2**20
+ELEMENTS_PER_YIELD = 2**20
 """The elements that are processed between two pauses, which is a few milliseconds of work."""
-_MIN_PIECE = 2**12
+_MIN_PIECE_ELEMENTS = 2**12
 """A shorter piece counts as this many elements, because its cost is the Python code around it."""
 THREADED_FROM = 2**19
 """The number of elements from which work on a chunk goes to a thread."""
@@ -55,9 +54,16 @@ class _ThreadState(threading.local):
     scratch: Vector = np.empty(0, np.float32)
 
 
+class _WorkerTime(NamedTuple):
+    """How long one worker thread has been busy. It is replaced as a whole, because other threads read it."""
+
+    past_jobs_s: float
+    job_began_s: float = math.inf
+    """When its current job began, or infinity while it is idle."""
+
+
 _thread = _ThreadState()
-_thread_times_s = [(0.0, math.inf)] * _THREADS
-"""For each worker thread, the total duration of its past jobs, and the start of its current one or infinity."""
+_worker_times = [_WorkerTime(past_jobs_s=0.0)] * _THREADS
 
 
 class Job(asyncio.Future[T]):
@@ -95,16 +101,16 @@ def _job_queue(_pid: int) -> SimpleQueue[Job[Any]]:
     jobs = SimpleQueue[Job[Any]]()
 
     def serve(number: int) -> None:
-        total_s, _ = _thread_times_s[number]
+        total_s = _worker_times[number].past_jobs_s
         while True:
             job = jobs.get()
             began_s = process_s()
-            _thread_times_s[number] = total_s, began_s
+            _worker_times[number] = _WorkerTime(total_s, began_s)
             with suppress(RuntimeError):  # the loop is closed
                 job.get_loop().call_soon_threadsafe(job.run())
             del job  # so that its result is not kept alive while this thread is idle
             total_s = total_s + process_s() - began_s
-            _thread_times_s[number] = total_s, math.inf
+            _worker_times[number] = _WorkerTime(total_s)
 
     for number in range(_THREADS):
         threading.Thread(target=serve, args=[number], name="chunks", daemon=True).start()
@@ -114,7 +120,7 @@ def _job_queue(_pid: int) -> SimpleQueue[Job[Any]]:
 def busy_s() -> float:
     """Return a clock that runs at full speed while the event loop's thread is busy, or the workers fill all cores."""
     loop_s = thread_busy_s()
-    workers_s = sum(total_s + max(0.0, process_s() - began_s) for total_s, began_s in _thread_times_s)
+    workers_s = sum(worker.past_jobs_s + max(0.0, process_s() - worker.job_began_s) for worker in _worker_times)
     return loop_s + workers_s / _CORES
 
 
@@ -126,8 +132,8 @@ class Yielder:
 
     async def after(self, elements: int) -> None:
         """Count a piece of work with this many elements, and yield if enough work has accumulated."""
-        self._elements += max(elements, _MIN_PIECE)
-        if self._elements >= _ELEMENTS_PER_YIELD:
+        self._elements += max(elements, _MIN_PIECE_ELEMENTS)
+        if self._elements >= ELEMENTS_PER_YIELD:
             self._elements = 0
             await asyncio.sleep(0)
 
@@ -175,14 +181,15 @@ async def map_chunks(grid: Grid, work: Callable[[int], T], chunks: Sequence[int]
 
     Pass the vectors that the work reads or writes as `vectors` if they may be stored in files.
     """
-    chunk_elements = max(grid.length(0), _MIN_PIECE)
-    if len(chunks) * chunk_elements < 2 * THREADED_FROM and not is_any_on_disk(*vectors):
+    chunk_elements = max(grid.length(0), _MIN_PIECE_ELEMENTS)
+    is_small = len(chunks) * chunk_elements < 2 * THREADED_FROM
+    if is_small and not is_any_on_disk(*vectors):
         return [work(chunk) for chunk in chunks]
 
     def run_batch(batch: Sequence[int]) -> list[T]:
         return [work(chunk) for chunk in batch]
 
-    batch_chunks = -(-_BATCH_ELEMENTS // chunk_elements)
+    batch_chunks = math.ceil(_BATCH_ELEMENTS / chunk_elements)
     results: list[T] = []
     running = deque[Job[list[T]]]()
     try:
@@ -244,50 +251,3 @@ class JobGroup:
 def is_any_on_disk(*vectors: object) -> bool:
     """Return whether any of these vectors is stored in a file, which it declares with an attribute `is_on_disk`."""
     return any(getattr(vector_N, "is_on_disk", False) for vector_N in vectors)
-
-
-# --- common passes over a vector --------------------------------------------------------------------------------------
-
-
-async def slices(elements: int) -> AsyncIterator[slice]:
-    """Yield consecutive slices that cover a vector of this length, letting other tasks run between them."""
-    for start in range(0, elements, _ELEMENTS_PER_YIELD):
-        if start:
-            await asyncio.sleep(0)
-        yield slice(start, min(start + _ELEMENTS_PER_YIELD, elements))
-
-
-async def is_zero(vector_N: Readable, elements: int) -> bool:
-    """Return whether the first `elements` elements of a vector are all 0. The first slice nearly always decides."""
-    async for part in slices(elements):
-        if vector_N[part].any():
-            return False
-    return True
-
-
-async def clear(vector_N: Writable) -> None:
-    """Set all elements of a vector to 0."""
-    zeros_n = np.zeros(min(_ELEMENTS_PER_YIELD, vector_N.size), np.float32)
-    async for part in slices(vector_N.size):
-        vector_N[part] = zeros_n[: part.stop - part.start]
-
-
-def largest_rms(update_N: Readable, grid: Grid) -> float:
-    """Return the largest root mean square among a vector's chunks, which is not finite if any of them is not."""
-    return root_of_largest([_mean_square(update_N, grid, chunk) for chunk in range(grid.chunks)])
-
-
-async def largest_rms_async(update_N: Readable, grid: Grid) -> float:
-    """Return the `largest_rms` without blocking the event loop."""
-    mean_squares = await map_chunks(grid, partial(_mean_square, update_N, grid), range(grid.chunks), update_N)
-    return root_of_largest(mean_squares)
-
-
-def _mean_square(x_N: Readable, grid: Grid, chunk: int) -> float:
-    x_n = np.ascontiguousarray(x_N[grid.bounds(chunk)], np.float32)
-    return kernels.squared_norm(x_n) / grid.length(chunk)
-
-
-def root_of_largest(mean_squares: list[float]) -> float:
-    """Return the square root of the largest value, or NaN if any is NaN, which Python's own `max` could overlook."""
-    return math.sqrt(np.max(mean_squares))

@@ -52,19 +52,19 @@ Accept = Callable[[PeerId, bytes], float | None]
 
 COPIES = 20
 """The number of nodes that keep each entry, which is also the number of neighbours named in an answer."""
-_SPLITS = 5
-"""Kademlia's parameter b, which decides when a bucket of the routing table is split (hivemind's `depth_modulo`)."""
+_DEPTH_MODULO = 5
+"""Kademlia's parameter b, which decides when a bucket of the routing table is split."""
 _ANSWER_LIMIT_S = 3.0
 _MAX_LIFETIME_S = 600.0
 _MAX_SUBKEY_BYTES = 80
 _MAX_PEER_ID_BYTES = 64
-_MAX_REFUSED = 64
+_MAX_BAD_ENTRIES = 64
 """The most bad entries that are checked in one answer, because each check costs time."""
-_DICTIONARY = 0x50
+_DICTIONARY_TYPE_CODE = 0x50
 """hivemind's msgpack type number for dictionaries."""
 _STORE_DELAY_S = 5.0
 """How long an entry may outlast its announcement, because storing it takes time."""
-_MAX_BYTES = 3_900_000
+_MAX_ANSWER_BYTES = 3_900_000
 """The most bytes of entries in one answer. p2pd carries at most 4 MiB, including the neighbours."""
 _ENTRY_OVERHEAD_BYTES = 16
 """The additional bytes of each entry in an answer, for its expiry time and lengths."""
@@ -91,7 +91,7 @@ class _Validator(RecordValidatorBase):
     def __init__(self, key: DHTID, accept: Accept) -> None:
         self._key = key.to_bytes()
         self._accept = accept
-        self._quota = EntryQuota(_MAX_BYTES, unix_s)
+        self._quota = EntryQuota(_MAX_ANSWER_BYTES, unix_s)
 
     def validate(self, record: DHTRecord) -> bool:
         if record.key != self._key or len(record.subkey) > _MAX_SUBKEY_BYTES:
@@ -133,7 +133,7 @@ class _FlatSerializer(MSGPackSerializer):
 
 
 def _read_dictionary(code: int, data: bytes) -> DictionaryDHTValue:
-    if code != _DICTIONARY:
+    if code != _DICTIONARY_TYPE_CODE:
         raise ValueError("nothing that a DHT holds")
     _, latest_s, items = msgpack.unpackb(data, raw=False)  # Without a hook, nested values stay undecoded.
     with DictionaryDHTValue().freeze() as dictionary:
@@ -183,22 +183,22 @@ class KademliaNode:
         """Start a node for one run on a running daemon."""
         me = p2p.peer_id
         assert me is not None, "the daemon runs"
-        p2p._client.control._pending_calls = _Calls()  # pyright: ignore
+        p2p._client.control._pending_calls = _PendingCalls()  # pyright: ignore
         key = DHTID.generate(source=f"tapestry/{run_id}")
         protocol = await _Protocol.create(
             p2p,
             node_id_of(me),
             bucket_size=COPIES,
-            depth_modulo=_SPLITS,
+            depth_modulo=_DEPTH_MODULO,
             num_replicas=COPIES,
             wait_timeout=_ANSWER_LIMIT_S,
             client_mode=not is_dialable,
             record_validator=_Validator(key, accept),
         )
         assert isinstance(protocol, _Protocol)
-        protocol.beside_key = DHTID(key ^ 1)
+        protocol.empty_key = DHTID(key ^ 1)
         # hivemind prefers its cache to its storage, and strangers can write to the cache, so both are the same store.
-        protocol.storage = protocol.cache = _Entries()
+        protocol.storage = protocol.cache = _SampledStorage()
         return cls(protocol, me, key, stores_entries=is_dialable)
 
     @property
@@ -222,7 +222,7 @@ class KademliaNode:
         Args:
             for_nodes: Whether to ask only for neighbours, by looking up an adjacent key that has no entries.
         """
-        key = self._protocol.beside_key if for_nodes else self._key
+        key = self._protocol.empty_key if for_nodes else self._key
         answer = await self._protocol.call_find(libp2p_id(peer), [key])
         if not answer:
             return None
@@ -273,7 +273,7 @@ class _Protocol(DHTProtocol):
     """
 
     serializer = _FlatSerializer
-    beside_key: DHTID
+    empty_key: DHTID
     """A key next to the run's. It has the same neighbours, but no entries."""
     _rpc_handlers = None
     """hivemind caches the handlers on the class, and this class must not inherit its parent's list."""
@@ -283,8 +283,8 @@ class _Protocol(DHTProtocol):
         if self._validate_record(key.to_bytes(), self.serializer.dumps(subkey), value, expires_s):
             self.storage.store_subkey(key, subkey, value, expires_s)
 
-    def get_stub(self, peer: PeerID) -> "_Stub":  # pyright: ignore[reportIncompatibleMethodOverride]
-        return _Stub(super().get_stub(peer))
+    def get_stub(self, peer: PeerID) -> "_CheckedStub":  # pyright: ignore[reportIncompatibleMethodOverride]
+        return _CheckedStub(super().get_stub(peer))
 
     async def rpc_find(self, request: FindRequest, context: P2PContext) -> FindResponse:
         """Answer a look-up. Raises ValueError for several keys, because hivemind would answer each repeat in full."""
@@ -295,11 +295,11 @@ class _Protocol(DHTProtocol):
         """Answer a request for a sample, or for the peers named in `request.keys`. Raises ValueError for too many."""
         if len(request.keys) > MAX_SAMPLE_ENTRIES:
             raise ValueError(f"{len(request.keys)} peers in one question")
-        assert isinstance(self.storage, _Entries)
+        assert isinstance(self.storage, _SampledStorage)
         named = [PeerId(key.decode(errors="replace")) for key in request.keys]
         entries, total = self.storage.listing.sample(PeerId(context.remote_id.to_base58()), named, unix_s())
         # The key beside the run's has no entries, so hivemind answers with the nearest nodes alone.
-        answer = await self.rpc_find(FindRequest(keys=[self.beside_key.to_bytes()], peer=request.peer), context)
+        answer = await self.rpc_find(FindRequest(keys=[self.empty_key.to_bytes()], peer=request.peer), context)
         answer.results[0].value = msgspec.msgpack.encode((entries, min(total, MAX_PEERS)))
         return answer
 
@@ -348,7 +348,7 @@ class _Protocol(DHTProtocol):
         with dictionary.freeze():
             for subkey, (value, expires_s) in list(dictionary.items()):
                 packed = self.serializer.dumps(subkey)
-                if refused >= _MAX_REFUSED or not self._validate_record(key_bytes, packed, value, expires_s):
+                if refused >= _MAX_BAD_ENTRIES or not self._validate_record(key_bytes, packed, value, expires_s):
                     refused += 1
                     del dictionary[subkey]
         return True
@@ -364,7 +364,7 @@ def _check_single_key(keys: Sequence[bytes]) -> None:
         raise ValueError(f"{len(keys)} keys in one question")
 
 
-class _Stub:
+class _CheckedStub:
     """The calls to another node, with a check on the neighbours in its answers."""
 
     def __init__(self, stub: Any) -> None:
@@ -384,7 +384,7 @@ class _Stub:
         return answer
 
 
-class _Entries(DHTLocalStorage):
+class _SampledStorage(DHTLocalStorage):
     """hivemind's storage, mirrored into a `Listing` for samples."""
 
     def __init__(self) -> None:
@@ -404,7 +404,7 @@ class _Entries(DHTLocalStorage):
         return super().store_subkey(key, subkey, value, expiration_time)
 
 
-class _Calls(dict[object, asyncio.Future[bytes]]):
+class _PendingCalls(dict[object, asyncio.Future[bytes]]):
     """hivemind's table of calls that wait for p2pd, changed so that a finished call counts as absent.
 
     After the whole process has been paused, an answer can arrive just as its call times out. From Python 3.12 on, that

@@ -30,7 +30,7 @@ MAX_JOINED_PER_PEER = 8
 MAX_JOINED = 64
 MAX_JOINED_OBSERVERS = 16
 """The part of `MAX_JOINED` that observers may use."""
-_FREE_LIMIT_S = 0.5
+_NEXT_PARKED_LIMIT_S = 0.5
 """How long a request waits for a peer's next parked stream. Observers' requests do not wait."""
 MAX_FORWARDED = 1024
 MAX_FORWARDED_OF_A_PEER = 96
@@ -59,7 +59,7 @@ class Forwarder(Protocol):
 @dataclass(eq=False)
 class _Parked:
     stream: AuditedStream
-    other: AuditedStream | None = None
+    caller_stream: AuditedStream | None = None
     """The caller's stream that is joined to this one, once there is one."""
 
 
@@ -79,12 +79,12 @@ class Relay:
         self._forwarded: list[_Forwarded] = []
         self._parked: dict[PeerId, list[_Parked]] = defaultdict(list)
         """Each peer's parked streams that no caller has taken yet."""
-        self._joined: Counter[PeerId] = Counter()
+        self._joined_counts: Counter[PeerId] = Counter()
         """The number of relayed streams that each caller has asked for."""
-        self._present: Counter[PeerId] = Counter()
+        self._parked_counts: Counter[PeerId] = Counter()
         """The number of each peer's parked streams, including those in use."""
         self._parked_signal = Signal()
-        self._observing = 0
+        self._observer_streams = 0
         """The number of relayed streams that observers have asked for."""
 
     async def attend(self, stream: AuditedStream, request: Request, *, is_observer: bool = False) -> None:
@@ -148,43 +148,43 @@ class Relay:
 
         parked = _Parked(stream)
         waiting.append(parked)
-        self._present[peer] += 1
+        self._parked_counts[peer] += 1
         self._parked_signal.fire()
         try:
             while True:
                 data = await stream.receive(wire.RelayData, wire.MAX_RELAYED_BYTES)
-                if parked.other is None:
+                if parked.caller_stream is None:
                     raise ProtocolError("data on a parked stream that has no caller")
-                await parked.other.send(data)
+                await parked.caller_stream.send(data)
         finally:
-            self._present[peer] -= 1
-            if not self._present[peer]:
-                del self._present[peer]
+            self._parked_counts[peer] -= 1
+            if not self._parked_counts[peer]:
+                del self._parked_counts[peer]
             if parked in waiting:
                 waiting.remove(parked)
             if not waiting and self._parked.get(peer) is waiting:
                 del self._parked[peer]
-            if parked.other is not None:
-                parked.other.close()
+            if parked.caller_stream is not None:
+                parked.caller_stream.close()
 
     async def _join(self, stream: AuditedStream, peer: PeerId, is_observer: bool) -> None:
         """Join a caller's stream to one that `peer` has parked, if the limits allow it."""
         asker = stream.remote
-        is_full = self._joined[asker] >= MAX_JOINED_PER_PEER or self._joined.total() >= MAX_JOINED
-        if is_full or (is_observer and self._observing >= MAX_JOINED_OBSERVERS):
+        is_full = self._joined_counts[asker] >= MAX_JOINED_PER_PEER or self._joined_counts.total() >= MAX_JOINED
+        if is_full or (is_observer and self._observer_streams >= MAX_JOINED_OBSERVERS):
             await stream.send(wire.Refusal("busy", "this relay has too many streams already"))
             return
 
         # Count the stream before any await, or simultaneous requests would all pass the limits.
-        self._joined[asker] += 1
+        self._joined_counts[asker] += 1
         if is_observer:
-            self._observing += 1
+            self._observer_streams += 1
         try:
-            await self._copy_to_parked(stream, peer, wait_s=0.0 if is_observer else _FREE_LIMIT_S)
+            await self._copy_to_parked(stream, peer, wait_s=0.0 if is_observer else _NEXT_PARKED_LIMIT_S)
         finally:
             if is_observer:
-                self._observing -= 1
-            self._joined -= Counter([asker])  # Subtracting a Counter also removes a count that reaches zero.
+                self._observer_streams -= 1
+            self._joined_counts -= Counter([asker])  # Subtracting a Counter also removes a count that reaches zero.
 
     async def _copy_to_parked(self, stream: AuditedStream, peer: PeerId, wait_s: float) -> None:
         """Copy a caller's frames to one of `peer`'s parked streams. `_park` copies the opposite direction."""
@@ -202,7 +202,7 @@ class Relay:
         """Assign one of `peer`'s parked streams to a caller and notify the peer, or return None if it has none."""
         # If all of the peer's streams are in use, it is about to park another.
         until_s = monotonic_s() + wait_s
-        while self._present[peer] and not self._parked.get(peer):
+        while self._parked_counts[peer] and not self._parked.get(peer):
             left_s = until_s - monotonic_s()
             if left_s <= 0:
                 break
@@ -210,7 +210,7 @@ class Relay:
 
         while self._parked.get(peer):
             parked = self._parked[peer].pop()
-            parked.other = stream
+            parked.caller_stream = stream
             with suppress(StreamLostError):  # Skip a stream that has died.
                 await parked.stream.send(wire.RelayFrom(stream.remote))
                 return parked

@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -44,14 +45,15 @@ KEY_BYTES = 32
 TICKET_LIFETIME_S = 3600.0
 MAX_TICKET_BYTES = 4096
 _MAX_TICKETS = 4096
-_MAX_GREETING = 256
+_MAX_PENDING_HANDSHAKES = 256
 """The most connections that have not shown a ticket yet; more are refused."""
-_GREETING_LIMIT_S = 5.0
+_HANDSHAKE_LIMIT_S = 5.0
 _DIAL_LIMIT_S = 2.0
 _IDLE_LIMIT_S = 60.0
 """How long the dialler keeps a connection without a stream. Middleboxes forget connections that are silent for long."""
 _MAX_IDLE = 4
 """The most idle connections to one peer."""
+_MAX_TESTED_PORTS = 4
 _MAX_OPEN = 32
 """The most connections that one peer may have open to this one."""
 _STRIPES_MARKER = b"strp"
@@ -81,6 +83,11 @@ class _IssuedTicket:
     until_s: float
 
 
+class _IdleConnection(NamedTuple):
+    since_s: float
+    connection: Connection
+
+
 class Lanes:
     """All of a peer's lanes: incoming ones from the holders of its tickets, and outgoing ones to other issuers."""
 
@@ -88,22 +95,22 @@ class Lanes:
         self.meter = LinkMeter()
         self._issued: dict[bytes, _IssuedTicket] = {}
         """The tickets that this peer has issued, by id, oldest first."""
-        self._greeting = 0
+        self._pending_handshakes = 0
         """The number of incoming connections that have not completed their handshake."""
-        self._dropped_bytes = 0
+        self._closed_connection_bytes = 0
         """The bytes carried by connections that are now closed."""
         self._handler: StreamHandler | None = None
-        self._idle: dict[PeerId, list[tuple[float, Connection]]] = {}
-        """The dialled connections without a stream, each with the time since when it has been idle."""
+        self._idle: dict[PeerId, list[_IdleConnection]] = {}
+        """The dialled connections without a stream."""
         self._open: set[Connection] = set()
-        self._accepted: dict[bytes, Stripes] = {}
+        self._stripes_by_nonce: dict[bytes, Stripes] = {}
         """The stripes of incoming connections, by this end's nonce."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     def carried_bytes(self) -> int:
         """The bytes sent and received on all lanes so far."""
-        return self._dropped_bytes + sum(connection.carried_bytes for connection in self._open)
+        return self._closed_connection_bytes + sum(connection.carried_bytes for connection in self._open)
 
     def serve(self, handler: StreamHandler) -> None:
         """Pass the streams on incoming lanes to `handler` from now on."""
@@ -133,7 +140,7 @@ class Lanes:
 
     def _drop(self, connection: Connection) -> None:
         if connection in self._open:
-            self._dropped_bytes += connection.carried_bytes
+            self._closed_connection_bytes += connection.carried_bytes
             self._open.remove(connection)
         self.meter.leave(connection.socket)
         connection.close()
@@ -162,18 +169,18 @@ class Lanes:
     ) -> Lane:
         """Open a lane on a connection that the caller makes, such as a proxy's tunnel. Raises StreamLostError."""
         try:
-            async with asyncio.timeout(_GREETING_LIMIT_S):
+            async with asyncio.timeout(_HANDSHAKE_LIMIT_S):
                 connection = await self._send_handshake(peer, ticket, await connecting, connect_stripe)
                 return self._begin_stream(connection)
         except (TimeoutError, *GONE) as error:
             raise StreamLostError(f"{peer} does not answer on a direct connection: {error}") from None
 
-    async def answers(self, peer: PeerId, ticket: Ticket, host: str) -> bool:
+    async def is_dialable_at(self, peer: PeerId, ticket: Ticket, host: str) -> bool:
         """Return whether the peer that issued this ticket can be dialled at `host`.
 
         The test is an empty stream. Only the real peer can end it properly, because that takes the ticket's keys.
         """
-        ports = list(dict.fromkeys(port for _, port in ticket.addresses))[:_MAX_IDLE]
+        ports = list(dict.fromkeys(port for _, port in ticket.addresses))[:_MAX_TESTED_PORTS]
         ticket_at_host = msgspec.structs.replace(ticket, addresses=tuple((host, port) for port in ports))
         try:
             connection = await self._connect(peer, ticket_at_host)
@@ -183,7 +190,8 @@ class Lanes:
         try:
             connection.send_end()
             async with asyncio.timeout(_DIAL_LIMIT_S):
-                return not await connection.receive(0)
+                end_of_stream = await connection.receive(max_bytes=0)
+                return len(end_of_stream) == 0
         except (TimeoutError, ProtocolError, *GONE):
             return False
         finally:
@@ -264,7 +272,7 @@ class Lanes:
 
         idle = self._idle.setdefault(connection.remote, [])
         if connection.is_usable and len(idle) < _MAX_IDLE:
-            idle.append((monotonic_s(), connection))
+            idle.append(_IdleConnection(monotonic_s(), connection))
         else:
             self._drop(connection)
 
@@ -272,10 +280,10 @@ class Lanes:
         """Close broken and expired idle connections to all peers, since a peer that has left is never dialled again."""
         oldest_s = monotonic_s() - _IDLE_LIMIT_S
         for peer, idle in list(self._idle.items()):
-            fresh: list[tuple[float, Connection]] = []
+            fresh: list[_IdleConnection] = []
             for since_s, connection in idle:
                 if connection.is_usable and since_s > oldest_s:
-                    fresh.append((since_s, connection))
+                    fresh.append(_IdleConnection(since_s, connection))
                 else:
                     self._drop(connection)
             if fresh:
@@ -294,7 +302,7 @@ class Lanes:
         try:
             handshake = await self._read_handshake(reader, first)
             # A stripe begins with its lane's nonce, where a new lane has its ticket's id.
-            if handshake[:ID_BYTES] in self._accepted:
+            if handshake[:ID_BYTES] in self._stripes_by_nonce:
                 self._accept_stripe(handshake, reader, writer)
                 return
             issued = self._check_ticket(handshake[:ID_BYTES])
@@ -309,11 +317,11 @@ class Lanes:
         connection = self._track(Connection(issued.peer, reader, writer, send_key, receive_key))
         if their_nonce.startswith(_STRIPES_MARKER):
             connection.stripes = Stripes(connection.socket, stripe_key, self.meter)
-            self._accepted[own_nonce] = connection.stripes
+            self._stripes_by_nonce[own_nonce] = connection.stripes
         try:
             await self._serve_streams(connection)
         finally:
-            self._accepted.pop(own_nonce, None)
+            self._stripes_by_nonce.pop(own_nonce, None)
             self._drop(connection)
 
     async def _serve_streams(self, connection: Connection) -> None:
@@ -338,14 +346,14 @@ class Lanes:
             await self._handler(lane)
 
     async def _read_handshake(self, reader: asyncio.StreamReader, first: bytes) -> bytes:
-        if self._greeting >= _MAX_GREETING:
+        if self._pending_handshakes >= _MAX_PENDING_HANDSHAKES:
             raise ProtocolError("too many connections that have not said who they are")
-        self._greeting += 1
+        self._pending_handshakes += 1
         try:
-            async with asyncio.timeout(_GREETING_LIMIT_S):
+            async with asyncio.timeout(_HANDSHAKE_LIMIT_S):
                 return first + await reader.readexactly(2 * ID_BYTES - len(first))
         finally:
-            self._greeting -= 1
+            self._pending_handshakes -= 1
 
     def _check_ticket(self, ticket_id: bytes) -> _IssuedTicket:
         """Return the ticket with this id. Raises ProtocolError if it is not valid, or its peer has too many lanes."""
@@ -358,10 +366,10 @@ class Lanes:
 
     def _accept_stripe(self, handshake: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Add an incoming stripe to its lane, and confirm it. Raises ProtocolError."""
-        stripes = self._accepted[handshake[:ID_BYTES]]
+        stripes = self._stripes_by_nonce[handshake[:ID_BYTES]]
         proof = handshake[ID_BYTES:]
         number = proof[0]
-        is_full = sum(len(other.open) for other in self._accepted.values()) >= _MAX_ACCEPTED_STRIPES
+        is_full = sum(len(other.open) for other in self._stripes_by_nonce.values()) >= _MAX_ACCEPTED_STRIPES
         if is_full or not hmac.compare_digest(proof, stripes.proof(number)):
             raise ProtocolError("a stripe too many, or one without its lane's key")
 

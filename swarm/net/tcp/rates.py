@@ -28,9 +28,9 @@ _WINDOW_BYTES = 4_000_000
 """The fewest bytes that a window spans in each direction, however long that takes. The kernel counts in batches, so the
 best window slightly overstates the rate. A fixed size makes that error the same share on every link."""
 _KEPT_ROUNDS = 3
-_BUSY = 0.7
+_BUSY_SHARE = 0.7
 """If a peer used or awaited a processor for more than this share of a window, the link was not the limit."""
-_NOISE = 1.15
+_NOISE_FACTOR = 1.15
 """A rate must exceed the known one by this factor to show that the known one is wrong."""
 _SLOW_BYTES_PER_S = 100_000_000 / 8
 """Up to this rate, a busy processor means a slow peer. Its rate then counts, so that it owns less whatever its link."""
@@ -43,9 +43,9 @@ _SENT_OFFSET = 200
 """The offset of tcpi_bytes_sent, which includes retransmissions (since 4.19)."""
 _PATH = struct.Struct("=16xI48xI4xII16xI44xI")
 """The layout of the fields of `_PathInfo` in struct tcp_info (since 4.6)."""
-_DISTANT_US = 10_000
+_DISTANT_ROUND_TRIP_US = 10_000
 _SMALL_WINDOW_MBIT_S = 10
-_QUEUED = 1.4
+_QUEUED_ROUND_TRIP_FACTOR = 1.4
 """A round trip of this many times the shortest one indicates a queue, so the link is full whatever it loses."""
 
 
@@ -85,7 +85,7 @@ class LinkMeter:
         self._closed_bytes = 0
         self._sent_before: dict[socket.socket, int] = {}
         """The bytes that each connection had sent at the last call of `take_closed_bytes`."""
-        self._peaks: deque[tuple[float, float]] = deque(maxlen=_KEPT_ROUNDS)
+        self._best_rates: deque[tuple[float, float]] = deque(maxlen=_KEPT_ROUNDS)
         """The best upload and download rates of recent rounds, in bytes per second."""
 
     def watch(self, connection: socket.socket) -> None:
@@ -107,8 +107,8 @@ class LinkMeter:
     @property
     def rates_bps(self) -> tuple[int, int]:
         """The best upload and download rates of recent rounds in bits per second, or 0 before any measurement."""
-        best_up = max((up for up, _ in self._peaks), default=0.0)
-        best_down = max((down for _, down in self._peaks), default=0.0)
+        best_up = max((up for up, _ in self._best_rates), default=0.0)
+        best_down = max((down for _, down in self._best_rates), default=0.0)
         return int(8 * best_up), int(8 * best_down)
 
     async def measure(self, now_s: Callable[[], float], busy_s: Callable[[], float]) -> None:
@@ -123,11 +123,11 @@ class LinkMeter:
         best_down = 0.0
         windows = 0
         busy_windows = 0
-        self._take()  # Bytes from before the round do not count.
+        self._take_new_bytes()  # Bytes from before the round do not count.
         try:
             while True:
                 await asyncio.sleep(_SAMPLE_S)
-                up, down = self._take()
+                up, down = self._take_new_bytes()
                 window.append(Sample(now_s(), busy_s(), window[-1].up + up, window[-1].down + down))
                 while _is_long_enough(window, 1):
                     window.popleft()
@@ -140,7 +140,7 @@ class LinkMeter:
                 best_up = max(best_up, (last.up - first.up) / duration_s)
                 best_down = max(best_down, (last.down - first.down) / duration_s)
                 windows += 1
-                if last.busy_s - first.busy_s > _BUSY * duration_s:
+                if last.busy_s - first.busy_s > _BUSY_SHARE * duration_s:
                     busy_windows += 1
         finally:
             if windows:
@@ -150,11 +150,11 @@ class LinkMeter:
         """Keep a round's best rates, unless a fast peer's processor was the limit."""
         is_fast = round(max(best_up, best_down)) > _SLOW_BYTES_PER_S
         if not (was_busy and is_fast):
-            self._peaks.append((best_up, best_down))
-        elif 8 * min(best_up, best_down) > _NOISE * min(self.rates_bps):
-            self._peaks.clear()  # The link has just carried more than the known rates, so they are outdated.
+            self._best_rates.append((best_up, best_down))
+        elif 8 * min(best_up, best_down) > _NOISE_FACTOR * min(self.rates_bps):
+            self._best_rates.clear()  # The link has just carried more than the known rates, so they are outdated.
 
-    def _take(self) -> tuple[int, int]:
+    def _take_new_bytes(self) -> tuple[int, int]:
         """Return the bytes acknowledged and received on all watched connections since the last call."""
         up = 0
         down = 0
@@ -173,7 +173,7 @@ class LinkMeter:
 def is_distant(connection: socket.socket) -> bool:
     """Return whether the round trip is long enough for a lost packet to be costly."""
     path = _read_path(connection)
-    return path is not None and path.min_round_trip_us >= _DISTANT_US
+    return path is not None and path.min_round_trip_us >= _DISTANT_ROUND_TRIP_US
 
 
 def is_window_small(connection: socket.socket) -> bool:
@@ -181,7 +181,7 @@ def is_window_small(connection: socket.socket) -> bool:
     path = _read_path(connection)
     if path is None:
         return False
-    return path.min_round_trip_us >= _DISTANT_US and path.is_slow_with(path.window_packets)
+    return path.min_round_trip_us >= _DISTANT_ROUND_TRIP_US and path.is_slow_with(path.window_packets)
 
 
 def is_loss_limited(connection: socket.socket) -> bool:
@@ -190,7 +190,7 @@ def is_loss_limited(connection: socket.socket) -> bool:
     if path is None:
         return False
     is_slow = path.is_slow_with(max(path.window_packets, path.threshold_packets))
-    has_no_queue = path.round_trip_us < _QUEUED * path.min_round_trip_us
+    has_no_queue = path.round_trip_us < _QUEUED_ROUND_TRIP_FACTOR * path.min_round_trip_us
     return is_slow and path.retransmissions > 0 and has_no_queue
 
 

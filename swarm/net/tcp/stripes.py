@@ -34,7 +34,7 @@ _DOUBLE_EVERY_S = 1.0
 _PIECE_BYTES = 8 * 1024
 _MAIN = 0
 """The number that stands for the main connection. Stripes are numbered from 1."""
-_MORE = 255
+_ASK_FOR_MORE = 255
 """The byte that asks the dialler for more stripes."""
 _POLL_EVERY_S = 0.01
 
@@ -68,7 +68,7 @@ class Stripes:
         """The highest number of a stripe that this end has dialled."""
         self.limit_bytes_per_s: int | None = None
         self._added = Signal()
-        self._ready: list[int] = []
+        self._writable_numbers: list[int] = []
         """The connections that were writable at the last poll, and have not been given a piece since."""
         self._next_doubling_s = 0.0
         self._next_send_s = 0.0
@@ -109,7 +109,7 @@ class Stripes:
                 self._next_send_s = earliest_s + len(piece) / self.limit_bytes_per_s
                 await asyncio.sleep(self._next_send_s - monotonic_s())
 
-            number = await self._next_ready(main)
+            number = await self._next_writable(main)
             await main.write(bytes([number]))
             await self._pipe_of(number, main).write(piece)
 
@@ -117,8 +117,8 @@ class Stripes:
         """Fill `target` with pieces, in the order that the main connection announces. Raises OSError."""
         for start in range(0, len(target), _PIECE_BYTES):
             (number,) = await main.read(1)
-            if number == _MORE:
-                self._double()
+            if number == _ASK_FOR_MORE:
+                self._dial_more()
                 (number,) = await main.read(1)
 
             # The listener may use a stripe before its confirmation has reached the dialler.
@@ -137,29 +137,29 @@ class Stripes:
     def _pipe_of(self, number: int, main: Pipe) -> Pipe:
         return main if number == _MAIN else self.open[number].pipe
 
-    async def _next_ready(self, main: Pipe) -> int:
+    async def _next_writable(self, main: Pipe) -> int:
         """Wait for a writable connection and return its number. If loss is the obstacle, ask once for more stripes."""
         may_ask = len(self.open) < MAX_STRIPES
-        while not self._ready:
+        while not self._writable_numbers:
             if main.has_failed or self.have_failed:
                 raise ConnectionResetError("the connection is closed")
             sockets = {number: stripe.tcp for number, stripe in self.open.items()}
             if not sockets:
                 sockets = {_MAIN: self._tcp}
-            self._ready = _writable(sockets)
-            if self._ready:
+            self._writable_numbers = _writable(sockets)
+            if self._writable_numbers:
                 break
 
             if may_ask and monotonic_s() >= self._next_doubling_s and _are_half_loss_limited(sockets):
                 may_ask = False
                 self._next_doubling_s = monotonic_s() + _DOUBLE_EVERY_S
                 # Only the dialler acts on either of these, whichever end that is.
-                main.write_soon(bytes([_MORE]))
-                self._double()
+                main.write_soon(bytes([_ASK_FOR_MORE]))
+                self._dial_more()
             await asyncio.sleep(_POLL_EVERY_S)
-        return self._ready.pop()
+        return self._writable_numbers.pop()
 
-    def _double(self) -> None:
+    def _dial_more(self) -> None:
         """Begin to open the first stripes or as many again, if this end is the dialler."""
         if self._dial is None:
             return

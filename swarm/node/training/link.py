@@ -30,7 +30,7 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivacySettings
 from swarm.round.scorer import Losses
 from swarm.storage.head import Head
-from swarm.vector import threads
+from swarm.vector import passes
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector
 
@@ -185,7 +185,7 @@ class NodeEnd:
             receipt = await private.spending.confirm(message.receipt)
             private.spending.begin()
             if receipt is None:
-                await threads.clear(self.shared.update_F)  # or the residual would carry it into the next update
+                await passes.clear(self.shared.update_F)  # or the residual would carry it into the next update
             message = msgspec.structs.replace(message, receipt=receipt)
         return messages.without_private_figures(message, private.step_tokens)
 

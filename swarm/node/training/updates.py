@@ -38,7 +38,7 @@ from swarm.round.outcome import Offer
 from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head
 from swarm.storage.residual import Residual
-from swarm.vector import threads
+from swarm.vector import passes
 from swarm.vector.grid import Readable
 
 
@@ -181,7 +181,7 @@ class UpdateTracker:
         if not update.tokens:
             return 0
         elements = self.run.fragments.grid(self._fragment(round_number)).elements
-        self._apply(states.UpdateMeasured(is_zero=await threads.is_zero(update.update_N, elements)))
+        self._apply(states.UpdateMeasured(is_zero=await passes.is_zero(update.update_N, elements)))
         # One fragment may hold only frozen weights, so wait for as many zero updates as it takes to cover all layers.
         if self._state.zero_updates < self.run.fragments.sweep_rounds:
             return update.tokens
@@ -331,7 +331,7 @@ class UpdateTracker:
         """
         if isinstance(request, states.CheckNorm):
             run = self.run.of_round(request.leftover.round)
-            is_within_bound = await threads.largest_rms_async(offer_N, run.grid) <= run.charter.reduce.max_rms
+            is_within_bound = await passes.largest_rms_async(offer_N, run.grid) <= run.charter.reduce.max_rms
             request = self._apply(states.NormChecked(request.leftover, is_within_bound))
 
         if isinstance(request, states.Store):

@@ -39,7 +39,7 @@ def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypat
 
     async def end_and_note(self: UpdateTracker, *what: Any) -> None:
         await end(self, *what)
-        carried[self._residual] = [*self._residual._kept]
+        carried[self._residual] = [*self._residual._by_fragment]
 
     async def compare_and_add(self: Residual, *what: Any) -> None:
         nonlocal compared

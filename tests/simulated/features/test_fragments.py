@@ -82,7 +82,7 @@ def test_each_fragment_of_a_secure_sum_has_its_own_ranges(monkeypatch: pytest.Mo
 def test_round_of_many_chunks_survives_an_owners_death_with_few_events(
     monkeypatch: pytest.MonkeyPatch, rule: Aggregation
 ) -> None:
-    monkeypatch.setattr("swarm.vector.threads._MIN_PIECE", 2**20)
+    monkeypatch.setattr("swarm.vector.threads._MIN_PIECE_ELEMENTS", 2**20)
 
     async def main() -> None:
         sim = Simulation(

@@ -19,8 +19,8 @@ from swarm.observer.rollback import GoneError
 from swarm.round.acceptor import Acceptor
 from swarm.round.polling import receive_documents
 from swarm.storage.history import bytes_needed_to_vote
-from swarm.storage.resume import Restorer
-from swarm.sync.partial import Target
+from swarm.storage.restorer import Restorer
+from swarm.sync.download_file import Target
 from tests.long import LAB, LONG
 from tests.simulated.chaos import checks
 from tests.simulated.chaos.interrupt import say_goodbye
@@ -368,7 +368,7 @@ def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
 
 @LONG
 def test_small_budget_keeps_hourly_checkpoints_and_the_last_before_damage(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.storage.history.HOUR_S", 2 * ROUND_S)
+    monkeypatch.setattr("swarm.storage.checkpoint_ranking.HOUR_S", 2 * ROUND_S)
     monkeypatch.setattr(
         "swarm.round.joining._held_out", lambda ctx, _: (9.0 if ctx.head.round > 6 else 5 - ctx.head.round / 9, 0)
     )

@@ -59,7 +59,7 @@ class Home:
             scratch=self.scratch,
             limit_bytes=room * (SHARD_BYTES + 50),
             sink=self.seen.append,
-            scored=scored,
+            held_out_corpus=scored,
         )
 
     async def steps(self) -> None:

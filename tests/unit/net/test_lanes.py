@@ -219,8 +219,8 @@ def test_a_frame_that_is_too_long_is_refused_before_it_is_read() -> None:
 @LONG
 def test_a_flood_of_half_open_greetings_is_bounded_and_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """A connection with an incomplete greeting holds a slot only briefly, and the listener stays usable."""
-    monkeypatch.setattr(lane_module, "_MAX_GREETING", 8)
-    monkeypatch.setattr(lane_module, "_GREETING_LIMIT_S", 0.3)
+    monkeypatch.setattr(lane_module, "_MAX_PENDING_HANDSHAKES", 8)
+    monkeypatch.setattr(lane_module, "_HANDSHAKE_LIMIT_S", 0.3)
 
     async def scenario(door: Door, outside: Lanes) -> None:
         ticket = door.ticket()
@@ -230,7 +230,7 @@ def test_a_flood_of_half_open_greetings_is_bounded_and_ends(monkeypatch: pytest.
                 writer.write(ticket.id[: number % ID_BYTES])
         ended = await asyncio.gather(*(reader.read() for reader, _ in flood), return_exceptions=True)
         assert all(end == b"" or isinstance(end, ConnectionResetError) for end in ended)
-        assert door.lanes._greeting == 0
+        assert door.lanes._pending_handshakes == 0
         assert await said(await outside.dial(THERE, ticket), b"still here") == b"still here"
         for _, writer in flood:
             writer.close()

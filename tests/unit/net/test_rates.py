@@ -239,10 +239,10 @@ def test_real_sockets_are_read() -> None:
             await writer.drain()
             await reader.readexactly(2**20)
         await took.wait()
-        up, down = meter._take()
+        up, down = meter._take_new_bytes()
         writer.close()
         await writer.wait_closed()
-        assert meter._take() == (0, 0)
+        assert meter._take_new_bytes() == (0, 0)
         server.close()
         return up, down
 

@@ -111,7 +111,7 @@ def test_streams_that_end_together_leave_the_peer_reachable() -> None:
                 stream.close()
             await asyncio.sleep(10.0)
             assert list(fleet.hub.relay._parked) == [CY.peer_id]
-            assert not fleet.hub.relay._joined
+            assert not fleet.hub.relay._joined_counts
             last = await fleet.bo.hello(CY.peer_id)
             await last.send(wire.CharterIs(b"still here"))
             assert (await last.receive(wire.CharterIs, PLENTY)).charter == b"still here"
@@ -240,7 +240,7 @@ def test_what_one_peer_may_park_and_join_is_bounded() -> None:
             refused = await fleet.cy.caller.open(HUB.peer_id, wire.Park(), 5.0)
             with pytest.raises(StreamLostError):
                 await refused.receive(wire.RelayFrom, PLENTY)
-            fleet.hub.relay._joined[BO.peer_id] = MAX_JOINED_PER_PEER
+            fleet.hub.relay._joined_counts[BO.peer_id] = MAX_JOINED_PER_PEER
             with pytest.raises(StreamLostError, match="too many streams"):
                 await fleet.bo.transport.open(CY.peer_id)
 
@@ -267,7 +267,7 @@ def test_relayed_observer_gets_only_observer_access() -> None:
                 await caller.ask(CY.peer_id, wire.GetStatus(), wire.Status, PLENTY, 5.0)
             assert not fleet.cy.served
             assert fleet.cy.server.refused == 1
-            fleet.hub.relay._observing = MAX_JOINED_OBSERVERS
+            fleet.hub.relay._observer_streams = MAX_JOINED_OBSERVERS
             with pytest.raises(StreamLostError, match="too many streams"):
                 await watching.open(CY.peer_id)
             (await fleet.bo.hello(CY.peer_id)).close()  # the limit on observers does not affect participants
@@ -286,7 +286,7 @@ def test_concurrent_streams_wait_for_the_next_parked_stream() -> None:
             assert fleet.cy.served == [BO.peer_id] * 4
             for stream in streams:
                 stream.close()
-            assert not fleet.hub.relay._present[BO.peer_id]
+            assert not fleet.hub.relay._parked_counts[BO.peer_id]
 
     run(scenario)
 

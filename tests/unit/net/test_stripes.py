@@ -59,7 +59,7 @@ def test_lane_works_with_fewer_stripes_than_it_asked_for(limit: str, monkeypatch
 
     async def scenario(door: Door, outside: Lanes) -> None:
         await echoed(door, await outside.dial(THERE, door.ticket()), 3)
-        assert [len(each.open) for each in door.lanes._accepted.values()] == [3]
+        assert [len(each.open) for each in door.lanes._stripes_by_nonce.values()] == [3]
 
     run(scenario)
 
@@ -67,7 +67,7 @@ def test_lane_works_with_fewer_stripes_than_it_asked_for(limit: str, monkeypatch
 def test_a_stripe_needs_the_key_of_its_lane_and_a_free_number() -> None:
     async def scenario(door: Door, outside: Lanes) -> None:
         await outside.dial(THERE, ticket := door.ticket())
-        ((nonce, known),) = door.lanes._accepted.items()
+        ((nonce, known),) = door.lanes._stripes_by_nonce.items()
         answers = []
         for proof in (b"\1" * 16, *map(known.proof, (0, stripes.MAX_STRIPES + 1, 1, 1))):
             reader, writer = await asyncio.open_connection(HOST, port_of(ticket))

@@ -19,7 +19,7 @@ from swarm.sovereignty.privacy import Budget
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid
-from swarm.vector.threads import largest_rms
+from swarm.vector.passes import largest_rms
 
 NEAR = PeerId("near")
 FAR = PeerId("far")

@@ -23,7 +23,8 @@ from swarm.storage.head import matches_checksums
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.resume import read_initial_weights, resume
 from swarm.storage.store import DiskStore
-from swarm.sync.partial import DownloadStore, Target
+from swarm.sync.download_file import Target
+from swarm.sync.partial import DownloadStore
 from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.digest import chunk_bytes, state_digest
 from tests.simulated.chaos import checks

@@ -29,8 +29,9 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore, Store
 from swarm.storage.stored_chain import StoredChain, load_restarts
 from swarm.storage.tokens import TokensOnRecord
-from swarm.sync.client import ChainClient, survey
-from swarm.sync.records import RECENT
+from swarm.sync.client import ChainClient
+from swarm.sync.old_records import RECENT
+from swarm.sync.survey import survey
 from swarm.versioning import serialization
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity

@@ -7,7 +7,7 @@ import pytest
 
 from swarm.storage.residual import Residual
 from swarm.vector.grid import Fragments, Grid
-from swarm.vector.threads import largest_rms
+from swarm.vector.passes import largest_rms
 
 GRID = Grid(1000, 256)
 

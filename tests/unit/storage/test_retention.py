@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from swarm.storage.history import coverage, rank_checkpoints
+from swarm.storage.checkpoint_ranking import coverage, rank_checkpoints
 from tests.long import LAB
 
 ROUND_S = 300.0

@@ -18,7 +18,8 @@ from swarm.net.audited import AuditedStream
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.client import ChainClient
-from swarm.sync.partial import DownloadStore, Target
+from swarm.sync.download_file import Target
+from swarm.sync.partial import DownloadStore
 from swarm.sync.records import SOURCE_LIMIT_S
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.simulation import peer_identity

@@ -17,9 +17,11 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
 from swarm.sync.download import Download
-from swarm.sync.partial import DownloadStore, Target
+from swarm.sync.download_file import Target
+from swarm.sync.download_slots import BUSY, KEEP_ALIVE_EVERY_S
+from swarm.sync.partial import DownloadStore
 from swarm.sync.state_server import MAX_NEWCOMERS
-from swarm.sync.upload import BUSY, KEEP_ALIVE_EVERY_S, SHARE, Upload
+from swarm.sync.upload import SHARE, Upload
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.long import long_after
 from tests.simulation import make_charter, peer_identity
@@ -54,7 +56,7 @@ class PacedCrowd(Crowd):
 def capped(per_s: float) -> Upload:
     """Return an uplink that stays in a round's data phase, and allows `per_s` pieces a second."""
     upload = Upload(lambda: round(per_s * 8 * PIECE_BYTES / SHARE))
-    upload.see(events.RosterReady(round=2, attempt=1, leader="", peers=(), form_s=0.0))
+    upload.on_event(events.RosterReady(round=2, attempt=1, leader="", peers=(), form_s=0.0))
     return upload
 
 

@@ -14,7 +14,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.store import DiskStore
-from swarm.sync.partial import MAX_BAD_SOURCES, DownloadStore, PartialState, Target
+from swarm.sync.download_file import Target
+from swarm.sync.partial import MAX_BAD_SOURCES, DownloadStore, PartialState
 from swarm.vector.digest import chunk_bytes, state_digest
 from swarm.vector.grid import Readable
 from swarm.vector.stored import release_all

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarm.identity.peer_id import PeerId
-from swarm.sync.sources import MAX_WINDOW, MIN_WINDOW, PieceScheduler
+from swarm.sync.piece_scheduler import MAX_WINDOW, MIN_WINDOW, PieceScheduler
 
 FAST = PeerId("fast")
 SLOW = PeerId("slow")
@@ -24,7 +24,7 @@ def fetch(
     now_s = 0.0
     given_by = Counter[PeerId]()
     due_s = dict.fromkeys(piece_s, 0.0)
-    while pieces.left:
+    while pieces.missing_count:
         for source in piece_s:
             was_idle = not pieces.owed_by(source)
             if pieces.ask(source, now_s) and was_idle:
@@ -69,7 +69,7 @@ def test_the_first_copy_counts_and_nobody_is_asked_for_a_piece_twice() -> None:
     assert pieces.ask(SILENT, 0.0) == ()  # two are enough
     assert pieces.ask(FAST, 50.0) == ()
     assert pieces.note_arrival(FAST, 7, 0.1)
-    assert pieces.left == 0
+    assert pieces.missing_count == 0
     assert not pieces.note_arrival(SLOW, 7, 0.2)
 
 
@@ -116,10 +116,10 @@ def test_no_piece_is_lost_or_counted_twice_whatever_sources_do(count: int, steps
             pieces.leave(source)
         elif owed and pieces.note_arrival(source, owed[0], now_s):
             here[owed[0]] += 1
-    assert pieces.left == count - len(here)
+    assert pieces.missing_count == count - len(here)
     for source in (SLOW, SILENT):
         pieces.leave(source)
-    while pieces.left:
+    while pieces.missing_count:
         now_s += 0.1
         pieces.ask(FAST, now_s)
         index = pieces.owed_by(FAST)[0]

@@ -19,9 +19,10 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
+from swarm.sync.download_slots import BUSY, IDLE_LIMIT_S
 from swarm.sync.pinned_states import MAX_PINNED_STATES, PINNED_S, PinnedStates
 from swarm.sync.state_server import MAX_NEWCOMERS, StateServer
-from swarm.sync.upload import BUSY, IDLE_LIMIT_S, SHARE, Upload
+from swarm.sync.upload import SHARE, Upload
 from swarm.vector.digest import merkle_root, state_leaf
 from swarm.vector.stored import StoredVector
 from tests.simulation import peer_identity
@@ -253,7 +254,7 @@ def test_pieces_wait_while_a_round_is_in_its_data_phase() -> None:
     async def main() -> None:
         piece_bytes = 4 * RUN.grid.chunk_elements
         server = await Booth(upload=Upload(lambda: round(8 * piece_bytes / SHARE))).open()  # a piece a second then
-        server.upload.see(events.RosterReady(round=1, attempt=1, leader="", peers=(), form_s=0.0))
+        server.upload.on_event(events.RosterReady(round=1, attempt=1, leader="", peers=(), form_s=0.0))
         stream = await server.ask(1, 0, 0, 1)
         await leaves_of(stream)
         began_s = monotonic_s()

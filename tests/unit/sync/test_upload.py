@@ -33,7 +33,7 @@ def test_between_data_phases_nothing_waits() -> None:
     async def main() -> None:
         upload = Upload(lambda: 8 * MB)
         assert await seconds_for(upload, 100) == 0
-        upload.see(events.AttemptStarted(round=3, attempt=1, leader="a"))
+        upload.on_event(events.AttemptStarted(round=3, attempt=1, leader="a"))
         assert await seconds_for(upload, 100) == 0
         assert await seconds_for(unlimited_upload(), 100) == 0
 
@@ -44,7 +44,7 @@ def test_between_data_phases_nothing_waits() -> None:
 def test_newcomers_together_get_a_fixed_share_of_the_link_in_a_data_phase(newcomers: int) -> None:
     async def main() -> None:
         upload = Upload(lambda: 80 * MB)
-        upload.see(ROSTER)
+        upload.on_event(ROSTER)
         began_s = monotonic_s()
         await asyncio.gather(*(seconds_for(upload, 10) for _ in range(newcomers)))
         assert monotonic_s() - began_s == pytest.approx(newcomers * 10 / (SHARE * 10), rel=0.01)
@@ -56,14 +56,16 @@ def test_newcomers_together_get_a_fixed_share_of_the_link_in_a_data_phase(newcom
 def test_waiting_uploads_proceed_as_soon_as_the_round_ends(end: events.AnyEvent) -> None:
     async def main() -> None:
         upload = Upload(lambda: 8)
-        upload.see(ROSTER)
+        upload.on_event(ROSTER)
         waiting = asyncio.create_task(seconds_for(upload, 3))
         await asyncio.sleep(7.0)
         assert not waiting.done()
-        upload.see(events.Reduced(round=3, attempt=1, chunks=1, reduce_s=1.0))  # others may still be fetching results
+        upload.on_event(
+            events.Reduced(round=3, attempt=1, chunks=1, reduce_s=1.0)
+        )  # others may still be fetching results
         await asyncio.sleep(1.0)
         assert not waiting.done()
-        upload.see(end)
+        upload.on_event(end)
         assert await waiting == pytest.approx(8.0)
 
     run_virtual(main())
@@ -72,7 +74,7 @@ def test_waiting_uploads_proceed_as_soon_as_the_round_ends(end: events.AnyEvent)
 def test_unmeasured_link_still_allows_uploads() -> None:
     async def main() -> None:
         upload = Upload(lambda: 0)
-        upload.see(ROSTER)
+        upload.on_event(ROSTER)
         assert 0 < await seconds_for(upload, 1) < 30
 
     run_virtual(main())
@@ -81,7 +83,7 @@ def test_unmeasured_link_still_allows_uploads() -> None:
 def test_cancelled_waiters_do_not_delay_later_uploads() -> None:
     async def main() -> None:
         upload = Upload(lambda: 80 * MB)  # a piece a second
-        upload.see(ROSTER)
+        upload.on_event(ROSTER)
         for _ in range(50):
             waiting = asyncio.create_task(seconds_for(upload, 1))
             await asyncio.sleep(0)
@@ -98,8 +100,8 @@ def test_downloads_get_the_uplink_that_a_round_leaves(needed: float, share: floa
         run = Run(make_charter(2))
         upload = Upload(lambda: 8 * MB, run)
         reduce_s = (run.encoded_bytes_total + run.part_bytes_total) / (needed * MB)
-        upload.see(events.Reduced(round=2, attempt=1, chunks=1, reduce_s=reduce_s))
-        upload.see(ROSTER)
+        upload.on_event(events.Reduced(round=2, attempt=1, chunks=1, reduce_s=reduce_s))
+        upload.on_event(ROSTER)
         assert await seconds_for(upload, 10) == pytest.approx(10 / share)
 
     run_virtual(main())

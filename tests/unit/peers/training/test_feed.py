@@ -12,7 +12,7 @@ import torch
 from peers.machine.accelerator import Device
 from peers.training.feed import Feed
 from swarm.errors import DataError
-from swarm.vector.flatten import _StagingBuffer
+from swarm.vector.staging import _StagingBuffer
 
 CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
 
