@@ -7,7 +7,7 @@ from typing import Annotated, Literal, cast
 import typer
 from msgspec.structs import replace
 
-from benchmarks.harness import print_progress, save, show
+from benchmarks.harness import make_out_folder, print_progress, save, show
 from swarm.errors import UsageError
 
 app = typer.Typer(name="bench")
@@ -99,7 +99,7 @@ def allreduce(
     other_engines += [f"{OURS}-{name}" for name in variant or []]
     if repetitions is None:
         repetitions = 3 if baseline else 1
-    document = run(peers, mb, codec, rounds, other_engines, print_progress, fragments, chunk_elements or 0, repetitions)
+    document = run(peers, mb, codec, rounds, other_engines, print_progress, fragments, chunk_elements, repetitions)
     print_progress(str(document.machine))
     show(document, [table(document.results), *map(str, document.speedups)], as_json=json)
 
@@ -217,7 +217,7 @@ def home(
         min_servers = 2 if rough else 1
         servers = max(charters.servers_needed(simulated_charter, peers), min_servers)
     setup = replace(setup, servers=servers)
-    save(out)
+    make_out_folder(out)
     document = play(simulated_charter, setup, print_progress)
     show(document, report.lines(document), as_json=json)
     if out is not None:
@@ -254,7 +254,7 @@ def curves(
     codecs = cast(list[CodecName], list(map(str, codec or CurveCodec)))
     parts = ["faults" if part == "crews" else part for part in map(str, only or CurvePart)]
     setup = replace(MILLION if full else Setup(), peers=peers, outer=Nesterov(lr=outer_lr, momentum=outer_momentum))
-    save(out)
+    make_out_folder(out)
     document = run.run(codecs, parts, setup, seeds=seeds, rounds=rounds, notify=print_progress)
     if out is not None:
         run.save(document, out)
@@ -305,15 +305,8 @@ def scaling(
     """
     if full and size is not None:
         raise UsageError("--full has a size of its own: leave out --size")
-    save(out)
-    if full:
-        name = "full"
-    elif size == "small":  # an older name
-        name = "short"
-    elif size is None:
-        name = "long" if adopt is None else "short"
-    else:
-        name = size
+    make_out_folder(out)
+    name = "full" if full else _scaling_size(size, adopts=adopt is not None)
 
     if rough and name != "long":
         raise UsageError("--rough adds rows only to --size long: leave it out")
@@ -332,7 +325,8 @@ def scaling(
             notify=print_progress,
         )
         show(adopted, continued_report.lines(adopted), as_json=json)
-        save(out, "scaling", adopted)
+        if out is not None:
+            save(out, "scaling", adopted)
         return
     from benchmarks.scaling import measure, plots, report
 
@@ -349,6 +343,13 @@ def scaling(
     if out is not None:
         save(out, "scaling", document, plots.plot(document))
     print_progress("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'scaling.png'}")
+
+
+def _scaling_size(size: str | None, *, adopts: bool) -> str:
+    """Return the size that `--size` stands for."""
+    if size is None:
+        return "short" if adopts else "long"
+    return "short" if size == "small" else size  # "small" is an older name
 
 
 @app.command()

@@ -13,7 +13,8 @@ import platform
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import metadata
@@ -204,22 +205,27 @@ def show(document: AnyDocument, for_people: Iterable[object], *, as_json: bool) 
             rich.print(item)
 
 
-def save(folder: Path | None, name: str = "", document: AnyDocument | None = None, plot: bytes = b"") -> None:
-    """Write NAME.json and NAME.png into the folder given by `--out`, if there is one.
+def make_out_folder(folder: Path | None) -> None:
+    """Create the folder of `--out`, if there is one, so that a bad one is refused before a long measurement."""
+    if folder is not None:
+        with _writing_into(folder):
+            folder.mkdir(parents=True, exist_ok=True)
 
-    A long benchmark first calls this without a document, so that a bad folder is noticed before the measurement.
 
-    Raises:
-        UsageError: The folder cannot be written.
-    """
-    if folder is None:
-        return
-    try:
+def save(folder: Path, name: str, document: AnyDocument, plot: bytes | None = None) -> None:
+    """Write NAME.json, and NAME.png if there is a plot, into the folder of `--out`."""
+    with _writing_into(folder):
         folder.mkdir(parents=True, exist_ok=True)
-        if document is not None:
-            (folder / f"{name}.json").write_text(to_json(document) + "\n", encoding="utf-8")
-        if plot:
+        (folder / f"{name}.json").write_text(to_json(document) + "\n", encoding="utf-8")
+        if plot is not None:
             (folder / f"{name}.png").write_bytes(plot)
+
+
+@contextmanager
+def _writing_into(folder: Path) -> Generator[None]:
+    """Turn an error of the file system into a `UsageError` about `--out`."""
+    try:
+        yield
     except OSError as error:
         raise UsageError(f"--out: cannot write into {folder} ({error.strerror}): name another folder") from None
 

@@ -157,14 +157,14 @@ def run(
     baselines: Sequence[str],
     notify: ProgressLog,
     fragments: int = 1,
-    chunks: int = 0,
+    chunk_size: int | None = None,
     repetitions: int = 1,
 ) -> Document:
     """Time all engines, and then measure their memory.
 
     Args:
         fragments: The number of fragments in the run that measures our memory.
-        chunks: The elements in each of our chunks in the timed rounds. With 0, it is what `found` plans for clusters.
+        chunk_size: The elements in each of our chunks in the timed rounds. By default, as `found` plans for clusters.
 
     Raises:
         UsageError: The machine has too little memory, or there are too few peers for secure aggregation.
@@ -185,8 +185,9 @@ def run(
         name: Plan(worker=engine.worker, sites=sites, codec=engine.codecs[codec], elements=elements, threads=threads)
         for name, engine in engines.items()
     }
-    chunks = chunks or chunk_elements(elements, peers)
-    timed_plans = {name: replace(plan, chunk_elements=chunks) for name, plan in plans.items()}
+    if chunk_size is None:
+        chunk_size = chunk_elements(elements, peers)
+    timed_plans = {name: replace(plan, chunk_elements=chunk_size) for name, plan in plans.items()}
     timings: list[dict[str, Rounds]] = []
     for number in range(1, repetitions + 1):
         notify(f"repetition {number} of {repetitions}")
@@ -260,7 +261,7 @@ def table(results: Sequence[Result]) -> Table:
     ours = results[0]
     rounds = ours.rounds * len(ours.repetitions_whole_s)
 
-    def row(title: str, field: str, digits: int = 2, unit: float = 1.0, *, is_compared: bool = True) -> list[str]:
+    def row(title: str, field: str, *, digits: int = 2, unit: float = 1.0, is_compared: bool = True) -> list[str]:
         """Format each engine's median and range of one figure, and its ratio to ours."""
         cells = [title]
         our_value = getattr(ours, field)
@@ -281,12 +282,12 @@ def table(results: Sequence[Result]) -> Table:
         row("CPU s / peer", "cpu_s_per_peer"),
         row("CPU s of step", "commit_cpu_s_per_peer", is_compared=False),
         row("whole CPU s", "whole_cpu_s"),
-        row("MB out / peer", "wire_bytes_per_peer", 0, 1e6),
-        row("Gbit/s out", "wire_bps_per_peer", 2, 1e9),
-        row("extra MB", "rss_extra_bytes", 0, 1e6),
-        row("beyond MB", "rss_beyond_bytes", 0, 1e6, is_compared=False),
-        row("error %", "rms_error", 2, 0.01, is_compared=False),
-        row("peak B / param", "peak_bytes_per_parameter", 1, is_compared=False),
+        row("MB out / peer", "wire_bytes_per_peer", digits=0, unit=1e6),
+        row("Gbit/s out", "wire_bps_per_peer", digits=2, unit=1e9),
+        row("extra MB", "rss_extra_bytes", digits=0, unit=1e6),
+        row("beyond MB", "rss_beyond_bytes", digits=0, unit=1e6, is_compared=False),
+        row("error %", "rms_error", digits=2, unit=0.01, is_compared=False),
+        row("peak B / param", "peak_bytes_per_parameter", digits=1, is_compared=False),
         ["node ns / param", f"{ours.node_ns_per_parameter:.1f}"],
         ["loop ns / param", f"{ours.loop_ns_per_parameter:.1f}"],
     )

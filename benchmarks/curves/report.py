@@ -110,9 +110,10 @@ def merge_documents(earlier: Document, newer: Document) -> Document:
     new_row_names = {row.name for row in newer.variants}
     kept_rows = [row for row in earlier.variants if row.name not in new_row_names]
     variants = (*kept_rows, *newer.variants)
+    # The merged document names the earlier commits too, as long as it keeps any of their results.
     all_commits = ", ".join(dict.fromkeys([*earlier.commit.split(", "), newer.commit]))
 
-    if not newer.results:
+    if not newer.results:  # no codec was measured this time
         return replace(earlier, commit=all_commits, variants=variants)
     if not _have_same_reference(earlier, newer):
         is_all_new = variants == newer.variants
@@ -209,7 +210,8 @@ def bytes_per_element(variant: Variant) -> float:
 
 def final_losses(curves: Sequence[Curve], variant: str) -> dict[int, float]:
     """Return the last loss of each of a variant's curves, by seed."""
-    return {curve.seed: curve.points[-1][1] for curve in curves if curve.variant == variant}
+    last_points = {curve.seed: curve.points[-1] for curve in curves if curve.variant == variant}
+    return {seed: loss for seed, (_, loss) in last_points.items()}
 
 
 def spread_percent(losses: Sequence[float]) -> float:

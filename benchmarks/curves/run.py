@@ -51,29 +51,14 @@ def run(
     corpus = prepare(default_cache(), notify)
     codec_variants = variants(codecs) if "codecs" in parts else ()
 
-    # Each of the other parts has a setup, its cases and a length. A pacing's length is counted in phases, in each of
-    # which every fragment of the model is averaged once.
-    phases = max(1, rounds * setup.inner_steps // PHASE_STEPS)
-    other_parts = {
-        "pacing": (setup, PACINGS, phases),
-        "faults": (setup, FAULTS, rounds),
-        "million": (MILLION, MILLION_VARIANTS, rounds),
-    }
     with tempfile.TemporaryDirectory(prefix="tapestry-curves-") as folder:
         texts = write_texts(corpus, setup, Path(folder))
-
-        def train_all(setup: Setup, cases: Sequence[Variant | Pacing], rounds: int) -> list[Curve]:
-            """Train every case with every seed, on all processors at once."""
-            jobs = [_Job(setup, texts, case, seed, rounds) for seed in seed_numbers for case in cases]
-            with Pool(notify) as pool:
-                return list(map(_Job.curve, jobs, pool.results(jobs)))
-
-        curves = train_all(setup, codec_variants, rounds)
+        curves = _Group(setup, codec_variants, rounds).train(texts, seed_numbers, notify)
         rows: list[report.CaseResult] = []
-        for part, (part_setup, cases, part_rounds) in other_parts.items():
+        for part, group in _other_groups(setup, rounds).items():
             if part in parts:
-                part_curves = train_all(part_setup, cases, part_rounds)
-                rows += report.compare_with_baseline(cases, part_curves, len(texts.train))
+                group_curves = group.train(texts, seed_numbers, notify)
+                rows += report.compare_with_baseline(group.cases, group_curves, len(texts.train))
 
     results = tuple(
         report.compare_with_float32(variant, curves, report.bytes_per_element(variant)) for variant in codec_variants
@@ -119,6 +104,33 @@ def save(document: Document, folder: Path) -> None:
         earlier = msgspec.json.decode(path.read_bytes(), type=Document)
         document = report.merge_documents(earlier, document)
     harness.save(folder, "curves", document, report.plot(document))
+
+
+class _Group(msgspec.Struct, frozen=True):
+    """Cases that are trained alike, and compared with each other."""
+
+    setup: Setup
+    cases: Sequence[Variant | Pacing]
+    rounds: int
+    """The number of rounds, or of phases for pacings."""
+
+    def train(self, texts: Texts, seeds: Sequence[int], notify: ProgressLog) -> list[Curve]:
+        """Train every case with every seed, on all processors at once."""
+        jobs = [_Job(self.setup, texts, case, seed, self.rounds) for seed in seeds for case in self.cases]
+        with Pool(notify) as pool:
+            return [job.curve(trained) for job, trained in zip(jobs, pool.results(jobs), strict=True)]
+
+
+def _other_groups(setup: Setup, rounds: int) -> dict[str, _Group]:
+    """Return the group of each part but that of the codecs."""
+    # Pacings differ in their number of rounds. So their length is counted in phases, each of which averages every
+    # fragment of the model once.
+    phases = max(1, rounds * setup.inner_steps // PHASE_STEPS)
+    return {
+        "pacing": _Group(setup, PACINGS, phases),
+        "faults": _Group(setup, FAULTS, rounds),
+        "million": _Group(MILLION, MILLION_VARIANTS, rounds),
+    }
 
 
 class _Job(msgspec.Struct, frozen=True):

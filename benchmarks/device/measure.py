@@ -51,6 +51,16 @@ MEASURED_S = 2.0
 _GIB = 2**30
 
 
+class ModelToMeasure(msgspec.Struct, frozen=True, kw_only=True):
+    """A model's config, and the settings with which it is trained."""
+
+    config_json: str
+    training: Training
+    source: str
+    """Where the model comes from, such as "the charter's"."""
+    name: str = ""
+
+
 class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The device that was measured."""
 
@@ -120,7 +130,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 def run(
     charter: Path | None,
     choice: DeviceChoice,
-    largest: int | None,
+    max_micro_batch: int | None,
     notify: ProgressLog,
     memory_modes: Sequence[MemoryMode] = (),
 ) -> Document:
@@ -128,7 +138,7 @@ def run(
 
     Args:
         charter: The charter whose model is measured. Without one, `sample_model` is measured with both optimizers.
-        largest: The micro-batch to try first in each precision. The default is the trainer's own.
+        max_micro_batch: The micro-batch to try first in each precision. The default is the trainer's own.
         memory_modes: The memory modes to measure. The default is all that the device supports.
 
     Raises:
@@ -145,84 +155,108 @@ def run(
         )
 
     if from_charter is None:
-        config_json, training, source = sample_model(device)
-        model_facts = _describe_model(config_json, training, source, _sample_name(device))
+        subject = sample_model(device)
+        trainings = with_each_optimizer(subject.training)
     else:
-        config_json, training, source = from_charter
-        model_facts = _describe_model(config_json, training, source, "")
+        subject = from_charter
+        trainings = [subject.training]
+    model_facts = _describe_model(subject)
     notify(f"{device.kind}: {device.name}; {_format_model(model_facts)}")
-
     if not memory_modes:
         memory_modes = ("float32", "lean") if device.kind == "cpu" else get_args(MemoryMode)
-    trainings = with_each_optimizer(training) if from_charter is None else [training]
-    jobs = [
-        Job(kind=device.kind, config_json=config_json, training=job_training, memory_mode=memory_mode)
-        for job_training in trainings
-        for memory_mode in memory_modes
-    ]
 
     machine = fingerprint()
-    mode_results: list[MemoryModeFacts] = []
-    throughputs: list[Throughput] = []
-    optimiser_results: tuple[OptimiserFacts, ...] = ()
-    link = None
+    measurements = _Measurements(device, subject, notify)
     interrupted = False
     try:
-        for number, job in enumerate(jobs, start=1):
-            notify(f"measurement {number} of {len(jobs)}")
-            mode_results.append(measure_in_subprocess(job, notify))
-        working_modes = {result.memory_mode for result in mode_results if not result.cause}
-
-        device = probe(device.kind)  # not earlier, because the driver would take memory from the jobs
-        limit_memory(device)
-        if device.kind != "cpu":
-            link = measure_link(device)
-
+        measurements.measure_memory_modes(trainings, memory_modes)
+        measurements.open_device()
         # If no mode has worked, float32 is still tried here, provided that it was requested.
-        usable_modes = working_modes or memory_modes
-        if "float32" in usable_modes:
-            model = model_for(config_json)
-            for precision in device.precisions:
-                # A trainer on an accelerator compiles at its start, and only its own precision is worth that wait.
-                compiles = device.kind != "cpu" and precision == device.precision
-                notice = "compiling, which can take minutes, and " if compiles else ""
-                notify(f"{precision}: {notice}timing steps")
-                throughputs.append(measure(model, device, precision, training, largest, compiles=compiles))
-            notify("timing the optimizers")
-            optimiser_results = measure_optimisers(model, device, training)
+        working_modes = {result.memory_mode for result in measurements.memory_modes if not result.cause}
+        if "float32" in (working_modes or memory_modes):
+            measurements.measure_float32_mode(max_micro_batch)
     except KeyboardInterrupt:
-        if not mode_results:
+        if not measurements.memory_modes:
             raise
         interrupted = True
 
     return Document(
         machine=machine,
-        device=DeviceFacts(
-            kind=device.kind,
-            name=device.name,
-            memory_bytes=device.memory_bytes,
-            dtypes=device.precisions,
-            chosen_dtype=device.precision,
-        ),
+        device=_describe_device(measurements.device),
         model=model_facts,
-        results=tuple(throughputs),
-        optimisers=optimiser_results,
-        memory_modes=add_loss_gaps(mode_results),
-        link=link,
+        results=tuple(measurements.throughputs),
+        optimisers=measurements.optimisers,
+        memory_modes=add_loss_gaps(measurements.memory_modes),
+        link=measurements.link,
         interrupted=interrupted,
     )
 
 
-def _describe_model(config_json: str, training: Training, source: str, name: str) -> ModelFacts:
+class _Measurements:
+    """Makes the measurements one by one, and keeps each as it finishes, so that Ctrl+C does not lose it."""
+
+    def __init__(self, device: Device, subject: ModelToMeasure, notify: ProgressLog) -> None:
+        self.device = device
+        self._subject = subject
+        self._notify = notify
+        self.memory_modes: list[MemoryModeFacts] = []
+        self.link: Link | None = None
+        self.throughputs: list[Throughput] = []
+        self.optimisers: tuple[OptimiserFacts, ...] = ()
+
+    def measure_memory_modes(self, trainings: Sequence[Training], memory_modes: Sequence[MemoryMode]) -> None:
+        """Measure every memory mode with every optimizer, each in a process of its own."""
+        jobs = [
+            Job(kind=self.device.kind, config_json=self._subject.config_json, training=training, memory_mode=mode)
+            for training in trainings
+            for mode in memory_modes
+        ]
+        for number, job in enumerate(jobs, start=1):
+            self._notify(f"measurement {number} of {len(jobs)}")
+            self.memory_modes.append(measure_in_subprocess(job, self._notify))
+
+    def open_device(self) -> None:
+        """Start the device in this process, and time copies to it. Its driver takes memory from any later process."""
+        self.device = probe(self.device.kind)
+        limit_memory(self.device)
+        if self.device.kind != "cpu":
+            self.link = measure_link(self.device)
+
+    def measure_float32_mode(self, max_micro_batch: int | None) -> None:
+        """Time steps in each precision, and then the optimizers."""
+        device = self.device
+        training = self._subject.training
+        model = model_for(self._subject.config_json)
+        for precision in device.precisions:
+            # A trainer on an accelerator compiles at its start, and only its own precision is worth that wait.
+            compiles = device.kind != "cpu" and precision == device.precision
+            notice = "compiling, which can take minutes, and " if compiles else ""
+            self._notify(f"{precision}: {notice}timing steps")
+            self.throughputs.append(measure(model, device, precision, training, max_micro_batch, compiles=compiles))
+        self._notify("timing the optimizers")
+        self.optimisers = measure_optimisers(model, device, training)
+
+
+def _describe_device(device: Device) -> DeviceFacts:
+    return DeviceFacts(
+        kind=device.kind,
+        name=device.name,
+        memory_bytes=device.memory_bytes,
+        dtypes=device.precisions,
+        chosen_dtype=device.precision,
+    )
+
+
+def _describe_model(subject: ModelToMeasure) -> ModelFacts:
     """Return a model's sizes without allocating its weights."""
     with weightless():
-        model: Any = model_for(config_json)
+        model: Any = model_for(subject.config_json)
     return ModelFacts(
-        source=source,
-        name=name,
+        source=subject.source,
+        name=subject.name,
         parameters=sum(parameter.numel() for parameter in model.parameters()),
-        sequence_length=training.sequence_length,
-        batch_size=training.batch_size,
+        sequence_length=subject.training.sequence_length,
+        batch_size=subject.training.batch_size,
         vocabulary=len(model.get_input_embeddings().weight),
     )
 
@@ -322,35 +356,35 @@ def state_bytes(optimiser: torch.optim.Optimizer) -> int:
     return sum(bytes_by_address.values())
 
 
-def sample_model(device: Device) -> tuple[str, Training, str]:
-    """Return the config, the training settings and the source of the model to measure when there is no charter.
+def sample_model(device: Device) -> ModelToMeasure:
+    """Return the model to measure when there is no charter.
 
     On an accelerator it has the sizes of SmolLM2-135M. On a CPU it is the demo's model with a real vocabulary.
     """
-    config = PILOT_MODEL | {"vocab_size": VOCABULARY_SIZE}
     training = Training(recipe=usual_optimizer_settings("diloco", "adamw", Training().inner_steps, None))
-    if device.kind != "cpu":
+    if device.kind == "cpu":
+        config = PILOT_MODEL | {"vocab_size": VOCABULARY_SIZE}
+        name = "the demo's Llama with SmolLM2's vocabulary"
+    else:
         config = SMOLLM2
+        name = SMOLLM2_NAME
         training = msgspec.structs.replace(training, sequence_length=2048, batch_size=8)
-    return json.dumps(config), training, "a sample"
+    return ModelToMeasure(config_json=json.dumps(config), training=training, source="a sample", name=name)
 
 
-def _sample_name(device: Device) -> str:
-    return "the demo's Llama with SmolLM2's vocabulary" if device.kind == "cpu" else SMOLLM2_NAME
-
-
-def charter_model(charter: Path | None) -> tuple[str, Training, str]:
-    """Return the config, the training settings and the source of a charter's model, or of the demo's for None.
+def charter_model(charter: Path | None) -> ModelToMeasure:
+    """Return a charter's model, or the demo's for None.
 
     Raises:
         CharterError: The charter cannot be read, or contains no model.
     """
     if charter is None:
-        return msgspec.json.encode(PILOT_MODEL).decode(), Training(), "the pilot's"
+        config_json = msgspec.json.encode(PILOT_MODEL).decode()
+        return ModelToMeasure(config_json=config_json, training=Training(), source="the pilot's")
     content = files.read(charter).charter
     if not content.model.config_json:
         raise CharterError("the charter's members bring their model themselves: there is none in it to measure")
-    return content.model.config_json, content.training, "the charter's"
+    return ModelToMeasure(config_json=content.model.config_json, training=content.training, source="the charter's")
 
 
 def lines(document: Document) -> list[str]:

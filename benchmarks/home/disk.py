@@ -32,7 +32,7 @@ class Disk(MemoryStore):
         """Create an empty disk.
 
         Args:
-            known: The records on all disks, shared so that each is held in memory only once.
+            shared_records: The commit records on all disks, shared so that each is held in memory only once.
             on_record: Called with the round of each record that no disk had before.
         """
         super().__init__()
@@ -44,8 +44,11 @@ class Disk(MemoryStore):
         charter = scale.real.charter
         needs = needs_of(charter, PC)
         self._inner_bytes = inner_state_bytes(charter, PC, needs.memory_mode or "float32") * charter.model.parameters
+        """The size of the inner optimizer's state, which the trainer saves from time to time."""
         self._round_written_bytes = needs.round_written_bytes
+        """The bytes that an outer step writes, if the PC keeps its vectors in files."""
         self._state_file_bytes = scale.real.state_bytes if needs.placement.state == "files" else 0
+        """The size of the files that hold the Shared Base and its outer state, or 0 if those fit into memory."""
         self._inner_saves: SaveSchedule | None = None
         self._inner_saved_s = -math.inf
 
@@ -55,10 +58,11 @@ class Disk(MemoryStore):
         await super().save_acceptor(data)
 
     async def save_record(self, round_number: int, data: bytes) -> None:
-        await self._write(len(data) + self._scale.value_bytes)
+        real_bytes = len(data) + self._scale.extra_record_bytes
+        await self._write(real_bytes)
         is_new = data not in self._shared_records
         await super().save_record(round_number, self._shared_records.setdefault(data, data))
-        self.record_bytes += _in_pages(len(data) + self._scale.value_bytes)
+        self.record_bytes += _in_pages(real_bytes)
         if is_new:
             self._on_record(round_number)
 
@@ -97,8 +101,10 @@ class Disk(MemoryStore):
     def start_trainer(self) -> None:
         """Start the schedule by which a new trainer process saves its inner optimizer's state."""
         now_s = monotonic_s()
-        pause_s = write_budget.save_interval_s(self._scale.run.charter, self._inner_bytes / self._scale.element_factor)
-        self._inner_saves = SaveSchedule(pause_s, now_s, now_s - self._inner_saved_s)
+        # The simulation has shrunk the daily budget for writes, so the size must shrink too.
+        shrunken_bytes = self._inner_bytes / self._scale.element_factor
+        interval_s = write_budget.save_interval_s(self._scale.run.charter, shrunken_bytes)
+        self._inner_saves = SaveSchedule(interval_s, now_s, now_s - self._inner_saved_s)
 
     def save_inner_state_if_due(self, *, is_last: bool = False) -> None:
         """Count a save of the inner optimizer's state, if one is due."""

@@ -2,7 +2,9 @@
 
 An update is *counted* if a committed round includes it in the mean of some chunk. A *claim* is the number of tokens
 that a PC reports for its update. *Coordination traffic* is all that a machine sends except chunks of the model, text
-and relayed messages. All times are virtual seconds since the run was founded.
+and relayed messages. In a *spot check*, other peers recompute a part of a PC's update to see whether it is genuine.
+
+All times are virtual seconds since the run was founded.
 """
 
 from collections import Counter, defaultdict
@@ -11,10 +13,14 @@ from dataclasses import dataclass, field
 
 from benchmarks.home.links import HostLink
 from swarm.chain.records import Decided
+from swarm.chain.roster import Roster
 from swarm.chain.verdicts import Standing
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import ReducePlan
+
+OPEN_ROUNDS = 2
+"""How many rounds of work may still be unrecorded when the simulation ends."""
 
 
 @dataclass
@@ -36,8 +42,17 @@ class Session:
     tokens_per_s: float = 0.0
     open_tokens: float = 0.0
     """The tokens that it has trained on since its last update."""
-    handed_over: tuple[int, int] = (0, 0)
-    """The round and the tokens of its last update."""
+    last_update_round: int = 0
+    last_update_tokens: int = 0
+
+    def last_on_s(self, end_s: float) -> float:
+        """Return when the machine went off, or the simulation's end `end_s` if it is still on."""
+        return end_s if self.to_s is None else self.to_s
+
+    def wait_s(self, end_s: float) -> int:
+        """Return how long the PC waited to be counted. One that never was has waited for as long as it was on."""
+        until_s = self.last_on_s(end_s) if self.counted_s is None else self.counted_s
+        return round(until_s - self.from_s)
 
     def add_training(self, from_s: float, to_s: float, tokens_per_s: float) -> None:
         """Add a period of training."""
@@ -106,35 +121,51 @@ class Log:
         if decided.digest in self._previous:
             return
         value = decided.value
-        roster = decided.roster
-        now_s = monotonic_s()
         self._previous[decided.digest] = value.previous
         if value.round > self.head:
             self.head = value.round
             self._head_digest = decided.digest
 
+        # For each index in the roster, the number of chunks whose mean includes that peer's update.
         counted_chunks: Counter[int] = Counter()
         for bitmap in value.contributors:
-            counted_chunks.update(roster.contributors(bitmap))
+            counted_chunks.update(decided.roster.contributors(bitmap))
+        self._update_sessions(decided.roster, counted_chunks)
+
+        sent_before = self._sent_bytes
+        self._sent_bytes = {peer: link.coordination_bytes for peer, link in self.links.items()}
+        if counted_chunks:
+            round_bytes = {peer: sent - sent_before[peer] for peer, sent in self._sent_bytes.items()}
+            self._rounds[decided.digest] = self._measure_round(decided, plan, roster_s, counted_chunks, round_bytes)
+
+    def _update_sessions(self, roster: Roster, counted_chunks: Counter[int]) -> None:
+        """Note which machines are in a committed roster, and which are counted, for the first time in their session."""
+        now_s = monotonic_s()
         for index, participant in enumerate(roster.participants):
             session = self._latest_sessions[participant.peer]
             if session.to_s is not None:
                 continue
-            if not session.joined_s:
+            if session.joined_s is None:
                 session.joined_s = now_s
-            has_counted = counted_chunks[index] and participant.tokens and session.tokens
-            if has_counted and not session.counted_s:
+            is_counted = counted_chunks[index] > 0 and participant.tokens > 0 and session.tokens > 0
+            if is_counted and session.counted_s is None:
                 session.counted_s = now_s
 
-        sent_before = self._sent_bytes
-        self._sent_bytes = {peer: link.coordination_bytes for peer, link in self.links.items()}
-        if not counted_chunks:
-            return
-
-        chunks = len(value.contributors)
-        owned_chunks = (
-            Counter(plan.owner(plan.root, chunk, frozenset()) for chunk in range(chunks)) if plan else Counter()
-        )
+    def _measure_round(
+        self,
+        decided: Decided,
+        plan: ReducePlan | None,
+        roster_s: float | None,
+        counted_chunks: Counter[int],
+        round_bytes: Mapping[PeerId, float],
+    ) -> Round:
+        """Return the figures of a round with updates. `round_bytes` is each machine's coordination traffic in it."""
+        now_s = monotonic_s()
+        roster = decided.roster
+        chunks = len(decided.value.contributors)
+        owned_chunks: Counter[int | None] = Counter()
+        if plan is not None:
+            owned_chunks.update(plan.owner(plan.root, chunk, frozenset()) for chunk in range(chunks))
         healthy = [index for index in counted_chunks if not self.links[roster.peers[index]].host.fault]
         failed = {peer for peer, standing in roster.standing.items() if standing is Standing.FAILED}
         claims = [
@@ -142,8 +173,7 @@ class Log:
             for participant in roster.participants
             if participant.contributes and participant.tokens and participant.peer not in failed
         ]
-        leader = roster.ballot.leader
-        self._rounds[decided.digest] = Round(
+        return Round(
             at_s=now_s,
             roster_s=roster_s or now_s,
             counted=sum(roster.peers[index] not in failed for index in counted_chunks),
@@ -151,8 +181,8 @@ class Log:
             claims=tuple(claims),
             dialable=sum(participant.dialable for participant in roster.participants),
             owner_share=max(owned_chunks.values(), default=0) / chunks,
-            leader_bytes=self._sent_bytes[leader] - sent_before[leader],
-            busiest_bytes=max(sent - sent_before[peer] for peer, sent in self._sent_bytes.items()),
+            leader_bytes=round_bytes[roster.ballot.leader],
+            busiest_bytes=max(round_bytes.values()),
         )
 
     @property

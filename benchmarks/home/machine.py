@@ -1,7 +1,10 @@
 """One simulated machine, which runs the real protocol code, the `Engine`, with a simulated link, disk and trainer.
 
-It starts a new engine for each *stay*, a period in which it is on (`day.py`). A stay ends with a *goodbye*, in which
-the engine leaves the run cleanly, or with a power cut. In a *rough* run, PCs also download text and train a tiny model.
+A machine is a PC, or a server, which has no trainer. It starts a new engine for each *stay* in its timetable, a period
+in which it is on (`day.py`), and the log records that stay as a `Session`. A stay ends with a *goodbye*, in which the
+engine leaves the run cleanly, or with a power cut.
+
+In a *rough* run, PCs also download text and train a tiny real model, and servers organise spot checks of their updates.
 """
 
 import asyncio
@@ -13,7 +16,7 @@ from benchmarks.home import charters
 from benchmarks.home.conduct import Conduct
 from benchmarks.home.day import Stay
 from benchmarks.home.disk import Disk
-from benchmarks.home.log import Log
+from benchmarks.home.log import Log, Session
 from benchmarks.home.network import HomeDHT, HomeNetwork
 from benchmarks.home.trainer import CommonGoal, SimulatedTrainer, Updates
 from benchmarks.home.usage import Account, Usage
@@ -39,8 +42,9 @@ _TRAINER_START_S = 45.0
 """The assumed time for the trainer's imports and its model."""
 _INITIAL_PEERS = 16
 """How many peers a starting peer is connected to."""
-_SHARD_BYTES = 2 * SHARD_TOKENS
+_SHARD_BYTES = 2 * SHARD_TOKENS  # a token has two bytes
 _SHARDS_AHEAD = 2 * MAX_MIXED_SHARDS
+"""A PC downloads this many shards of text beyond those that it has trained on, as a real `ShardSupply` does."""
 _TEXT_POLL_S = 60.0
 _FIRST_SHARDS = 2
 """A trainer starts when it has the held-out text and one more shard."""
@@ -59,7 +63,7 @@ class World:
     starts_with_state: bool
     """Whether all machines begin with the initial state. Otherwise only the genesis peer does."""
     conduct: Conduct | None = None
-    """Present only in a rough run, whose PCs download text and train a model."""
+    """Tracks which PCs broke and which were blamed. Only a rough run has it."""
     records: dict[bytes, bytes] = field(default_factory=dict)
     """All records, so that the disks can share one copy of each."""
     chunks: ChunkStores = field(default_factory=ChunkStores)
@@ -67,6 +71,10 @@ class World:
     usage: Usage = field(default_factory=Usage)
     has_begun: asyncio.Event = field(default_factory=asyncio.Event)
     """Set once the first peer has loaded the initial state. Before that, nobody has an invite."""
+
+    @property
+    def is_rough(self) -> bool:
+        return self.conduct is not None
 
 
 class Machine:
@@ -105,35 +113,79 @@ class Machine:
         self._engine = engine
         self.disk.count_downloads(engine._partials)  # pyright: ignore[reportPrivateUsage]
 
-        trainer = None
-        # A server has the speed 0, and no trainer.
-        speed = self.link.host.speed
-        if speed:
-            trainer = SimulatedTrainer(self._world.network.scale, speed, session, self._updates(engine), self._on_step)
-        rounds = self._log_errors(asyncio.create_task(self._take_part(engine, trainer)))
-        steps = self._log_errors(asyncio.create_task(self._train(trainer)))
+        trainer = self._make_trainer(engine, session)
+        node = self._run_server_node(engine) if trainer is None else self._run_pc_node(engine, trainer)
+        node_task = self._log_errors(asyncio.create_task(node))
+        trainer_task = self._log_errors(asyncio.create_task(self._train(trainer)))
 
         has_left_cleanly = False
         try:
             await asyncio.sleep(stay.to_s - monotonic_s())
-            steps.cancel()
+            trainer_task.cancel()
             session.to_s = monotonic_s()
-            if stay.says_goodbye and engine.ctx is not None:
+            has_joined = engine.ctx is not None
+            if stay.says_goodbye and has_joined:
                 await engine.hand_over()
-                rounds.cancel()
-                await asyncio.wait([rounds])
+                node_task.cancel()
+                await asyncio.wait([node_task])
                 await engine.leave()
                 if trainer is not None:
                     self.disk.end_trainer()
             has_left_cleanly = stay.says_goodbye
         finally:
             self._world.network.unplug(peer_id, is_silent=not has_left_cleanly)
-            for task in (rounds, steps, *engine.background_tasks):
+            for task in (node_task, trainer_task, *engine.background_tasks):
                 task.cancel()
             if engine.ctx is not None:
                 engine.ctx.close()
 
-    def _updates(self, engine: Engine) -> Updates:
+    async def _run_server_node(self, engine: Engine) -> None:
+        """Join the run and take part in its rounds without a trainer."""
+        first_server = next(iter(self._world.network.links))
+        if first_server not in self._run.charter.genesis.peers:
+            return  # where a PC begins the run, the servers only relay and keep the DHT
+        await self._start_engine(engine)
+
+        if self._world.is_rough and engine.ctx is not None:
+            from benchmarks.home.learning import Text  # it loads torch
+
+            coordinator = SpotCheckCoordinator(engine.ctx, Text(), Random(monotonic_s()))
+            engine.background_tasks.append(asyncio.create_task(coordinator.run()))
+        for task in engine.background_tasks:
+            self._log_errors(task)
+
+        await engine.catch_up()
+        await engine.run(None, None)
+
+    async def _run_pc_node(self, engine: Engine, trainer: SimulatedTrainer) -> None:
+        """Join the run, wait until the trainer would be ready, and take part in the rounds."""
+        await self._start_engine(engine)
+        for task in engine.background_tasks:
+            self._log_errors(task)
+
+        if self._world.is_rough:
+            await self._has_text.wait()
+        await asyncio.sleep(_TRAINER_START_S)
+        self.disk.start_trainer()
+        await engine.catch_up()
+        await engine.run(trainer, None)
+
+    async def _start_engine(self, engine: Engine) -> None:
+        """Connect the engine to some dialable peers. All but the run's first peer wait until the run has begun."""
+        if self._identity.peer_id not in self._run.charter.genesis.peers:
+            await self._world.has_begun.wait()
+        others = [peer for peer in self._world.network.dialable() if peer != self._identity.peer_id]
+        await engine.start(others[:_INITIAL_PEERS])
+        self._world.has_begun.set()
+
+    def _make_trainer(self, engine: Engine, session: Session) -> SimulatedTrainer | None:
+        """Return the trainer for one stay, or None for a server, whose training speed is 0."""
+        speed = self.link.host.speed
+        if not speed:
+            return None
+        return SimulatedTrainer(self._world.network.scale, speed, session, self._make_updates(engine), self._on_step)
+
+    def _make_updates(self, engine: Engine) -> Updates:
         """Return the source of this PC's updates: a real tiny model in a rough run, and synthetic vectors otherwise."""
         if self._world.conduct is None:
             return CommonGoal(self._run.fragments, self._number)
@@ -146,51 +198,25 @@ class Machine:
     async def _train(self, trainer: SimulatedTrainer | None) -> None:
         if trainer is None:
             return
-        if self._world.conduct is None:
-            await trainer.run()
-        else:
+        if self._world.is_rough:
             await all_of(trainer.run(), self._fetch_text())
+        else:
+            await trainer.run()
 
     async def _fetch_text(self) -> None:
-        """Download shards of text, staying as far ahead of the trainer as `ShardSupply` does."""
+        """Download shards of text ahead of the trainer, until cancelled."""
         sessions = [session for session in self._world.log.sessions if session.host == self._number]
         while True:
-            while self._shards < sum(session.tokens for session in sessions) / SHARD_TOKENS + _SHARDS_AHEAD:
-                await self._world.network.fetch_text(self._identity.peer_id, _SHARD_BYTES)
-                self.disk.written_bytes += _SHARD_BYTES
-                self._shards += 1
-                if self._shards >= _FIRST_SHARDS:
-                    self._has_text.set()
-            await asyncio.sleep(_TEXT_POLL_S)
+            trained_shards = sum(session.tokens for session in sessions) / SHARD_TOKENS
+            if self._shards >= trained_shards + _SHARDS_AHEAD:
+                await asyncio.sleep(_TEXT_POLL_S)
+                continue
 
-    async def _take_part(self, engine: Engine, trainer: SimulatedTrainer | None) -> None:
-        """Join the run and take part in its rounds, as a node process does."""
-        genesis_peers = self._run.charter.genesis.peers
-        first_server = next(iter(self._world.network.links))
-        is_server = trainer is None
-        if is_server and first_server not in genesis_peers:
-            return  # where a PC begins the run, the servers only relay and keep the DHT
-        if self._identity.peer_id not in genesis_peers:
-            await self._world.has_begun.wait()
-        others = [peer for peer in self._world.network.dialable() if peer != self._identity.peer_id]
-        await engine.start(others[:_INITIAL_PEERS])
-        self._world.has_begun.set()
-
-        if is_server and self._world.conduct is not None and engine.ctx is not None:
-            from benchmarks.home.learning import Text
-
-            coordinator = SpotCheckCoordinator(engine.ctx, Text(), Random(monotonic_s()))
-            engine.background_tasks.append(asyncio.create_task(coordinator.run()))
-        for task in engine.background_tasks:
-            self._log_errors(task)
-
-        if not is_server:
-            if self._world.conduct is not None:
-                await self._has_text.wait()
-            await asyncio.sleep(_TRAINER_START_S)
-            self.disk.start_trainer()
-        await engine.catch_up()
-        await engine.run(trainer, None)
+            await self._world.network.fetch_text(self._identity.peer_id, _SHARD_BYTES)
+            self.disk.written_bytes += _SHARD_BYTES
+            self._shards += 1
+            if self._shards >= _FIRST_SHARDS:
+                self._has_text.set()
 
     def _on_step(self, tokens: int, tokens_per_s: float) -> None:
         assert self._engine is not None
@@ -201,11 +227,12 @@ class Machine:
         """Return a passport from the founder for its own machines and in closed runs, and a volunteer's otherwise."""
         charter = self._run.charter
         peer_id = self._identity.peer_id
-        terms = (charters.JURISDICTION, charter.run.expires, charter.run.created)
+        expires = charter.run.expires
+        created = charter.run.created
         is_founders_machine = peer_id in charter.genesis.peers or self.link.host.kind == "server"
         if charter.members and (is_founders_machine or not charter.admits_volunteers):
-            return passport.issue(charters.FOUNDER, charter, peer_id, *terms)
-        return passport.volunteer(self._identity, charter, *terms)
+            return passport.issue(charters.FOUNDER, charter, peer_id, charters.JURISDICTION, expires, created)
+        return passport.volunteer(self._identity, charter, charters.JURISDICTION, expires, created)
 
     def _make_engine(self) -> Engine:
         peer_id = self._identity.peer_id

@@ -1,14 +1,9 @@
-"""Patches the real node code, the *engine*, so that it behaves on a small vector as it would on the real model.
+"""Patches the real node code, so that on the simulation's small vector it behaves as it would on the real model.
 
-The simulation replaces the model by a short vector with few chunks (`scale.py`). Each simulated element stands for
-`element_factor` real ones, and each simulated chunk for `chunk_factor` real ones. So one simulated message, or *frame*,
-that carries a chunk stands for many real frames, and the engine's few absolute limits must be scaled to match:
-
-- Limits in bytes or in bits per second are divided by `element_factor`. `Scale.shrink` does that and rounds up.
-- Time limits for a single frame are lengthened or switched off.
-
-An outer step takes as much virtual time as it would on the real model, but is computed only once for all machines.
-`play.py` runs the whole simulation inside both context managers of this module.
+The simulation replaces the model by a vector that is smaller by `element_factor`, and has fewer chunks by
+`chunk_factor` (`scale.py`). Most of a node's limits follow from the model's size and the link's rate, and adapt by
+themselves. `coarse_chunks` adapts the few that are absolute, and `local_work` makes the simulation affordable.
+`play.py` runs the whole simulation inside both.
 """
 
 # pyright: reportPrivateUsage=false
@@ -47,47 +42,64 @@ _KEPT_ANNOUNCEMENTS = 4096
 
 @contextmanager
 def coarse_chunks(network: HomeNetwork) -> Generator[None]:
-    """Within the block, adapt the engine's limits to chunks that each stand for many real ones.
+    """Within the block, adapt the node's limits to a small vector, each of whose chunks stands for many real ones."""
+    with _shrunken_limits(network.scale), _patience_with_slow_messages(network), _real_message_sizes(network.scale):
+        yield
 
-    A real peer would hear many frames while one simulated frame is on its way. So a long frame in transit counts as a
-    sign of life.
-    """
-    scale = network.scale
-    real_probe = SilenceDetector._probe
 
-    async def probe_unless_moving(detector: SilenceDetector, peer: PeerId) -> None:
-        if network.is_in_transit(detector._caller.peer_id, peer):
-            detector._mark_alive(peer)
-        else:
-            await real_probe(detector, peer)
-
-    def is_really_long(frame: bytes) -> bool:
-        real_bytes, _ = scale.real_size(kind_of(frame), len(frame))
-        return real_bytes > broadcast.SHORT_BYTES
-
-    def record_turn(server: StateServer, size_bytes: int) -> Awaitable[None]:
-        # This waits until the uplink may send a commit record. The engine sees a shrunken uplink rate, but a record
-        # does not shrink with the vector, so its size is shrunk here to make the wait as long as the real one.
-        return server._upload.wait_for_turn(scale.shrink(size_bytes))
-
-    spot_check_bytes = coordinator.spot_check_bytes(scale.real, scale.sampled_chunks) / scale.element_factor
+@contextmanager
+def _shrunken_limits(scale: Scale) -> Generator[None]:
+    """Shrink the node's constant rates and sizes by the same factor as the vector."""
+    spot_check_bytes = coordinator.spot_check_bytes(scale.real, scale.sampled_chunks)
     with (
-        patch.object(coordinator, "spot_check_bytes", return_value=spot_check_bytes),
-        patch.object(StateServer, "_throttle_old_record", record_turn),
-        patch.object(broadcast, "is_long", is_really_long),
-        patch.object(SilenceDetector, "_probe", probe_unless_moving),
-        # Time limits for one real frame. Sending needs none, because the network breaks streams to dead machines.
-        patch.object(audited, "SEND_LIMIT_S", None),
-        # A download allows this time for each default-sized chunk, of which a real chunk spans `coarseness`.
-        patch.object(
-            download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.chunk_size_ratio * scale.chunk_factor
-        ),
-        # Rates and sizes, which shrink with the vector.
         patch.object(cohorts, "SERVER_BPS", scale.shrink(cohorts.SERVER_BPS)),
         patch.object(upload, "_UNMEASURED_BPS", scale.shrink(upload._UNMEASURED_BPS)),
         patch.object(catchup, "_BYTES_AT_ONCE", scale.shrink(catchup._BYTES_AT_ONCE)),
         patch.object(catchup, "_COLLECTED_BYTES", scale.shrink(catchup._COLLECTED_BYTES)),
         patch.object(write_budget, "BYTES_A_DAY", write_budget.BYTES_A_DAY / scale.element_factor),
+        patch.object(coordinator, "spot_check_bytes", return_value=spot_check_bytes / scale.element_factor),
+    ):
+        yield
+
+
+@contextmanager
+def _patience_with_slow_messages(network: HomeNetwork) -> Generator[None]:
+    """Relax the time limits for one message, because a simulated chunk takes as long as many real ones."""
+    real_probe = SilenceDetector._probe
+
+    async def probe_unless_in_transit(detector: SilenceDetector, peer: PeerId) -> None:
+        """Count a chunk in transit as a sign of life, since a real peer would hear many messages in that time."""
+        if network.is_in_transit(detector._caller.peer_id, peer):
+            detector._mark_alive(peer)
+        else:
+            await real_probe(detector, peer)
+
+    # A download's limit is meant for a chunk of the default size. A real chunk may be larger, by `chunk_size_ratio`.
+    real_stall_limit_s = download.STALL_LIMIT_S * network.scale.real.chunk_size_ratio
+    with (
+        patch.object(SilenceDetector, "_probe", probe_unless_in_transit),
+        patch.object(download, "STALL_LIMIT_S", real_stall_limit_s * network.scale.chunk_factor),
+        # Sending needs no limit at all, because the simulated network breaks streams to dead machines.
+        patch.object(audited, "SEND_LIMIT_S", None),
+    ):
+        yield
+
+
+@contextmanager
+def _real_message_sizes(scale: Scale) -> Generator[None]:
+    """Correct the two places where a node acts on the size of a message that has not shrunk with the vector."""
+
+    def is_really_long(message: bytes) -> bool:
+        real_bytes, _ = scale.real_size(kind_of(message), len(message))
+        return real_bytes > broadcast.SHORT_BYTES
+
+    def throttle_record(server: StateServer, size_bytes: int) -> Awaitable[None]:
+        """Wait until the uplink may send a commit record. The node sees a shrunken rate, so shrink the size too."""
+        return server._upload.wait_for_turn(scale.shrink(size_bytes))
+
+    with (
+        patch.object(broadcast, "is_long", is_really_long),
+        patch.object(StateServer, "_throttle_old_record", throttle_record),
     ):
         yield
 

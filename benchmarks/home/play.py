@@ -13,7 +13,8 @@ learning.py   trains a tiny real model, in a rough run
 log.py        logs sessions and rounds
 usage.py      adds up each PC's disk growth, writes and traffic
 conduct.py    tracks blame and credit, in a rough run
-figures.py    computes the result
+figures.py    defines the result, which `measure.py` computes
+bars.py       compares the result with its targets
 report.py     formats it as a table and a plot
 """
 
@@ -23,10 +24,11 @@ from collections.abc import Sequence
 from benchmarks.harness import ProgressLog, fingerprint
 from benchmarks.home import charters, day
 from benchmarks.home.conduct import Conduct
-from benchmarks.home.figures import Document, compute_result
+from benchmarks.home.figures import Document
 from benchmarks.home.links import HostLink
 from benchmarks.home.log import Log
 from benchmarks.home.machine import EventObserver, Machine, World
+from benchmarks.home.measure import FinishedSimulation
 from benchmarks.home.network import HomeNetwork
 from benchmarks.home.patches import coarse_chunks, local_work
 from benchmarks.home.scale import CHUNKS_A_ROUND, CHUNKS_OF_SERVERS, Scale
@@ -53,8 +55,8 @@ def play(
     """Simulate a run under the rules of a charter, and return its result.
 
     Args:
-        say: Receives a line of progress from time to time.
-        see: Receives every machine's events.
+        notify: Receives a line of progress from time to time.
+        on_event: Receives every machine's events.
         hosts: Machines to simulate instead of those that `day.hosts` draws.
     """
     computer = fingerprint()
@@ -72,7 +74,8 @@ def play(
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(_run_machines(machines, world.log, setup.days * day.DAY_S, notify))
     world.log.errors += map(repr, world.network.errors)
-    return compute_result(charter, setup, world, machines, computer, thread_cpu_s() - began_cpu_s)
+    cpu_s = thread_cpu_s() - began_cpu_s
+    return FinishedSimulation(charter, setup, world, machines).result(computer, cpu_s)
 
 
 def _min_elements(setup: day.Setup) -> int:
@@ -85,7 +88,10 @@ def _min_elements(setup: day.Setup) -> int:
 
 
 def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
-    """Return the number of simulated chunks in a round. Few suffice if the servers own all of them throughout."""
+    """Return the number of simulated chunks in a round.
+
+    Few suffice if the servers own all of them throughout. That takes enough fast servers, none of which ever fails.
+    """
     needed_servers = max(2, charters.servers_needed(charter, setup.peers))
     servers_suffice = setup.servers >= needed_servers and setup.server_mbit * 1e6 >= SERVER_BPS
     if setup.starts_with_state and servers_suffice and not day.outages(setup):

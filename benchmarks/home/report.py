@@ -108,9 +108,10 @@ def lines(document: Document) -> list[str | Table]:
 def _notes(document: Document) -> list[str]:
     setup = document.setup
     notes: list[str] = []
-    if document.on is not None:
-        pcs = f"{document.on.pcs.mean:,g} on average, {document.on.pcs.peak:,g} at the peak"
-        gpus = f"{document.on.gpus.mean:,g} and {document.on.gpus.peak:,g}"
+    size = document.swarm_size
+    if size is not None:
+        pcs = f"{size.pcs.mean:,g} on average, {size.pcs.peak:,g} at the peak"
+        gpus = f"{size.gpus.mean:,g} and {size.gpus.peak:,g}"
         notes.append(f"PCs on at once: {pcs}; in gaming GPUs, {gpus}")
     notes += [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
     for case in document.cases:

@@ -1,9 +1,10 @@
 """Shrinks a run to a small vector with few chunks, and converts between the simulated and the real sizes.
 
-The simulated nodes see link rates that are shrunk by the same factor as the vector, so every deadline that follows from
-bytes and rates stays the same. The simulated network, in contrast, charges each message, or *frame*, its real size.
+A simulation cannot hold a large model for each of a thousand peers. So its nodes average a small vector, and see link
+rates that are shrunk by the same factor, which leaves every deadline as it would be. The simulated network, in
+contrast, has the real rates, and charges each message, or *frame*, the size that it would have in the real run.
 
-A round's *value* is the result that its leader proposes and its voters sign. N is the number of simulated elements.
+N is the number of simulated elements.
 """
 
 import math
@@ -21,10 +22,12 @@ CHUNKS_A_ROUND = 32
 """The simulated chunks of a round. With fewer, ten owners could not share half of them. More would cost CPU time."""
 CHUNKS_OF_SERVERS = 8
 """The number if only servers own chunks. Fewer would lengthen a round, since each chunk waits for its last part."""
-_PASS_BYTES_PER_S = 500e6
+_PROCESSING_BYTES_PER_S = 500e6
 """The assumed rate of a node's outer step with its hashing, and of its disk."""
-_FRAMES_WITH_VALUE = (b"Propose", b"RecordIs", b"PushRecord", b"PassedIs")
-"""The frames that carry a round's value. `PassedIs` may carry a roster instead, whose size is then overstated."""
+_INITIAL_WEIGHT_STD = np.float32(0.02)
+_FLOAT32_BYTES = 4
+_ENCODING_BYTES = 2
+"""The bytes that msgpack puts before a short byte string, such as a digest or a bitmap."""
 
 
 class Scale:
@@ -33,14 +36,15 @@ class Scale:
     def __init__(
         self, charter: Charter, peers: int, chunks_a_round: int = CHUNKS_A_ROUND, min_elements: int = 1
     ) -> None:
+        """Shrink the run of a charter to at most `chunks_a_round` chunks a round, and at least `min_elements`."""
         real = Run(charter)
         self.real = real
         fragments = real.fragments.count
-        self.fragment_bytes = 4 * real.grid.elements / fragments
-        """The size of one real fragment in float32."""
+        self.fragment_bytes = _FLOAT32_BYTES * real.grid.elements / fragments
+        """The size of the part of the real model that one round averages."""
 
-        # A simulated chunk must hold whole blocks of every codec.
         chunks = max(fragments, min(real.grid.chunks, chunks_a_round * fragments))
+        # A simulated chunk must hold whole blocks of every codec.
         chunk_elements = math.lcm(charter.reduce.block_elements, *BLOCK_ELEMENTS.values())
         chunk_elements *= math.ceil(min_elements / (chunks * chunk_elements))
         elements = chunks * chunk_elements
@@ -48,40 +52,56 @@ class Scale:
         """The number of real elements that each simulated one stands for."""
         self.chunk_factor = real.grid.chunks / chunks
         """The number of real chunks that each simulated one stands for."""
+        self.base_N = np.random.default_rng(0).standard_normal(elements, np.float32) * _INITIAL_WEIGHT_STD
+        """The initial weights."""
+        self.run = Run(self._shrink_charter(charter, elements, chunk_elements))
 
-        self.base_N = np.random.default_rng(0).standard_normal(elements, np.float32) * np.float32(0.02)
-        digest = state_digest(Grid(elements, chunk_elements), self.base_N, real.outer_optimizer.zero_state(elements))
-        small_charter = replace(
-            charter,
-            model=replace(charter.model, parameters=elements, state_digest=digest.hex()),
-            reduce=replace(charter.reduce, chunk_elements=chunk_elements),
-            deadlines=replace(charter.deadlines, slowest_bps=self.shrink(charter.deadlines.slowest_bps)),
-        )
-        self.run = Run(small_charter)
+        omitted_chunks = max(0, real.grid.chunks - chunks)
+        # For each chunk of its round, a commit record has a digest, and a bitmap of the peers that contributed.
+        record_bytes_per_chunk = LEAF_BYTES + math.ceil(peers / 8) + 2 * _ENCODING_BYTES
+        self.extra_record_bytes = omitted_chunks / fragments * record_bytes_per_chunk
+        """How much longer a real commit record is than a simulated one."""
+        self.sampled_chunks = min(max_sampled_chunks(real), real.grid.chunks // fragments)
+        """The number of chunks of an update that a real spot check examines."""
 
         self._payload_bytes = {
             b"Part": self.run.part_bytes(0),
             b"Sum": self.run.part_bytes(0),
             b"ChunkResult": self.run.encoded_bytes(0),
-            b"StateChunk": 4 * chunk_elements,
+            b"StateChunk": _FLOAT32_BYTES * chunk_elements,
         }
-        """For the frames that carry a chunk, the size of that chunk in the simulation."""
+        """For each kind of frame that carries a chunk, the size of that chunk in the simulation."""
+        self._extra_bytes = self._extra_bytes_by_kind(omitted_chunks)
 
-        # The real run has this many more chunks, and some frames carry a few bytes for each.
-        missing_chunks = max(0, real.grid.chunks - chunks)
-        self.value_bytes = missing_chunks / fragments * (LEAF_BYTES + 4 + math.ceil(peers / 8))
-        """How much longer a real round's value is, since it has a digest and a bitmap for each chunk."""
-        self.sampled_chunks = min(max_sampled_chunks(real), real.grid.chunks // fragments)
-        """The number of chunks of an update that a real spot check examines."""
-        self._extra_bytes: dict[bytes, float] = dict.fromkeys(_FRAMES_WITH_VALUE, self.value_bytes)
-        """For other frames that grow with the model, how much longer the real ones are."""
-        self._extra_bytes[b"StateIs"] = missing_chunks * (1 + real.outer_optimizer.vectors) * (LEAF_BYTES + 2)
-        self._extra_bytes[b"AuditedParts"] = self.sampled_chunks * real.part_bytes(0)
-        self._extra_bytes[b"CorpusPiece"] = charter.training.sequence_length  # real tokens have two bytes
+    def _shrink_charter(self, charter: Charter, elements: int, chunk_elements: int) -> Charter:
+        outer_state = self.real.outer_optimizer.zero_state(elements)
+        digest = state_digest(Grid(elements, chunk_elements), self.base_N, outer_state)
+        return replace(
+            charter,
+            model=replace(charter.model, parameters=elements, state_digest=digest.hex()),
+            reduce=replace(charter.reduce, chunk_elements=chunk_elements),
+            deadlines=replace(charter.deadlines, slowest_bps=self.shrink(charter.deadlines.slowest_bps)),
+        )
 
-    def shrink(self, rate_bps: float) -> int:
-        """Convert a real rate or size to the one that the engines see."""
-        return math.ceil(rate_bps / self.element_factor)
+    def _extra_bytes_by_kind(self, omitted_chunks: int) -> dict[bytes, float]:
+        """Return how much longer the real frames are that carry no chunk, but still grow with the model."""
+        state_vectors = 1 + self.real.outer_optimizer.vectors  # the weights, and the outer optimizer's state
+        return {
+            # These carry the content of a commit record. `PassedIs` may carry a roster instead, and is then overstated.
+            b"Propose": self.extra_record_bytes,
+            b"RecordIs": self.extra_record_bytes,
+            b"PushRecord": self.extra_record_bytes,
+            b"PassedIs": self.extra_record_bytes,
+            # Before a download, this lists a digest for each chunk of the state.
+            b"StateIs": omitted_chunks * state_vectors * (LEAF_BYTES + _ENCODING_BYTES),
+            # The chunks of an update under a spot check, and a sequence of text, whose real tokens have a second byte.
+            b"AuditedParts": self.sampled_chunks * self.real.part_bytes(0),
+            b"CorpusPiece": self.real.charter.training.sequence_length,
+        }
+
+    def shrink(self, rate_or_size: float) -> int:
+        """Convert a real rate or size to the one that the simulated nodes see."""
+        return math.ceil(rate_or_size / self.element_factor)
 
     def real_size(self, kind: bytes, size_bytes: int) -> tuple[float, float]:
         """Return the real bytes and the number of real frames that one simulated frame stands for.
@@ -100,4 +120,4 @@ class Scale:
 
 def processing_time_s(size_bytes: float) -> float:
     """Return the time that a machine needs to compute on, read or write this many real bytes."""
-    return size_bytes / _PASS_BYTES_PER_S
+    return size_bytes / _PROCESSING_BYTES_PER_S

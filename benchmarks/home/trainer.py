@@ -1,4 +1,10 @@
-"""A simulated trainer with the timing of `SwarmOptimizer`, which reads its node's messages only between steps."""
+"""Simulates a PC's trainer for `tapestry bench home`. Its steps only let virtual time pass.
+
+It has the timing of the real `SwarmOptimizer`, which reads its node's messages only between two steps. The values in
+its updates come from `CommonGoal` below, or from a tiny real model (`learning.py`).
+
+N is the number of elements in the simulated vector, and F that in the *fragment* of it that one round averages.
+"""
 
 import asyncio
 from collections import deque
@@ -74,12 +80,16 @@ class _Request:
     base_N: Vector
     since_s: float
     seconds: float | None
-    """The update is due this long after `since_s`: at once with 0, and after the charter's steps with None."""
+    """The update is due this long after `since_s`. With None, it is due after the charter's number of steps."""
     keeps_steps: bool
     """Whether the trainer keeps the steps that it has made since its last update."""
     update: asyncio.Future[Update]
     is_urgent: bool = False
     """Whether the node has asked for the update ahead of time."""
+
+
+class _Pause:
+    """The node's request to stop training and to let go of the base."""
 
 
 class SimulatedTrainer:
@@ -95,21 +105,30 @@ class SimulatedTrainer:
         self._step_tokens = self._training.batch_size * self._training.sequence_length
         self._step_s = max(_SHORTEST_STEP_S, step_seconds(scale.real.charter) / speed)
         self._copy_s = scale.fragment_bytes / _COPY_BYTES_PER_S
-        self._inbox = deque[_Request | None]()
-        """The node's unread messages. None asks the trainer to pause and let go of its base."""
+        self._inbox = deque[_Request | _Pause]()
+        """The node's messages that the trainer has not read yet."""
         self._newest_request: _Request | None = None
+        """The last request that the node has sent, which may still be in the inbox."""
         self._current_request: _Request | None = None
+        """The request that the trainer works on."""
         self._changed = Signal()
         self._is_waiting = True
         self._steps = 0
+        """The steps since the last update."""
         self._round = 0
+        """The round whose base the trainer has loaded, or 0 before the first."""
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> asyncio.Future[Update]:
         update = asyncio.get_running_loop().create_future()
         self._newest_request = _Request(
-            head.round + 1, head.base_N[:].copy(), monotonic_s(), seconds, keeps_steps, update
+            round=head.round + 1,
+            base_N=head.base_N[:].copy(),
+            since_s=monotonic_s(),
+            seconds=seconds,
+            keeps_steps=keeps_steps,
+            update=update,
         )
         self._inbox.append(self._newest_request)
         self._changed.fire()
@@ -118,11 +137,11 @@ class SimulatedTrainer:
     async def release(self) -> None:
         if self._newest_request is not None and not self._newest_request.update.done():
             self.pause()
-            while None in self._inbox:
+            while any(isinstance(message, _Pause) for message in self._inbox):
                 await self._changed.wait()
 
     def pause(self) -> None:
-        self._inbox.append(None)
+        self._inbox.append(_Pause())
         self._changed.fire()
 
     def keep_training(self) -> None:
@@ -140,7 +159,7 @@ class SimulatedTrainer:
         """Read messages, make steps and hand over updates, until cancelled."""
         while True:
             if self._inbox:
-                await self._handle(self._inbox.popleft())
+                await self._read_message()
             elif self._current_request is not None and self._is_due(self._current_request):
                 await self._hand_over(self._current_request)
             elif self._is_waiting:
@@ -148,14 +167,19 @@ class SimulatedTrainer:
             else:
                 await self._step()
 
-    async def _handle(self, request: _Request | None) -> None:
-        """Pause, or load the base of a new request."""
-        self._current_request = request
-        self._is_waiting = request is None
-        self._changed.fire()
-        if request is None:
-            return
+    async def _read_message(self) -> None:
+        match self._inbox.popleft():
+            case _Pause():
+                self._current_request = None
+                self._is_waiting = True
+                self._changed.fire()
+            case _Request() as request:
+                self._current_request = request
+                self._is_waiting = False
+                self._changed.fire()
+                await self._load_base(request)
 
+    async def _load_base(self, request: _Request) -> None:
         # A trainer that keeps its steps copies only the fragments that have changed since its last base.
         copied_fragments = self._training.fragments
         if request.keeps_steps and self._round:
@@ -168,14 +192,15 @@ class SimulatedTrainer:
             self._updates.drop_steps()
 
     def _is_due(self, request: _Request) -> bool:
-        if request.seconds == 0.0 or (self._steps and request.is_urgent):
+        has_stepped = self._steps > 0
+        if request.seconds == 0.0 or (has_stepped and request.is_urgent):
             return True
         if request.seconds is None:
             return self._steps >= self._training.round_steps
+        if not has_stepped:
+            return False
         elapsed_s = monotonic_s() - request.since_s
-        return self._steps > 0 and not another_step_fits(
-            elapsed_s=elapsed_s, step_s=self._step_s, planned_s=request.seconds
-        )
+        return not another_step_fits(elapsed_s=elapsed_s, step_s=self._step_s, planned_s=request.seconds)
 
     async def _step(self) -> None:
         steps = max(1, int(self._training.round_seconds / _MAX_SLEEPS_PER_ROUND / self._step_s))
@@ -198,7 +223,8 @@ class SimulatedTrainer:
         tokens = claimed_steps * self._step_tokens
         self._steps = 0
         self._session.open_tokens = 0
-        self._session.handed_over = (request.round, tokens)
+        self._session.last_update_round = request.round
+        self._session.last_update_tokens = tokens
         self._current_request = None
         self._is_waiting = self._training.waits
         if not request.update.done():

@@ -1,18 +1,21 @@
 """Adds up what a simulated run costs each PC: growth on its disk, writes, and traffic.
 
-A real node logs every message, or *frame*, in its ledger. In each round it also calls a few *notaries*, which are peers
-that keep the ledger's signed hash (its *head*), and it exchanges signed *receipts* for frames with them.
+The simulated disk and link count what the protocol code really writes and sends. But a real node also keeps evidence
+of its messages, which the simulation leaves out:
 
-The simulated nodes do none of this. Those bytes are computed from the frames that were sent and received, using sizes
-that `make lab NAME=disk` checks on real peers.
+- It adds an entry to its ledger for every message that it sends.
+- In each round it calls a few *notaries*. These are dialable peers that keep a signed hash of its ledger.
+- In such a call, both sides sign a *receipt* that lists a digest of each message that they got from the other.
+
+This module computes those bytes from the number of messages, with sizes that `make lab NAME=disk` checks on real peers.
 """
 
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from statistics import fmean
 
 import msgspec
-import numpy as np
 
 from benchmarks.home.day import DAY_S
 from benchmarks.home.disk import PC, Disk
@@ -26,15 +29,6 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
 from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND
 
-# Indices into `Account.totals`.
-GROWTH = 0
-WRITTEN = 1
-
-_EVIDENCE_BYTES = 1500
-"""The traffic of one exchange with a notary, without its receipts: the hello, the ledger's head and a proof."""
-_FILES_A_ROUND = 9
-"""The number of small files that every round touches, such as the ledger, the event log and the totals."""
-
 
 class CostComparison(msgspec.Struct, frozen=True):
     """The daily cost for one kind of PC, as simulated and as `tapestry join` would state it."""
@@ -44,71 +38,149 @@ class CostComparison(msgspec.Struct, frozen=True):
 
 
 class TypicalCosts(msgspec.Struct, frozen=True, kw_only=True):
-    """The daily costs during rounds with the most frequent mix of peers. A kind of PC that it lacks is None."""
+    """The daily costs during the rounds that had the most frequent mix of peers."""
 
-    company: RunPeers
-    """That mix: the numbers of trainers, auxiliary peers and dialable peers."""
+    mix: RunPeers = msgspec.field(name="company")
+    """The numbers of trainers, auxiliary peers and dialable peers in those rounds."""
     rounds: int
     dialable: CostComparison | None
+    """The costs of a PC that others can dial, or None if those rounds had no such PC."""
     behind_nat: CostComparison | None
 
 
-@dataclass
-class Account:
-    """One PC's counters."""
+@dataclass(frozen=True, kw_only=True)
+class Costs:
+    """The costs of one PC during some time."""
 
-    link: HostLink
-    disk: Disk
-    frames: float = 0.0
-    """The ledger entries that a real node would make, but a simulated engine does not."""
-    kept_bytes: float = 0.0
-    """The size of signed heads and receipts, without the digests of frames in them."""
-    pages: float = 0.0
-    """The disk pages that a real node would rewrite in its small files."""
+    growth_bytes: float = 0.0
+    """The growth of the files that it keeps for good."""
+    written_bytes: float = 0.0
     traffic_bytes: float = 0.0
-    """The traffic that a real node would have in addition: with notaries, and to keep its connections up."""
+
+    def __add__(self, other: "Costs") -> "Costs":
+        return Costs(
+            growth_bytes=self.growth_bytes + other.growth_bytes,
+            written_bytes=self.written_bytes + other.written_bytes,
+            traffic_bytes=self.traffic_bytes + other.traffic_bytes,
+        )
+
+    def __sub__(self, other: "Costs") -> "Costs":
+        return Costs(
+            growth_bytes=self.growth_bytes - other.growth_bytes,
+            written_bytes=self.written_bytes - other.written_bytes,
+            traffic_bytes=self.traffic_bytes - other.traffic_bytes,
+        )
+
+
+# What a real node does in each round beside the simulated protocol, as `peers.machine.daily` assumes it too.
+_ENTRIES_PER_ROUND = 1
+"""The ledger's entry for the data policy's decision on the update."""
+_ENTRIES_PER_CALL_MADE = 3
+_ENTRIES_PER_CALL_RECEIVED = 1
+_ENTRIES_PER_CLOCK_CHECK = 3
+_RECEIPTS_PER_CALL = 2
+_PAGES_PER_ROUND = 9
+"""One disk page for each small file that every round touches, such as the ledger, the event log and the totals."""
+_PAGES_PER_CALL_MADE = 2
+_PAGES_PER_CALL_RECEIVED = 3
+_CALL_BYTES = 1500
+"""The traffic of one call to a notary, without its receipts: the hello, the ledger's signed hash and a proof."""
+
+
+class Account:
+    """One PC's costs: those that its link and disk have counted, and those that a real node would have in addition."""
+
+    def __init__(self, link: HostLink, disk: Disk) -> None:
+        self.link = link
+        self._disk = disk
+        self._extra_messages = 0.0
+        self._signed_bytes = 0.0
+        """The size of signed hashes and receipts, without the digests that the receipts list."""
+        self._rewritten_pages = 0.0
+        self._extra_traffic_bytes = 0.0
+        """The traffic with notaries, and that for keeping connections up."""
 
     @property
     def owns_chunks(self) -> bool:
+        """Whether the PC has ever received others' updates to average."""
         return self.link.received_frames[b"Part"] > 0
 
-    def totals(self) -> np.ndarray:
-        """Return the bytes of growth, writes and traffic so far, as an array of three."""
-        sent_frames = self.link.frames + self.frames
-        received_frames = sum(self.link.received_frames.values()) + self.frames
-        receipt_bytes = self.kept_bytes + daily.DIGEST_BYTES * (sent_frames + received_frames)
-        evidence_bytes = daily.ENTRY_BYTES * sent_frames + receipt_bytes
+    def add_round(self, mix: RunPeers, seconds: float) -> None:
+        """Add what a real node does beside the protocol in a round: it calls notaries, and compares clocks."""
+        is_dialable = self.link.host.is_dialable
+        other_peers = mix.participants - 1
+        clock_checks = min(MAX_ASKED, other_peers) * seconds / CHECK_EVERY_S
+        # Every peer calls a few dialable notaries, so the dialable peers share the calls of all the others.
+        if is_dialable:
+            calls_made = min(MAX_NOTARIES_PER_ROUND, mix.dialable - 1)
+            chance_of_call = min(1.0, MAX_NOTARIES_PER_ROUND / max(1, mix.dialable))
+            calls_received = other_peers * chance_of_call
+        else:
+            calls_made = min(MAX_NOTARIES_PER_ROUND, mix.dialable)
+            calls_received = 0.0
+            clock_checks *= mix.dialable / max(1, other_peers)  # clocks are not compared through relays
+        calls = calls_made + calls_received
 
-        growth_bytes = self.disk.record_bytes + evidence_bytes
-        written_bytes = self.disk.written_bytes + evidence_bytes + daily.PAGE_BYTES * self.pages
-        traffic_bytes = (
-            sum(self.link.sent_bytes.values()) + self.link.received_bytes + self.traffic_bytes + receipt_bytes
+        self._extra_messages += (
+            _ENTRIES_PER_ROUND
+            + _ENTRIES_PER_CALL_MADE * calls_made
+            + _ENTRIES_PER_CALL_RECEIVED * calls_received
+            + _ENTRIES_PER_CLOCK_CHECK * clock_checks
         )
-        return np.array((growth_bytes, written_bytes, traffic_bytes))
+        self._signed_bytes += daily.HEAD_BYTES + _RECEIPTS_PER_CALL * daily.RECEIPT_BYTES * calls
+        self._rewritten_pages += (
+            _PAGES_PER_ROUND + _PAGES_PER_CALL_MADE * calls_made + _PAGES_PER_CALL_RECEIVED * calls_received
+        )
+        self._extra_traffic_bytes += _CALL_BYTES * calls + seconds * daily.UPKEEP_BYTES_PER_S[is_dialable]
+
+    def costs(self) -> Costs:
+        """Return the costs since the simulation began."""
+        sent_messages = self.link.frames + self._extra_messages
+        received_messages = sum(self.link.received_frames.values()) + self._extra_messages
+        receipt_bytes = self._signed_bytes + daily.DIGEST_BYTES * (sent_messages + received_messages)
+        evidence_bytes = daily.ENTRY_BYTES * sent_messages + receipt_bytes
+        link_bytes = sum(self.link.sent_bytes.values()) + self.link.received_bytes
+        return Costs(
+            growth_bytes=self._disk.record_bytes + evidence_bytes,
+            written_bytes=self._disk.written_bytes + evidence_bytes + daily.PAGE_BYTES * self._rewritten_pages,
+            traffic_bytes=link_bytes + self._extra_traffic_bytes + receipt_bytes,
+        )
 
 
 @dataclass
-class _Stretch:
-    """The summed costs of all rounds with one mix of peers."""
+class _MixTotals:
+    """The sums over all rounds with one mix of peers."""
 
     rounds: int = 0
     leaders: set[PeerId] = field(default_factory=set[PeerId])
     seconds: dict[PeerId, float] = field(default_factory=lambda: defaultdict(float))
-    totals: dict[PeerId, np.ndarray] = field(default_factory=lambda: defaultdict(lambda: np.zeros(3)))
+    costs: dict[PeerId, Costs] = field(default_factory=lambda: defaultdict(Costs))
+
+    def mean_daily_costs(self, peers: list[PeerId]) -> daily.DailyCosts:
+        """Return the mean of these PCs' costs, each extrapolated to a day."""
+
+        def mean_per_day(size_of: Callable[[Costs], float]) -> int:
+            return round(fmean(size_of(self.costs[peer]) * DAY_S / self.seconds[peer] for peer in peers))
+
+        return daily.DailyCosts(
+            growth_bytes=mean_per_day(lambda costs: costs.growth_bytes),
+            written_bytes=mean_per_day(lambda costs: costs.written_bytes),
+            traffic_bytes=mean_per_day(lambda costs: costs.traffic_bytes),
+        )
 
 
 class Usage:
-    """The accounts of all PCs."""
+    """The accounts of all PCs, and their costs for each mix of peers that the rounds have had."""
 
     def __init__(self) -> None:
         self.accounts: dict[PeerId, Account] = {}
-        self._stretches = defaultdict[RunPeers, _Stretch](_Stretch)
-        self._previous_totals: dict[PeerId, np.ndarray] = {}
+        self._totals_by_mix = defaultdict[RunPeers, _MixTotals](_MixTotals)
+        self._previous_costs: dict[PeerId, Costs] = {}
         self._previous_mix = RunPeers(trainers=0)
         self._previous_s = 0.0
 
     def add_record(self, roster: Roster) -> None:
-        """Charge the round of a new record to the PCs in its roster."""
+        """Charge a newly committed round to the PCs in its roster."""
         now_s = monotonic_s()
         round_s = now_s - self._previous_s
         auxiliary = sum(participant.is_auxiliary for participant in roster.participants)
@@ -117,80 +189,47 @@ class Usage:
 
         accounts = {peer: self.accounts[peer] for peer in roster.peers if peer in self.accounts}
         for account in accounts.values():
-            _add_round(account, mix, round_s)
-        totals = {peer: account.totals() for peer, account in accounts.items()}
+            account.add_round(mix, round_s)
+        costs = {peer: account.costs() for peer, account in accounts.items()}
 
         # Only a round between two equal rosters shows the steady cost, without arrivals and their downloads.
-        if mix == self._previous_mix and totals.keys() == self._previous_totals.keys():
-            stretch = self._stretches[mix]
-            stretch.rounds += 1
-            stretch.leaders.add(roster.ballot.leader)
-            for peer, total in totals.items():
-                stretch.seconds[peer] += round_s
-                stretch.totals[peer] += total - self._previous_totals[peer]
+        if mix == self._previous_mix and costs.keys() == self._previous_costs.keys():
+            totals = self._totals_by_mix[mix]
+            totals.rounds += 1
+            totals.leaders.add(roster.ballot.leader)
+            for peer in costs:
+                totals.seconds[peer] += round_s
+                totals.costs[peer] += costs[peer] - self._previous_costs[peer]
         self._previous_mix = mix
         self._previous_s = now_s
-        self._previous_totals = totals
+        self._previous_costs = costs
 
-    def maximum(self, figure: int, *, of_owners: bool | None = None) -> float | None:
-        """Return the highest total of any PC, or None if there is no such PC.
-
-        Args:
-            figure: An index into `Account.totals`, such as `GROWTH`.
-            of_owners: True for only the PCs that have owned chunks, False for only the others, and None for all.
-        """
-        accounts = [account for account in self.accounts.values() if of_owners in (None, account.owns_chunks)]
-        return max((float(account.totals()[figure]) for account in accounts), default=None)
-
-    def usual(self, charter: Charter) -> TypicalCosts | None:
+    def typical_costs(self, charter: Charter) -> TypicalCosts | None:
         """Return the daily costs under the most frequent mix of peers, or None if no mix lasted for two rounds."""
-        if not self._stretches:
+        if not self._totals_by_mix:
             return None
-        mix = max(self._stretches, key=lambda candidate: self._stretches[candidate].rounds)
+        mix = max(self._totals_by_mix, key=lambda candidate: self._totals_by_mix[candidate].rounds)
         return TypicalCosts(
-            company=mix,
-            rounds=self._stretches[mix].rounds,
-            dialable=self._daily_costs(charter, mix, is_dialable=True),
-            behind_nat=self._daily_costs(charter, mix, is_dialable=False),
+            mix=mix,
+            rounds=self._totals_by_mix[mix].rounds,
+            dialable=self._compare_with_estimate(charter, mix, is_dialable=True),
+            behind_nat=self._compare_with_estimate(charter, mix, is_dialable=False),
         )
 
-    def _daily_costs(self, charter: Charter, mix: RunPeers, *, is_dialable: bool) -> CostComparison | None:
+    def _compare_with_estimate(self, charter: Charter, mix: RunPeers, *, is_dialable: bool) -> CostComparison | None:
         """Compare the mean simulated cost of one kind of PC with the estimate of `tapestry join`."""
-        stretch = self._stretches[mix]
-        peers = [peer for peer in stretch.seconds if self.accounts[peer].link.host.is_dialable == is_dialable]
+        totals = self._totals_by_mix[mix]
+        peers = [peer for peer in totals.seconds if self.accounts[peer].link.host.is_dialable == is_dialable]
         if not peers:
             return None
         # The estimate is for a PC that leads no rounds, so prefer those.
-        followers = [peer for peer in peers if peer not in stretch.leaders]
+        followers = [peer for peer in peers if peer not in totals.leaders]
         if followers:
             peers = followers
 
-        daily_totals = [stretch.totals[peer] * DAY_S / stretch.seconds[peer] for peer in peers]
-        growth, written, traffic = (round(fmean(figure)) for figure in zip(*daily_totals, strict=True))
-        simulated = daily.DailyCosts(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic)
-
         link_bps = self.accounts[peers[0]].link.host.up_bps
         estimate = daily.PeerInRun(charter=charter, run_peers=mix, is_dialable=is_dialable, setup=PC, link_bps=link_bps)
-        round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds
-        return CostComparison(simulated, estimate.daily(round_s))
-
-
-def _add_round(account: Account, mix: RunPeers, seconds: float) -> None:
-    """Add the work that a real node does beside its engine in one round: notarising ledgers, and comparing clocks."""
-    is_dialable = account.link.host.is_dialable
-    other_peers = mix.participants - 1
-    clock_checks = min(MAX_ASKED, other_peers) * seconds / CHECK_EVERY_S
-    # Every peer calls a few dialable notaries, so the dialable peers share the calls of all the others.
-    if is_dialable:
-        calls_made = min(MAX_NOTARIES_PER_ROUND, mix.dialable - 1)
-        calls_received = other_peers * min(1.0, MAX_NOTARIES_PER_ROUND / max(1, mix.dialable))
-    else:
-        calls_made = min(MAX_NOTARIES_PER_ROUND, mix.dialable)
-        calls_received = 0.0
-        clock_checks *= mix.dialable / max(1, other_peers)  # clocks are not compared through relays
-
-    calls = calls_made + calls_received
-    account.frames += 1 + 3 * calls_made + calls_received + 3 * clock_checks  # the gate's decision is an entry too
-    account.kept_bytes += daily.HEAD_BYTES + 2 * daily.RECEIPT_BYTES * calls
-    account.pages += _FILES_A_ROUND + 2 * calls_made + 3 * calls_received
-    account.traffic_bytes += _EVIDENCE_BYTES * calls + seconds * daily.UPKEEP_BYTES_PER_S[is_dialable]
+        round_s = charter.training.round_seconds
+        if not round_s:  # rounds end after a number of steps, so take their mean length
+            round_s = max(totals.seconds.values()) / totals.rounds
+        return CostComparison(simulated=totals.mean_daily_costs(peers), stated=estimate.daily(round_s))

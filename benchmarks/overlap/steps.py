@@ -1,5 +1,7 @@
 """The stand-in trainer's process: a training loop with the real `SwarmOptimizer`, whose steps only sleep.
 
+`tapestry bench overlap` uses it to measure how much of its time a trainer computes while rounds go on.
+
 If this machine's timer ends a step late, the next step is shortened, since a real accelerator would not have lost that
 time. The time inside `SwarmOptimizer.step`, where updates and bases are handed over, does not count as computing.
 
@@ -78,6 +80,7 @@ def main() -> None:
         optimizer.step()
         # The difference comes from two clocks, so it can be negative by microseconds.
         clock.waited_s += max(0.0, _without_processor_s() - waited_before_s)
+        # The next step begins at this one's planned end plus the handover, so that a late timer does not add up.
         began_s += step_s + process_s() - ended_s
 
 

@@ -18,16 +18,8 @@ from benchmarks.home import charters
 from benchmarks.scaling import continued_report as report
 from benchmarks.scaling.continued_task import Losses, Workload, adopted_task
 from benchmarks.scaling.pool import Job, Pool
-from benchmarks.scaling.setting import (
-    DEFAULTS,
-    LINK_MBIT,
-    OPTIMIZERS,
-    RELEASE_0_8,
-    Setting,
-    device_for,
-    pool_on,
-    reproducing_options,
-)
+from benchmarks.scaling.setting import LINK_MBIT, OPTIMIZERS, Setting, Shape, device_for, pool_on, reproducing_options
+from benchmarks.scaling.swarms import DEFAULTS, RELEASE_0_8
 from benchmarks.scaling.worth import MAX_TRIALS, Worth, against_better_optimizer, search_worth
 from peers.founding.corpora import REPLAY_SHARE
 from peers.founding.options import RunOptions
@@ -81,7 +73,7 @@ def run(
     parameters = sum(parameter.numel() for parameter in original_model.parameters())
     del original_model
 
-    shape = (parameters, work.batch_size, work.sequence_length)
+    shape = Shape(parameters, work.batch_size, work.sequence_length)
     setting = Setting.scaled_down(task, corpus, adopted_charter, shape, work.steps)
     with pool_on(device, notify) as pool:
         measurement = Measurement(setting, pool, seeds, original)

@@ -47,6 +47,15 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
     """The size of the held-out text of all languages together."""
 
     @property
+    def is_long(self) -> bool:
+        """Whether all swarms train on the same number of tokens, and not for the same number of rounds."""
+        return self.outer_steps > 0
+
+    def tokens_in(self, batches: float) -> int:
+        """Return the tokens in this many batches of one peer."""
+        return round(batches * self.batch_size * self.sequence_length)
+
+    @property
     def parameters(self) -> int:
         width = self.hidden_size
         # A tied embedding with 256 rows, the final norm, and per layer 4 attention matrices, 3 MLP ones and 2 norms.

@@ -1,45 +1,30 @@
 """`tapestry bench scaling` trains swarms, and finds how much data-parallel training reaches the same held-out loss.
 
-A swarm's *worth* is the number of tokens that such a baseline needs, divided by the tokens of one peer. Baselines are
-trained on demand. Each is tuned with the first seed, and the other seeds reuse its hyperparameters:
+A swarm's *worth* is the number of tokens that such a *baseline* needs, divided by the tokens of one peer. This module
+is the entry point of the package, whose other modules are:
 
-- In the `long` setting, a baseline's learning rate, weight decay and batch are tuned. It uses the optimizer that is
-  better with an eighth of the swarm's tokens.
-- `long-large` does the same up to a quarter of the swarm's tokens, and larger baselines keep those values.
-- In the `short` setting, only the learning rate is tuned. A baseline makes as many steps as a peer, with the better
-  optimizer.
-
-`setting.py` defines what is trained, `jobs.py` and `training.py` run one training, `pool.py` runs and caches many, and
-`worth.py` has the searches.
+setting.py    defines the model, the text and the charter that all trainings share
+swarms.py     lists the swarms to measure, each of which is a *row* of the report
+baselines.py  tunes the baselines, with the searches of `worth.py`
+jobs.py       describes one training, which `training.py` runs
+pool.py       runs many trainings in parallel, and caches their results
 """
 
 import asyncio
-import math
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from statistics import mean
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from benchmarks.harness import ProgressLog, fingerprint
+from benchmarks.scaling.baselines import Baselines, first_rate
 from benchmarks.scaling.jobs import SIZES, ByteTask, Size
 from benchmarks.scaling.pool import Pool
-from benchmarks.scaling.report import Baseline, Document, Result, SeedResult, bars
-from benchmarks.scaling.setting import (
-    DEFAULTS,
-    OPTIMIZERS,
-    RELEASE_0_8,
-    RELEASE_0_9,
-    Row,
-    Setting,
-    device_for,
-    long_rows,
-    pool_on,
-    reproducing_options,
-    short_rows,
-)
-from benchmarks.scaling.worth import Search, Tuning, Worth, against_better_optimizer, search_worth, tune
+from benchmarks.scaling.report import Document, Result, SeedResult, bars
+from benchmarks.scaling.setting import Setting, device_for, pool_on, reproducing_options
+from benchmarks.scaling.swarms import DEFAULTS, RELEASE_0_8, RELEASE_0_9, Row, long_rows, short_rows
+from benchmarks.scaling.worth import Search, Tuning, Worth, against_better_optimizer, tune
 from peers.machine.device import DeviceChoice
 
 # The defaults. The hyperparameters were chosen on German with seed 0, so they are judged on other text and seeds.
@@ -47,18 +32,6 @@ PEERS = (1, 2, 8, 32)
 SEEDS = (1,)
 LANGUAGES = ("fr", "id")
 
-# Where the tuning of a baseline begins. The rate applies to a model of `_FIRST_WIDTH`.
-_FIRST_RATE = 8e-3
-_FIRST_WIDTH = 48
-_FIRST_REPLICAS = 4.0
-
-_MAX_REPLICAS = 64
-_REPLICA_RANGE_FACTOR = 4
-"""Short baselines begin at the fewest peers divided by this, and end at the most peers times this."""
-_LONG_BUDGETS = (1 / 64, 1 / 8, 1.0)
-"""The smallest, the first and the largest long baseline, as shares of a swarm's tokens."""
-_LARGE_TUNED_BUDGET = 1 / 4
-"""The largest baseline of `long-large` that is tuned. Tuning the next two would take a processor another hour."""
 _CURVE_SHARES = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 0.8, 0.9)
 """The shares of its rounds after which a swarm is scored, for its loss curve."""
 
@@ -85,15 +58,11 @@ def run(
     device = device_for(size, device_choice)
     setting = Setting.for_new_model(SIZES[size], languages, notify, device.kind)
 
-    is_long = bool(SIZES[size].outer_steps)
-    rows: list[Row] = []
-    for count in peers:
-        rows += long_rows(setting, SIZES[size], is_rough, count) if is_long else short_rows(setting, count)
-    if size.endswith("large"):  # a processor can afford only the main rows at this size
-        rows = [row for row in rows if row.name in (DEFAULTS, RELEASE_0_9, RELEASE_0_8)]
+    rows = _select_rows(setting, size, peers, is_rough=is_rough)
     with pool_on(device, notify) as pool:
-        measurement = Measurement(setting, SIZES[size], pool, peers, seeds)
-        results = asyncio.run(measurement.results(rows))
+        baselines = Baselines(setting, SIZES[size], pool, peers, tuning_seed=seeds[0])
+        measurements = [_RowMeasurement(row, setting, SIZES[size], pool, baselines) for row in rows]
+        results = asyncio.run(_measure_all(measurements, seeds))
 
     arguments = reproducing_options(
         None if size == "long" else size,
@@ -113,93 +82,53 @@ def run(
         size=SIZES[size],
         weights=setting.defaults.weights,
         results=results,
-        baselines=measurement.baselines(),
-        bars=bars(results, is_long=is_long),
+        baselines=baselines.results(),
+        bars=bars(results, is_long=SIZES[size].is_long),
         trainings=len(pool.trained) + len(pool.cached),
         cached_trainings=len(pool.cached),
     )
 
 
-class Measurement:
-    """Requests from the pool all trainings that some rows need.
+def _select_rows(setting: Setting, size: str, peers: Sequence[int], *, is_rough: bool) -> list[Row]:
+    rows: list[Row] = []
+    for count in peers:
+        if SIZES[size].is_long:
+            rows += long_rows(setting, SIZES[size], count, is_rough=is_rough)
+        else:
+            rows += short_rows(setting, count)
+    if size.endswith("large"):  # a processor can afford only the main rows at this size
+        return [row for row in rows if row.name in (DEFAULTS, RELEASE_0_9, RELEASE_0_8)]
+    return rows
 
-    A baseline's *budget* is its number of tokens, counted in batches of one peer.
-    """
 
-    def __init__(self, setting: Setting, size: Size, pool: Pool, peers: Sequence[int], seeds: Sequence[int]) -> None:
+class _RowMeasurement:
+    """Trains the swarm of one row with every seed, and finds its worth."""
+
+    def __init__(self, row: Row, setting: Setting, size: Size, pool: Pool, baselines: Baselines) -> None:
+        self._row = row
         self._setting = setting
         self._size = size
         self._pool = pool
-        self._seeds = seeds
-        self._steps = setting.rounds * setting.defaults.training.round_steps
-        if size.outer_steps:
-            # A long setting. `outer_steps` is 0 in a short one.
-            self._min_budget, self._first_budget, self._max_budget = (share * self._steps for share in _LONG_BUDGETS)
-        else:
-            first_replicas = 2.0 ** max(0, math.floor(math.log2(min(peers) / _REPLICA_RANGE_FACTOR)))
-            self._min_budget = self._steps / size.batch_size
-            self._first_budget = self._steps * first_replicas
-            self._max_budget = self._steps * min(_MAX_REPLICAS, _REPLICA_RANGE_FACTOR * max(peers))
-        # Wider models need lower rates, so the search begins lower.
-        self._first_rate = _FIRST_RATE / 2.0 ** max(0, round(math.log2(size.hidden_size / _FIRST_WIDTH)))
-        self._searches: dict[tuple[str, float], Search] = {}
-        """The tuning of each baseline, by optimizer and budget."""
-        self._losses: dict[tuple[str, float], dict[int, float]] = {}
-        """The loss of each tuned baseline, by optimizer and budget, and then by seed."""
+        self._baselines = baselines
+        rounds = row.swarm.rounds
+        self._scored_rounds = tuple(sorted({round(share * rounds) for share in _CURVE_SHARES} - {0, rounds}))
+        """The rounds before the last one after which the model is scored."""
 
-    async def results(self, rows: Sequence[Row]) -> tuple[Result, ...]:
-        """Measure all rows concurrently."""
-        return tuple(await asyncio.gather(*map(self._result, rows)))
-
-    def baselines(self) -> tuple[Baseline, ...]:
-        """Return the baselines that the results have needed."""
-        return tuple(
-            Baseline(
-                optimizer=optimizer,
-                tokens=self._tokens(budget),
-                **asdict(search.best),
-                is_bracketed=search.is_bracketed,
-                tried=search.tried,
-                bits_per_byte=dict(sorted(self._losses[optimizer, budget].items())),
-            )
-            for (optimizer, budget), search in sorted(self._searches.items())
-        )
-
-    async def _result(self, row: Row) -> Result:
-        swarm = row.swarm
-        training = row.charter.training
-        scored_rounds = tuple(sorted({round(share * swarm.rounds) for share in _CURVE_SHARES} - {0, swarm.rounds}))
-
-        async def loss_curve(seed: int, rate: float) -> tuple[float, ...]:
-            charter = replace(row.charter, training=replace(training, inner_lr=rate))
-            job = replace(self._setting.job(charter, swarm, seed), scored_rounds=scored_rounds)
-            return (await self._pool.result(job)).scores
-
-        async def final_loss_of_first_seed(tuning: Tuning) -> float:
-            return (await loss_curve(self._seeds[0], tuning.rate))[-1]
-
-        async def measure_seed(seed: int, rate: float) -> SeedResult:
-            losses = await loss_curve(seed, rate)
-            adamw, muon = await self._worths(losses[-1], swarm.rounds * training.round_steps, seed)
-            return SeedResult(seed, losses[-1], against_better_optimizer([adamw, muon]), adamw, muon, losses)
-
+    async def result(self, seeds: Sequence[int]) -> Result:
+        swarm = self._row.swarm
+        training = self._row.charter.training
         rate = training.inner_lr
         tried = ()
-        if row.searches_rate:
-            start = Tuning(self._first_rate, training.inner_weight_decay, 1)
-            search = await tune(final_loss_of_first_seed, start, [("rate",)])
+        if self._row.searches_rate:
+            search = await self._search_rate(seeds[0])
             rate = search.best.rate
             tried = search.tried
 
-        seed_results = await asyncio.gather(*(measure_seed(seed, rate) for seed in self._seeds))
+        seed_results = await asyncio.gather(*(self._measure_seed(seed, rate) for seed in seeds))
         worth = Worth.mean([result.worth for result in seed_results])
         worth_against_adamw = Worth.mean([result.adamw for result in seed_results])
-        curve_tokens = [
-            self._tokens(replace(swarm, rounds=rounds).total_speed * rounds * training.round_steps)
-            for rounds in (*scored_rounds, swarm.rounds)
-        ]
         return Result(
-            name=row.name,
+            name=self._row.name,
             peers=len(swarm.speeds),
             bits_per_byte=mean(result.bits_per_byte for result in seed_results),
             worth=worth.replicas,
@@ -209,74 +138,42 @@ class Measurement:
             total_speed=swarm.total_speed,
             inner_steps=training.inner_steps,
             outer_steps=swarm.rounds // training.fragments,
-            tokens=tuple(curve_tokens),
+            tokens=tuple(self._tokens_after(rounds) for rounds in (*self._scored_rounds, swarm.rounds)),
             optimizer=training.recipe.optimizer,
             rate=rate,
             tried=tried,
             seeds=tuple(seed_results),
         )
 
-    async def _worths(self, bits_per_byte: float, peer_steps: int, seed: int) -> list[Worth]:
-        """Return the worth of a swarm with this loss, against a baseline with each of `OPTIMIZERS`."""
+    async def _search_rate(self, seed: int) -> Search:
+        async def final_loss(tuning: Tuning) -> float:
+            losses = await self._loss_curve(seed, tuning.rate)
+            return losses[-1]
 
-        async def worth_against(optimizer: str) -> Worth:
-            loss_of = partial(self._tuned_loss, optimizer, seed)
-            budget = await search_worth(
-                bits_per_byte,
-                loss_of,
-                first_replicas=self._first_budget,
-                min_replicas=self._min_budget,
-                max_replicas=self._max_budget,
-            )
-            return Worth(budget.replicas / peer_steps, budget.bound)
+        weight_decay = self._row.charter.training.inner_weight_decay
+        start = Tuning(rate=first_rate(self._size), weight_decay=weight_decay, replicas=1)
+        return await tune(final_loss, start, axes=[("rate",)])
 
-        if not self._size.outer_steps:
-            return await asyncio.gather(*map(worth_against, OPTIMIZERS))
+    async def _measure_seed(self, seed: int, rate: float) -> SeedResult:
+        losses = await self._loss_curve(seed, rate)
+        peer_steps = self._row.swarm.rounds * self._row.charter.training.round_steps
+        adamw, muon = await self._baselines.worths(losses[-1], peer_steps, seed)
+        worth = against_better_optimizer([adamw, muon])
+        return SeedResult(seed=seed, bits_per_byte=losses[-1], worth=worth, adamw=adamw, muon=muon, curve=losses)
 
-        # Long baselines are expensive, so only the better optimizer is searched. For the other, that gives a bound.
-        losses = await asyncio.gather(
-            *(self._tuned_loss(name, self._seeds[0], self._first_budget) for name in OPTIMIZERS)
-        )
-        _, better_optimizer = min(zip(losses, OPTIMIZERS, strict=True))
-        worth = await worth_against(better_optimizer)
-        bound = Worth(worth.replicas, "roughly" if worth.bound == "at most" else "at least")
-        return [worth if optimizer == better_optimizer else bound for optimizer in OPTIMIZERS]
+    async def _loss_curve(self, seed: int, rate: float) -> tuple[float, ...]:
+        """Train the swarm, and return its held-out loss after each scored round and at the end."""
+        charter = self._row.charter
+        charter = replace(charter, training=replace(charter.training, inner_lr=rate))
+        job = replace(self._setting.job(charter, self._row.swarm, seed), scored_rounds=self._scored_rounds)
+        trained = await self._pool.result(job)
+        return trained.scores
 
-    async def _tuned_loss(self, optimizer: str, seed: int, budget: float) -> float:
-        tuning = await self._tuning(optimizer, budget)
-        bits = await self._loss(optimizer, seed, budget, tuning)
-        self._losses.setdefault((optimizer, budget), {})[seed] = bits
-        return bits
+    def _tokens_after(self, rounds: int) -> int:
+        """Return the tokens that all peers together train on in the first `rounds` rounds."""
+        mean_speed = replace(self._row.swarm, rounds=rounds).total_speed
+        return self._size.tokens_in(mean_speed * rounds * self._row.charter.training.round_steps)
 
-    async def _tuning(self, optimizer: str, budget: float) -> Tuning:
-        """Tune a baseline, and return its best hyperparameters.
 
-        The search begins at those of the neighbouring budget, half or twice as large, that is closer to the first one.
-        """
-        if budget == self._first_budget:
-            start = Tuning(self._first_rate, self._setting.defaults.training.inner_weight_decay, _FIRST_REPLICAS)
-        else:
-            neighbour = budget / 2 if budget > self._first_budget else budget * 2
-            start = await self._tuning(optimizer, neighbour)
-
-        if not self._size.outer_steps:
-            start = replace(start, replicas=budget / self._steps)
-            axes = [("rate",)]
-        elif self._size == SIZES["long-large"] and budget > _LARGE_TUNED_BUDGET * self._steps:
-            axes = [()]  # nothing is varied, so the neighbour's values are kept
-        else:
-            axes = [("replicas", "rate"), ("rate",), ("weight_decay",)]  # a larger batch wants a higher rate
-        search = await tune(partial(self._loss, optimizer, self._seeds[0], budget), start, axes)
-        self._searches[optimizer, budget] = search
-        return search.best
-
-    async def _loss(self, optimizer: str, seed: int, budget: float, tuning: Tuning) -> float:
-        # A search may ask for less than one sequence, or less than one step. It then finds no gain, and ends.
-        replicas = max(1 / self._size.batch_size, min(budget, tuning.replicas))
-        job = self._setting.baseline(optimizer, replicas, tuning.rate, seed)
-        training = replace(job.training, inner_weight_decay=tuning.weight_decay)
-        job = replace(job, training=training, steps=round(budget / replicas))
-        return (await self._pool.result(job)).scores[0]
-
-    def _tokens(self, batches: float) -> int:
-        return round(batches * self._size.batch_size * self._size.sequence_length)
+async def _measure_all(measurements: Sequence[_RowMeasurement], seeds: Sequence[int]) -> tuple[Result, ...]:
+    return tuple(await asyncio.gather(*(measurement.result(seeds) for measurement in measurements)))

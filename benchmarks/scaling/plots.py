@@ -9,7 +9,8 @@ from typing import Any
 
 from benchmarks.report import INK, MUTED, render_png
 from benchmarks.scaling.report import Document
-from benchmarks.scaling.setting import CEILING, DEFAULTS, OPTIMIZERS, RELEASE_0_8, RELEASE_0_9
+from benchmarks.scaling.setting import OPTIMIZERS
+from benchmarks.scaling.swarms import CEILING, DEFAULTS, RELEASE_0_8, RELEASE_0_9
 from peers.terminal.figures import format_count
 
 _LABELS_AND_COLOURS = {

@@ -1,6 +1,6 @@
 """Runs trainings in parallel, each in a process with one thread, and caches their results on disk.
 
-    with Pool(say) as pool:
+    with Pool(print) as pool:
         results = pool.results(jobs)  # or, inside a search: await pool.result(job)
 
 A job is a frozen `msgspec.Struct` with all settings that affect its result. The cache's key covers those settings, the

@@ -16,11 +16,11 @@ from rich.box import SIMPLE_HEAD
 from benchmarks.harness import Machine
 from benchmarks.report import changes_percent, table
 from benchmarks.scaling.jobs import Size
-from benchmarks.scaling.setting import (
+from benchmarks.scaling.setting import OPTIMIZERS
+from benchmarks.scaling.swarms import (
     CONTIGUOUS,
     DEFAULTS,
     MANY_PEERS,
-    OPTIMIZERS,
     PUBLIC,
     RELEASE_0_8,
     SLOW_PEERS,
@@ -286,7 +286,7 @@ def setting_text(document: Document) -> str:
     """Describe the model, the text and the rounds in two sentences."""
     size = document.size
     opening = f"{document.parameters:,} parameters; text in {', '.join(document.languages)}"
-    if not size.outer_steps:
+    if not size.is_long:
         return f"{opening}; {document.seeds_and_rounds('bytes')}"
     return (
         f"{opening}; {document.seeds_text}. Every swarm makes {size.steps:,} steps of {size.batch_size} x "

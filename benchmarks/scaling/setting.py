@@ -1,25 +1,24 @@
-"""Defines the texts, charters and swarms that `tapestry bench scaling` trains.
+"""Defines the text, the charters and the device that all trainings of `tapestry bench scaling` have in common.
 
 The charter is that of a public run with a billion parameters on links of 20 Mbit/s, scaled down to a tiny model. The
 steps of a round, the delay, codecs, fragments, guards, weights and outer step come from the large run, while the inner
 optimizer and its rate suit the tiny model. The *delay* is the steps that a peer makes before a round's result arrives.
 
-A *row* is one swarm to measure, and becomes a row of the report. It is compared with *baselines*, which are ordinary
-data-parallel trainings. There are two kinds of setting:
+Swarms are compared with *baselines*, which are ordinary data-parallel trainings. There are two kinds of setting:
 
-- In a *short* one (`size.outer_steps` is 0), every swarm has the same rounds, so more peers train on more tokens.
+- In a *short* one, every swarm has the same rounds, so more peers train on more tokens.
 - A *long* one shortens the rounds, so that every swarm trains on the same tokens with the same number of outer steps.
 
 To try another outer step, for example:
 
-    setting = Setting.of(SIZES["short"], ("de",), say)
+    setting = Setting.for_new_model(SIZES["short"], ("de",), print)
     charter = replace(setting.defaults, outer=Nesterov(lr=1.0, momentum=0.5))
     setting.job(charter, setting.swarm(8), seed=0).run()
 """
 
 import hashlib
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -33,36 +32,15 @@ from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.training import Swarm
 from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.store import Corpus
-from peers.founding.hyperparameters import round_to_two_digits
 from peers.founding.presets import transfer_seconds
 from peers.founding.throughput import step_seconds
 from peers.machine.device import Device, DeviceChoice, probe
-from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Recipe, Reduce, Training
+from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Recipe, Training
 from swarm.errors import DataError, UsageError
 from swarm.text.escaping import shell_word
 
-# The names of the rows.
-DEFAULTS = "defaults"
-RELEASE_0_9 = "0.9"
-RELEASE_0_8 = "0.8"
-CEILING = "averaged in every step"
-PUBLIC = "public run's rounds"
-MISSING = "a third missing"
-UNEQUAL = "speeds 1 to 10"
-NIGHTS = "1 by day, 50 by night"
-LATE = "a whole step late"
-CONTIGUOUS = "contiguous fragments"
-
 OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 """The baselines' optimizers, with their titles."""
-USUAL_PEERS = 8
-MANY_PEERS = 32
-_NIGHT_PEERS = 50
-SLOW_PEERS = {1: 8, 2: 20, USUAL_PEERS: 8}
-"""Maps a number of ordinary peers to the number of slow ones that join them."""
-_SLOW_SPEED = 0.1
-_MAX_SPEED = 10.0
-"""The fastest peer of the public run, relative to the slowest. The speeds between are evenly spaced in logarithm."""
 _PUBLIC_PARAMETERS = 10**9
 LINK_MBIT = 20.0
 _DELAY_IN_TRANSFERS = 3.2
@@ -73,16 +51,22 @@ _LONG_CHUNK_FACTOR = 5
 _LONG_WARM_UP = 2**30
 """These runs are so short that the product ends the warm-up by its share of the tokens, not by this many steps."""
 
-# What `found` wrote for every size in earlier releases.
+# What `found` wrote for every size in release 0.8.
 _RECIPE_0_8 = Recipe(beta2=0.95, decays_vectors=False, max_grad_norm=1.0)
 _RATE_0_8 = 2e-3
-_OUTER_0_9 = Nesterov(lr=1.8, momentum=0.0, full_lr_peers=8)
 
+# `_split` cuts a text into pieces of this size, and holds one in twenty out.
 _PIECE_BYTES = 2048
 _HELD_OUT_EVERY = 20
 
-Shape = tuple[int, int, int]
-"""The parameters of a trained model, and the sequences and the length of one peer's batch."""
+
+@dataclass(frozen=True)
+class Shape:
+    """The size of the tiny model, and of one peer's batch."""
+
+    parameters: int
+    batch_size: int
+    sequence_length: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,7 +88,7 @@ class Setting:
         corpus = corpus_with(languages, notify)
         train = [corpus.train[language] for language in languages]
         held_out = [corpus.held_out[language] for language in languages]
-        if size.outer_steps:
+        if size.is_long:
             splits = [_split(path) for path in train]
             train = [train_path for train_path, _ in splits]
             held_out = [held_out_path for _, held_out_path in splits]
@@ -119,25 +103,27 @@ class Setting:
         def make_charter(parameters: int) -> Charter:
             return charters.founded_charter(parameters, LINK_MBIT)
 
-        shape = (size.parameters, size.batch_size, size.sequence_length)
+        shape = Shape(size.parameters, size.batch_size, size.sequence_length)
         return cls.scaled_down(task, corpus.source, make_charter, shape, size.steps)
 
     @classmethod
     def scaled_down(
         cls, task: Task, corpus: str, make_charter: Callable[[int], Charter], shape: Shape, steps: int
     ) -> Self:
-        """Return the setting for a task. `found` returns the charter of `tapestry found` for a number of parameters."""
+        """Return the setting in which each peer makes `steps` steps on a task.
+
+        `make_charter` returns the charter that `tapestry found` writes for a number of parameters.
+        """
         public = make_charter(_PUBLIC_PARAMETERS)
         round_s = public.training.round_seconds
         round_steps = max(1, round(round_s / step_seconds(public)))
         delay_share = min(1.0, _DELAY_IN_TRANSFERS * transfer_seconds(public, LINK_MBIT) / round_s)
-        parameters, _, _ = shape
         public_0_8 = charters.charter_of_release_0_8(_PUBLIC_PARAMETERS)
         inner_0_8 = Training(inner_lr=_RATE_0_8, recipe=_RECIPE_0_8)
         return cls(
             task=task,
             corpus=corpus,
-            defaults=_scaled_down(public, make_charter(parameters).training, shape, round_steps),
+            defaults=_scaled_down(public, make_charter(shape.parameters).training, shape, round_steps),
             release_0_8=_scaled_down(public_0_8, inner_0_8, shape, round_steps),
             rounds=max(1, steps // round_steps),
             delay_steps=math.ceil(delay_share * round_steps),
@@ -177,7 +163,7 @@ class Setting:
     def report_fields(
         self, device: Device, pool: Pool, seeds: Sequence[int], arguments: Sequence[str]
     ) -> dict[str, Any]:
-        """Return the fields of `report.Common`, except the machine. Call it after the trainings."""
+        """Return the fields of `report.CommonFields`, except the machine. Call it after the trainings."""
         return {
             "commit": current_commit(),
             "command": " ".join(["tapestry bench scaling", *arguments]),
@@ -192,103 +178,6 @@ class Setting:
             "reduce": self.defaults.reduce,
             "cpu_s": sum(result.cpu_s for result in pool.trained + pool.cached),
         }
-
-
-@dataclass(frozen=True)
-class Row:
-    """One swarm to measure."""
-
-    name: str
-    charter: Charter
-    swarm: Swarm
-    searches_rate: bool = False
-    """Whether its inner learning rate is tuned, instead of taken from the charter."""
-
-
-def slow_peers_row_name(peers: int) -> str:
-    """Return the name of the row in which slow peers join this many ordinary ones."""
-    return f"{peers} plus {SLOW_PEERS[peers]} at a tenth of the speed"
-
-
-def release_0_9_row_name(name: str) -> str:
-    """Return the name of the row that differs from the named one only in having the outer step of release 0.9."""
-    return RELEASE_0_9 if name == DEFAULTS else f"{name}, {RELEASE_0_9}"
-
-
-def short_rows(setting: Setting, peers: int) -> Iterator[Row]:
-    """Yield the rows of a short setting for a number of ordinary peers. All have the same number of rounds."""
-    defaults = setting.defaults
-    equal = setting.swarm(peers)
-    yield from _with_both_outer_steps(DEFAULTS, defaults, equal)
-    yield Row(RELEASE_0_8, setting.release_0_8, equal)
-    if peers == USUAL_PEERS:
-        yield Row(f"{RELEASE_0_8}, best rate", setting.release_0_8, equal, searches_rate=True)
-        yield Row(MISSING, defaults, replace(equal, missing_share=1 / 3))
-        yield Row(UNEQUAL, defaults, _unequal(equal))
-    if peers in SLOW_PEERS:
-        # The ordinary peers come first, so they get the same batches as without the slow ones.
-        speeds = equal.speeds + (_SLOW_SPEED,) * SLOW_PEERS[peers]
-        yield Row(slow_peers_row_name(peers), defaults, replace(equal, speeds=speeds))
-
-
-def long_rows(setting: Setting, size: Size, is_rough: bool, peers: int) -> Iterator[Row]:
-    """Yield the rows of a long setting, which all train on the same tokens. `is_rough` adds harder conditions."""
-    steps = max(1, size.steps // peers)
-    usual = setting.defaults.training
-    defaults, equal = setting.with_sync_interval(peers, steps, max(1, steps // size.outer_steps))
-    yield from _with_both_outer_steps(DEFAULTS, defaults, equal)
-
-    if peers == USUAL_PEERS:
-        yield Row(CEILING, _in_every_step(defaults, peers), replace(equal, rounds=steps, delay_steps=0))
-        yield from _with_both_outer_steps(PUBLIC, *setting.with_sync_interval(peers, steps, usual.inner_steps))
-
-    if peers == USUAL_PEERS and is_rough:
-        missing = replace(equal, missing_share=1 / 3, rounds=equal.rounds * 3 // 2)
-        yield from _with_both_outer_steps(MISSING, defaults, missing)
-        yield from _with_both_outer_steps(UNEQUAL, defaults, _unequal(equal))
-        training = replace(defaults.training, fragment_layout="contiguous")
-        yield Row(CONTIGUOUS, replace(defaults, training=training), equal)
-
-    if peers == MANY_PEERS and is_rough:
-        yield from _with_both_outer_steps(LATE, defaults, replace(equal, delay_steps=math.ceil(equal.delay_steps)))
-        # With one step a round, the night swarm needs as many rounds as it takes to make the same steps in total.
-        charter, crowd = setting.with_sync_interval(_NIGHT_PEERS, steps, usual.fragments)
-        nights = replace(crowd, has_nights=True)
-        rounds = 0
-        total_steps = 0
-        while total_steps < size.steps:
-            rounds += 1
-            total_steps += len(nights.present(rounds))
-        yield from _with_both_outer_steps(NIGHTS, charter, replace(nights, rounds=rounds))
-
-
-def _with_both_outer_steps(name: str, charter: Charter, swarm: Swarm) -> tuple[Row, Row]:
-    """Return a row with today's outer step, and the same row with that of release 0.9."""
-    return Row(name, charter, swarm), Row(release_0_9_row_name(name), replace(charter, outer=_OUTER_0_9), swarm)
-
-
-def _unequal(equal: Swarm) -> Swarm:
-    """Return a swarm with the same total speed, whose fastest peer is ten times as fast as its slowest."""
-    peers = len(equal.speeds)
-    speeds = [_MAX_SPEED ** (peer / (peers - 1)) for peer in range(peers)]
-    return replace(equal, speeds=tuple(round(peers * speed / sum(speeds), 3) for speed in speeds))
-
-
-def _in_every_step(charter: Charter, peers: int) -> Charter:
-    """Return a charter that takes the exact mean of all weights after every step, as an upper limit for any swarm.
-
-    Its peers cannot drift apart, so a higher inner rate replaces the outer momentum.
-    """
-    usual = charter.training
-    rate = round_to_two_digits(usual.inner_lr * peers)
-    decay = usual.inner_weight_decay / (2 * peers)
-    return replace(
-        charter,
-        training=replace(usual, inner_steps=1, fragments=1, inner_lr=rate, inner_weight_decay=decay),
-        outer=Nesterov(lr=1.0, momentum=0.0),
-        reduce=Reduce(codec="float32"),
-        aggregation=Mean(),
-    )
 
 
 def _split(path: Path) -> tuple[Path, Path]:
@@ -362,22 +251,21 @@ def reproducing_options(
 
 def _scaled_down(public: Charter, inner: Training, shape: Shape, round_steps: int) -> Charter:
     """Return the charter of a large run, adapted to a tiny model of this shape with the optimizer of `inner`."""
-    parameters, batch_size, sequence_length = shape
     fragments = public.training.fragments
     block = max(BLOCK_ELEMENTS.values())
     training = replace(
         public.training,
         inner_steps=round_steps * fragments,
-        batch_size=batch_size,
-        sequence_length=sequence_length,
+        batch_size=shape.batch_size,
+        sequence_length=shape.sequence_length,
         inner_lr=inner.inner_lr,
         inner_weight_decay=inner.inner_weight_decay,
         recipe=replace(inner.recipe, warmup_steps=_LONG_WARM_UP),
     )
-    chunk_elements = block * max(1, parameters // (fragments * _CHUNKS_A_FRAGMENT * block))
+    blocks_per_chunk = max(1, shape.parameters // (fragments * _CHUNKS_A_FRAGMENT * block))
     return replace(
         public,
-        model=replace(public.model, parameters=parameters),
+        model=replace(public.model, parameters=shape.parameters),
         training=training,
-        reduce=replace(public.reduce, chunk_elements=chunk_elements),
+        reduce=replace(public.reduce, chunk_elements=blocks_per_chunk * block),
     )

@@ -85,6 +85,15 @@ class Swarm(msgspec.Struct, frozen=True, kw_only=True):
         return sum(speeds) / self.rounds
 
 
+def _peers_per_pass(model: Any, elements: int, training: Training) -> int:
+    """Return how many peers fit into one forward and backward pass of a model with this many elements."""
+    vocabulary, width = model.get_input_embeddings().weight.shape
+    tokens = training.batch_size * training.sequence_length
+    activations_per_token = elements // width  # roughly one for each row of a weight matrix
+    elements_per_peer = elements + tokens * (vocabulary + activations_per_token)
+    return max(1, _PASS_ELEMENTS // elements_per_peer)
+
+
 class Trainers:
     """Copies of a model on its device, with the built-in trainer's loss, clipping and inner optimizer.
 
@@ -101,9 +110,10 @@ class Trainers:
         initial_N = torch.cat([parameter.detach().flatten() for parameter in self._model_parameters.values()])
         self.weights_MN = initial_N.repeat(count, 1)
         """Each peer's parameters, in the order of the Shared Base."""
-        self._rows = list(self.weights_MN)
-        self._parameters = [self._views(weights_N) for weights_N in self._rows]
-        self._gradients = [torch.zeros_like(weights_N) for weights_N in self._rows]
+        # Each list has one entry for each peer. Parameters and their gradients are views of the flat vectors.
+        self._flat_weights = list(self.weights_MN)
+        self._parameters = [self._views(weights_N) for weights_N in self._flat_weights]
+        self._gradients = [torch.zeros_like(weights_N) for weights_N in self._flat_weights]
         self._gradient_views = [self._views(gradient_N) for gradient_N in self._gradients]
         self._has_gradient = [False] * count
 
@@ -114,12 +124,7 @@ class Trainers:
             names = [names_by_id[id(parameter)] for parameter in group["params"]]
             group["params"][:] = [peer_parameters[name] for peer_parameters in self._parameters for name in names]
 
-        vocabulary, width = model.get_input_embeddings().weight.shape
-        elements = initial_N.numel()
-        tokens = training.batch_size * training.sequence_length
-        # A rough size of one peer's pass: its weights, and for each token the logits and the layers' activations.
-        elements_per_peer = elements + tokens * (vocabulary + elements // width)
-        self._peers_per_pass = max(1, _PASS_ELEMENTS // elements_per_peer)
+        self._peers_per_pass = _peers_per_pass(model, initial_N.numel(), training)
         if count > 1 and self._peers_per_pass > 1:
             model.set_attn_implementation("eager")  # vmap cannot batch the fused attention
         model.train()
@@ -129,7 +134,7 @@ class Trainers:
         max_norm = self._training.recipe.max_grad_norm
         stepping_peers: set[int] = set()
         for peer, gradient_N in zip(peers, self.gradients(peers, batches), strict=True):
-            weights_N = self._rows[peer]
+            weights_N = self._flat_weights[peer]
             weights_N.grad = self._gradients[peer].copy_(gradient_N)
             norm = torch.linalg.vector_norm(gradient_N)  # pyright: ignore
             if max_norm:
@@ -156,7 +161,7 @@ class Trainers:
         for first in range(0, len(peers), self._peers_per_pass):
             in_pass = slice(first, first + self._peers_per_pass)
             tokens_PBL = tokens_MBL[in_pass]
-            weights_PN = torch.stack([self._rows[peer] for peer in peers[in_pass]]).requires_grad_()
+            weights_PN = torch.stack([self._flat_weights[peer] for peer in peers[in_pass]]).requires_grad_()
             if len(weights_PN) > 1:
                 vmap(self._loss, randomness="different")(weights_PN, tokens_PBL).sum().backward()
             else:
@@ -194,7 +199,7 @@ def train_swarm(
     Args:
         charter: The run's rules. Its `model.parameters` must match the model.
         label: Names the training in a line of progress, which is printed once a minute.
-        after: A function to call after each of some rounds, while the model holds that round's Shared Base.
+        after_round: Functions to call after the rounds with these numbers, while the model holds the Shared Base.
     """
     training = charter.training
     trainers = Trainers(model, training, len(swarm.speeds), loss)
@@ -203,24 +208,25 @@ def train_swarm(
     replicas = wrap_as_replicas(trainers, swarm.speeds)
     planned = Run(replace(charter, lr_decay=schedule.decay))
 
-    def inner_step(_round: int, ending: Sequence[Replica]) -> None:
-        peers = [replicas.index(replica) for replica in ending]
-        trainers.step(peers, [next(streams[peer]) for peer in peers], schedule.next_rate(len(peers)), run.step)
+    def inner_step(_round: int, stepping: Sequence[Replica]) -> None:
+        peers = [replicas.index(replica) for replica in stepping]
+        peer_batches = [next(streams[peer]) for peer in peers]
+        trainers.step(peers, peer_batches, schedule.next_rate(len(peers)), outer=diloco.step)
 
     base_N = replicas[0].weights()
-    run = DiLoCo(run=planned, base_N=base_N, replicas=replicas, inner_step=inner_step)
+    diloco = DiLoCo(run=planned, base_N=base_N, replicas=replicas, inner_step=inner_step)
     for number in range(1, swarm.rounds + 1):
         # The previous round's result is late by a whole number of steps, whose mean is the swarm's delay. For example,
         # a delay of 1.5 gives 1, 2, 1, 2, ... With 0, the outer step is taken before this round begins.
         late_steps = math.floor(number * swarm.delay_steps) - math.floor((number - 1) * swarm.delay_steps)
         if not late_steps:
-            run.outer_step()
-        run.delay_steps = max(1, late_steps)
-        run.round(number, [replicas[peer] for peer in swarm.present(number)])
+            diloco.outer_step()
+        diloco.delay_steps = max(1, late_steps)
+        diloco.round(number, [replicas[peer] for peer in swarm.present(number)])
         if after_round and number in after_round:
             load_vector(model, base_N)
             after_round[number]()
-    run.outer_step()
+    diloco.outer_step()
     load_vector(model, base_N)
 
 
@@ -248,7 +254,7 @@ def wrap_as_replicas(trainers: Trainers, speeds: Sequence[float]) -> list[Replic
     replicas: list[Replica] = []
     for peer, (weights_N, speed) in enumerate(zip(trainers.weights_MN, speeds, strict=True)):
         replica = Replica(f"peer {peer}", weights_N, Fraction(speed).limit_denominator(_MAX_SPEED_DENOMINATOR))
-        # Stagger the peers, since otherwise all slow ones would end their steps together.
+        # Start the peers at 0, 0.3, 0.6, 0.9, 0.2, ... of a step, or all slow ones would end their steps together.
         replica.progress = Fraction(3 * peer % 10, 10)
         replicas.append(replica)
     return replicas

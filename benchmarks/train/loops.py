@@ -68,33 +68,39 @@ class Pair:
     bare: LoopTime
 
     @property
-    def share(self) -> float:
+    def speed_ratio(self) -> float:
         """The built-in trainer's speed divided by the bare loop's."""
         return (self.ours.steps / self.ours.wall_s) / (self.bare.steps / self.bare.wall_s)
 
     @property
     def cpu_speed_ratio(self) -> float:
-        """The same ratio as `share`, by CPU time."""
+        """The same ratio by CPU time."""
         return (self.ours.steps / self.ours.cpu_s) / (self.bare.steps / self.bare.cpu_s)
 
 
-def take_turns(
-    step: InnerStep, folder: Path, count: int, pause_s: float, notify: ProgressLog
-) -> tuple[str, list[Pair], dict[str, float]]:
+@dataclass(frozen=True, kw_only=True)
+class Timings:
+    """Everything that `take_turns` measures."""
+
+    compiling: str
+    """The trainer's report on compiling its step."""
+    pairs: list[Pair]
+    time_shares: dict[str, float]
+    """The share of the profiled round's time that each kind of work took."""
+
+
+def take_turns(step: InnerStep, folder: Path, count: int, pause_s: float, notify: ProgressLog) -> Timings:
     """Run a warm-up round, one round for each pair, and a profiled round, all on random tokens.
 
     Args:
         folder: A scratch folder for the tokens and the trainer's inner state.
         count: The number of pairs.
         pause_s: The minimum time between two saves of the inner state.
-
-    Returns:
-        The trainer's report on compiling, the pairs, and the share of the profiled round that each kind of work took.
     """
     model = step.model
     profiler = _Profiler(step)
     pairs: list[Pair] = []
-    last_round = count + _EXTRA_ROUNDS
+    profiled_round = count + _EXTRA_ROUNDS
 
     shard = folder / "shard"
     _write_random_shard(shard, vocabulary_size=len(model.get_input_embeddings().weight))
@@ -108,8 +114,8 @@ def take_turns(
     notify(compiling)
 
     held_out = HeldOutText(sampler.held_out(), step)
-    inner_state = InnerState(folder, model, step.inner, "", pause_s=pause_s)
-    with _stand_in_node(model, last_round) as (link, shared), Feed(sampler.batches(), step.device) as feed:
+    inner_state = InnerState(folder, model, step.inner, digest="", pause_s=pause_s)
+    with _stand_in_node(model, profiled_round) as (link, shared), Feed(sampler.batches(), step.device) as feed:
         optimizer = SwarmOptimizer(model, step.inner, link, shared, step.training)
         scheduler = _TurnScheduler(step, feed, bare_loop)
 
@@ -118,30 +124,27 @@ def take_turns(
             if nats is not None:
                 float(nats)  # waits for the device
 
-        def at_base() -> None:
-            """End the previous round's pair and begin the next. The inner loop calls this when a round starts."""
+        def on_round_start() -> None:
+            """End the previous round's pair, begin the next, and score the new base as a real trainer does."""
             pair = scheduler.end_pair()
             # Round 1 warms up, so the first pair that counts ends when round 3 starts.
             if optimizer.round > 2:
                 pairs.append(pair)
-                shares = f"{pair.share:.1%} of the bare loop, {pair.cpu_speed_ratio:.1%} by CPU time"
-                notify(f"pair {len(pairs)} of {count}: {shares}")
+                notify(f"pair {len(pairs)} of {count}: {_describe_pair(pair)}")
             scheduler.begin_pair()
-            if optimizer.round < last_round:
+            if optimizer.round < profiled_round:
                 score_base()
-                return
+            else:
+                scheduler.takes_turns = False
+                profiler.begin(feed)
+                profiler.wrap("held-out loss", score_base)()
 
-            # In the last round the trainer runs alone, and each kind of its work is timed.
-            scheduler.takes_turns = False
-            profiler.begin()
-            step.accumulator.backward = profiler.wrap("gradients", step.accumulator.backward)
-            step.updater.step = profiler.wrap("optimizer", step.updater.step)
-            feed.take = profiler.wrap("tokens", feed.take)
-            timed_score_base = profiler.wrap("held-out loss", score_base)
-            timed_score_base()
+        run_inner_loop(optimizer, step, scheduler, link, inner_state, on_round_start)
+        return Timings(compiling=compiling, pairs=pairs, time_shares=profiler.shares())
 
-        run_inner_loop(optimizer, step, scheduler, link, inner_state, at_base)
-        return compiling, pairs, profiler.shares()
+
+def _describe_pair(pair: Pair) -> str:
+    return f"{pair.speed_ratio:.1%} of the bare loop, {pair.cpu_speed_ratio:.1%} by CPU time"
 
 
 def _write_random_shard(path: Path, *, vocabulary_size: int) -> None:
@@ -239,14 +242,20 @@ class _Profiler:
     """Adds up the time of each kind of work in the trainer's loop, waiting for the device after every call."""
 
     def __init__(self, step: InnerStep) -> None:
+        self._step = step
         self._device = step.device
         # On a shared CPU, wall time would charge other programs' work to whichever part they interrupt.
         self._now_s = process_cpu_s if step.device.kind == "cpu" else process_s
         self._seconds: dict[str, float] = {}
         self._began_s = 0.0
 
-    def begin(self) -> None:
+    def begin(self, feed: Feed) -> None:
+        """Start the clock, and replace the main methods of the trainer's step and its feed by timed ones."""
         self._began_s = self._now_s()
+        step = self._step
+        step.accumulator.backward = self.wrap("gradients", step.accumulator.backward)
+        step.updater.step = self.wrap("optimizer", step.updater.step)
+        feed.take = self.wrap("tokens", feed.take)
 
     def wrap(self, name: str, work: Callable[..., Any]) -> Callable[..., Any]:
         """Return a function that calls `work` and counts its time under `name`."""
@@ -284,6 +293,7 @@ def _stand_in_node(model: Any, rounds: int) -> Generator[tuple[TrainerEnd, Share
     node_socket, trainer_socket = socket.socketpair()
 
     def send(message: Base | Stop) -> None:
+        # The table tells the trainer where in the shared memory each chunk of the base is.
         with_table = msgspec.structs.replace(message, table=base_N.version.table)
         node_socket.sendall(msgspec.json.encode(with_table) + b"\n")
 

@@ -99,10 +99,12 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, noti
         DeviceError: An accelerator does not start, or the model does not fit.
         CharterError, ModelError: The charter or its model cannot be used.
     """
-    config_json, training, source = charter_model(charter)
+    subject = charter_model(charter)
+    training = subject.training
+    source = subject.source
     machine = fingerprint()
     device = find(choice)
-    model: Any = build(config_json)
+    model: Any = build(subject.config_json)
     parameters = sum(parameter.numel() for parameter in model.parameters())
 
     # Where no optimizer settings were chosen, use those of `tapestry found`.
@@ -116,7 +118,8 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, noti
     notify(f"{device.kind}: {device.name}, {source} model, {parameters:,} parameters, {steps} steps a round")
     pause_s = write_budget.save_interval_s(founded, _FLOAT32_BYTES * parameters)
     with tempfile.TemporaryDirectory() as folder:
-        compiling, pairs, time_shares = take_turns(step, Path(folder), count, pause_s, notify)
+        timings = take_turns(step, Path(folder), count, pause_s, notify)
+    pairs = timings.pairs
 
     def summarise_loop(engine: Literal["tapestry", "plain"], spent_by_pair: list[LoopTime]) -> TrainFigures:
         step_tokens = training.batch_size * training.sequence_length
@@ -142,14 +145,14 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, noti
         steps=steps,
         pairs=count,
         is_compiled=True,
-        compiling=compiling,
+        compiling=timings.compiling,
         peak_flops=peak_flops,
         results=(trainer_figures, bare_figures),
-        share_of_plain=median(pair.share for pair in pairs),
-        time=time_shares,
+        share_of_plain=median(pair.speed_ratio for pair in pairs),
+        time=timings.time_shares,
         optimizer=training.recipe.optimizer,
         share_of_plain_by_cpu=median(pair.cpu_speed_ratio for pair in pairs),
-        shares=tuple(round(pair.share, 4) for pair in pairs),
+        shares=tuple(round(pair.speed_ratio, 4) for pair in pairs),
         shares_by_cpu=tuple(round(pair.cpu_speed_ratio, 4) for pair in pairs),
     )
 

@@ -77,6 +77,7 @@ def _receive(listener: socket.socket, seconds: float) -> float:
     connection, _ = listener.accept()
     buffer = bytearray(_RECEIVE_BUFFER_BYTES)
     counted_bytes = 0
+    is_counting = False
     counted_from_s = process_s() + seconds * _WARM_UP_SHARE
     last_read_s = counted_from_s
 
@@ -84,12 +85,12 @@ def _receive(listener: socket.socket, seconds: float) -> float:
         connection.settimeout(_SOCKET_TIMEOUT_S)
         while read_bytes := connection.recv_into(buffer):
             last_read_s = process_s()
-            if counted_bytes:
+            if is_counting:
                 counted_bytes += read_bytes
             elif last_read_s >= counted_from_s:
-                # The clock starts after this block, so its bytes are left out. The 1 marks that counting has begun.
+                # The clock starts after this block, so its bytes are left out.
                 counted_from_s = last_read_s
-                counted_bytes = 1
+                is_counting = True
 
     if last_read_s <= counted_from_s:
         return 0.0

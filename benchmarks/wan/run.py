@@ -1,4 +1,8 @@
-"""`tapestry bench wan`: measures the selected scenarios one after another, and formats the results as tables."""
+"""`tapestry bench wan`: measures the selected scenarios one after another, and formats the results as tables.
+
+A *scenario* is an emulated network (`scenarios.py`). It measures all-reduces, a newcomer's download of the model's
+state, or the rounds during such a download. A *border* is the link that the hosts of a region share to the others.
+"""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -87,29 +91,44 @@ def tables(results: Sequence[AnyResult]) -> list[Table]:
     downloads = [result for result in results if not isinstance(result, Result)]
     caption = _SATURATED_CAPTION if any(result.saturated for result in allreduces) else None
 
-    allreduce_table = report.table(
-        _ALLREDUCE_HEADER, map(_format_row, allreduces), box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), caption=caption
-    )
-    state_table = report.table(_STATE_HEADER, map(_format_row, downloads), box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    return [table for table in (allreduce_table, state_table) if table.row_count]
+    both_tables = (_table(_ALLREDUCE_HEADER, allreduces, caption), _table(_STATE_HEADER, downloads, caption=None))
+    return [table for table in both_tables if table.row_count]
 
 
-def _format_row(result: AnyResult) -> tuple[str, ...]:
-    """Return a result's cells under the header of its table."""
+def _table(header: Sequence[str], results: Sequence[AnyResult], caption: str | None) -> Table:
+    rows: list[list[str]] = []
+    for result in results:
+        cells = _format_cells(result)
+        rows.append([cells.get(title, "") for title in header])
+    return report.table(header, rows, box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), caption=caption)
+
+
+def _format_cells(result: AnyResult) -> dict[str, str]:
+    """Return a result's cells by the titles of their columns. A star marks figures that the CPUs have limited."""
     star = "*" if result.saturated else ""
-    mb = str(result.mb)
-    seconds = f"{result.seconds:.2f}"
-    cpu_busy = f"{result.cpu_busy:.0%}"
-
-    if isinstance(result, StateRoundsResult):
-        slowdown = f"{result.slowdown:.2f}x{star}"
-        return (result.name, mb, seconds, "", "", "", "", f"{result.usual_s:.2f}", slowdown, cpu_busy)
-
-    times = (seconds, f"{result.ideal_s:.2f}", f"{result.efficiency:.0%}{star}")
-    if isinstance(result, StateResult):
-        link_share = f"{result.link_share:.0%}{star}"
-        return (result.name, mb, *times, link_share, f"{result.ready_s:.2f}", "", "", cpu_busy)
-
-    border_mb = f"{result.border_bytes / 1e6:.1f}" if result.border_bytes else ""
-    cpu_per_peer = f"{result.cpu_s_per_peer:.2f}"
-    return (result.name, str(result.peers), mb, f"{result.form_s:.2f}", *times, border_mb, cpu_per_peer, cpu_busy)
+    cells = {"scenario": result.name, "MB": str(result.mb), "CPUs": f"{result.cpu_busy:.0%}"}
+    match result:
+        case Result():
+            return cells | {
+                "peers": str(result.peers),
+                "form s": f"{result.form_s:.2f}",
+                "data s": f"{result.seconds:.2f}",
+                "ideal s": f"{result.ideal_s:.2f}",
+                "of ideal": f"{result.efficiency:.0%}{star}",
+                "border MB": f"{result.border_bytes / 1e6:.1f}" if result.border_bytes else "",
+                "CPU s/peer": f"{result.cpu_s_per_peer:.2f}",
+            }
+        case StateResult():
+            return cells | {
+                "seconds": f"{result.seconds:.2f}",
+                "ideal s": f"{result.ideal_s:.2f}",
+                "of ideal": f"{result.efficiency:.0%}{star}",
+                "of its link": f"{result.link_share:.0%}{star}",
+                "ready s": f"{result.ready_s:.2f}",
+            }
+        case StateRoundsResult():
+            return cells | {
+                "seconds": f"{result.seconds:.2f}",
+                "usual round s": f"{result.usual_s:.2f}",
+                "slower": f"{result.slowdown:.2f}x{star}",
+            }

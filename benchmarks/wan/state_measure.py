@@ -112,7 +112,7 @@ def measure_rounds(scenario: StateScenario, *, rounds: int, notify: ProgressLog)
         during = run_rounds("during a download", rounds)
         # The newcomer answers only when it has finished.
         if newcomer.peers[0].connection.poll():
-            raise BenchError(f"{scenario.name}: the download was over before the last round was")
+            raise BenchError(f"{scenario.name}: the download ended before the last round did")
         sources.ask("close")
     return state_rounds_result(scenario, usual, during)
 
@@ -183,7 +183,7 @@ def _measure_join(scenario: StateScenario, lab: Lab, workers: Workers) -> Sample
 
     figures: JoinFigures = newcomer.ask("go", watch=meter.watch)[0]
     if not figures.is_right:
-        raise BenchError(f"{scenario.name}: the newcomer took a state that is not the one its source peers hold")
+        raise BenchError(f"{scenario.name}: the newcomer accepted a state that differs from that of its source peers")
     return asdict(figures) | {
         "cpu_s": newcomer.cpu_s() - newcomer_cpu_before_s,
         "donor_cpu_s": (sources.cpu_s() - sources_cpu_before_s) / len(sources.peers),

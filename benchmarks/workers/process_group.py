@@ -105,8 +105,11 @@ def socket_inodes(pids: Sequence[int]) -> frozenset[int]:
 
 def _tcp_sockets(family: int) -> Iterator[tuple[int, int]]:
     """Ask the kernel over netlink for all TCP sockets of an address family, and yield each inode and its bytes sent."""
+    # This is an inet_diag_req_v2: the family, the protocol, the attributes to include, the states and a socket's id.
+    wanted_attributes = 1 << (_INET_DIAG_INFO - 1)
     any_socket_id = bytes(48)
-    request = struct.pack("=BBBxI", family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), _ALL_STATES) + any_socket_id
+    request = struct.pack("=BBBxI", family, socket.IPPROTO_TCP, wanted_attributes, _ALL_STATES) + any_socket_id
+    # An nlmsghdr precedes it: the length, the type, the flags, a sequence number and the sender's port.
     header = struct.pack("=IHHII", _HEADER_BYTES + len(request), _SOCK_DIAG_BY_FAMILY, _REQUEST_DUMP, 1, 0)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
         netlink.send(header + request)

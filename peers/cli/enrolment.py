@@ -19,7 +19,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from types import UnionType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import typer
 
@@ -60,6 +60,11 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.text.escaping import shell_word
 from swarm.versioning import serialization
+
+if TYPE_CHECKING:
+    from multiaddr import Multiaddr
+
+    from swarm.node.discovery.network import Network
 
 _OFFERED_CHARTER_NAME = "offered.toml"
 """The charter that the member was shown."""
@@ -102,18 +107,10 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
     invited_to = state / _INVITED_TO_NAME
     is_returning = invited_to.exists() and invited_to.read_text() == invitation_hash
     if not is_returning:
-        if (state / PASSPORT_NAME).exists() or (state / CHARTER_NAME).exists():
-            raise UsageError(f"{state} belongs to another invitation or run: give another --state")
+        _require_unused(state)
         enrolment.greet()
 
-    unlabelled = options.unlabelled_data
-    if unlabelled:
-        ask_for_labels(unlabelled, options.country() or invitation.country, script_sees_folder=bool(options.trainer))
-    check_ready(
-        replace(
-            options, jurisdiction=given_options.jurisdiction or invitation.country, member_key=given_options.member_key
-        )
-    )
+    _check_machine_and_labels(options, invitation, given_options.member_key)
     selection = _select_text(options)
     restrictions = _text_restrictions(options, selection, invitation)
 
@@ -131,18 +128,38 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
                 print_message(shown_selection)
             enrolment.complete(member, restrictions)
 
-        # A founding member has compared the fingerprint of the final run id, which its invitation did not have yet. So
-        # check it against the passport. A later member has instead compared the rules as they were on that day.
-        run_id = passports.read(state / PASSPORT_NAME).payload.run_id
-        if run_id != invitation.invite.run_id:
-            _check_fingerprint(expected_fingerprint, run_id)
-        options = replace(options, invite=encode(Invite(run_id, invitation.invite.addresses)))
+        options = replace(options, invite=_final_invite(state, invitation, expected_fingerprint))
         options = _with_private_policy(options)
 
     print_message(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
     print_message(f"its state folder, for `tapestry export` and `tapestry audit`, is {state}")
     print_message(f"the run's invite, for `tapestry run`: {options.invite}")
     return Enrolled(replace(options, passport=state / PASSPORT_NAME, member_key=key_file), shown_selection)
+
+
+def _require_unused(state: Path) -> None:
+    if (state / PASSPORT_NAME).exists() or (state / CHARTER_NAME).exists():
+        raise UsageError(f"{state} belongs to another invitation or run: give another --state")
+
+
+def _check_machine_and_labels(options: PeerOptions, invitation: Invitation, member_key: Path | None) -> None:
+    """Ask for the labels of a data folder that has none, and make the checks of an ordinary `join`."""
+    unlabelled = options.unlabelled_data
+    if unlabelled:
+        ask_for_labels(unlabelled, options.country() or invitation.country, script_sees_folder=bool(options.trainer))
+    check_ready(replace(options, jurisdiction=options.jurisdiction or invitation.country, member_key=member_key))
+
+
+def _final_invite(state: Path, invitation: Invitation, expected_fingerprint: str) -> str:
+    """Return the invite to the run that the member's passport is for.
+
+    A founding member's invitation names only the draft, and the member has compared the fingerprint of the final run
+    id, so that is checked here. A later member has instead compared the rules as they were on that day.
+    """
+    run_id = passports.read(state / PASSPORT_NAME).payload.run_id
+    if run_id != invitation.invite.run_id:
+        _check_fingerprint(expected_fingerprint, run_id)
+    return encode(Invite(run_id, invitation.invite.addresses))
 
 
 def _load_member_key(key_file: Path) -> Identity:
@@ -268,42 +285,44 @@ class _Enrolment:
     def _talk_to_node(self, work: Callable[[Ask], Awaitable[T]]) -> T:
         """Run `work` with a function that sends requests to the bootstrap node.
 
-        It dials with a throw-away key, like every command that only visits a run. A node that has answered once is
-        tried again for ever.
+        It dials with a throw-away key, like every command that only visits a run.
         """
         from peers.running.visiting import run_until_signal
-        from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error
-        from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
+        from swarm.node.discovery.network import fresh_identity, run_as_client
 
         addresses = [parse_join_address(text) for text in self._invitation.invite.addresses]
 
-        async def ask(network: Network, request: wire.Frame, expected: UnionType) -> Any:
-            caller = Caller(
-                request_only_transport(network.transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE)
-            )
-            failures = 0
-            while True:
-                for address in await dial_all(network.transport, group_by_peer(addresses)):
-                    self._has_reached_node = True
-                    with suppress(StreamLostError, ProtocolError, TimeoutError):
-                        stream = await caller.open(peer_of(address), request, _ANSWER_LIMIT_S)
-                        with closing(stream):
-                            answer = stream.receive(expected, wire.MAX_CONTROL_BYTES)
-                            return await asyncio.wait_for(answer, _ANSWER_LIMIT_S)
-
-                if not self._has_reached_node:
-                    cause = f"nobody answers at {' or '.join(map(str, addresses))}"
-                    raise unreachable_error(network.transport, addresses, cause, "is the run's bootstrap node running?")
-                failures += 1
-                if failures > _SILENT_RETRIES:
-                    self._print_if_new("waiting until the bootstrap node answers again; nothing is lost")
-                await asyncio.sleep(ASK_EVERY_S)
-
-        async def work_on(network: Network) -> T:
-            return await work(partial(ask, network))
+        async def work_on(network: "Network") -> T:
+            return await work(partial(self._ask_node, network, addresses))
 
         with fresh_identity() as key:
             return run_until_signal(run_as_client(key, work_on))
+
+    async def _ask_node(
+        self, network: "Network", addresses: "list[Multiaddr]", request: wire.Frame, expected: UnionType
+    ) -> Any:
+        """Send a request to the bootstrap node, and return its answer. A node that has answered once is awaited."""
+        from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error
+        from swarm.node.discovery.network import request_only_transport
+
+        caller = Caller(request_only_transport(network.transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE))
+        failures = 0
+        while True:
+            for address in await dial_all(network.transport, group_by_peer(addresses)):
+                self._has_reached_node = True
+                with suppress(StreamLostError, ProtocolError, TimeoutError):
+                    stream = await caller.open(peer_of(address), request, _ANSWER_LIMIT_S)
+                    with closing(stream):
+                        answer = stream.receive(expected, wire.MAX_CONTROL_BYTES)
+                        return await asyncio.wait_for(answer, _ANSWER_LIMIT_S)
+
+            if not self._has_reached_node:
+                cause = f"nobody answers at {' or '.join(map(str, addresses))}"
+                raise unreachable_error(network.transport, addresses, cause, "is the run's bootstrap node running?")
+            failures += 1
+            if failures > _SILENT_RETRIES:
+                self._print_if_new("waiting until the bootstrap node answers again; nothing is lost")
+            await asyncio.sleep(ASK_EVERY_S)
 
 
 def _select_text(options: PeerOptions) -> DataSelection | None:

@@ -9,28 +9,24 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
-import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.charter.text import format_model_size
+from peers.cli.found_report import report_draft, report_lone_founder, report_run
 from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.founding import corpora, expected_swarm
 from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
-from peers.founding.throughput import is_for_cpus
 from peers.machine.scratch import hidden_beside
-from peers.terminal.figures import format_size
 from swarm.charter import files, passport, rules
 from swarm.charter.checks import check_unique, fold_name
 from swarm.charter.countries import all_codes
 from swarm.charter.documents import write_document
-from swarm.charter.manifest import Charter, Codec, Genesis, Member, Region, SecureSum
-from swarm.charter.signing import run_id, sign_charter
+from swarm.charter.manifest import Charter, Codec, Genesis, Member, Region
+from swarm.charter.signing import sign_charter
 from swarm.errors import PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
-from swarm.text.escaping import shell_word
 
 _FOUNDER_MEMBER_NAME = "founder"
 
@@ -143,13 +139,8 @@ def found(
 
     # Check the options.
     arguments.require_new_file(folder)
-    numbers = {"--link-mbit": link_mbit, "--round-seconds": round_seconds, "--gpu-gb": gpu_gb, "--epsilon": epsilon}
-    for flag, number in numbers.items():
-        if number is not None and math.isnan(number):
-            raise UsageError(f"{flag} takes a number, such as 20")
-    invited = [arguments.parse_member_country(text, "--member") for text in member or ()]
-    check_unique("--member: the name", (fold_name(member_name) for member_name, _ in invited))
-    countries = dict(invited)
+    _refuse_nan({"--link-mbit": link_mbit, "--round-seconds": round_seconds, "--gpu-gb": gpu_gb, "--epsilon": epsilon})
+    invited = _parse_invited(member or [])
     if not invited and (secure or epsilon or region or rounds):
         raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
     if invited and (open_ or identity):
@@ -158,7 +149,7 @@ def found(
         raise UsageError("--rounds and --epsilon plan rounds of equal steps: leave out --tokens and --round-seconds")
     if replay is not None and not corpus:
         raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
-    is_own_model = adopt is not None and adopt.is_file()
+    is_own_model = adopt is not None and adopt.is_file()  # bare weights, which only the founder's own script can train
     if epsilon and (is_own_model or corpus):
         raise UsageError("--epsilon is for the built-in trainer on the members' own text, without --corpus")
 
@@ -166,7 +157,7 @@ def found(
     if replay is not None:
         texts.append(corpora.parse_corpus_option(replay, "--replay", corpora.REPLAY_SHARE))
     if not peers and invited and not is_own_model:
-        peers = len(invited)
+        peers = len(invited)  # expect one peer for each member
 
     # The *opening key* counts as a second founder, and stays with the bootstrap node, which begins the run with it. The
     # founder's own key can therefore stay off the server.
@@ -175,6 +166,7 @@ def found(
     node = Identity.generate()
     opening = Identity.generate()
 
+    # These are the options of a lone founder's run. `with_members` below adapts them to a run of invited members.
     all_jurisdictions = (*all_codes(), rules.UNNAMED_JURISDICTION)  # The bootstrap node's country is not known yet.
     options = RunOptions(
         name=name,
@@ -217,7 +209,7 @@ def found(
 
     preset = own_model.PRESET if is_own_model else HOME_LINKS
     if invited:
-        options = members.with_members(options, countries, [arguments.parse_region(text) for text in region or ()])
+        options = members.with_members(options, invited, [arguments.parse_region(text) for text in region or ()])
         preset = members.preset_for_members(preset)
     if not is_own_model:
         options = expected_swarm.ask_for_expected_swarm(options)
@@ -227,7 +219,7 @@ def found(
         node.save(staging / BOOTSTRAP_KEY_NAME)
         charter, warnings = write_charter(staging / CHARTER_NAME, options, preset, progress.report)
         if invited:
-            invitees = [Invitee(name=member_name, country=country) for member_name, country in invited]
+            invitees = [Invitee(name=member_name, country=country) for member_name, country in invited.items()]
             save_invitees(staging / CHARTER_NAME, invitees)
         else:
             opening.save(staging / OPENING_KEY_NAME)
@@ -236,13 +228,23 @@ def found(
                 founder.save(key_file)
         staging.rename(folder)
 
-    people = _report_draft(charter, countries) if invited else _report_lone_founder(charter, key_file)
-    document, lines = _report_run(folder, charter, options, warnings, people, is_own_model=is_own_model)
-    print_result(document, "\n".join(lines), as_json=as_json)
+    people = report_draft(charter, invited) if invited else report_lone_founder(charter, key_file)
+    report = report_run(folder, charter, options, warnings, people, is_own_model=is_own_model)
+    print_result(report.fields, "\n".join(report.lines), as_json=as_json)
 
 
-_Report = tuple[dict[str, Any], list[str]]
-"""Fields for `--json`, and lines for people."""
+def _refuse_nan(numbers_by_option: dict[str, float | None]) -> None:
+    """Refuse "nan", which passes Typer's checks of a range."""
+    for flag, number in numbers_by_option.items():
+        if number is not None and math.isnan(number):
+            raise UsageError(f"{flag} takes a number, such as 20")
+
+
+def _parse_invited(members: list[str]) -> dict[str, str]:
+    """Return the country of each member that `--member` names."""
+    invited = [arguments.parse_member_country(text, "--member") for text in members]
+    check_unique("--member: the name", (fold_name(name) for name, _ in invited))
+    return dict(invited)
 
 
 def _sign_as_lone_founder(folder: Path, charter: Charter, founder: Identity) -> None:
@@ -251,117 +253,3 @@ def _sign_as_lone_founder(folder: Path, charter: Charter, founder: Identity) -> 
     (node,) = charter.genesis.peers
     issued = passport.issue(founder, charter, node, rules.UNNAMED_JURISDICTION, passport.RUN_END, charter.run.created)
     write_document(folder / BOOTSTRAP_PASSPORT_NAME, passport.encode(issued), PassportError)
-
-
-def _report_run(
-    folder: Path, charter: Charter, options: RunOptions, warnings: list[str], people: _Report, *, is_own_model: bool
-) -> _Report:
-    """Return the whole result of the command. `people` is the part that describes who takes part."""
-    from peers.founding import members, own_model, summary
-    from peers.founding.default_model import with_assumed_peers
-    from peers.machine.fit import describe_traffic
-    from peers.machine.needs import needs_of
-
-    report_settings = own_model.report if is_own_model else summary.report
-    settings_fields, settings_lines = report_settings(members.with_planned_tokens(charter, options), options)
-    people_fields, people_lines = people
-    next_command = f"tapestry bootstrap --stay --charter {shell_word(folder / CHARTER_NAME)}"
-    document = {
-        "folder": str(folder),
-        "charter": str(folder / "charter.toml"),
-        **people_fields,
-        "parameters": charter.model.parameters,
-        "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
-        "origin": charter.model.origin or None,
-        **settings_fields,
-        "warnings": [*settings_fields["warnings"], *warnings],
-        "next": next_command,
-    }
-
-    if options.config_json or options.adopt:
-        why_this_model = ""
-    elif is_for_cpus(options):
-        why_this_model = "; the largest that these CPUs can train in time (--tflops)"
-    else:
-        why_this_model = f"; the largest that a GPU of {options.gpu_gb:g} GB holds (--gpu-gb)"
-    round_traffic = describe_traffic(needs_of(with_assumed_peers(charter)), options.link_mbit * 1e6)
-    lines = [
-        f"run {options.name} is in {folder}: {format_model_size(charter.model)}, {round_traffic}{why_this_model}",
-        *settings_lines,
-        *(f"warning: {text}" for text in warnings),
-        *people_lines,
-        *_describe_frozen_weights(charter, options.adopt),
-        "next, on the machine that others will reach:",
-        next_command,
-    ]
-    return document, lines
-
-
-def _report_lone_founder(charter: Charter, key_file: Path) -> _Report:
-    """Describe the founder's key, how peers are admitted, and what the server needs."""
-    from peers.founding import summary
-    from peers.machine.needs import needs_of
-    from peers.machine.trainer_memory import TrainerSetup
-
-    server = needs_of(charter, TrainerSetup(has_trainer=False))
-    fields = {
-        "identity": str(key_file),
-        "run_id": run_id(charter),
-        "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
-        "auxiliary_peers": summary.auxiliary_peers_json(charter),
-    }
-
-    if charter.admits_volunteers:
-        admission = (
-            "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from "
-            "strangers"
-        )
-    else:
-        join = "tapestry join" if charter.model.config_json else "swarm.join"
-        admission = f"you admit each machine: `{join}` shows the line for it there"
-    lines = [
-        f"your key is {key_file}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
-        admission,
-        f"the server keeps the model and votes: it needs {format_size(server.memory_bytes)} of memory, "
-        f"{format_size(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
-        "it also keeps older checkpoints for rollbacks, by default in up to a third of its free disk",
-        *summary.format_small_server(charter),
-        summary.format_auxiliary_peers(charter),
-    ]
-    return fields, lines
-
-
-def _report_draft(charter: Charter, countries: dict[str, str]) -> _Report:
-    """Describe who has to sign the draft, and how their updates are protected."""
-    from peers.privacy.demanded import PLANNED_EXAMPLES
-    from swarm.governance.wording import format_names
-
-    is_secure = isinstance(charter.aggregation, SecureSum)
-    privacy = charter.privacy
-    lines = [f"the charter is a draft until its members have signed it: {format_names(countries)}"]
-    if is_secure:
-        lines.append("updates are masked, so that none can be read alone, and every round needs three members")
-    else:
-        lines.append("members of a region can read each other's updates; --secure masks them")
-    lines.append("the server has no vote and reads no update. It needs one open port, and so does at least one member")
-
-    if not charter.model.config_json:
-        lines.append('members start that loop with `tapestry join INVITATION --data DIR --trainer "python SCRIPT"`')
-    if privacy.epsilon:
-        lines.append(
-            f"differential privacy with noise multiplier {privacy.noise_multiplier:g}: epsilon {privacy.epsilon:g} "
-            f"lasts the planned rounds for a member with at least {PLANNED_EXAMPLES:,} examples"
-        )
-    return {"draft": True, "members": countries, "secure": is_secure, "epsilon": privacy.epsilon or None}, lines
-
-
-def _describe_frozen_weights(charter: Charter, adopt: Path | None) -> list[str]:
-    """Return a line on where the peers of an adapter run get the frozen weights."""
-    from peers.models.hub import pinned_id
-
-    if not charter.model.is_adapter:
-        return []
-    weights = f"the frozen weights, {format_size(charter.model.adapter.frozen_bytes)},"
-    if pinned_id(charter.model.origin):
-        return [f"peers take {weights} from Hugging Face, or else from a peer or bootstrap node that has them"]
-    return [f"peers take {weights} from the server: if it is another machine, copy {adopt} there and give --adopt"]

@@ -27,7 +27,7 @@ from peers.running import state_folders
 from peers.running.options import PeerOptions
 from peers.running.pausing import parse_hours
 from peers.running.power import advice
-from peers.running.service_managers import RESTART_S, START_AGAIN, local_service_manager
+from peers.running.service_managers import RESTART_S, START_AGAIN, Launchd, Systemd, local_service_manager
 from swarm.clock import pause_s
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.storage.disk import replace_file
@@ -174,7 +174,8 @@ def run(final_model: FinalModel, **typed: Any) -> None:
 
     failures_file.unlink(missing_ok=True)
     save_idle_reason(options.folder, "")
-    has_reached_max_rounds = 0 < (options.max_rounds or 0) <= totals.fields["rounds_committed"]
+    max_rounds = options.max_rounds or 0
+    has_reached_max_rounds = max_rounds > 0 and totals.fields["rounds_committed"] >= max_rounds
     if totals.ended is None and not has_reached_max_rounds:
         raise typer.Exit(START_AGAIN)
     save_idle_reason(options.folder, "its last round is over; `tapestry service remove` cleans up")
@@ -246,7 +247,6 @@ def remove(
 
 def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
     """Show what this machine's peers do, and what they have given and sent."""
-    from peers.running.status import full_disk_warning, read_activity, read_idle_reason
     from peers.running.totals import Totals
     from swarm.charter import files
     from swarm.node.lifecycle.paths import CHARTER_NAME
@@ -271,15 +271,7 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
 
         is_service = folder == service_folder
         is_running = folder.is_dir() and state_folders.is_in_use(folder)
-        if is_running:
-            activity = read_activity(folder)
-        elif is_service:
-            activity = read_idle_reason(folder)
-            if not activity:
-                activity = "starting" if manager.is_active() else f"not running; see {manager.log}"
-        else:
-            activity = "not running"
-        activity = full_disk_warning(folder) or activity
+        activity = _describe_activity(folder, manager, is_running=is_running, is_service=is_service)
 
         peers.append(
             {
@@ -296,3 +288,18 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
 
     text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
     print_result({"peers": peers}, text, as_json=as_json)
+
+
+def _describe_activity(folder: Path, manager: Systemd | Launchd, *, is_running: bool, is_service: bool) -> str:
+    """Return what the peer with this state folder is doing. A full disk takes precedence over everything else."""
+    from peers.running.status import full_disk_warning, read_activity, read_idle_reason
+
+    if is_running:
+        activity = read_activity(folder)
+    elif is_service:
+        activity = read_idle_reason(folder)
+        if not activity:
+            activity = "starting" if manager.is_active() else f"not running; see {manager.log}"
+    else:
+        activity = "not running"
+    return full_disk_warning(folder) or activity

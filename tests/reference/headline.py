@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from benchmarks.scaling.report import worth_text
-from benchmarks.scaling.setting import DEFAULTS, PUBLIC
+from benchmarks.scaling.swarms import DEFAULTS, PUBLIC
 from peers.founding.default_model import planned_llama_runs
 from peers.machine.fit import hypothetical_peer, largest_by_memory_mode
 from tests.reference.markdown import anchor, grid

@@ -27,6 +27,7 @@ _MIN_PAUSE_S = 600.0
 # The decay is announced this long in advance, or after this share of the way to it, whichever comes first.
 _DECAY_NOTICE_S = 86_400.0
 _DECAY_NOTICE_SHARE = 0.9
+_MIN_MEASURED_PROGRESS = 0.01
 _EXPIRY_NOTICE_SHARES = (0.15, 0.02)
 """The expiry is announced when each of these shares of the charter's lifetime is left."""
 
@@ -44,7 +45,7 @@ class Notice:
 
 
 class Notices:
-    """Turns a server's events and progress into notices. Give `see` every event, and run `watch` beside the rounds."""
+    """Turns a server's events and progress into notices. Feed `on_event`, and run `watch` beside the rounds."""
 
     def __init__(self, run_name: str, send: Callable[[Notice], None]) -> None:
         self._run_name = run_name
@@ -101,11 +102,7 @@ class Notices:
             is_under_way = 0 < head.round < (head.rules.last_round or math.inf)
             if is_overdue and is_under_way and not is_paused:
                 is_paused = True
-                online = engine.announced()
-                trainers = sum(entry.phase in ("training", "ready") for entry in online.values())
-                voters = f"{len(head.voter_set.peers & online.keys())} of {len(head.voter_set.peers)}"
-                text = f"the model has not changed for {format_duration(unchanged_s)}, at round {head.round}"
-                self._notify("paused", f"{text}. Trainers online: {trainers}. Voters online: {voters}")
+                self._notify("paused", _describe_pause(engine, unchanged_s))
 
     async def _watch_decay(self, engine: Engine) -> None:
         """Report once when the learning rate's decay is near and once when it has begun, for each plan of the decay."""
@@ -123,18 +120,13 @@ class Notices:
             # The pace since this plan was first seen predicts the rest, once there is enough progress to measure it.
             first_seen_s, first_progress = first_seen.setdefault(decay, (monotonic_s(), progress))
             left_s = math.inf
-            if progress > first_progress + 0.01:
+            if progress > first_progress + _MIN_MEASURED_PROGRESS:
                 left_s = (1 - progress) * (monotonic_s() - first_seen_s) / (progress - first_progress)
 
             is_near = progress >= _DECAY_NOTICE_SHARE or left_s <= _DECAY_NOTICE_S
-            if is_near and (decay, has_begun) not in reported and not engine.head.rules.last_round:
+            if is_near and (decay, has_begun) not in reported and not _is_finishing(engine):
                 reported.add((decay, has_begun))
-                if has_begun:
-                    when = "has begun"
-                elif math.isinf(left_s):
-                    when = "is near"
-                else:
-                    when = f"is about {format_duration(left_s)} away"
+                when = "has begun" if has_begun else _describe_distance(left_s)
                 text = f"the learning rate's decay {when}: round {round_number} has {tokens:,} tokens"
                 if decay.tokens:
                     text += f" of {decay.tokens:,} planned. `tapestry run set --tokens N` plans more"
@@ -150,7 +142,7 @@ class Notices:
             left_s = run.expires - engine.membership.wall_clock()
             # The number of thresholds that have been passed. Each is reported once for each expiry date.
             stage = len([share for share in _EXPIRY_NOTICE_SHARES if 0 < left_s <= share * lifetime_s])
-            if stage and (run.expires, stage) not in reported and not engine.head.rules.last_round:
+            if stage and (run.expires, stage) not in reported and not _is_finishing(engine):
                 reported.add((run.expires, stage))
                 remedy = "`tapestry run set --days N` adds days, and `tapestry run finish` ends the run with a decay"
                 text = f"the charter expires in {format_duration(left_s)}, and training stops then. {remedy}"
@@ -159,6 +151,24 @@ class Notices:
 
     def _notify(self, kind: Kind, text: str) -> None:
         self._send(Notice(self._run_name, kind, printable(f"run {self._run_name}: {text}")))
+
+
+def _is_finishing(engine: Engine) -> bool:
+    """Return whether `tapestry run finish` has set the run's last round."""
+    return engine.head.rules.last_round > 0
+
+
+def _describe_pause(engine: Engine, unchanged_s: float) -> str:
+    online = engine.announced()
+    trainers = sum(entry.phase in ("training", "ready") for entry in online.values())
+    voting_peers = engine.head.voter_set.peers
+    voters = f"{len(voting_peers & online.keys())} of {len(voting_peers)}"
+    text = f"the model has not changed for {format_duration(unchanged_s)}, at round {engine.head.round}"
+    return f"{text}. Trainers online: {trainers}. Voters online: {voters}"
+
+
+def _describe_distance(left_s: float) -> str:
+    return "is near" if math.isinf(left_s) else f"is about {format_duration(left_s)} away"
 
 
 def _progress_to_decay(decay: RateDecay, round_number: int, tokens: int) -> float:

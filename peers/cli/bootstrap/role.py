@@ -71,6 +71,7 @@ def has_lost_state(start: StartingNode) -> bool:
     """Return whether a run from `found` has begun, and yet the state folder holds nothing of it."""
     store = DiskStore(start.state, read_only=True)
     is_from_found = start.path.with_name(BOOTSTRAP_KEY_NAME).exists()
+    # The opening key is deleted when the run begins.
     has_begun = is_from_found and not start.path.with_name(OPENING_KEY_NAME).exists()
     return has_begun and not (store.snapshots() or load_restarts(store))
 
@@ -87,10 +88,7 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
 
     store = DiskStore(start.state, read_only=True)
     has_state = bool(store.snapshots())
-    can_open_run = not is_second_server and (
-        start.path.with_name(OPENING_KEY_NAME).exists() or bool(load_restarts(store))
-    )
-    may_be_plain = can_open_run and not has_state
+    may_be_plain = not is_second_server and _can_open_run(start, store) and not has_state
     if start.plain:
         if not may_be_plain:
             raise UsageError(
@@ -109,13 +107,20 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     if not _check_machine(start, warn, may_be_plain=may_be_plain):
         return False
 
-    required_files = [start.passport or start.path.with_name(BOOTSTRAP_PASSPORT_NAME)]
-    if not (has_state or start.has_join_address):
-        required_files.append(start.path.with_suffix(".state0.safetensors"))
-    for path in required_files:
-        if not path.exists():
-            raise UsageError(f"{path} does not exist, and the run's first voter needs it: copy the run's whole folder")
+    _require_file(start.passport or start.path.with_name(BOOTSTRAP_PASSPORT_NAME))
+    if not (has_state or start.has_join_address):  # then nothing else supplies the initial weights
+        _require_file(start.path.with_suffix(".state0.safetensors"))
     return True
+
+
+def _can_open_run(start: StartingNode, store: DiskStore) -> bool:
+    """Return whether the node can appoint another peer as the first voter, or has already stored such a document."""
+    return start.path.with_name(OPENING_KEY_NAME).exists() or bool(load_restarts(store))
+
+
+def _require_file(path: Path) -> None:
+    if not path.exists():
+        raise UsageError(f"{path} does not exist, and the run's first voter needs it: copy the run's whole folder")
 
 
 def _check_machine(start: StartingNode, warn: Callable[[str], None], *, may_be_plain: bool) -> bool:
@@ -142,7 +147,7 @@ def _check_machine(start: StartingNode, warn: Callable[[str], None], *, may_be_p
 
 
 def explain_unreachable(offered: OfferedAddresses, listen: str) -> str:
-    """Return the cause and a remedy for a node whose addresses other peers cannot dial."""
+    """Return the cause, which is in `offered.limits`, and a remedy for a node that other peers cannot dial."""
     if offered.scope in (AddressScope.CONTAINERS, AddressScope.MACHINE):
         if listen.startswith(("/ip4/0.0.0.0/", "/ip6/::/")):
             return f"{offered.limits}: connect it to a network, or give its outside address with --announce"

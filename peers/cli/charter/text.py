@@ -25,12 +25,17 @@ def charter_warnings(charter: Charter) -> list[str]:
     if charter.admission.kind == "open":
         warnings.append("admission is open: anybody may take part without a member's passport")
     elif charter.admits_volunteers:
-        warnings.append("admission is mixed: anybody may take part, and all without a member's passport are one member")
+        warnings.append("admission is mixed: anybody may join as a volunteer, and all volunteers count as one member")
 
     if charter.quorum.kind == "available":
-        warnings.append("whoever is there continues: after a partition the rounds of the lighter side are lost")
+        warnings.append(
+            "rounds need no majority: if the network splits, both sides continue, and the side with fewer "
+            "contributions later loses its rounds"
+        )
     if charter.quorum.kind == "committee" and charter.admits_volunteers:
-        warnings.append("volunteers may vote, unless three admitted peers, two of them dialable, take part")
+        warnings.append(
+            "volunteers can become voters. To prevent that, members must run three peers, two of them with an open port"
+        )
 
     # `genesis` is the charter's table of the peers that vote in the first round, each perhaps with its member.
     peers_with_member = [name for name in charter.genesis.members if name]
@@ -51,9 +56,9 @@ def quorum_warnings(charter: Charter) -> list[str]:
     if charter.quorum.kind != "majority":
         return []
     if len(charter.members) == 2 and not genesis.witnesses:
-        return ["two members commit nothing while one of them is away: add a witness"]
+        return ["with two members, the run pauses while either is away: add a witness"]
     if len(genesis.peers) + len(genesis.witnesses) == 2:
-        return ["two voters commit nothing if one of them fails: add a witness or a third genesis peer"]
+        return ["with two voters, the run pauses if either fails: add a witness or a third genesis peer"]
     return []
 
 
@@ -144,12 +149,14 @@ def _reduction_rows(charter: Charter) -> list[_Row]:
     encoding = f"{reduce.codec}, blocks of {reduce.block_elements:,}, chunks of {reduce.chunk_elements:,}"
     if reduce.result_codec:
         encoding += f"; results as {reduce.result_codec}"
-    crossing = "single updates may cross borders" if reduce.min_members == 1 else "to cross a border"
+    crossing = (
+        "single updates may cross borders" if reduce.min_members == 1 else "members in a sum that leaves a region"
+    )
 
     deadlines = charter.deadlines
     limits = f"{deadlines.floor_s:g} s to {deadlines.ceiling_s:g} s"
     if deadlines.are_scaled:
-        limits += f", and what links of {deadlines.slowest_bps / 1e6:g} Mbit/s need for the model"
+        limits += f", extended for sending the model at {deadlines.slowest_bps / 1e6:g} Mbit/s"
 
     return [
         ("reduce", encoding),
@@ -166,8 +173,9 @@ def _governance_rows(charter: Charter) -> list[_Row]:
     amendments = "none: there are no members"
     if charter.members:
         amendments = f"{Rules.genesis(charter).threshold} of {len(charter.members)} members sign"
+    when_cut_off = "keeps training alone" if charter.quorum.island else "waits"
     return [
-        ("quorum", f"{charter.quorum.kind}, {'trains on' if charter.quorum.island else 'waits'} while cut off"),
+        ("quorum", f"{charter.quorum.kind}; a peer that is cut off {when_cut_off}"),
         ("quality", _describe_quality(charter.quality)),
         ("admission", charter.admission.kind),
         ("amendments", amendments),
@@ -202,10 +210,10 @@ def _describe_inner_optimizer(charter: Charter) -> str:
     elif decay.tokens:
         fall = f"falls in the last fifth of {decay.tokens:,} tokens"
     else:
-        fall = "stays until an amendment"
+        fall = "then stays constant until an amendment changes it"
 
     whose_steps = " of all peers" if charter.training.due == "seconds" else ""
-    rate = f"the rate rises in {format_count(settings.warmup_steps, 'step')}{whose_steps} and {fall}"
+    rate = f"the learning rate warms up for {format_count(settings.warmup_steps, 'step')}{whose_steps}, and {fall}"
     return f"{optimizer}, betas {settings.beta1:g} {settings.beta2:g}{clipping}; {rate}"
 
 
@@ -231,17 +239,17 @@ def _describe_outer_optimizer(charter: Charter) -> str:
 
     text = f"Nesterov, lr {outer.lr:g}, momentum {outer.momentum:g}"
     if outer.schedule == "adaptive":
-        text += " at most; both follow the peers and the run's length"
+        text += "; both are upper limits, and adapt to the number of peers and the run's length"
     elif outer.full_lr_peers:
-        text += f"; lr is 1 for a lone peer, and full from {outer.full_lr_peers} peers on"
+        text += f"; the lr is 1 for a single peer, and reaches that value at {outer.full_lr_peers} peers"
     return text
 
 
 def _describe_aggregation(rule: Aggregation) -> str:
     if isinstance(rule, Mean):
-        text = "owners of chunks read the single updates of their region"
+        text = "a mean; the peers that compute it can read each update from their region"
         if rule.guarded:
-            text += "; they shorten long updates, and leave out a peer that contradicts all others or sends noise"
+            text += "; they scale down large updates, and leave out a peer that contradicts all others or sends noise"
             if rule.checked:
                 text += "; receivers check each mean against the updates"
         return text
@@ -257,8 +265,8 @@ def _describe_quality(rule: Quality) -> str:
     if isinstance(rule, NoFloor):
         return "nobody scores a new base before it is committed"
     return (
-        f"members score every new base on their own data; {rule.tolerance_percent:g} % more loss is worse, and saying "
-        f"nothing counts as to {rule.silence}"
+        f"members score every new base on their own data, and reject it if the loss rises by more than "
+        f"{rule.tolerance_percent:g} %; a member that does not vote is taken to {rule.silence} it"
     )
 
 

@@ -131,11 +131,20 @@ def _resolve_peer(
     else:
         cause = "a peer that keeps the names does not answer"
 
-    def dissimilarity(peer: PeerId) -> tuple[int, PeerId]:
-        letters = set(peer[-len(id_suffix) :]) | set(names.get(peer, ""))
-        return -len(letters & set(id_suffix)), peer
+    candidates = matches or sorted(member_by_peer, key=lambda peer: (-_shared_letters(id_suffix, peer, names), peer))
+    raise _unresolved_error(cause, candidates, member_by_peer, names)
 
-    candidates = matches or sorted(member_by_peer, key=dissimilarity)
+
+def _shared_letters(text: str, peer: PeerId, names: Mapping[PeerId, str]) -> int:
+    """Return how many of the text's letters occur in a peer's name, or in as long an end of its id."""
+    letters = set(peer[-len(text) :]) | set(names.get(peer, ""))
+    return len(letters & set(text))
+
+
+def _unresolved_error(
+    cause: str, candidates: Sequence[PeerId], member_by_peer: Mapping[PeerId, str], names: Mapping[PeerId, str]
+) -> UsageError:
+    """Return an error whose notes list the peers that the user may have meant."""
     rows = [
         f"{peer}  {member_by_peer.get(peer, 'away')}  {names.get(peer, '')}" for peer in candidates[:_MAX_SUGGESTIONS]
     ]
@@ -143,7 +152,7 @@ def _resolve_peer(
     error.add_note("\n".join(rows))
     if len(candidates) > _MAX_SUGGESTIONS:
         error.add_note(f"and {len(candidates) - _MAX_SUGGESTIONS:,} less similar ones")
-    raise error
+    return error
 
 
 def _new_revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Revocation | None:

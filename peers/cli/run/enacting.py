@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from peers.cli.run.visit import Outcome, Visit, sign_or_propose
+from peers.cli.run.visit import AwaitsSignatures, Outcome, Visit, sign_or_propose
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
@@ -67,7 +67,7 @@ async def enact(
     from swarm.observer.steering import NoQuorum
 
     signed = await sign_or_propose(visit, documents, steering.rules, file)
-    if isinstance(signed, Outcome):
+    if isinstance(signed, AwaitsSignatures):
         outcome.add(*signed.lines, **signed.fields)
         return
 
@@ -103,7 +103,7 @@ async def _restart_with_other_voters(visit: Visit, steering: "Steering", shut_ou
     recovery, plan = await steering.plan_restart()
     restart = plan.restart
     signed = await sign_or_propose(visit, [SignedRestart(restart=restart)], steering.rules)
-    if isinstance(signed, Outcome):
+    if isinstance(signed, AwaitsSignatures):
         outcome.add(f"{cause}. The restart that names other voters is", *signed.lines, **signed.fields)
         return False
 

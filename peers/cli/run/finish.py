@@ -1,7 +1,11 @@
-"""`tapestry run finish`: the learning rate decays, a final round follows, and every peer exports the model and ends."""
+"""`tapestry run finish`: the learning rate decays, a final round follows, and every peer exports the model and ends.
+
+The command signs an amendment to the charter. `steering` is its view of the run, in which `rules` has the charter with
+all amendments so far, and `end` is the newest commit record.
+"""
 
 from functools import partial
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec.structs import replace
@@ -11,18 +15,25 @@ from peers.cli.run.enacting import describe_documents, enact, open_steering
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
+from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
 from swarm.compat.charters import scoring_rounds
 from swarm.errors import UsageError
 from swarm.telemetry.warnings import HOW_TO_SCORE, earlier_was_better
 
+if TYPE_CHECKING:
+    from swarm.chain.held_out import Curve
+    from swarm.observer.steering import Steering
+
 USUAL_SHARE = 0.1
 """The default length of the decay, as a share of the rounds so far."""
 _MIN_PASSES = 2
 """The default decay averages every fragment of the model at least this often."""
 _MAX_ROUNDS = 10**9
+_MIN_SCORING_WAIT_S = 1
 _MAX_SCORING_WAIT_S = 86_400
+_NO_SCORE = f"the final model gets no score on record: {HOW_TO_SCORE}"
 
 
 def finish(
@@ -51,76 +62,118 @@ def finish(
 async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
     """Amend the charter so that the run ends after this many more rounds.
 
-    None chooses the usual number, and 0 calls an end off.
+    As in the charter's `final_rounds`, 0 means that the run does not end. None chooses the usual number.
     """
     steering = await open_steering(visit)
-    rules = steering.rules
-    position = steering.end
-    charter = rules.charter
+    if rounds == 0:
+        return await _call_off_end(visit, steering)
     if rounds is None:
-        if charter.run.final_rounds:
+        if steering.rules.charter.run.final_rounds:
             raise UsageError("the run is finishing already: give --rounds, --now or --cancel to change that")
-        rounds = _usual_decay_rounds(charter, position.round)
+        rounds = _usual_decay_rounds(steering.rules.charter, steering.end.round)
+    return await _schedule_end(visit, steering, rounds)
 
-    # If the run provides its peers' text, one more round without updates measures the final model's held-out loss.
-    ends_with_own_text = bool(rounds and charter.data.corpora)
-    curve = steering.curve() if ends_with_own_text else None
-    is_scored = ends_with_own_text and bool(scoring_rounds(charter))
 
-    # That round needs a trainer, and trainers may come only at night. So the run waits for one for as long as the decay
-    # takes, but at most for a day, and for half of the time that then remains until the charter expires.
-    decay_s = (rounds - 1) * _round_seconds(charter, position.round) if curve and curve.recent else 0
-    half_of_spare_s = (charter.run.expires - unix_s() - decay_s) / 2
-    scoring_wait_s = max(1, int(min(decay_s, _MAX_SCORING_WAIT_S, half_of_spare_s)))
+async def _call_off_end(visit: Visit, steering: "Steering") -> Outcome:
+    rules = steering.rules
+    run = replace(rules.charter.run, final_rounds=0, scoring_seconds=0)
+    if run == rules.charter.run:
+        return _unchanged(rules)
+    amendment = proposal.next_epoch(rules, replace(rules.charter, run=run), "the run goes on")
+    outcome = describe_documents([amendment], rules)
+    await enact(visit, steering, [amendment], outcome)
+    return outcome
 
-    final_rounds = rounds + 1 if is_scored else rounds
-    if rounds and position.rules.finish_from:
+
+async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outcome:
+    """End the run after `rounds` more rounds, in which the learning rate decays."""
+    rules = steering.rules
+    charter = rules.charter
+    position = steering.end
+
+    final_rounds = rounds
+    if position.rules.finish_from:
         # The run is finishing already. `final_rounds` counts from the record that began that decay, so that the rate
         # does not jump back to its peak. So add the rounds since then.
         final_rounds += position.round - position.rules.finish_from + 1
-    run = replace(charter.run, final_rounds=final_rounds, scoring_seconds=scoring_wait_s if is_scored else 0)
-    if run == charter.run:
-        return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
 
-    reason = f"the run finishes after {format_count(rounds, 'more round')}" if rounds else "the run goes on"
+    # If the run provides its peers' text, one more round without updates measures the final model's held-out loss.
+    curve = steering.curve() if charter.data.corpora else None
+    is_scored = bool(charter.data.corpora and scoring_rounds(charter))
+    scoring_wait_s = 0
+    if is_scored:
+        final_rounds += 1
+        has_been_scored = curve is not None and bool(curve.recent)
+        scoring_wait_s = _scoring_wait_s(charter, rounds, position.round) if has_been_scored else _MIN_SCORING_WAIT_S
+
+    run = replace(charter.run, final_rounds=final_rounds, scoring_seconds=scoring_wait_s)
+    if run == charter.run:
+        return _unchanged(rules)
+    reason = f"the run finishes after {format_count(rounds, 'more round')}"
     amendment = proposal.next_epoch(rules, replace(charter, run=run), reason)
     outcome = describe_documents([amendment], rules)
-    if not rounds:
-        await enact(visit, steering, [amendment], outcome)
-        return outcome
+    _check_ends_in_time(charter, rounds)
 
     if rounds > 1:
-        min_decay_s = rounds * charter.training.round_seconds
-        duration = f", which take at least {format_duration(min_decay_s)}" if min_decay_s else ""
-        outcome.add(f"the learning rate falls to a hundredth in {rounds:,} rounds{duration}")
-    earliest_end_s = unix_s() + (rounds - 1) * charter.training.round_seconds
-    if earliest_end_s > max(unix_s(), charter.run.expires) + 1:
-        raise UsageError("the run's days end before that: give fewer --rounds, or first `tapestry run set --days N`")
-
-    if curve and curve.recent:
-        scored_round, loss = curve.recent[-1]
-        better = curve.better  # an earlier round with a lower loss, and that loss, or None
-        outcome.add(
-            f"the held-out loss is {loss:.3f} after round {scored_round}, and the run stands at round {position.round}",
-            held_out=loss,
-            held_out_round=scored_round,
-            better_round=None if better is None else better[0],
-        )
-        if better is not None:
-            outcome.add(earlier_was_better(*better))
-
-    no_score = f"the final model gets no score on record: {HOW_TO_SCORE}"
-    if is_scored:
-        when = f"comes within {format_duration(scoring_wait_s)}" if scoring_wait_s > 1 else "is online"
-        outcome.add(f"a last round scores the final model if a built-in trainer on the run's text {when}")
-        outcome.add(f"otherwise {no_score}")
-    else:
-        outcome.add(no_score)
+        outcome.add(_describe_decay(charter, rounds))
+    if curve is not None and curve.recent:
+        _add_held_out_loss(outcome, curve, position.round)
+    outcome.add(*(_describe_scoring(scoring_wait_s) if is_scored else [_NO_SCORE]))
 
     where_to_get_it = _where_to_get_the_model(visit)
     await enact(visit, steering, [amendment], outcome)
     outcome.add(f"then every peer writes the model to final-model in its state folder, and ends. {where_to_get_it}")
     return outcome
+
+
+def _unchanged(rules: Rules) -> Outcome:
+    return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
+
+
+def _scoring_wait_s(charter: Charter, rounds: int, rounds_so_far: int) -> int:
+    """Return how long the last round waits for a trainer to score the model, since trainers may come only at night.
+
+    It waits for as long as the decay takes, but at most for a day, and for half of the time that then remains until
+    the charter expires.
+    """
+    decay_s = (rounds - 1) * _round_seconds(charter, rounds_so_far)
+    spare_s = charter.run.expires - unix_s() - decay_s
+    return max(_MIN_SCORING_WAIT_S, int(min(decay_s, _MAX_SCORING_WAIT_S, spare_s / 2)))
+
+
+def _check_ends_in_time(charter: Charter, rounds: int) -> None:
+    """Refuse a decay that would last beyond the charter's expiry."""
+    earliest_end_s = unix_s() + (rounds - 1) * charter.training.round_seconds
+    if earliest_end_s > max(unix_s(), charter.run.expires) + 1:
+        raise UsageError("the run's days end before that: give fewer --rounds, or first `tapestry run set --days N`")
+
+
+def _describe_decay(charter: Charter, rounds: int) -> str:
+    min_decay_s = rounds * charter.training.round_seconds
+    duration = f", which take at least {format_duration(min_decay_s)}" if min_decay_s else ""
+    return f"the learning rate falls to a hundredth in {rounds:,} rounds{duration}"
+
+
+def _add_held_out_loss(outcome: Outcome, curve: "Curve", current_round: int) -> None:
+    """Report the newest held-out loss on record, and an earlier round if that had a lower one."""
+    scored_round, loss = curve.recent[-1]
+    outcome.add(
+        f"the held-out loss is {loss:.3f} after round {scored_round}, and the run stands at round {current_round}",
+        held_out=loss,
+        held_out_round=scored_round,
+        better_round=None,
+    )
+    if curve.better is not None:
+        better_round, lower_loss = curve.better
+        outcome.add(earlier_was_better(better_round, lower_loss), better_round=better_round)
+
+
+def _describe_scoring(wait_s: int) -> list[str]:
+    when = f"comes within {format_duration(wait_s)}" if wait_s > _MIN_SCORING_WAIT_S else "is online"
+    return [
+        f"a last round scores the final model if a built-in trainer on the run's text {when}",
+        f"otherwise {_NO_SCORE}",
+    ]
 
 
 def _where_to_get_the_model(visit: Visit) -> str:

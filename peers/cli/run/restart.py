@@ -1,5 +1,7 @@
 """The commands that *restart* a run: the founders sign a document that names a past record and new voters.
 
+Each restart begins a new *term*, a sequence number by which peers prefer its chain to those of earlier terms.
+
 `tapestry run recover` gives new voters to a run that has lost its quorum. `tapestry run rollback` takes a run back to a
 past state, or lists those that can be restored.
 """
@@ -14,7 +16,16 @@ from msgspec.structs import replace
 from peers.cli.charter.restart import restart_fields
 from peers.cli.output import JsonFlag
 from peers.cli.run.set_ import SetOptions, amend_charter
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_founder, sign_or_propose, visit_run
+from peers.cli.run.visit import (
+    AwaitsSignatures,
+    InviteArgument,
+    KeyOption,
+    Outcome,
+    Visit,
+    check_founder,
+    sign_or_propose,
+    visit_run,
+)
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter import restart as restarts
@@ -50,7 +61,7 @@ async def _recover(visit: Visit, *, anyway: bool) -> Outcome:
     plan = await recovery.plan(anyway=anyway)
     restart = plan.restart
     signed = await sign_or_propose(visit, [SignedRestart(restart=restart)], visit.entrance.run.rules)
-    if isinstance(signed, Outcome):
+    if isinstance(signed, AwaitsSignatures):
         return signed
 
     followers = await recovery.deliver(*signed)
@@ -142,18 +153,11 @@ async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_ra
     # Rounds continue meanwhile and peers thin out their checkpoints, so the planned state may be gone on delivery.
     for attempts_left in reversed(range(_ROLLBACK_ATTEMPTS)):
         restart = await client.plan(wanted_round, or_earlier=or_earlier)
-
-        # If the learning rate was raised after that round, lower it again first. Otherwise the first round after the
-        # rollback would repeat the damage.
         if not keep_rate:
-            earlier_rate = client.peak_lr_in(restart.round)
-            if earlier_rate < client.peak_lr:
-                epoch = await _lower_rate(visit, earlier_rate, outcome)
-                await client.refresh()
-                restart = replace(restart, epoch=max(restart.epoch, epoch))
+            restart = await _undo_raised_rate(visit, client, restart, outcome)
 
         signed = await sign_or_propose(visit, [SignedRestart(restart=restart)], visit.entrance.run.rules)
-        if isinstance(signed, Outcome):
+        if isinstance(signed, AwaitsSignatures):
             first, *rest = signed.lines
             outcome.add(f"rollback to round {restart.round}: {first}", *rest, round=restart.round, **signed.fields)
             return outcome
@@ -170,10 +174,27 @@ async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_ra
     raise AssertionError("the last try returns or raises")
 
 
-async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int:
+async def _undo_raised_rate(
+    visit: Visit, client: "Rollback", restart: restarts.Restart, outcome: Outcome
+) -> restarts.Restart:
+    """Lower a learning rate that was raised after the restart's round, so that the run does not repeat the damage.
+
+    Return the restart, which then names the amendment that lowers the rate.
+    """
+    earlier_rate = client.peak_lr_in(restart.round)
+    if earlier_rate >= client.peak_lr:
+        return restart
+    epoch = await _lower_rate(visit, earlier_rate, outcome)
+    await client.refresh()
+    if epoch is None:
+        return restart
+    return replace(restart, epoch=max(restart.epoch, epoch))
+
+
+async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int | None:
     """Deliver or propose an amendment with this learning rate, and return its number (epoch).
 
-    Return 0 if this key is no member's, an earlier amendment is still waiting, or the rate is low enough already.
+    Return None if this key is no member's, an earlier amendment is still waiting, or the rate is low enough already.
     """
     from swarm.observer.steering import Steering
 
@@ -182,12 +203,12 @@ async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int:
     rules = steering.rules
     current_rate = rules.charter.training.inner_lr
     if visit.key.peer_id not in rules.member_keys or steering.awaits_amendment or current_rate <= rate:
-        return 0
+        return None
 
     change = f"the learning rate goes back from {current_rate:g} to {rate:g}"
     amendment = proposal.next_epoch(rules, amend_charter(rules.charter, SetOptions(inner_lr=rate)), change)
     signed = await sign_or_propose(visit, [amendment], rules)
-    if isinstance(signed, Outcome):
+    if isinstance(signed, AwaitsSignatures):
         command = signed.fields["next"]
         outcome.add(f"{change} if other members sign that, best before the rollback: {command}", rate_next=command)
     else:

@@ -10,6 +10,7 @@ from peers.cli.output import JsonFlag, print_message
 from peers.cli.run.enacting import describe_documents, enact, open_steering
 from peers.cli.run.restart import deliver_rollback, open_rollback
 from peers.cli.run.visit import (
+    AwaitsSignatures,
     InviteArgument,
     KeyOption,
     Outcome,
@@ -158,7 +159,7 @@ async def sign_restart(documents: list[proposal.Document], file: Path | None, vi
     outcome = describe_documents(documents, rules)
     signed = await sign_or_propose(visit, documents, rules, file)
     is_rollback = any(isinstance(document, SignedRestart) and document.restart.undoes for document in documents)
-    if isinstance(signed, Outcome):
+    if isinstance(signed, AwaitsSignatures):
         outcome.add(*signed.lines, **signed.fields)
     elif is_rollback:
         delivered = await deliver_rollback(await open_rollback(visit), *signed)

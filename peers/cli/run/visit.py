@@ -63,11 +63,16 @@ class Outcome:
         print_result(self.fields, "\n".join(lines), as_json=as_json)
 
 
+class AwaitsSignatures(Outcome):
+    """The outcome of signing documents that others must sign too. It tells the user how they do that."""
+
+
 @dataclass(frozen=True)
 class Visit:
     """A command's connection to the run, and its key."""
 
     entrance: "Entrance"
+    """The connection. Its `seeds` are the nodes that the invite names, and `known` has the peers that are online."""
     key: Identity
     """The key of `--identity`."""
     invite: str
@@ -167,7 +172,7 @@ async def fetch_board(visit: Visit, rules: Rules, next_term: int = 0) -> "Board"
 
 async def sign_or_propose(
     visit: Visit, documents: Sequence[proposal.Document], rules: Rules, file: Path | None = None
-) -> list[bytes] | Outcome:
+) -> list[bytes] | AwaitsSignatures:
     """Sign the documents, and return them encoded if this signature and those already in the run complete them.
 
     Otherwise the signature is posted to the run and written to `file`, and the returned outcome says how the others
@@ -177,7 +182,7 @@ async def sign_or_propose(
         CharterError: The key may not sign.
     """
     from swarm.governance.statements import id_of
-    from swarm.governance.wording import SHORT_ID, format_names, unsigned_by
+    from swarm.governance.wording import SHORT_ID
 
     signed = [proposal.add_signature(document, rules, visit.key) for document in documents]
     if not proposal.count_missing_signatures(signed, rules):
@@ -187,16 +192,25 @@ async def sign_or_propose(
     proposal_id = id_of(signed)
     is_new = all(open_proposal.id != proposal_id for open_proposal in board.proposals())
     holders = await board.publish(board.statement_for(signed, visit.key), visit.entrance.caller, visit.boards)
+    is_posted = bool(holders)
     # Collect the others' signatures only after publishing ours, so that one of two last signers sees the other.
     signed = board.with_signatures(signed)
     encoded = [proposal.encode(document) for document in signed]
-    missing = proposal.count_missing_signatures(signed, rules)
-    if not missing:
+    if not proposal.count_missing_signatures(signed, rules):
         return encoded
 
-    if file or is_new or not holders:
-        file = _save_proposal(b"".join(encoded), file, is_posted=bool(holders))
-    short_id = proposal_id[:SHORT_ID] if holders else None
+    if file or is_new or not is_posted:
+        file = _save_proposal(b"".join(encoded), file, is_posted=is_posted)
+    return _explain_how_to_sign(visit, signed, rules, file, proposal_id[:SHORT_ID] if is_posted else None)
+
+
+def _explain_how_to_sign(
+    visit: Visit, signed: Sequence[proposal.Document], rules: Rules, file: Path | None, short_id: str | None
+) -> AwaitsSignatures:
+    """Report who has yet to sign a proposal, which is in `file`, on the run's board under `short_id`, or both."""
+    from swarm.governance.wording import format_names, unsigned_by
+
+    missing = proposal.count_missing_signatures(signed, rules)
     command = f"tapestry run sign {visit.invite} --identity KEY"
     if file:
         next_command = f"{command} {shell_word(Path(file.name))}"
@@ -204,7 +218,7 @@ async def sign_or_propose(
         next_command = f"tapestry run sign {visit.invite} --identity KEY --proposal {short_id}"
 
     not_signed = unsigned_by(signed[0], (signature.key for signature in signed[0].signatures), rules)
-    outcome = Outcome(
+    outcome = AwaitsSignatures(
         {"file": str(file) if file else None, "next": next_command, "proposal": short_id, "not_signed": not_signed}
     )
     needs = f"it needs {format_count(missing, 'more signature')}; not signed yet: {format_names(not_signed)}"

@@ -19,9 +19,9 @@ def usual(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> Typic
     hosts = [replace(host, stays=(day.Stay(number, math.inf),)) for number, host in enumerate(day.hosts(setup))]
     played = play(charter, setup, lambda _: None, hosts=hosts)
     assert not played.errors, played
-    assert played.usual is not None, played
-    assert played.usual.company.trainers == pcs, played
-    return played.usual
+    assert played.typical_costs is not None, played
+    assert played.typical_costs.mix.trainers == pcs, played
+    return played.typical_costs
 
 
 def ratios(predicted: DailyCosts, found: DailyCosts) -> dict[str, float]:

@@ -317,7 +317,7 @@ def _sizes(found: Device) -> list[int]:
 def _training(found: Device) -> Training:
     from benchmarks.device.measure import sample_model
 
-    _, training, _ = sample_model(found)
+    training = sample_model(found).training
     return replace(training, batch_size=2, sequence_length=32) if found.kind in _SLOW else training
 
 

@@ -9,7 +9,8 @@ from benchmarks.harness import print_progress
 from benchmarks.scaling.continued import WORKLOADS, adopted_charter
 from benchmarks.scaling.continued_task import AdoptedTask, adopted_task
 from benchmarks.scaling.jobs import SIZES, SwarmJob
-from benchmarks.scaling.setting import MANY_PEERS, NIGHTS, Setting, long_rows
+from benchmarks.scaling.setting import Setting, Shape
+from benchmarks.scaling.swarms import MANY_PEERS, NIGHTS, long_rows
 from peers.founding.pacing import ADAPTER_OUTER, LONG_RUN_OUTER, PRETRAINED_OUTER
 from peers.founding.presets import FROM_SCRATCH_OUTER
 from peers.models.locate import resolve
@@ -42,7 +43,7 @@ def scratch() -> Trials:
     jobs = {steps: setting.job(*setting.with_sync_interval(8, size.steps // 8, steps), SEED) for steps in (8, 16)}
     yield from (("adaptive", job) for job in jobs.values())
     yield "adaptive, momentum in float32", _with(jobs[8], replace(FROM_SCRATCH_OUTER, state_dtype="float32"))
-    nights = (row for row in long_rows(setting, size, True, MANY_PEERS) if row.name.startswith(NIGHTS))
+    nights = (row for row in long_rows(setting, size, MANY_PEERS, is_rough=True) if row.name.startswith(NIGHTS))
     yield from ((row.name, setting.job(row.charter, row.swarm, SEED)) for row in nights)
     members = _of_members(setting, size.steps // 3, 20)
     yield "adaptive, trainers wait", members
@@ -68,7 +69,7 @@ def _open_setting(kind: type[AdoptedTask]) -> Setting:
     task = kind(**asdict(whole))
     parameters = sum(each.numel() for each in vector_parameters(task.model()).values())
     return Setting.scaled_down(
-        task, corpus, adopted_charter, (parameters, work.batch_size, work.sequence_length), _OPEN_STEPS
+        task, corpus, adopted_charter, Shape(parameters, work.batch_size, work.sequence_length), _OPEN_STEPS
     )
 
 

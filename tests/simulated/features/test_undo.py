@@ -211,7 +211,7 @@ def test_founder_is_notified_of_a_stall_the_decay_a_pause_and_the_expiry() -> No
         await command(sim, partial(set_values, SetOptions(tokens=6 * tokens)))
         await sim.until_round(13)
         for event in 2 * sim.peers[0].of(events.LossStalled):
-            server.see(event)
+            server.on_event(event)
         sim.kill(1)
         await until(lambda: notified[-1].kind == "paused")
         await sim.start(1, dialable=False)

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.home import day
-from benchmarks.home.figures import longest_streak
+from benchmarks.home.measure import longest_streak
 from benchmarks.home.network import HomeDHT
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES

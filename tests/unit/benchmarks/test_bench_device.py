@@ -62,7 +62,7 @@ def test_steps_move_the_weights_on_documents_of_the_whole_vocabulary() -> None:
     assert tokens_BL.max() > 990
     assert 4 < (tokens_BL == bench.BOUNDARY).sum() < 40
     for kind in ("cpu", "cuda"):
-        assert json.loads(bench.sample_model(Device(kind, "x", 1, ("fp32",)))[0])["vocab_size"] == 49_152
+        assert json.loads(bench.sample_model(Device(kind, "x", 1, ("fp32",))).config_json)["vocab_size"] == 49_152
 
 
 @LONG

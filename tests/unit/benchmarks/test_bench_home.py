@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home import charters, day
+from benchmarks.home.bars import are_counted_within
 from benchmarks.home.disk import Disk
-from benchmarks.home.figures import are_counted_within
 from benchmarks.home.links import RELAYED
 from benchmarks.home.log import Log, Session
 from benchmarks.home.scale import Scale

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from benchmarks.home import day, learning, report
 from benchmarks.home.conduct import Conduct
-from benchmarks.home.figures import Document, with_rough_bars
+from benchmarks.home.figures import Document
 from benchmarks.home.links import HostLink
 from benchmarks.home.log import Session
+from benchmarks.home.measure import with_rough_bars
 from benchmarks.home.network import HomeNetwork
 from benchmarks.home.scale import Scale
 from benchmarks.memory_network import run_virtual

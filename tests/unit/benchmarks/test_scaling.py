@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from benchmarks.cli import app
 from benchmarks.home.charters import draft
-from benchmarks.scaling import measure, pool, report, setting
+from benchmarks.scaling import baselines, measure, pool, report, setting, swarms
 from benchmarks.scaling.jobs import SIZES, BaselineJob, Size, SwarmJob
 from benchmarks.scaling.training import Batch, Swarm, Trainers, train_data_parallel, train_swarm
 from benchmarks.scaling.worth import (
@@ -211,7 +211,7 @@ def _result(name: str, peers: int, *seeds: tuple[float, float]) -> report.Result
 
 @pytest.mark.parametrize(("bits", "is_met"), [(2.009, True), (2.011, False)])
 def test_contiguous_fragments_may_cost_half_a_per_cent(bits: float, is_met: bool) -> None:
-    rows = [_result(setting.CONTIGUOUS, 8, (bits, 7.0)), _result("defaults", 8, (2.0, 7.0))]
+    rows = [_result(swarms.CONTIGUOUS, 8, (bits, 7.0)), _result("defaults", 8, (2.0, 7.0))]
     assert report.bars(rows, is_long=True)[0].is_met == is_met
 
 
@@ -264,12 +264,12 @@ def test_the_setting_is_that_of_the_public_run() -> None:
 def test_long_swarms_have_equal_tokens_and_480_outer_steps_and_hold_out_their_own_text(tmp_path: Path) -> None:
     size = SIZES["long"]
     long = setting.Setting.for_new_model(size, ["fr"], print)
-    for row in (row for peers in measure.PEERS for row in setting.long_rows(long, size, True, peers)):
+    for row in (row for peers in measure.PEERS for row in swarms.long_rows(long, size, peers, is_rough=True)):
         swarm = row.swarm
         training = row.charter.training
         assert swarm.total_speed * swarm.rounds * training.round_steps == pytest.approx(size.steps, rel=0.002)
-        assert swarm.rounds / training.fragments >= 480 or row.name.startswith((setting.PUBLIC, setting.NIGHTS))
-        late = 0 if row.name == setting.CEILING else 1 / 2 if row.name.startswith(setting.LATE) else 6 / 32
+        assert swarm.rounds / training.fragments >= 480 or row.name.startswith((swarms.PUBLIC, swarms.NIGHTS))
+        late = 0 if row.name == swarms.CEILING else 1 / 2 if row.name.startswith(swarms.LATE) else 6 / 32
         assert swarm.delay_steps / training.inner_steps == late
         assert training.batch_size * training.sequence_length == 256
     held_out, train = (Path(path).read_bytes() for path in (*long.task.held_out, *long.task.train))
@@ -311,7 +311,7 @@ def test_long_worth_is_in_tokens_of_a_tuned_baseline(monkeypatch: pytest.MonkeyP
 @LONG
 @pytest.mark.usefixtures("toy")
 def test_the_command_measures_and_then_reads_its_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(measure, "_MAX_REPLICAS", 4)
+    monkeypatch.setattr(baselines, "_MAX_REPLICAS", 4)
     first = CliRunner().invoke(app, ["scaling", "--size", "small", "--peers", "8", "--json"], catch_exceptions=False)
     document = msgspec.json.decode(first.stdout, type=report.Document)
     rows = [(row.name, row.peers) for row in document.results]

@@ -90,7 +90,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
 def test_the_command_continues_a_model_with_the_recipe_of_found(
     command: Callable[..., str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(continued, "MAX_RATES", 3)
+    monkeypatch.setattr(continued, "MAX_TRIALS", 3)
     document = msgspec.json.decode(command("--peers", "1", "--peers", "2", "--json"), type=continued_report.Document)
     assert (document.outer, document.vocabulary) == (Nesterov(lr=1.0, momentum=0.0), 64)
     assert [(row.name, row.peers, row.optimizer, row.rate) for row in document.results] == [

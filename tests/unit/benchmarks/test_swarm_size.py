@@ -5,8 +5,10 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home import charters, report
-from benchmarks.home.figures import Document, Level, SwarmSize, judge_decay, swarm_size
+from benchmarks.home.bars import judge_decay
+from benchmarks.home.figures import Document, Level, SwarmSize
 from benchmarks.home.log import Session
+from benchmarks.home.measure import swarm_size
 from peers.founding.useful_size import predict_useful_size
 from tests.unit.benchmarks.stored_results import STORED
 
@@ -24,7 +26,7 @@ def test_pcs_that_take_turns_are_not_on_at_once() -> None:
 def test_a_result_is_read_and_shown_with_and_without_the_swarms_size() -> None:
     fields = {name: value for name, value in msgspec.json.decode(STORED.read_bytes()).items() if name != "on"}
     older = msgspec.convert(fields, Document)
-    newer = replace(older, on=SwarmSize(Level(90, 100), Level(360, 400)), enough=ENOUGH)
+    newer = replace(older, swarm_size=SwarmSize(Level(90, 100), Level(360, 400)), useful_size=ENOUGH)
     before = report.lines(older)
     (size,) = (line for line in report.lines(newer) if isinstance(line, str) and line not in before)
     assert "90 on average, 100 at the peak" in size
