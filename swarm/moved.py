@@ -120,7 +120,7 @@ MOVED = {
     "swarm.node.watcher": "swarm.observer.watcher",
     "swarm.node.work": "swarm.node.training.updates",
     "swarm.round.contributing": "swarm.round.aggregation",
-    "swarm.round.settle": "swarm.round.aggregation",
+    "swarm.round.settle": "swarm.round.residual",
     "swarm.round.successors": "swarm.round.replica",
     "swarm.sovereignty.audit": "swarm.sovereignty.auditing.audit",
     "swarm.sovereignty.export": "swarm.sovereignty.auditing.export",

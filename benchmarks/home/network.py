@@ -20,7 +20,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
 from swarm.net.tasks import all_of
 from swarm.net.transport import AnnouncementSample, StreamLostError
-from swarm.reduce.plan import MAX_RATE_BPS
+from swarm.reduce.shares import MAX_RATE_BPS
 
 _LATENCY = Link(min_latency_s=0.01, max_latency_s=0.05)
 FRAMING_BYTES = 150

@@ -21,7 +21,7 @@ from peers.machine.peer_role import PeerRole
 from peers.machine.trainer_memory import inner_state_bytes
 from peers.terminal.figures import format_size
 from swarm.chain.compact_entries import COMPACT_ENTRY_BYTES, allows_compact_entries
-from swarm.reduce.plan import MAX_GROUP_PEERS
+from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from swarm.storage import write_budget
 from swarm.storage.checkpoints import default_interval_rounds
 

@@ -18,7 +18,7 @@ from peers.machine.peer_role import PeerRole
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
 from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND
-from swarm.reduce.plan import MAX_GROUP_PEERS
+from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from swarm.round.due import usual_pause_s
 from swarm.round.followers import HEARTBEAT_S
 

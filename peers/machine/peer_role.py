@@ -18,7 +18,8 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
 from swarm.reduce import cohorts
-from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, OwnerLimits, owner_shares
+from swarm.reduce.group_tree import MAX_GROUP_PEERS
+from swarm.reduce.shares import MAX_RATE_BPS, OwnerLimits, owner_shares
 
 _DIALABLE_SHARE = 0.2
 """The share of a large run's trainers that is assumed to be dialable."""

@@ -36,7 +36,7 @@ _STEPS_PER_MEMORY = 20.0
 _MAX_RISE = 1.0
 """How far the gain may rise in one outer step. The momentum that a few peers have built up is noisy, so it must be
 forgotten before the gain of a crowd multiplies it."""
-_DECAYED_GAIN = 1.8
+_WEIGHT_DECAY_GAIN = 1.8
 """The outer step also multiplies weight decay, and the charter's weight decay is meant for this factor. Long runs do
 better with even less, so the decay falls with the momentum's memory rather than only with its gain."""
 MAX_INNER_FACTOR = 1.8
@@ -65,15 +65,9 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
     fragments = run.fragments.count
     outer_steps = _planned_rounds(run, sum(tokens)) / fragments
     max_memory = 1 / (1 - outer.momentum)  # the charter's momentum is the upper limit
-    gain_for_peers = 1 + _GAIN_BY_PEERS * math.sqrt(max(0.0, min(peers, len(tokens)) - 1))
-    gain_for_length = max(1.0, outer_steps / _STEPS_PER_GAIN)
-    wanted_gain = min(gain_for_peers, gain_for_length, max_memory, _MAX_GAIN)
-
-    # The *level* is the highest gain that is safe with the momentum built up so far. It follows the wanted gain
-    # gradually. A round with few peers adds noise only to its own fragment's momentum, so the level falls by at most
-    # one fragment's share.
-    last_level = before.level if before else wanted_gain
-    level = min(max(wanted_gain, last_level - last_level / fragments), last_level + _MAX_RISE / fragments)
+    wanted_gain = min(_useful_gain(min(peers, len(tokens)), outer_steps), max_memory)
+    level = wanted_gain if before is None else before.level
+    level = _move_level(level, wanted_gain, fragments)
     gain = max(1.0, min(wanted_gain, level))
 
     # The learning rate supplies whatever part of the charter's rate for these peers the gain does not. The memory is
@@ -92,11 +86,26 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
         momentum_weight=weight,
         fade=run.rules.lr_decay.share(number + 1, total_tokens),  # what the decay leaves of the learning rate
         inner_lr_factor=inner_lr_factor,
-        weight_decay_share=min(1.0, _DECAYED_GAIN / (lr * memory)) / inner_lr_factor,
+        weight_decay_share=min(1.0, _WEIGHT_DECAY_GAIN / (lr * memory)) / inner_lr_factor,
         max_inner_lag=_LAG_SHARE * _steps_between_syncs(run, tokens) / weight if weight else None,
         level=level,
         tokens=total_tokens,
     )
+
+
+def _useful_gain(peers: float, outer_steps: float) -> float:
+    """Return the highest gain from which this many peers benefit, in a run of this many outer steps."""
+    gain_for_peers = 1 + _GAIN_BY_PEERS * math.sqrt(max(0.0, peers - 1))
+    gain_for_length = max(1.0, outer_steps / _STEPS_PER_GAIN)
+    return min(gain_for_peers, gain_for_length, _MAX_GAIN)
+
+
+def _move_level(level: float, wanted_gain: float, fragments: int) -> float:
+    """Move the *level*, the highest gain that is safe with the momentum built up so far, towards the wanted gain."""
+    # A round with few peers adds noise only to its own fragment's momentum, so the level falls by at most that share.
+    lowest = level - level / fragments
+    highest = level + _MAX_RISE / fragments
+    return min(max(wanted_gain, lowest), highest)
 
 
 def _planned_rounds(run: Run, tokens_per_round: int) -> float:

@@ -1,6 +1,6 @@
 """Chooses the owners of a large region's cohorts, and computes how many auxiliary peers a swarm needs.
 
-If the charter sets `round_seconds`, `plan.py` divides a large region into groups called *cohorts*, sized by their
+If the charter sets `round_seconds`, `group_tree.py` divides a large region into groups called *cohorts*, sized by their
 owners' links. An owner's *capacity* is the number of peers to which its link can send all results in half a round. The
 other half is reserved for forming the roster, voting, late peers, and taking over the cohort of an owner that fails.
 

@@ -64,12 +64,12 @@ class Delivery:
         """What identifies each of those means: the digest of a result, or the contributors' bitmap of a sum."""
         self.auxiliary_residual: AuxiliaryResidual | None = None
         """On an auxiliary peer, the residual that takes the errors of its means."""
-        self.is_over = False
+        self.is_committed = False
         """Whether the round is committed. From then on, only `settle_chunk` may read the contribution."""
 
     def encode_part(self, chunk: int) -> Encoded:
         """Encode this peer's part of a chunk. After the commit, when no part can count any more, encode zeros."""
-        if self.is_over:
+        if self.is_committed:
             return self._run.codec.encode(np.zeros(self._run.grid.length(chunk), np.float32))
         self._mean_ids.pop(chunk, None)
         return self._part_errors.encode_keeping_error(chunk, self._own_part(chunk), self._run.codec)
@@ -79,7 +79,7 @@ class Delivery:
 
         The values are in this thread's scratch buffer, so they are valid only until its next use.
         """
-        if self.is_over or self.contribution is None:
+        if self.is_committed or self.contribution is None:
             return None
 
         x_n = self._own_part(chunk)

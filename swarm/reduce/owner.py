@@ -15,7 +15,6 @@ thread hands its effects on queues and tasks to `on_loop`.
 """
 
 import asyncio
-import itertools
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence, Set
@@ -28,10 +27,11 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.attempt import Attempt, UpwardFrame
 from swarm.reduce.branch_senders import BranchSenders
+from swarm.reduce.chunk_queue import ChunkQueue
 from swarm.reduce.delivery import AuxiliaryResidual
 from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
-from swarm.reduce.plan import Group
+from swarm.reduce.plan import Scope
 from swarm.vector.codec_base import Codec, Encoded
 from swarm.vector.threads import Yielder, on_loop
 
@@ -55,7 +55,7 @@ class Owner:
         """This peer's chunks that have no result yet, which determine the senders' window."""
         self._open: set[int] = set()
         """The chunks whose sums still accept parts."""
-        self._closing: dict[int, tuple[int, Group]] = {}
+        self._closing: dict[int, Scope] = {}
         """The chunks whose means a thread is computing, each with the scope that it had when the thread began."""
         self._locks = defaultdict[int, asyncio.Lock](asyncio.Lock)
         self._to_check = deque[int]()
@@ -174,11 +174,11 @@ class Owner:
         if isinstance(frame, wire.Sum):
             frame = self._inspect_sum(sender, frame)
 
-        if not isinstance(frame, wire.Part):
+        if not isinstance(frame, wire.Part):  # a group's sum, or a request that says that none will come
             self.branch_senders.receive(sender, chunk, frame, scope)
         elif sender not in self._attempt.plan.neighbours(self._attempt.index):
             raise ProtocolError("a single update from another group")
-        elif scope:
+        elif scope:  # otherwise the part is too late
             self._open_sums.add_part(chunk, sender, frame.data)
 
     def _inspect_sum(self, sender: int, group_sum: wire.Sum) -> wire.Sum | wire.GetReduced:
@@ -295,7 +295,7 @@ class Owner:
 
         This first counts the frames that `BranchSenders` has held back and that are now due.
         """
-        if chunk not in self._open or self._attempt.delivery.is_over or self._attempt.is_closed:
+        if chunk not in self._open or self._attempt.delivery.is_committed or self._attempt.is_closed:
             return False  # a committed round needs no more sums
         self.branch_senders.count_deferred(chunk, self._scope_indices(chunk))
         return not self._missing(chunk)
@@ -309,15 +309,15 @@ class Owner:
         self._open.discard(chunk)
         self._closing[chunk] = self._scope(chunk)
         await attempt.jobs.run(self._add_own_and_finish, chunk)
-        _, closed_group = self._closing.pop(chunk)
+        closed_group = self._closing.pop(chunk).group
 
         self._discard_if_finished(chunk)
         if chunk in self.sums and closed_group is not attempt.plan.root and self._is_root_owner(chunk):
             self.open_chunks([chunk])  # the owner above failed while the thread was working
         attempt.changed.fire()
 
-    def _scope(self, chunk: int) -> tuple[int, Group]:
-        """Return the level and the largest group in which this peer owns a chunk.
+    def _scope(self, chunk: int) -> Scope:
+        """Return the largest group in which this peer owns a chunk.
 
         The scope grows as other owners fail, but it is frozen while a thread closes the sum.
         """
@@ -329,18 +329,16 @@ class Owner:
 
     def _scope_indices(self, chunk: int) -> frozenset[int]:
         """Return the peers whose updates belong in this peer's sum of a chunk."""
-        _, group = self._scope(chunk)
-        return group.indices
+        return self._scope(chunk).group.indices
 
     def _is_root_owner(self, chunk: int) -> bool:
-        _, group = self._scope(chunk)
-        return group is self._attempt.plan.root
+        return self._scope(chunk).group is self._attempt.plan.root
 
     # --- computing means, perhaps in a thread -------------------------------------------------------------------------
 
     def _add_own_and_finish(self, chunk: int) -> None:
         attempt = self._attempt
-        if attempt.delivery.is_over:
+        if attempt.delivery.is_committed:
             return  # after the commit, the update's memory belongs to the next round
 
         # If this peer has sent a sum up before, its own part is already in that.
@@ -475,52 +473,3 @@ class Owner:
 def _failed_own_check(own_sum: wire.Sum) -> bool:
     """Return whether this peer found its own sum to be wrong when it signed it."""
     return own_sum.made is not None and is_proof(wire.decode(own_sum.made.payload, wire.MeanMade))
-
-
-class ChunkQueue:
-    """An owner's unfinished chunks, numbered in the order in which it took them on.
-
-    Chunks may finish in any order, and every change takes constant time on average.
-    """
-
-    def __init__(self) -> None:
-        self._positions: dict[int, int] = {}
-        self._entries: deque[tuple[int, int]] = deque()
-        """Pairs of position and chunk, in order. An outdated pair is removed only when it reaches the front."""
-        self._next_position = 0
-
-    def __len__(self) -> int:
-        return len(self._positions)
-
-    def __contains__(self, chunk: int) -> bool:
-        return chunk in self._positions
-
-    def append(self, chunk: int) -> None:
-        """Put a chunk at the end of the queue, moving it there if it is queued already."""
-        self._positions[chunk] = self._next_position
-        self._entries.append((self._next_position, chunk))
-        self._next_position += 1
-
-    def discard(self, chunk: int) -> None:
-        """Remove a chunk if it is queued. The other chunks keep their positions."""
-        self._positions.pop(chunk, None)
-
-    def position(self, chunk: int) -> int:
-        """Return a chunk's position, or 0 if it is not queued."""
-        return self._positions.get(chunk, 0)
-
-    def front(self, count: int) -> list[int]:
-        """Return the unfinished chunks in the `count` positions that begin with the first unfinished one."""
-        end = self.first_position + count
-        entries = itertools.takewhile(lambda entry: entry[0] < end, self._entries)
-        return [chunk for position, chunk in entries if self._positions.get(chunk) == position]
-
-    @property
-    def first_position(self) -> int:
-        """The position of the first unfinished chunk, or 0 if there is none."""
-        while self._entries:
-            position, chunk = self._entries[0]
-            if self._positions.get(chunk) == position:
-                return position
-            self._entries.popleft()
-        return 0

@@ -1,130 +1,35 @@
-"""Decides which peer owns which chunk in the all-reduce of one roster.
+"""Routes each chunk of one roster's all-reduce to its owners, and estimates the traffic that this causes.
 
-The plan is a tree of groups. The peers of a region form one *leaf group*, unless there are more than 64 of them. In
-that case they form several leaf groups, called *cohorts*, whose parent is the region's group. The regions are the
-children of the root. With a single region, or with `levels = 1`, that region's group is the root.
+Peers average in a tree of groups (`group_tree.py`). The peers of a region form one *leaf group*, or if they are many,
+several leaf groups called *cohorts*. The regions are the children of the root. With a single region, that region's
+group is the root.
+
+A peer sends its *part* of a chunk to the owner in its leaf group, that owner sends the group's *sum* to the owner one
+level up, and the root's owner computes the *result*.
 
 In a leaf group, every chunk has a first owner, followed by *heirs* that take over in a fixed order if it fails. A
 parent group takes its owners from its children, which take turns at being first. The owner of a chunk in a parent
-group therefore also owns that chunk in its own child group. A peer sends its part of a chunk to the owner in its leaf
-group, that owner sends its sum to the owner one level up, and the root's owner computes the result.
-
-Faster peers own more chunks. Among n peers, one that owns the share w of N bytes sends and receives
-N * (1 + (n - 2) * w) bytes, and `owner_shares` finds the shares that minimise the longest transfer. If the charter sets
-`round_seconds`, each cohort is as large as its owners' links allow (see `cohorts.py`).
+group therefore also owns that chunk in its own child group.
 
 Every peer computes the plan for itself, so the choice of owners uses only integer arithmetic on data that all share.
 """
 
-import hashlib
-from collections import Counter
-from collections.abc import Iterator, Sequence, Set
-from dataclasses import dataclass
+from collections.abc import Iterator, Set
 from functools import cached_property
-from statistics import median_low
+from typing import NamedTuple
 
 from swarm.chain.roster import Roster
-from swarm.chain.run import Run
-from swarm.charter.manifest import Deadlines
-from swarm.identity.peer_id import PeerId
-from swarm.reduce import cohorts
-
-MAX_GROUP_PEERS = 64
-"""A region with more peers than this is divided into cohorts."""
-MAX_RATE_BPS = Deadlines().fastest_bps
-"""The rate at which faster links are capped, unless the charter sets another."""
-_EQUAL_RATES_PERCENT = 115
-"""Rates within 15 % of each other count as equal, because smaller differences are measurement noise."""
-_BUSY_MS_PER_S = 750
-"""The milliseconds of each second of `round_seconds` that owners may spend on transferring their chunks."""
+from swarm.reduce import group_tree
+from swarm.reduce.group_tree import Group, GroupBuilder
+from swarm.reduce.shares import MAX_RATE_BPS, OwnerLimits
 
 
-@dataclass(frozen=True)
-class OwnerLimits:
-    """Restrictions on who may own chunks, and how many. All rates are integers, so that all peers agree."""
+class Scope(NamedTuple):
+    """The largest group in which a peer owns a chunk."""
 
-    unproven: frozenset[PeerId]
-    """Volunteers that have helped in too few rounds so far, and own chunks only if no other peer can."""
-    vector_bps: int
-    """The rate that transfers one encoded vector within a round, or 0 if rounds have no fixed duration."""
-    unknown_bps: int
-    """The rate to assume for a link that has not been measured yet."""
-    owner_bps_per_peer: int
-    """The rate that a cohort's owner needs for each of its peers, or 0 if rounds have no fixed duration."""
-    refused: frozenset[PeerId] = frozenset()
-    """Peers that have made wrong means, which own chunks only if no other peer is dialable."""
-    fastest_bps: int = MAX_RATE_BPS
-
-    @classmethod
-    def for_run(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "OwnerLimits":
-        """Derive the limits from a run's charter and the size of its vectors."""
-        vector_bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
-        busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)
-        fastest_bps = run.charter.deadlines.fastest_bps
-        unknown_bps = run.charter.deadlines.slowest_bps or fastest_bps
-        if not busy_ms:
-            return cls(unproven, 0, unknown_bps, 0, refused, fastest_bps)
-
-        vector_bps = 1000 * vector_bits // busy_ms + 1
-        return cls(unproven, vector_bps, unknown_bps, run.owner_bps_per_peer, refused, fastest_bps)
-
-    def cap_at_half(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
-        """Return shares in which no owner has more than half, if the others can transfer the rest within a round.
-
-        Without this cap, a server among home PCs would own every chunk and become their parameter server.
-
-        Args:
-            weights: The owners' shares from `owner_shares`, which are returned as they are if no cap applies.
-            rates_bps: The owners' rates, with 0 for an unknown rate.
-            peers: The size of the group.
-        """
-        if not self.vector_bps:
-            return weights
-
-        # An owner's spare rate is what remains after its own update has been transferred.
-        largest = weights.index(max(weights))
-        capped_bps = [min(rate or self.unknown_bps, self.fastest_bps) for rate in rates_bps]
-        spare_bps = [max(0, rate - self.vector_bps) for rate in capped_bps]
-        spare_bps[largest] = 0
-
-        # By the formula at the top of this file, owning half of the chunks costs (peers - 2) / 2 vectors of traffic.
-        has_over_half = 2 * weights[largest] > sum(weights)
-        others_can_carry_half = 2 * sum(spare_bps) >= max(1, (peers - 2) * self.vector_bps)
-        if not has_over_half or not others_can_carry_half:
-            return weights
-
-        spare_bps[largest] = sum(spare_bps)  # as much as all others together, which is half
-        return spare_bps
-
-
-@dataclass(frozen=True, eq=False)
-class Group:
-    """A node of the plan's tree: peers, or child groups, that average among themselves."""
-
-    indices: frozenset[int]
-    """All peers in this group, including those of its children."""
-    children: tuple["Group", ...] = ()
-    """The child groups, of which a leaf group has none."""
-    candidates: tuple[int, ...] = ()
-    """In a leaf group, the peers that may own chunks. They are dialable, unless the group has only one peer."""
-    first: tuple[int, ...] = ()
-    """In a leaf group, the first owner of each chunk. Empty if there are no candidates."""
-    vector_bps: float | None = None
-    """If the owners have unequal shares, the rate for a whole vector at which all lanes finish together."""
-    first_children: tuple[int, ...] = ()
-    """If the children are cohorts sized by their links, the one that is first for each chunk. Otherwise empty."""
-
-    @cached_property
-    def owned(self) -> Counter[int]:
-        """In a leaf group, the number of chunks of which each peer is the first owner."""
-        return Counter(self.first)
-
-    @property
-    def senders(self) -> int:
-        """The number of peers that send each chunk to the parent group: the owner, or everyone if there is none."""
-        if self.children or self.first:
-            return 1
-        return len(self.indices)
+    level: int
+    """The group's height in the tree, where a leaf group has 0."""
+    group: Group
 
 
 class ReducePlan:
@@ -151,14 +56,14 @@ class ReducePlan:
         self._roster = roster
         self._chunks = chunks
         self._limits = limits
-        self._fastest_bps = fastest_bps
 
         by_region: dict[str, list[int]] = {}
         for index, participant in enumerate(roster.participants):
             region = participant.region if levels > 1 else ""
             by_region.setdefault(region, []).append(index)
 
-        regions = tuple(self._build_region(indices) for _, indices in sorted(by_region.items()))
+        builder = GroupBuilder(roster, chunks, limits, fastest_bps)
+        regions = tuple(builder.build_region(indices) for _, indices in sorted(by_region.items()))
         if len(regions) == 1:
             self.root = regions[0]
         else:
@@ -175,13 +80,22 @@ class ReducePlan:
         """For each peer, the groups from its leaf group up to the root."""
         self._record_paths(self.root, ())
         self._cycle_chunks = max(1, *(len(path[0].candidates) for path in self._paths.values()))
+        """After this many chunks, every possible owner of even the largest leaf group has had its turn."""
+
+    def _record_paths(self, group: Group, ancestors: tuple[Group, ...]) -> None:
+        """Fill in `_paths` for all peers in a group."""
+        path = (group, *ancestors)
+        for child in group.children:
+            self._record_paths(child, path)
+        if not group.children:
+            self._paths.update(dict.fromkeys(group.indices, path))
 
     # --- routes -------------------------------------------------------------------------------------------------------
 
     def owner(self, group: Group, chunk: int, failed: Set[int]) -> int | None:
         """Return the current owner of a chunk in a group, or None if all its possible owners are in `failed`."""
-        if group.first and group.first[chunk] not in failed:
-            return group.first[chunk]
+        if group.first_owners and group.first_owners[chunk] not in failed:
+            return group.first_owners[chunk]
         for owner in self._owners_in_order(group, chunk):
             if owner not in failed:
                 return owner
@@ -201,13 +115,13 @@ class ReducePlan:
             raise LookupError("every peer that could own a chunk has failed")
         return None
 
-    def scope(self, index: int, chunk: int, failed: Set[int]) -> tuple[int, Group] | None:
-        """Return the level and the largest group in which a peer owns a chunk, or None if it does not own it."""
+    def scope(self, index: int, chunk: int, failed: Set[int]) -> Scope | None:
+        """Return the largest group in which a peer owns a chunk, or None if it does not own it."""
         largest = None
         for level, group in enumerate(self._paths[index]):
             if self.owner(group, chunk, failed) != index:
                 break
-            largest = level, group
+            largest = Scope(level, group)
         return largest
 
     def branch(self, receiver: int, sender: int) -> frozenset[int]:
@@ -243,7 +157,7 @@ class ReducePlan:
     def summing_groups(self) -> tuple[frozenset[int], ...]:
         """The peers of each leaf group that has owners."""
         leaves = (path[0] for path in self._paths.values())
-        return tuple(dict.fromkeys(leaf.indices for leaf in leaves if leaf.first))
+        return tuple(dict.fromkeys(leaf.indices for leaf in leaves if leaf.first_owners))
 
     @cached_property
     def depth(self) -> int:
@@ -262,7 +176,7 @@ class ReducePlan:
     def owned(self, index: int) -> list[int]:
         """Return the chunks of which a peer is the first owner in its leaf group."""
         leaf = self._paths[index][0]
-        return [chunk for chunk, owner in enumerate(leaf.first) if owner == index]
+        return [chunk for chunk, owner in enumerate(leaf.first_owners) if owner == index]
 
     def _branch_group(self, receiver: int, sender: int) -> Group | None:
         """Return the largest group with the sender but not the receiver, or None if they share a leaf group."""
@@ -279,11 +193,11 @@ class ReducePlan:
         return self._leaf_owners(group, chunk)
 
     def _leaf_owners(self, leaf: Group, chunk: int) -> Iterator[int]:
-        if not leaf.first:
+        if not leaf.first_owners:
             return
-        yield leaf.first[chunk]
+        yield leaf.first_owners[chunk]
 
-        position = leaf.candidates.index(leaf.first[chunk])
+        position = leaf.candidates.index(leaf.first_owners[chunk])
         heirs = leaf.candidates[position + 1 :] + leaf.candidates[:position]
         # Equal owners repeat with this period, so the quotient spreads a failed owner's chunks over all its heirs.
         # That matters most for a cohort's server, whose chunks a single home PC could not inherit.
@@ -322,7 +236,7 @@ class ReducePlan:
         """
         leaf = self._paths[index][0]
         root = self._paths[index][-1]
-        if self._limits is None or len(root.indices) <= MAX_GROUP_PEERS:
+        if self._limits is None or len(root.indices) <= group_tree.MAX_GROUP_PEERS:
             return len(leaf.indices)
 
         slowest_bps = self._limits.unknown_bps
@@ -369,211 +283,3 @@ class ReducePlan:
         if not taking_turns:
             return share / len(parent.children)
         return share / len(taking_turns) if child in taking_turns else 0.0
-
-    # --- building the tree --------------------------------------------------------------------------------------------
-
-    def _build_region(self, indices: Sequence[int]) -> Group:
-        """Build a region's group, which is divided into cohorts if it is large."""
-        cohort_count = -(-len(indices) // MAX_GROUP_PEERS)
-        if cohort_count <= 1:
-            return self._build_leaf(indices)
-
-        # Each round shuffles the peers differently. Dialable ones are dealt first, which spreads them over the cohorts.
-        def dealing_order(index: int) -> tuple[bool, bytes]:
-            participant = self._roster.participants[index]
-            rank = hashlib.sha256(f"{self._roster.round}/{participant.peer}".encode()).digest()
-            return not participant.dialable, rank
-
-        shuffled = sorted(indices, key=dealing_order)
-        if self._limits is not None and self._limits.owner_bps_per_peer:
-            return self._build_region_by_links(shuffled, self._limits)
-
-        children = tuple(self._build_leaf(sorted(shuffled[start::cohort_count])) for start in range(cohort_count))
-        return Group(frozenset(indices), children)
-
-    def _build_region_by_links(self, shuffled: Sequence[int], limits: OwnerLimits) -> Group:
-        """Build a region whose cohorts are as large as their owners can carry, dealing peers in the given order."""
-        eligible, proven = self._eligible_owners(shuffled)
-        if not eligible:
-            return self._build_leaf(sorted(shuffled))
-
-        def rate_bps(index: int) -> int:
-            participant = self._roster.participants[index]
-            measured_bps = min(participant.up_bps, participant.down_bps, self._fastest_bps)
-            if measured_bps:
-                return measured_bps
-            if participant.is_auxiliary and index in proven:
-                return cohorts.SERVER_BPS
-            return limits.unknown_bps
-
-        proven_bps = {index: rate_bps(index) for index in proven}
-        unproven_bps = {index: rate_bps(index) for index in eligible if index not in proven}
-        capacities = cohorts.choose_owners(proven_bps, unproven_bps, len(shuffled), limits.owner_bps_per_peer)
-        owner_teams = cohorts.form_teams(capacities, len(shuffled), MAX_GROUP_PEERS)
-
-        # Each cohort begins with its team, and is filled up until its size is in proportion to the team's capacity.
-        team_capacities = [sum(team.values()) for team in owner_teams]
-        # A cohort's vacancies are capacity / total capacity x peers - team size. They serve only as weights, so they
-        # are multiplied by the total capacity to stay integers.
-        vacancies = [
-            max(1, capacity * len(shuffled) - len(team) * sum(team_capacities))
-            for capacity, team in zip(team_capacities, owner_teams, strict=True)
-        ]
-        cohort_indices = [list(team) for team in owner_teams]
-        non_owners = [index for index in shuffled if index not in capacities]
-        for index, cohort in zip(non_owners, interleave(vacancies, len(non_owners)), strict=True):
-            cohort_indices[cohort].append(index)
-
-        children = tuple(map(self._build_cohort, cohort_indices, owner_teams))
-        if len(children) == 1:
-            return children[0]
-        return Group(frozenset(shuffled), children, first_children=tuple(interleave(team_capacities, self._chunks)))
-
-    def _build_cohort(self, indices: Sequence[int], team: cohorts.Capacities) -> Group:
-        """Build a cohort whose first owners are a team. Any other proven peers in it become heirs."""
-        _, proven = self._eligible_owners(indices)
-        candidates = tuple(sorted({*team, *proven}))
-        turns = interleave([team.get(index, 0) for index in candidates], self._chunks)
-        first = tuple(candidates[turn] for turn in turns)
-        return Group(frozenset(indices), candidates=candidates, first=first)
-
-    def _build_leaf(self, indices: Sequence[int]) -> Group:
-        """Build a leaf group whose owners share the chunks according to their rates."""
-        candidates = tuple(self._choose_candidates(indices))
-        if not candidates:
-            return Group(frozenset(indices))
-
-        participants = self._roster.participants
-        rates_bps = [min(participants[index].up_bps, participants[index].down_bps) for index in candidates]
-        weights = owner_shares(rates_bps, len(indices), self._fastest_bps)
-        if self._limits is not None:
-            capped_weights = self._limits.cap_at_half(weights, rates_bps, len(indices))
-            if capped_weights != weights:
-                weights = _round_to_chunks(capped_weights, self._chunks)
-
-        # The assignment rotates by one chunk in every round.
-        turns = interleave(weights, self._chunks)
-        rotation = self._roster.round
-        first = tuple(candidates[turns[(chunk + rotation) % self._chunks]] for chunk in range(self._chunks))
-        vector_bps = self._common_vector_bps(weights, rates_bps, len(indices))
-        return Group(frozenset(indices), candidates=candidates, first=first, vector_bps=vector_bps)
-
-    def _common_vector_bps(self, weights: Sequence[int], rates_bps: Sequence[int], peers: int) -> float | None:
-        """Return the rate for a whole vector that every measured owner can sustain, or None if all shares are equal."""
-        if len(set(weights)) <= 1:
-            return None
-
-        sustained_bps: list[float] = []
-        for weight, measured_bps in zip(weights, rates_bps, strict=True):
-            if measured_bps <= 0:
-                continue
-            rate_bps = measured_bps
-            if not weight and self._limits is not None and self._limits.vector_bps:
-                # A round that is due by the clock continues without a straggler, so a slow peer that owns nothing must
-                # not set the pace.
-                rate_bps = max(measured_bps, self._limits.unknown_bps)
-            sustained_bps.append(rate_bps / (1 + (peers - 2) * weight / sum(weights)))
-        return min(sustained_bps)
-
-    def _choose_candidates(self, indices: Sequence[int]) -> Sequence[int]:
-        """Return the peers of a leaf group that may own chunks: the most trusted class of peers that is not empty."""
-        eligible, proven = self._eligible_owners(indices)
-        for candidates in (proven, eligible, self._dialable(indices)):
-            if candidates:
-                return candidates
-        # A peer that is alone in its group owns the group's chunks, even if it is not dialable.
-        return indices if len(indices) == 1 else ()
-
-    def _eligible_owners(self, indices: Sequence[int]) -> tuple[list[int], list[int]]:
-        """Return the peers that are eligible to own chunks, and those among them that are not new volunteers.
-
-        A trainer that contributes no update is not eligible, because it has no residual to carry the quantisation error
-        of its means.
-        """
-        participants = self._roster.participants
-        eligible = [
-            index
-            for index in self._dialable(indices)
-            if participants[index].contributes or participants[index].is_auxiliary
-        ]
-        unproven = () if self._limits is None else self._limits.unproven
-        proven = [index for index in eligible if participants[index].peer not in unproven]
-        return eligible, proven
-
-    def _dialable(self, indices: Sequence[int]) -> list[int]:
-        """Return the dialable peers, leaving out refused owners unless nobody else would remain."""
-        participants = self._roster.participants
-        refused = () if self._limits is None else self._limits.refused
-        dialable = [index for index in indices if participants[index].dialable]
-        trusted = [index for index in dialable if participants[index].peer not in refused]
-        if trusted:
-            return trusted
-        return dialable
-
-    def _record_paths(self, group: Group, ancestors: tuple[Group, ...]) -> None:
-        """Fill in `_paths` for all peers in a group."""
-        path = (group, *ancestors)
-        for child in group.children:
-            self._record_paths(child, path)
-        if not group.children:
-            self._paths.update(dict.fromkeys(group.indices, path))
-
-
-def owner_shares(rates_bps: Sequence[int], peers: int, fastest_bps: int = MAX_RATE_BPS) -> list[int]:
-    """Return each owner's share of the chunks, as integer weights that minimise the longest transfer.
-
-    Among n peers, an owner with the rate b_i and the share w_i needs a time proportional to (1 + (n - 2) w_i) / b_i.
-    In the optimum the slowest owners get nothing. The others get w_i proportional to (n - 2 + k) b_i - B, where k is
-    their number and B is the sum of their rates.
-
-    Args:
-        rates_bps: The owners' rates. An unknown rate is given as 0, and counts as the median of the known ones.
-        peers: The number of peers that send parts and receive results, n.
-        fastest_bps: The rate at which faster links are capped.
-    """
-    known_bps = sorted(min(rate, fastest_bps) for rate in rates_bps if rate > 0)
-    if not known_bps or peers <= 2 or known_bps[-1] * 100 <= known_bps[0] * _EQUAL_RATES_PERCENT:
-        return [1] * len(rates_bps)
-    assumed_bps = [min(rate, fastest_bps) if rate > 0 else median_low(known_bps) for rate in rates_bps]
-
-    # Add owners from the fastest down, for as long as the next one would get a positive share.
-    total_bps = 0
-    owner_count = 0
-    for rate in sorted(assumed_bps, reverse=True):
-        if owner_count and (peers - 2 + owner_count) * rate <= total_bps:
-            break
-        total_bps += rate
-        owner_count += 1
-    return [max(0, (peers - 2 + owner_count) * rate - total_bps) for rate in assumed_bps]
-
-
-def _round_to_chunks(weights: Sequence[int], chunks: int) -> list[int]:
-    """Convert the weights from `cap_at_half` to numbers of chunks, rounding the largest owner's half down."""
-    largest = weights.index(max(weights))
-    other_weights = list(weights)
-    other_weights[largest] = 0
-
-    counts = Counter(interleave(other_weights, chunks - chunks // 2))
-    counts[largest] = chunks // 2
-    return [counts[owner] for owner in range(len(weights))]
-
-
-def interleave(weights: Sequence[int], turns: int) -> list[int]:
-    """Return `turns` positions in `weights`, each appearing in proportion to its weight and evenly spread.
-
-    For example, `interleave([2, 1], 6)` is `[0, 1, 0, 0, 1, 0]`.
-    """
-    total = sum(weights)
-    counts = [turns * weight // total for weight in weights]
-    # The turns that rounding has left over go to the largest weights, for which one more chunk costs the least time.
-    heaviest_first = sorted(range(len(weights)), key=lambda position: (-weights[position], position))
-    for position in heaviest_first[: turns - sum(counts)]:
-        counts[position] += 1
-
-    # Divide a timeline into `count` equal intervals for each position, and put a turn in the middle of each interval.
-    timeline_length = 2**32
-    timeline: list[tuple[int, int]] = []
-    for position, count in enumerate(counts):
-        for turn in range(count):
-            timeline.append(((2 * turn + 1) * timeline_length // (2 * count), position))
-    return [position for _, position in sorted(timeline)]

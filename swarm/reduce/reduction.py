@@ -19,8 +19,8 @@ then fetches the right one (`swarm.round.shared_steps`).
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from collections.abc import Callable, Coroutine, Generator, Iterable
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 
 from swarm import events
 from swarm.chain.roster import Roster
@@ -53,6 +53,9 @@ _PROBE_LIMIT_S = 2.0
 _PACE_LIMIT_S = 5.0
 """How long a lane may wait for another lane that is not moving, in runs that detect silent peers."""
 _SILENT_REASON = "it has fallen silent"
+
+_Upstreams = dict[int, int | None]
+"""For each chunk, the owner to which this peer sends its part or sum, or None if it computes the result itself."""
 
 
 class PlainSums:
@@ -167,7 +170,7 @@ class Reduction:
         self.sums.begin(self._abandon)
         if self._detects_silence:
             self._spawn(self._silence.watch(self._review_awaited, self._attempt.run.min_heartbeat_s))
-        self._route(range(self._chunks), is_takeover=False)
+        self._route_all_chunks()
 
         while not self.results.are_complete:
             if self._errors:
@@ -187,7 +190,7 @@ class Reduction:
 
     def commit(self) -> None:
         """Mark the round as committed. On return, no thread reads this peer's update or changes its rounding errors."""
-        self.delivery.is_over = True
+        self.delivery.is_committed = True
         self._attempt.jobs.join()
 
     def close(self) -> None:
@@ -210,42 +213,57 @@ class Reduction:
 
     # --- lanes that this peer opens -----------------------------------------------------------------------------------
 
-    def _route(self, chunks: Iterable[int], *, is_takeover: bool) -> None:
-        """Open a lane to the current owner of each chunk, and start summing the chunks that this peer owns."""
+    def _route_all_chunks(self) -> None:
+        """Open a lane to the first owner of each chunk, and start summing the chunks that this peer owns."""
+        upstreams = self._find_upstreams(range(self._chunks))
+        if upstreams is None:
+            return
+        own_chunks = self._open_sums_and_lanes(upstreams)
+        if own_chunks:
+            self._spawn(self._owner.close_by_deadline(own_chunks))
+        self._changed.fire()
+
+    def _route_to_heirs(self, chunks: Iterable[int]) -> None:
+        """Send the chunks of a failed owner to their heirs, and take over those that this peer inherits."""
+        upstreams = self._find_upstreams(chunks)
+        if upstreams is None:
+            return
+        self._report_takeovers(upstreams)
+        own_chunks = self._open_sums_and_lanes(upstreams)
+        if own_chunks:
+            self._spawn(self._take_over(own_chunks))
+        self._owner.close_complete_sums()  # this peer may have become the root's owner of chunks that it was summing
+        self._changed.fire()
+
+    def _find_upstreams(self, chunks: Iterable[int]) -> _Upstreams | None:
+        """Return where these chunks go from here. If one has no owner left, fail the attempt and return None."""
+        try:
+            return {chunk: self._attempt.upstream(chunk) for chunk in chunks}
+        except LookupError as error:
+            self._fail(StreamLostError(str(error)))
+            return None
+
+    def _open_sums_and_lanes(self, upstreams: _Upstreams) -> list[int]:
+        """Open this peer's sums and its lanes to other owners, and return the chunks that have got a new sum."""
+        own_chunks = [chunk for chunk, upstream in upstreams.items() if self._needs_new_sum(chunk, upstream)]
+        self._owner.open_chunks(own_chunks)
+
         chunks_by_owner: dict[int, list[int]] = {}
-        chunks_by_heir: dict[PeerId, list[int]] = {}
-        own_chunks: list[int] = []
-        for chunk in chunks:
-            try:
-                upstream = self._attempt.upstream(chunk)  # the owner to send to, or None if this peer makes the result
-            except LookupError as error:
-                self._fail(StreamLostError(str(error)))
-                return
-            if is_takeover:
-                heir_index = self.index if upstream is None else upstream
-                chunks_by_heir.setdefault(self.roster.peers[heir_index], []).append(chunk)
+        for chunk, upstream in upstreams.items():
             if upstream is not None:
                 chunks_by_owner.setdefault(upstream, []).append(chunk)
-            if self._needs_new_sum(chunk, upstream):
-                own_chunks.append(chunk)
-
-        for heir, inherited in chunks_by_heir.items():
-            event = events.ChunkTakenOver(
-                round=self.roster.round, chunk=inherited[0], owner=heir, chunks=len(inherited)
-            )
-            self._attempt.sink(event)
-
-        self._owner.open_chunks(own_chunks)
         for owner, lane_chunks in chunks_by_owner.items():
             self._spawn(self._run_lane(owner, lane_chunks))
-        if own_chunks and is_takeover:
-            self._spawn(self._take_over(own_chunks))
-        elif own_chunks:
-            self._spawn(self._owner.close_by_deadline(own_chunks))
-        if is_takeover:
-            # This peer may have become the root's owner of chunks that it was summing already.
-            self._owner.close_complete_sums()
-        self._changed.fire()
+        return own_chunks
+
+    def _report_takeovers(self, upstreams: _Upstreams) -> None:
+        chunks_by_heir: dict[PeerId, list[int]] = {}
+        for chunk, upstream in upstreams.items():
+            heir_index = self.index if upstream is None else upstream
+            chunks_by_heir.setdefault(self.roster.peers[heir_index], []).append(chunk)
+        for heir, chunks in chunks_by_heir.items():
+            event = events.ChunkTakenOver(round=self.roster.round, chunk=chunks[0], owner=heir, chunks=len(chunks))
+            self._attempt.sink(event)
 
     def _needs_new_sum(self, chunk: int, upstream: int | None) -> bool:
         """Return whether this peer owns a chunk, and has to open a sum for it."""
@@ -268,10 +286,10 @@ class Reduction:
             if not self.sums.continue_without(f"{self.roster.peers[owner]}: {failure}"):
                 return
             self._owner.lose(owner)
-        self._route(unfinished, is_takeover=True)
+        self._route_to_heirs(unfinished)
 
-    async def _exchange_with(self, owner: int, chunks: list[int]) -> str:
-        """Open a lane to an owner and exchange `chunks` on it. Return why that failed, or "" if it succeeded."""
+    async def _exchange_with(self, owner: int, chunks: list[int]) -> str | None:
+        """Open a lane to an owner and exchange `chunks` on it. Return the reason if that fails."""
         stream: AuditedStream | None = None
         opening = wire.OpenReduce(self.roster.round, self.roster.ballot)
         # The root's owner closes its chunks by its own deadline. One more level allows for the way there and back.
@@ -283,16 +301,8 @@ class Reduction:
                 stream.send_timeout_s = None  # a live owner may hold this peer back while it waits for a slow peer
 
             async with asyncio.timeout(limit_s) as timeout:
-                timeouts = self._lane_timeouts.setdefault(owner, set())
-                timeouts.add(timeout)
-                try:
-                    with self.sums.lane(stream, owner) as lane:
-                        await exchange(self._attempt, self._owner, lane, chunks)
-                finally:
-                    timeouts.discard(timeout)
-                    # `_on_silent` may have removed this set, and a later lane may have registered a new one.
-                    if not timeouts and self._lane_timeouts.get(owner) is timeouts:
-                        del self._lane_timeouts[owner]
+                with self._watching_lane(owner, timeout), self.sums.lane(stream, owner) as lane:
+                    await exchange(self._attempt, self._owner, lane, chunks)
         except TimeoutError:
             return _SILENT_REASON if owner in self._silent else f"no result within {limit_s:.1f} s"
         except (StreamLostError, ProtocolError) as error:
@@ -300,7 +310,20 @@ class Reduction:
         finally:
             if stream is not None:
                 stream.close()
-        return ""
+        return None
+
+    @contextmanager
+    def _watching_lane(self, owner: int, timeout: asyncio.Timeout) -> Generator[None]:
+        """Register a lane's timeout, so that `_on_silent` can end the lane early if its owner falls silent."""
+        timeouts = self._lane_timeouts.setdefault(owner, set())
+        timeouts.add(timeout)
+        try:
+            yield
+        finally:
+            timeouts.discard(timeout)
+            # `_on_silent` may have removed this set, and a later lane may have registered a new one.
+            if not timeouts and self._lane_timeouts.get(owner) is timeouts:
+                del self._lane_timeouts[owner]
 
     async def _take_over(self, chunks: list[int]) -> None:
         """Take over the chunks of failed owners, asking the neighbours for existing results before computing any."""

@@ -16,7 +16,7 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 
-# A peer is probed once it has sent nothing for `QUIET_S`, or for `_QUIET_BEATS` times `Run.beat_s` if that is longer.
+# A peer is probed once it has sent nothing for `QUIET_S`, or for `_QUIET_BEATS` heartbeats if that is longer.
 QUIET_S = 4.0
 _QUIET_BEATS = 4
 _CHECK_INTERVAL_S = 1.0

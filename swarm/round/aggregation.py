@@ -1,57 +1,54 @@
-"""Brings this peer's update into the kind of sum that the charter names: a plain mean, a guarded mean or a secure sum.
+"""Sets up each attempt's all-reduce (`swarm.reduce`) for this peer, and keeps what outlives a single one.
 
-This is where an update meets the data-policy gate, which must permit it before the all-reduce (`swarm.reduce`) may send
-any of it. With secure sums, this file also decides which peers contribute under a roster, and what joins and values
-must state about them. Once a round is decided, `settle_residual` works out what remains of the update as the new
-residual.
+The charter names the kind of sum: a plain mean, a mean with guards against outliers, or a secure sum of masked updates
+(`masking.py`). This file is also where an update meets the data-policy gate, which must permit it before the all-reduce
+may send any of it.
 
-An *offer* is this peer's update plus its residual, and a *join* is its signed request to enter a roster. In a secure
-sum, the update is hidden by masks. Those shared within a *masking group* cancel in its sum, and the peer reveals its
-own *self-mask* at the end. From then on the update is *spent*, and must not enter a second sum.
+An *offer* is this peer's update plus its residual, and a *join* is its signed request to enter a roster. A secure sum
+fails unless every update that a join announces arrives. Once this peer has helped to unmask such a sum, its offer is
+*spent*, and must not enter a second one.
 
-Shapes: N elements of the model, K blocks that each have a clipping range.
+Shape letters: N elements of the model, K blocks of it, each of which a secure sum clips to a range of its own.
 """
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Literal, Protocol
+from typing import Protocol
 
 from swarm import events
 from swarm.chain.committee import refused_owners, unproven_volunteers
 from swarm.chain.lengths import MeanLimits
-from swarm.chain.records import Decided, Value
+from swarm.chain.records import Value
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.charter.manifest import CROSSING_MEMBERS
-from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.attempt import denial_event
-from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery, quantisation_error
+from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums, KeepPart, OpenSums
-from swarm.reduce.plan import OwnerLimits, ReducePlan
+from swarm.reduce.plan import ReducePlan
 from swarm.reduce.reduction import PlainSums, Reduction
-from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.reduce.secure.masking_groups import MaskingGroups, count_members, form_masking_groups
+from swarm.reduce.secure.masking_groups import count_members, form_masking_groups
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums
+from swarm.reduce.shares import OwnerLimits
 from swarm.round.deadlines import AdaptiveDeadlines, Phase
 from swarm.round.local_peer import LocalPeer
+from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from swarm.round.replica import Replica
 from swarm.sovereignty.permit import Denied, basis_of
 from swarm.sovereignty.reasons import Reason
 from swarm.vector.grid import Vector
-from swarm.vector.passes import largest_rms_async
 from swarm.vector.secure_codes import pack_ranges
-from swarm.vector.stored import Int8Chunks
-from swarm.vector.threads import map_chunks, on_loop
+from swarm.vector.threads import on_loop
 
 _SLOW_ROUNDS = 3
 """For how many rounds a link counts as slow after it has delayed one. `swarm.net.tcp.rates` remembers as many."""
 _SLOW_LINK_DIVISOR = 10
+"""A slow link claims the rate of the charter's slowest link divided by this."""
 
 
 class SpotChecker(Protocol):
@@ -81,6 +78,7 @@ class Aggregator:
         self.reduction: Reduction | None = None
         """The reduction of the latest attempt that had a roster. It serves other peers until the next one begins."""
         self.masks = SecurePeerState(replica.store, replica.archive)
+        """This peer's secrets for secure sums."""
         self.spot_checks: SpotChecker | None = None
         self.slow_round: int | None = None
         """The last round in which this peer's link delayed the others."""
@@ -103,7 +101,8 @@ class Aggregator:
         """
         if self.slow_round is not None and 0 <= self._replica.round - self.slow_round <= _SLOW_ROUNDS:
             return self._replica.run.charter.deadlines.slowest_bps // _SLOW_LINK_DIVISOR
-        return self._peer.link.rates_bps[0]
+        up_bps, _ = self._peer.link.rates_bps
+        return up_bps
 
     def forget_updates(self) -> None:
         """Forget what this peer, as an owner, has kept of others' updates, because their rounds were rolled back."""
@@ -145,7 +144,7 @@ class Aggregator:
         # Secure sums get no limits, because their groups must not shrink to fit the owners' links.
         owner_limits = None
         if run.secure is None:
-            service = self._replica.voter_set.origin.service
+            service = self._replica.voter_set.origin.service  # for each peer, the rounds in which it has helped
             unproven = unproven_volunteers(roster, service)
             owner_limits = OwnerLimits.for_run(run, unproven, refused_owners(roster, service))
 
@@ -163,19 +162,31 @@ class Aggregator:
         """
         run = self._replica.run
         if run.secure is None:
-            contribution = await self._ask_gate(roster, plan, offer)
-            keep = None if self.spot_checks is None else self.spot_checks.keeper(roster, plan)
-            sums = GuardedOpenSums(run, roster, self.judge, limits, keep) if run.is_guarded else OpenSums(run, roster)
-            return PlainSums(Delivery(run, contribution, self._replica.residuals), sums)
+            return await self._create_plain_sums(run, roster, plan, offer, limits)
+        return await self._create_masked_sums(run, roster, plan, offer)
 
+    async def _create_plain_sums(
+        self, run: Run, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: MeanLimits | None
+    ) -> PlainSums:
+        contribution = await self._ask_gate(roster, plan, offer)
+        keep_part = None if self.spot_checks is None else self.spot_checks.keeper(roster, plan)
+        if run.is_guarded:
+            open_sums = GuardedOpenSums(run, roster, self.judge, limits, keep_part)
+        else:
+            open_sums = OpenSums(run, roster)
+        return PlainSums(Delivery(run, contribution, self._replica.residuals), open_sums)
+
+    async def _create_masked_sums(self, run: Run, roster: Roster, plan: ReducePlan, offer: Offer | None) -> MaskedSums:
         masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())
         masked_offer = offer if offer is not None and masking.admits(offer) else None
         masking_group = masking.masking_groups.summed_by(plan.neighbours(roster.index[self._peer.me]))
-        contribution = await self._ask_gate(roster, plan, masked_offer, count_members(roster, masking_group))
+        contribution = await self._ask_gate(
+            roster, plan, masked_offer, masked_among=count_members(roster, masking_group)
+        )
         return MaskedSums(run, roster, contribution, masking.make_driver(masked_offer), self._replica.residuals)
 
     async def _ask_gate(
-        self, roster: Roster, plan: ReducePlan, offer: Offer | None, masked_among: int = 0
+        self, roster: Roster, plan: ReducePlan, offer: Offer | None, *, masked_among: int = 0
     ) -> Contribution | None:
         """Ask the gate whether the offer may go to this roster's owners. Return it with its permit, or None.
 
@@ -185,16 +196,7 @@ class Aggregator:
         if offer is None:
             return None
 
-        # The permit must cover every peer that may own a chunk of this peer's group, even as a successor.
-        neighbours = plan.neighbours(roster.index[self._peer.me])
-        if neighbours not in plan.summing_groups and roster.ballot.attempt == 1:
-            text = "no peer of this region can be dialled, so none can sum its updates: open the port of one of them"
-            self._peer.sink(events.Note(text=text, is_warning=True))
-        recipients = {
-            roster.peers[index]: roster.participants[index].region
-            for index in neighbours
-            if roster.peers[index] != self._peer.me
-        }
+        recipients = self._possible_recipients(roster, plan)
 
         # Use the known RMS only once. Later attempts measure again, because an owner may have refused the update.
         known_rms = offer.rms
@@ -213,14 +215,24 @@ class Aggregator:
         )
         if isinstance(permit, Denied):
             offer.is_withheld = True
-            # A secure sum fails whenever an announced update does not come, so it must continue without this peer
-            # instead of waiting for a replacement.
-            offer.has_diverged = not masked_among and permit.code in (Reason.NORM_BOUND, Reason.OUT_OF_RANGE)
+            # The trainer replaces a diverged update. A secure sum must continue without this peer instead, because it
+            # fails whenever an announced update does not come.
+            has_bad_values = permit.code in (Reason.NORM_BOUND, Reason.OUT_OF_RANGE)
+            offer.has_diverged = has_bad_values and masked_among == 0
             self._peer.sink(denial_event(roster.round, permit))
             return None
 
         offer.ballots.add(roster.ballot)
         return Contribution(offer.x_N, permit)
+
+    def _possible_recipients(self, roster: Roster, plan: ReducePlan) -> dict[PeerId, str]:
+        """Return the other peers of this peer's group with their regions. Any of them may come to own a chunk."""
+        neighbours = plan.neighbours(roster.index[self._peer.me])
+        if neighbours not in plan.summing_groups and roster.ballot.attempt == 1:
+            text = "no peer of this region can be dialled, so none can sum its updates: open the port of one of them"
+            self._peer.sink(events.Note(text=text, is_warning=True))
+        entries = (roster.participants[index] for index in neighbours)
+        return {entry.peer: entry.region for entry in entries if entry.peer != self._peer.me}
 
     # --- what joins and values state about secure sums ----------------------------------------------------------------
 
@@ -290,134 +302,3 @@ class Aggregator:
         if ranges_K is None:
             raise ProtocolError("this peer does not know the ranges that follow from the last round")
         return ranges_K
-
-
-class Masking:
-    """This peer's place in the secure sums of one roster: its secrets and its masking group."""
-
-    def __init__(
-        self, peer: LocalPeer, run: Run, masks: SecurePeerState, roster: Roster, plan: ReducePlan, ranges_K: Vector
-    ) -> None:
-        self._peer = peer
-        self._run = run
-        self._masks = masks
-        self._roster = roster
-        self._plan = plan
-        self._index = roster.index[peer.me]
-        self._secrets = masks.take(roster.ballot)
-        self._ranges_K = ranges_K
-        self.masking_groups: MaskingGroups = form_masking_groups(run, roster, plan, ranges_K)
-
-    def admits(self, offer: Offer) -> bool:
-        """Return whether the offer enters a secure sum. If its region is too small for one, report that."""
-        # A spent update must never enter a second sum, because comparing the two sums could expose it.
-        if not self._roster.participants[self._index].contributes or offer.is_spent or self._secrets is None:
-            return False
-        if self._index not in self.masking_groups.contributors:
-            reason = f"fewer than {SECURE_MEMBERS} members near this peer take part: no sum would hide its update"
-            denied = self._peer.gate.withhold(Reason.NOT_MASKED, reason, round_number=self._roster.round)
-            self._peer.sink(denial_event(self._roster.round, denied))
-            return False
-        return True
-
-    def make_driver(self, offer: Offer | None) -> SecureSumDriver:
-        """Return the driver of this attempt's secure sums, with `offer` as this peer's input."""
-
-        async def spend() -> None:
-            """Mark the update as spent, in memory and on disk, before its self-mask is revealed."""
-            assert offer is not None, "a peer that contributes nothing reveals nothing"
-            offer.is_spent = True
-            await self._masks.spend(self._roster.round)
-
-        return SecureSumDriver(
-            run=self._run,
-            roster=self._roster,
-            plan=self._plan,
-            index=self._index,
-            masking_groups=self.masking_groups,
-            ranges_K=self._ranges_K,
-            secrets=None if offer is None else self._secrets,
-            seal=self._peer.seal,
-            spend=spend,
-            sink=self._peer.sink,
-        )
-
-
-def describe_crossing(run: Run, decided: Decided) -> Literal["", "members", "few", "single", "masked"]:
-    """Return how well a round's sums hid single members when they crossed regions, for `RoundCommitted.crossed`.
-
-    The result is "" if there was only one region, and "masked" if only masked data crossed. Otherwise it describes the
-    regional mean with the fewest members: "single" for one, "members" for at least `CROSSING_MEMBERS`, or else "few".
-    """
-    roster = decided.roster
-    if len({participant.region for participant in roster.participants}) == 1:
-        return ""
-    if run.secure is not None and run.secure.across_regions:
-        return "masked"
-
-    member_counts: list[int] = []
-    for bitmap in set(decided.value.contributors):
-        member_counts += roster.members_by_region(roster.contributors(bitmap)).values()
-    fewest_members = min(member_counts, default=CROSSING_MEMBERS)
-    if fewest_members >= CROSSING_MEMBERS:
-        return "members"
-    return "few" if fewest_members > 1 else "single"
-
-
-async def settle_residual(
-    run: Run, me: PeerId, offer: Offer, decided: Decided, reduction: Reduction | None, residual: Int8Chunks
-) -> bool:
-    """Write what a decided round has left of this peer's offer into `residual`, which starts as zeros.
-
-    Each chunk leaves one of these:
-
-    - All of its values, if the round did not count it.
-    - Its quantisation error, if the round counted it. If this peer computed the committed mean of the chunk, or its
-      region's sum, it keeps the quantisation error of that mean instead.
-    - Nothing, if it was averaged but the members rejected the round, because the trainer starts again from the same
-      base.
-
-    The offer itself is only read, because it may be stored in a file.
-
-    Returns:
-        False if the update contains a NaN or exceeds the norm bound. No gate would have let it out, so it is dropped
-        entirely, and cannot spoil later updates.
-
-    Raises:
-        StateError: The disk refuses a chunk of the residual.
-    """
-    run = run.of_round(decided.value.round)
-    roster = decided.roster
-    x_N = offer.x_N
-    own_index = roster.index.get(me)
-    was_offered = own_index is not None and roster.ballot in offer.ballots
-
-    # Only the reduction of the committed attempt knows what this peer sent in it.
-    has_delivery = False
-    if reduction is not None and reduction.roster.round == roster.round and reduction.roster.ballot == roster.ballot:
-        has_delivery = reduction.delivery.contribution is not None
-
-    if not has_delivery:
-        is_within_bound = await largest_rms_async(x_N, run.grid) <= run.charter.reduce.max_rms  # False for NaN
-        if not is_within_bound:
-            return False
-    if offer.is_spent and not was_offered:
-        return True  # others may have unmasked the sum that it was spent in, so nothing of it is used again
-
-    def settle_chunk(chunk: int) -> None:
-        counted = roster.contributors(decided.value.contributors[chunk])
-        if not (was_offered and own_index in counted):
-            residual.put(chunk, x_N[run.grid.bounds(chunk)])
-        elif decided.value.is_rejected:
-            return
-        elif offer.is_spent and not has_delivery:
-            return  # the quantisation error was lost with the secure sum of an earlier attempt
-        elif reduction is None or not has_delivery:
-            residual.put(chunk, quantisation_error(run, x_N[run.grid.bounds(chunk)]))
-        else:
-            group_bitmap = roster.bitmap(reduction.plan.neighbours(reduction.index).intersection(counted))
-            digest = decided.value.chunk_digests[chunk]
-            reduction.delivery.settle_chunk(chunk, residual, digest=digest, group_bitmap=group_bitmap)
-
-    await map_chunks(run.grid, settle_chunk, range(len(decided.value.contributors)), x_N)
-    return True

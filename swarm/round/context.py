@@ -32,9 +32,9 @@ from swarm.round.due import due_rule
 from swarm.round.followers import Followers
 from swarm.round.hardware import HardwareCheck
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
-from swarm.round.open_round import OpenRound, RoundPhase
+from swarm.round.open_round import Call, OpenRound, RoundPhase
 from swarm.round.quality import QualityFloor
-from swarm.round.replica import AWAITING_STEPS, FORMING, MAX_ATTEMPT_SKIP, Inbox, Replica
+from swarm.round.replica import MAX_ATTEMPT_SKIP, Inbox, Replica
 from swarm.storage.head import Head
 
 
@@ -221,9 +221,11 @@ class Context:
         """Return this peer's answer to `GetStatus`."""
         attempt = max(self.open_round.attempt, self.inbox.called_attempt)
         is_collecting_joins = self.open_round.is_forming and self.ballot(attempt).leader == self.me
-        call = self.open_round.call if is_collecting_joins else ""
+        call = self.open_round.call if is_collecting_joins else Call.NOBODY
         head = self.head
-        return wire.Status(head.round, head.record_digest, attempt, call, self.voter_set.term, self.due.reported_left_s)
+        return wire.Status(
+            head.round, head.record_digest, attempt, call.value, self.voter_set.term, self.due.reported_left_s
+        )
 
     def receive_status(self, peer: PeerId, status: wire.Status) -> None:
         """Learn from another peer's status about later terms, rounds and attempts."""
@@ -253,7 +255,8 @@ class Context:
         """Learn from a voter's status when the round is due, and whether its leader is calling for joins."""
         if status.due_in_s is not None:
             self.due.receive_time_left(status.due_in_s)
-        if status.phase == FORMING or (status.phase == AWAITING_STEPS and not self.peer.makes_steps):
+        calls_non_trainers = status.phase == Call.NON_TRAINERS.value
+        if status.phase == Call.EVERYBODY.value or (calls_non_trainers and not self.peer.makes_steps):
             self.open_round.want_attempt()
 
         # A peer without a vote also follows its leader to an earlier attempt, because that leader may have restarted.

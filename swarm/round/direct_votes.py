@@ -85,7 +85,7 @@ class DirectVotes:
         answers = {peer: self._answers_of(roster, peer).get(candidate) for peer in roster.peers}
         return {peer: vote for peer, vote in answers.items() if vote is not None}
 
-    def unannounced_voters(self, roster: Roster, value: Value) -> list[PeerId]:
+    def awaited_peers(self, roster: Roster, value: Value) -> list[PeerId]:
         """Return the peers of a roster that have no vote in its value, and have not answered this peer either."""
         in_value = {vote.author for vote in value.quality}
         return [

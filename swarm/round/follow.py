@@ -1,15 +1,16 @@
-"""Runs a follower's side of one attempt: join the leader, reduce, vote on its proposal, and receive the certificate.
+"""Runs a follower's side of one attempt. Each of its four phases answers one message from the leader:
 
-One stream to the leader carries the whole attempt, so a follower notices a dead leader at once, and a silent one after
-a few missed heartbeats. The leader sends `RosterClosed`, `AskQuality`, `Propose` and `Committed` in that order, but may
-skip any of the first three. For example, a peer that joins late gets no roster.
+    form      send a *join*, the signed request to take part, and wait for the roster           `RosterClosed`
+    reduce    start the all-reduce, and score the new base if the run has quality votes         `AskQuality`
+    vote      recompute the state that the proposed outcome, the *value*, leads to, and vote    `Propose`
+    commit    receive the record, which is the value with a quorum's votes, and store it        `Committed`
 
-A leader that is alive but stuck is given up at `_until_s`, which each phase sets anew and each heartbeat checks.
+The leader may skip any of the first three messages. For example, a peer that joins late gets no roster. The stream to
+the leader, and the decision to give up on it, are in `leader_connection.py`.
 """
 
 import asyncio
-from contextlib import suppress
-from typing import TypeVar
+from dataclasses import dataclass
 
 from swarm import events
 from swarm.chain.compact_entries import matches_join
@@ -19,27 +20,23 @@ from swarm.chain.roster import Roster, read_roster
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, RulesApartError
 from swarm.net import wire
-from swarm.net.audited import AuditedStream
 from swarm.net.transport import StreamLostError
 from swarm.reduce.reduction import Reduction
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.due import update_grace_s
-from swarm.round.followers import HEARTBEAT_S
-from swarm.round.handover import NOT_NEEDED, postpone_record
 from swarm.round.joining import make_signed_join
-from swarm.round.local_peer import SHORT_CALL_S
+from swarm.round.leader_connection import LeaderConnection
 from swarm.round.outcome import AttemptError, Committed, Offer, TrainerLink
-from swarm.round.polling import ask_documents, receive_documents
+from swarm.round.polling import ask_documents
 from swarm.round.shared_steps import Candidate, EarlyStep, begin_reduction, commit, reduce, verify_candidate, vote
-from swarm.sovereignty.permit import Permit
 
-F = TypeVar("F", bound=wire.Frame)
-_HEARTBEATS_MISSED = 8
-"""A leader counts as dead after this many missed heartbeats."""
-_HEARTBEATS_MISSED_SCALED = 30
-"""The same limit if deadlines scale with the model's size, so that rounds may be long. Heartbeats share a link with the
-updates there, and a new attempt would have to send all updates again."""
+
+@dataclass(frozen=True)
+class _TimedTask:
+    """Work that runs in the background, and when it began."""
+
+    task: asyncio.Task[None]
+    began_s: float
 
 
 class Follower:
@@ -50,36 +47,18 @@ class Follower:
         self._trainer = trainer
         self._ballot = ballot
         self._offer = offer
+        self._leader = LeaderConnection(ctx, ballot.leader)
         self.has_voted = False
 
-        self._stream: AuditedStream | None = None
-        self._next_frame: wire.LeaderFrame | None = None
-        """A message from the leader that no phase has taken yet."""
+        # What the phases produce. Each stays None if the leader skips the message that leads to it.
         self._roster: Roster | None = None
         self._signed_roster: wire.Sealed | None = None
-        self._reducing: asyncio.Task[None] | None = None
-        self._reducing_since_s = 0.0
+        self._reducing: _TimedTask | None = None
         self._early_step: EarlyStep | None = None
         """The outer step, which starts as soon as all results are here instead of waiting for the proposal."""
-        self._scoring: asyncio.Task[None] | None = None
-        self._scoring_since_s: float | None = None
+        self._scoring: _TimedTask | None = None
         self._candidate: Candidate | None = None
-
-        deadlines = ctx.run.charter.deadlines
-        heartbeats = _HEARTBEATS_MISSED_SCALED if deadlines.are_scaled else _HEARTBEATS_MISSED
-        self._silence_s = max(deadlines.floor_s, heartbeats * HEARTBEAT_S, _HEARTBEATS_MISSED * ctx.run.min_heartbeat_s)
-        # How long to wait for the roster. A leader takes at most the longest join deadline before it begins, and as
-        # long again for its quorum. A follower that left sooner would also be too early for the next leader.
-        self._patience_s = 2 * ctx.ceiling_s(Phase.JOIN) + self._silence_s + 3 * update_grace_s(ctx.run)
-        self._until_s = 0.0
-        """When this peer gives up on a leader that sends nothing but heartbeats."""
-
-        self._joined_s = 0.0
-        self._joined_peers = 1
-        """How many peers have joined the leader, according to its heartbeats."""
-        self._last_join_s = 0.0
-        self._early_s = 0.0
-        """Until this time, too many peers were still at their inner steps for the attempt to succeed."""
+        """The proposed value, once this peer has verified it."""
 
     async def form(self) -> None:
         """Promise the ballot, join its leader, and wait for the roster."""
@@ -93,22 +72,11 @@ class Follower:
         # A voter's join is its Paxos promise, so the promise must be on disk before the join is signed.
         if ctx.is_voter and not await ctx.replica.acceptor.promise(ctx.round, self._ballot):
             raise AttemptError("this peer has promised a later attempt")
-        await ctx.aggregator.measure_for_secure_sum(
-            self._offer
-        )  # measures the update's norm, which a join to a secure sum depends on
+        await ctx.aggregator.measure_for_secure_sum(self._offer)
         self._join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
+        await self._leader.open(wire.JoinRound(self._join, ctx.means.suspects.for_join))
 
-        request = wire.JoinRound(self._join, ctx.means.suspects.for_join)
-        try:
-            self._stream = await ctx.peer.caller.open(leader, request, SHORT_CALL_S)
-        except StreamLostError as error:
-            raise AttemptError(f"the leader cannot be reached: {error}") from None
-        self._joined_s = monotonic_s()
-        self._early_s = self._joined_s
-        self._last_join_s = self._joined_s
-        self._until_s = self._joined_s + self._patience_s
-
-        closed = await self._take_frame(wire.RosterClosed)
+        closed = await self._leader.receive_if(wire.RosterClosed)
         if closed is not None:
             self._roster = self._verify_roster(closed.roster)
             self._signed_roster = closed.roster
@@ -120,52 +88,42 @@ class Follower:
         if self._roster is not None and self._roster.has_updates:
             await self._begin_reducing(self._roster)
 
-        request = await self._take_frame(wire.AskQuality)
-        if request is None:
-            return
-        ctx = self._ctx
-        attempt = self._ballot.attempt
-        self._scoring_since_s = monotonic_s()
-        ctx.quality.direct_votes.note_request(ctx.round, request)
-        self._until_s = self._scoring_since_s + 2 * ctx.limit_s(Phase.SCORE, attempt) + ctx.limit_s(Phase.VOTE, attempt)
-        # Score in the background, because the leader's proposal may arrive first.
-        self._scoring = asyncio.create_task(self._send_quality_vote(request))
+        request = await self._leader.receive_if(wire.AskQuality)
+        if request is not None:
+            self._begin_scoring(request)
 
     async def vote(self) -> None:
         """Verify the leader's proposal by computing its state, and vote for it."""
-        proposed = await self._take_frame(wire.Propose)
+        proposed = await self._leader.receive_if(wire.Propose)
         if proposed is None:
             return
         ctx = self._ctx
         encoded = self._read_proposal(proposed)
         ctx.open_round.finish_forming()
 
-        asked_s = monotonic_s() if self._scoring_since_s is None else self._scoring_since_s
+        asked_s = monotonic_s() if self._scoring is None else self._scoring.began_s
         await ctx.quality.check_against_direct_votes(self._ballot, asked_s, encoded)
         await self._end_scoring()
         await self._await_results()
         if self._reducing is not None:
-            self._reducing.cancel()  # the leader has every result, so the missing ones can be fetched by digest
+            self._reducing.task.cancel()  # the leader has every result, so the missing ones can be fetched by digest
 
         self._candidate = await verify_candidate(ctx, encoded, [self._ballot.leader], self._early_step)
         signed_vote = await vote(ctx, self._ballot, self._candidate)
         if signed_vote is None:
             raise AttemptError("this peer has promised a later attempt")
         self.has_voted = True
-        self._until_s = monotonic_s() + 2 * ctx.limit_s(Phase.VOTE, self._ballot.attempt)
+        self._leader.expect_by("certificate", monotonic_s() + 2 * self._limit_s(Phase.VOTE))
         # A failed send is no error. A quorum may have voted without this peer, in which case the leader has closed the
         # stream, and its certificate is waiting to be read.
-        await self._try_send(wire.CastVote(signed_vote))
+        await self._leader.try_send(wire.CastVote(signed_vote))
 
     async def commit(self) -> Committed:
         """Receive the record from the leader, verify it and store it."""
-        committed = await self._take_frame(wire.Committed)
-        if committed is None:
-            raise ProtocolError(f"a second {type(self._next_frame).__name__} in one attempt, or one out of order")
+        received = await self._leader.receive_record()
         if self._early_step is not None:
             self._early_step.cancel()  # it has already ended, unless no proposal came
-        record = self._restore_value(committed.record)
-        return await commit(self._ctx, record, self._candidate, [self._ballot.leader])
+        return await commit(self._ctx, self._restore_value(received), self._candidate, [self._ballot.leader])
 
     def explain(self, error: Exception) -> str:
         """Return the reason why this attempt has failed, and note what the error reveals about the leader."""
@@ -181,91 +139,15 @@ class Follower:
 
     def close(self) -> None:
         """Close the stream to the leader, and cancel this attempt's tasks."""
-        if self._stream is not None:
-            self._stream.close()
-        for task in (self._reducing, self._scoring, self._early_step):
-            if task is not None:
-                task.cancel()
+        self._leader.close()
+        for work in (self._reducing, self._scoring):
+            if work is not None:
+                work.task.cancel()
+        if self._early_step is not None:
+            self._early_step.cancel()
 
-    # --- the stream to the leader -------------------------------------------------------------------------------------
-
-    async def _take_frame(self, kind: type[F]) -> F | None:
-        """Return the leader's next message if it is of this kind. Otherwise leave it for a later phase."""
-        while self._next_frame is None:
-            self._next_frame = await self._receive()
-        frame = self._next_frame
-        if not isinstance(frame, kind):
-            return None
-        self._next_frame = None
-        return frame
-
-    async def _receive(self) -> wire.LeaderFrame | None:
-        """Receive one message from the leader. Return it if it belongs to a phase, and None if it is handled here.
-
-        Raises:
-            AttemptError: The leader is silent, refuses this peer, or is in another term or under other rules.
-        """
-        ctx = self._ctx
-        assert self._stream is not None
-        try:
-            async with asyncio.timeout(self._silence_s):
-                frame = await self._stream.receive(wire.LeaderFrame, wire.MAX_CONTROL_BYTES)
-        except TimeoutError:
-            raise AttemptError(f"the leader was silent for {self._silence_s:.1f} s") from None
-
-        # In a large group, long messages travel along a tree of followers (see `broadcast.py`).
-        ctx.broadcast.pass_on(frame)
-        if isinstance(frame, wire.FetchFrom):
-            frame = await ctx.broadcast.fetch_frame(frame)
-            if frame is None:
-                raise AttemptError("no peer has passed on the leader's frame")
-
-        match frame:
-            case wire.Waiting(joined):
-                self._on_heartbeat(joined)
-            case wire.RestartsAre(documents):
-                ctx.replica.receive_restarts(documents)
-                raise AttemptError("the leader is in a later term")
-            case wire.DocumentsAre(documents):
-                if not receive_documents(ctx, documents):  # otherwise the attempt begins again under the new rules
-                    raise AttemptError("the leader follows other rules")
-            case wire.Refusal(code, reason):
-                if code == "ahead":
-                    ctx.inbox.note_peer_ahead(ctx.round)
-                elif code == NOT_NEEDED:
-                    postpone_record(ctx)
-                raise AttemptError(f"the leader refused: {reason}")
-            case _:
-                return frame
-        return None
-
-    def _on_heartbeat(self, joined_peers: int) -> None:
-        """Note how many peers have joined, and give up on a leader that is alive but makes no progress."""
-        ctx = self._ctx
-        if joined_peers > self._joined_peers:
-            self._joined_peers = joined_peers
-            self._last_join_s = monotonic_s()
-
-        # While the round needs peers that are still training, any other leader would have to wait too.
-        absent = (ctx.attendance.unannounced_voters() | ctx.attendance.excluded_peers()) - {self._ballot.leader}
-        if ctx.open_round.is_forming and ctx.due.needs_training(absent):
-            self._until_s = monotonic_s() + self._patience_s
-            # Once most voters have joined, this peer is no longer early, whatever they still announce.
-            if joined_peers <= len(ctx.voter_set.peers) // 2:
-                self._early_s = monotonic_s()
-
-        if monotonic_s() > self._until_s:
-            raise AttemptError(f"the leader is alive, but no {self._awaited_message()} came from it in time")
-
-    def _awaited_message(self) -> str:
-        if self._ctx.open_round.is_forming:
-            return "roster"
-        return "certificate" if self.has_voted else "proposal"
-
-    async def _try_send(self, frame: wire.Frame, permit: Permit | None = None) -> None:
-        assert self._stream is not None
-        with suppress(StreamLostError):
-            await self._stream.send(frame, permit)
+    def _limit_s(self, phase: Phase) -> float:
+        return self._ctx.limit_s(phase, self._ballot.attempt)
 
     # --- checking what the leader sends -------------------------------------------------------------------------------
 
@@ -280,7 +162,7 @@ class Follower:
         if roster.round != ctx.round or roster.ballot != self._ballot or ctx.me not in roster.index:
             raise ProtocolError("a roster for another attempt, or without this peer")
 
-        # A compact entry carries no signature, so only this peer can tell whether the leader has altered it.
+        # A volunteer's entry may be a compact one without its signature. Only this peer can tell if that was altered.
         own_entry = roster.participants[roster.index[ctx.me]]
         if own_entry.is_compact:
             _, as_joined = read_join(self._join, ctx.run)
@@ -301,7 +183,7 @@ class Follower:
         """
         ctx = self._ctx
         encoded = proposed.value
-        if self._signed_roster is not None:
+        if self._signed_roster is not None:  # the leader leaves out the roster for followers that have it
             encoded = with_roster(encoded, self._signed_roster)
 
         proposal = wire.unseal(proposed.proposal, wire.Proposal)
@@ -326,17 +208,14 @@ class Follower:
         """Start the all-reduce, and the outer step that follows it, as background tasks."""
         ctx = self._ctx
         now_s = monotonic_s()
-        # Observe the time from this peer's join to the last one. The leader's wait for peers that never came does not
-        # count, nor does the time by which this peer came too early.
-        last_join_s = now_s if len(roster.participants) > self._joined_peers else self._last_join_s
-        ctx.deadlines.observe(Phase.JOIN, max(0.0, last_join_s - self._early_s))
+        join_times = self._leader.join_times
+        ctx.deadlines.observe(Phase.JOIN, join_times.spread_s(len(roster.participants), now_s))
 
-        reduction = await begin_reduction(ctx, roster, self._offer, form_s=now_s - self._joined_s)
+        reduction = await begin_reduction(ctx, roster, self._offer, form_s=now_s - join_times.own_join_s)
         # Allow for two reductions, because an owner may fail at its deadline, and its successor then starts anew.
-        self._until_s = now_s + 2 * reduction.limit_s + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
-        self._reducing = asyncio.create_task(_reduce_or_report(ctx, reduction))
-        self._early_step = EarlyStep(ctx.replica, reduction, self._reducing)
-        self._reducing_since_s = now_s
+        self._leader.expect_by("proposal", now_s + 2 * reduction.limit_s + self._limit_s(Phase.VOTE))
+        self._reducing = _TimedTask(asyncio.create_task(_reduce_or_report(ctx, reduction)), now_s)
+        self._early_step = EarlyStep(ctx.replica, reduction, self._reducing.task)
 
     async def _await_results(self) -> None:
         """Wait for the last results, for at most as long as a reduction usually takes.
@@ -346,9 +225,16 @@ class Follower:
         if self._reducing is None:
             return
         usual_s = self._ctx.deadlines.median_s(Phase.REDUCE)
-        if not usual_s:
-            usual_s = monotonic_s() - self._reducing_since_s
-        await asyncio.wait([self._reducing], timeout=usual_s)
+        if usual_s == 0:  # no reduction has been timed yet, so go by this one
+            usual_s = monotonic_s() - self._reducing.began_s
+        await asyncio.wait([self._reducing.task], timeout=usual_s)
+
+    def _begin_scoring(self, request: wire.AskQuality) -> None:
+        """Start scoring the new base. This runs in the background, because the leader's proposal may arrive first."""
+        now_s = monotonic_s()
+        self._ctx.quality.direct_votes.note_request(self._ctx.round, request)
+        self._leader.expect_by("proposal", now_s + 2 * self._limit_s(Phase.SCORE) + self._limit_s(Phase.VOTE))
+        self._scoring = _TimedTask(asyncio.create_task(self._send_quality_vote(request)), now_s)
 
     async def _send_quality_vote(self, request: wire.AskQuality) -> None:
         """Score the candidate base, and send the answer to the other voters and to the leader."""
@@ -363,17 +249,18 @@ class Follower:
 
         answer = await self._ctx.quality.own_answer(computed, request.candidate, self._trainer.scorer)
         self._ctx.quality.send_to_voters(answer, self._ballot.leader)
-        await self._try_send(answer.frame, answer.permit)
+        await self._leader.try_send(answer.frame, answer.permit)
 
     async def _end_scoring(self) -> None:
         """Stop scoring, because the proposal has arrived and a score would come too late."""
-        if self._scoring is None or self._scoring_since_s is None:
+        if self._scoring is None:
             return
-        self._ctx.deadlines.observe(Phase.SCORE, monotonic_s() - self._scoring_since_s)
-        if self._scoring.done():
-            self._scoring.result()  # raises the task's error, if it had one
-        self._scoring.cancel()
-        await asyncio.wait([self._scoring])
+        self._ctx.deadlines.observe(Phase.SCORE, monotonic_s() - self._scoring.began_s)
+        task = self._scoring.task
+        if task.done():
+            task.result()  # raises the task's error, if it had one
+        task.cancel()
+        await asyncio.wait([task])
 
 
 async def _reduce_or_report(ctx: Context, reduction: Reduction) -> None:

@@ -4,13 +4,14 @@ This is phase 1 of Paxos. A *join* is a peer's signed request to take part. A vo
 witnesses, which never join, are asked for theirs. Beyond that quorum, the leader waits for every peer that it expects,
 up to a deadline. It probes the missing ones in the meantime, so that a dead peer does not cost the whole deadline.
 
-The leader also *calls* the missing peers, in one of two ways. `AWAITING_STEPS` asks only the peers that do not train to
-join now, while trainers finish their inner steps. `FORMING` asks everybody to join now.
+The leader also *calls* the missing peers to join (`Call`). If rounds last for a number of inner steps, it lets trainers
+finish those, and at first calls only the peers that do not train. Otherwise it calls everybody.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import Set
+from dataclasses import dataclass
 from functools import cached_property
 
 from swarm import events
@@ -26,8 +27,8 @@ from swarm.round.deadlines import Phase
 from swarm.round.due import RENEWED_WITHIN_S, returning_voter_wait_s, update_grace_s
 from swarm.round.followers import PAUSE_PER_FOLLOWER_S, FollowerConnection
 from swarm.round.local_peer import SHORT_CALL_S
+from swarm.round.open_round import Call
 from swarm.round.outcome import AttemptError
-from swarm.round.replica import AWAITING_STEPS, FORMING
 from swarm.round.waiting import is_about_due
 from swarm.round.witness_client import ask_promise
 
@@ -56,6 +57,14 @@ def may_close(*, joined: Set[PeerId], has_quorum: bool, expected: Set[PeerId], w
     return has_quorum and (expected <= joined or waited_s >= limit_s)
 
 
+@dataclass(frozen=True)
+class _Wait:
+    """How long a leader has waited for the missing peers, and how long it will."""
+
+    waited_s: float
+    limit_s: float
+
+
 class Forming:
     """The group of one attempt, as its leader gathers it. It keeps probing for missing peers until `close`."""
 
@@ -66,10 +75,12 @@ class Forming:
         self.promises: dict[PeerId, wire.Promise] = {}
         """The promises of witnesses. All other voters promise with their joins."""
         self._missed_probes: dict[PeerId, int] = dict.fromkeys(ctx.open_round.lost_leaders, 1)
+        """For each peer, how many probes in a row it has missed. Earlier leaders whose streams broke start with one."""
         self._probes_sent: Counter[PeerId] = Counter()
         self.began_s = 0.0
         self._tasks: list[asyncio.Task[None]] = []
         self._has_reported_trainers = False
+        self._has_reported_no_quorum = False
 
     @property
     def followers(self) -> list[FollowerConnection]:
@@ -78,7 +89,7 @@ class Forming:
 
     def close(self) -> None:
         """Stop calling and probing other peers."""
-        self._ctx.open_round.set_call("")
+        self._ctx.open_round.set_call(Call.NOBODY)
         for task in self._tasks:
             task.cancel()
 
@@ -94,72 +105,77 @@ class Forming:
         self._tasks.append(asyncio.create_task(self._ask_witnesses()))
         self._tasks.append(asyncio.create_task(self._keep_probing()))
 
-        has_reported_no_quorum = False
         while True:
             self._dismiss_expired()
             followers = self.followers
             joined = {ctx.me, *(follower.peer for follower in followers)}
             promised = (joined | self.promises.keys()) & voter_set.voters
-            waited_s, limit_s = self._update_wait(joined, promised)
+            wait = self._call_missing_peers(joined, promised)
             expected = self._expected()
 
             heartbeat = wire.Waiting(len(joined), len(expected | joined))
             for follower in followers:
                 follower.heartbeat = heartbeat
 
-            has_quorum = self._has_enough_promises(promised, limit_s)
-            if may_close(joined=joined, has_quorum=has_quorum, expected=expected, waited_s=waited_s, limit_s=limit_s):
-                self._finish(joined, expected, limit_s)
+            has_quorum = self._has_enough_promises(promised, wait.limit_s)
+            if may_close(
+                joined=joined, has_quorum=has_quorum, expected=expected, waited_s=wait.waited_s, limit_s=wait.limit_s
+            ):
+                self._finish(joined, expected, wait.limit_s)
                 return
-
             if not has_quorum:
-                if self._trying_s >= limit_s and not has_reported_no_quorum and not voter_set.allows_minority:
-                    has_reported_no_quorum = True
-                    self._report_no_quorum(promised)
-                if self._trying_s >= ctx.ceiling_s(Phase.JOIN) + self._call_limit_s:
-                    weights = voter_set.vote_weights
-                    share = f"{float(weights.count(promised)):.3g} of {weights.total} votes"
-                    raise AttemptError(f"only voters with {share} joined: no quorum")
+                self._handle_missing_quorum(promised, wait.limit_s)
 
             await ctx.followers.changed.wait_within(_CHECK_EVERY_S)
             await asyncio.sleep(PAUSE_PER_FOLLOWER_S * len(followers))
+
+    def _handle_missing_quorum(self, promised: Set[PeerId], limit_s: float) -> None:
+        """Report the lack of a quorum once `limit_s` has passed, and end the attempt after the longest deadline."""
+        voter_set = self._ctx.voter_set
+        if self._trying_s >= limit_s and not self._has_reported_no_quorum and not voter_set.allows_minority:
+            self._has_reported_no_quorum = True
+            self._report_no_quorum(promised)
+        if self._trying_s >= self._ctx.ceiling_s(Phase.JOIN) + self._call_limit_s:
+            weights = voter_set.vote_weights
+            share = f"{float(weights.count(promised)):.3g} of {weights.total} votes"
+            raise AttemptError(f"only voters with {share} joined: no quorum")
 
     def _finish(self, joined: Set[PeerId], expected: Set[PeerId], limit_s: float) -> None:
         """Observe how long the joins took, and report the peers that did not come."""
         ctx = self._ctx
         spread_s = ctx.followers.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.steps_needed_until_s)
         # Peers that were called come at once, which says nothing about how long inner steps take.
-        if ctx.open_round.call == AWAITING_STEPS:
+        if ctx.open_round.call is Call.NON_TRAINERS:
             ctx.deadlines.observe(Phase.JOIN, spread_s)
         self._report_absent(expected - joined, f"did not join within {limit_s:.1f} s")
         self._report_absent(self._dead() - expected - joined, "does not answer")
 
     # --- how long to wait ---------------------------------------------------------------------------------------------
 
-    def _update_wait(self, joined: Set[PeerId], promised: Set[PeerId]) -> tuple[float, float]:
-        """Call the missing peers when that is due. Return how long this leader has waited for them, and the limit."""
+    def _call_missing_peers(self, joined: Set[PeerId], promised: Set[PeerId]) -> _Wait:
+        """Send whichever call is due, and return how far the wait for the missing peers has got."""
         ctx = self._ctx
         steps_wait = None
         if self._has_update or any(follower.participant.contributes for follower in self.followers):
             absent = (self._dead() | ctx.attendance.excluded_peers()) - joined
             steps_wait = ctx.due.wait_for_steps(self._ballot, joined, absent)
-        if steps_wait is None:
-            self._call_peers(FORMING)
-            return self._trying_s, self._call_limit_s
+        if steps_wait is None:  # there are no inner steps to wait for
+            self._call_peers(Call.EVERYBODY)
+            return _Wait(self._trying_s, self._call_limit_s)
 
         if steps_wait.training:
             self._report_trainers(steps_wait.training)
         limit_s = ctx.limit_s(Phase.JOIN, self._ballot.attempt)
         # A voter whose trainer hangs can still vote, so call everybody at once if the deadline brings no quorum.
         is_stuck = self._trying_s >= limit_s and not ctx.voter_set.has_quorum(promised)
-        self._call_peers(FORMING if is_stuck else AWAITING_STEPS)
+        self._call_peers(Call.EVERYBODY if is_stuck else Call.NON_TRAINERS)
 
         # A voter whose trainer was idle may be about to deliver its first steps, so do not start the deadline yet.
         if self._trying_s < returning_voter_wait_s(ctx.run) and self._missing() & ctx.attendance.idle_voters():
-            return 0.0, limit_s
-        if steps_wait.since_s is None:
-            return self._trying_s, limit_s
-        return monotonic_s() - steps_wait.since_s, limit_s
+            return _Wait(0.0, limit_s)
+        if steps_wait.since_s is None:  # fewer than half of the trainers have joined
+            return _Wait(self._trying_s, limit_s)
+        return _Wait(monotonic_s() - steps_wait.since_s, limit_s)
 
     @property
     def _call_limit_s(self) -> float:
@@ -210,7 +226,7 @@ class Forming:
         expected = set(ctx.voter_set.peers)
         expected |= {peer for peer in attendance.expected_in_round() if attendance.absences[peer] <= _ABSENCES_FORGIVEN}
         expected |= attendance.last_participants & ctx.peer.announced().keys()
-        if ctx.open_round.call == FORMING and ctx.round % _AWAIT_ALL_EVERY == 0:
+        if ctx.open_round.call is Call.EVERYBODY and ctx.round % _AWAIT_ALL_EVERY == 0:
             expected |= attendance.working()
 
         # The very first attempt of a run waits for all its genesis peers, even those that do not answer yet.
@@ -243,12 +259,12 @@ class Forming:
 
     # --- contacting other peers ---------------------------------------------------------------------------------------
 
-    def _call_peers(self, call: str) -> None:
-        """Call the missing peers, once for each kind of call. `FORMING` is the stronger kind, and is never undone."""
+    def _call_peers(self, call: Call) -> None:
+        """Call the missing peers, once for each kind of call. A call to everybody is never taken back."""
         open_round = self._ctx.open_round
-        if open_round.call not in (call, FORMING):
+        if open_round.call not in (call, Call.EVERYBODY):
             open_round.set_call(call)
-            self._tasks.append(asyncio.create_task(self._send_calls(awaits_steps=call == AWAITING_STEPS)))
+            self._tasks.append(asyncio.create_task(self._send_calls(awaits_steps=call is Call.NON_TRAINERS)))
 
     async def _send_calls(self, *, awaits_steps: bool) -> None:
         ctx = self._ctx

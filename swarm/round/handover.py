@@ -1,125 +1,35 @@
-"""Decides when a run needs a record without updates, and uses such records to hand over a vote or to end the run.
+"""Lets a peer stop cleanly: it hands over its vote when it leaves, and helps the others to finish when the run ends.
 
-Every record names the next voters. When a voter leaves and no round of updates is due, a record without updates
-replaces that voter while a quorum still remains. Such records also carry amendments, revocations and restarts while
-nobody trains, and they count down a run's final rounds (`run.final_rounds`), so that a run can end without a trainer.
-With `run.scoring_seconds`, the last record is always one of these, and states the trainers' scores of the final model.
+Every record names the next voters, so a voter that leaves needs one more record to be replaced while a quorum still
+remains. If no round of updates is due, it asks for a record without any (`empty_records.py`).
+
+A run ends when the founders' amendment has set a last round, and that round is committed. A *restart*, the document
+with which the founders name new voters, can still undo that.
 """
 
 import asyncio
 
 from swarm import events
 from swarm.chain.committee import service_after
-from swarm.chain.restarts import read_restart
-from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.clock import monotonic_s
-from swarm.identity.peer_id import PeerId
-from swarm.round.attendance import TRAINING_PHASES
 from swarm.round.context import Context
 from swarm.round.due import poll_interval_s, update_grace_s
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.polling import ask_status
 
-NOT_NEEDED = "not_needed"
-"""The code with which a leader refuses a roster that has no update and would change nothing else."""
 ALONE_S = 600.0
 """In a finishing run, a trainer stops if it meets no other peer for this long, because they have probably all ended."""
 _CHECK_EVERY_S = 0.2
 _HANDOVER_GRACE_TIMES = 8
 """The time that a handover allows for its attempts, in multiples of `update_grace_s`."""
-_SCORING_S = 1800.0
-"""How much longer the last record waits for a trainer that is online, because a step on a CPU can take many minutes."""
 _MIN_STAY_S = 5.0
 
 
 def handover_limit_s(run: Run) -> float:
     """Return the longest that a handover may take: a round that has just begun, and a few attempts at a record."""
     return run.charter.training.round_seconds + _HANDOVER_GRACE_TIMES * update_grace_s(run) + SHORT_CALL_S
-
-
-# --- records without updates ------------------------------------------------------------------------------------------
-
-
-def wants_record(ctx: Context) -> bool:
-    """Return whether this peer, as a voter, has a reason for a record that cannot wait for the next updates."""
-    if not ctx.is_voter:
-        return False
-    if ctx.is_leaving:
-        return not _has_left(ctx)
-
-    # Early in a round, the announcements of new voters may still be on their way.
-    open_round = ctx.open_round
-    if monotonic_s() < max(open_round.no_record_until_s, open_round.began_s + 2 * update_grace_s(ctx.run)):
-        return False
-    # After a rollback, trainers may download for an hour, but the founder waits for the record and newcomers need it.
-    if any(read_restart(document, ctx.run).undoes for document in ctx.voter_set.restarts):
-        return True
-    if is_scoring(ctx):
-        # An amendment that finishes the run differently also ends the wait for scores.
-        return _has_scores(ctx) or ctx.run.charter.run != ctx.head.rules.charter.run
-    if is_training_under_way(ctx):
-        return False  # the next round of updates serves all the remaining purposes
-    if ctx.attendance.unannounced_voters():
-        return True
-
-    # The wait for trainers is limited, because they may announce themselves while they still lack text or memory.
-    waited_s = monotonic_s() - open_round.began_s
-    has_trainer = ctx.attendance.have_trainer()
-    if _has_pending_documents(ctx):
-        return not has_trainer or waited_s >= handover_limit_s(ctx.run)
-    is_finishing = ctx.head.rules.last_round > 0  # 0 means that no final round has been set
-    due_s = handover_limit_s(ctx.run) if has_trainer else ctx.run.charter.training.round_seconds
-    return is_finishing and waited_s >= due_s
-
-
-def is_record_needed(ctx: Context, roster: Roster) -> bool:
-    """Return whether a roster without updates is worth a record."""
-    # A peer that has used up its update in a secure sum can contribute again only in the next round.
-    has_spent_peer = any(participant.is_spent for participant in roster.participants)
-    if _has_pending_documents(ctx) or ctx.head.rules.last_round > 0 or has_spent_peer:
-        return True
-
-    leaving = {participant.peer for participant in roster.participants if participant.leaves}
-    absent = frozenset[PeerId]() if is_training_under_way(ctx) else ctx.voter_set.peers - roster.index.keys()
-    return bool(absent or leaving & ctx.voter_set.peers)
-
-
-def postpone_record(ctx: Context) -> None:
-    """Ask for no record for a while, because the last one turned out to be unnecessary.
-
-    That happens when a voter's clock is wrong: it seems to have left the DHT, but comes when it is called.
-    """
-    ctx.open_round.postpone_records(handover_limit_s(ctx.run))
-
-
-def is_training_under_way(ctx: Context) -> bool:
-    """Return whether trainers are working towards a round that can commit, which an empty record would only disturb."""
-    return ctx.due.is_busy and not ctx.attendance.lack_trainers()
-
-
-def is_scoring(ctx: Context) -> bool:
-    """Return whether the head is the final model, so that the open round only records its held-out loss."""
-    return ctx.round == ctx.head.rules.scoring_round
-
-
-def _has_scores(ctx: Context) -> bool:
-    """Return whether the trainers have scored the final model, or have had their time to do so."""
-    # A trainer announces "ready" once it has its score.
-    trainers = [announcement for announcement in ctx.peer.announced().values() if announcement.phase in TRAINING_PHASES]
-    has_scored = [trainer.round == ctx.round and trainer.phase == "ready" for trainer in trainers]
-    waited_s = monotonic_s() - ctx.open_round.began_s
-    if any(has_scored):
-        return all(has_scored) or waited_s >= handover_limit_s(ctx.run)
-
-    extra_s = handover_limit_s(ctx.run) + _SCORING_S if trainers else 0
-    return waited_s >= ctx.run.charter.run.scoring_seconds + extra_s
-
-
-def _has_pending_documents(ctx: Context) -> bool:
-    """Return whether amendments, revocations or restarts are waiting for a record to carry them."""
-    return bool(ctx.replica.rulebook.unrecorded or ctx.voter_set.restarts)
 
 
 # --- leaving a run ----------------------------------------------------------------------------------------------------
@@ -158,7 +68,7 @@ def _describe_handover(ctx: Context) -> str:
 def _is_vote_needed(ctx: Context) -> bool:
     """Return whether this peer is a voter, or would become one if its current attempt committed."""
     if ctx.is_voter:
-        return not _has_left(ctx)
+        return not has_left(ctx)
     roster = ctx.open_round.roster
     if roster is None or not ctx.is_in_group:
         return False
@@ -166,7 +76,7 @@ def _is_vote_needed(ctx: Context) -> bool:
     return ctx.me in VoterSet.after(ctx.run, roster, ctx.voter_set, service).peers
 
 
-def _has_left(ctx: Context) -> bool:
+def has_left(ctx: Context) -> bool:
     """Return whether the last record says that this peer leaves. It is still a voter if nobody could take over."""
     if ctx.leaves_from is None or ctx.head.round < ctx.leaves_from:
         return False
@@ -197,6 +107,11 @@ def _report(ctx: Context, text: str) -> None:
 
 
 # --- the end of a run -------------------------------------------------------------------------------------------------
+
+
+def is_scoring(ctx: Context) -> bool:
+    """Return whether the head is the final model, so that the open round only records its held-out loss."""
+    return ctx.round == ctx.head.rules.scoring_round
 
 
 def is_over(ctx: Context) -> bool:

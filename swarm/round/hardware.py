@@ -83,7 +83,7 @@ class HardwareCheck:
             raise ProtocolError(f"a result of round {value.round} is damaged here")
 
         was_intact = await self.ensure_intact()
-        second = await self._replica.compute(results, first.peers, first.step)
+        second = await self._replica.compute(results, first.effective_peers, first.step_settings)
         if was_intact and second.state_digest != first.state_digest:
             self.report_fault(self._peer.me, "it computed one outer step twice, with two outcomes", is_repaired=True)
         return second

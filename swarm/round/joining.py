@@ -163,7 +163,7 @@ def _is_void(
 
     An undecided value is normally still worth proposing again. There are two reasons not to:
 
-    - The run has quality votes. Voters refuse a value whose leader has omitted some (`QualityFloor.hear_members`), so
+    - The run has quality votes. Voters refuse a value whose leader has omitted some (`quality.py`), so
       only that leader has voted for it. If it were proposed again, members that missed the omission could pass it.
     - Several attempts have failed. A voter may be reporting a value whose results nobody has.
     """

@@ -29,6 +29,16 @@ class RoundPhase(Enum):
     """The group is formed, and ends under the rules that it began with. Only a record or a restart interrupts it."""
 
 
+class Call(Enum):
+    """Whom a leader asks to join its attempt. The values are sent in its status."""
+
+    NOBODY = ""
+    NON_TRAINERS = "awaiting_steps"
+    """Only the peers that do not train should join now, while trainers finish their inner steps."""
+    EVERYBODY = "forming"
+    """All peers should join at once, with or without an update."""
+
+
 @dataclass
 class Partition:
     """Tracks which voters answer after a failed attempt, to tell whether this peer is cut off from a quorum.
@@ -72,9 +82,8 @@ class OpenRound:
     phase: RoundPhase = RoundPhase.WAITING
     attempt: int = 0
     """The attempt that this peer is in, or was in last. It is 0 before the first."""
-    call: str = ""
-    """What this peer's status says while it collects joins as a leader: the constant `FORMING` or `AWAITING_STEPS` from
-    `replica.py`, or else an empty string."""
+    call: Call = Call.NOBODY
+    """Whom this peer is calling while it collects joins as a leader."""
     lost_leaders: set[PeerId] = field(default_factory=set[PeerId])
     """Leaders whose streams broke. They count as dead after one more missed probe."""
     partition: Partition = field(default_factory=Partition)
@@ -126,8 +135,8 @@ class OpenRound:
         """Forget that an attempt was wanted."""
         self.wanted_since_s = None
 
-    def set_call(self, call: str) -> None:
-        """Set what this leader's status says while it collects joins, or clear it with an empty string."""
+    def set_call(self, call: Call) -> None:
+        """Set whom this leader's status calls to join."""
         self.call = call
 
     def note_roster(self, roster: Roster) -> None:

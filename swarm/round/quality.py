@@ -222,7 +222,7 @@ class QualityFloor:
         if roster.ballot == ballot and is_scored:
             floor_s = charter.deadlines.floor_s
             until_s = max(asked_s + floor_s, monotonic_s() + _IN_TRANSIT_SHARE * floor_s)
-            while self.direct_votes.unheard(roster, value):
+            while self.direct_votes.awaited_peers(roster, value):
                 left_s = until_s - monotonic_s()
                 if left_s <= 0:
                     break

@@ -39,10 +39,6 @@ MAX_ATTEMPT = 2**40
 MAX_ATTEMPT_SKIP = 2**16
 """The most attempts that a peer skips at once to follow others. Idle voters make no attempts, so they cannot follow in
 small steps."""
-FORMING = "forming"
-"""The status of a leader that calls all peers to join at once."""
-AWAITING_STEPS = "awaiting_steps"
-"""The status of a leader that collects joins, but lets trainers finish their inner steps first."""
 DOUBT_S = 5.0
 """How long this peer ignores claims of later rounds after a claim that no record proved."""
 

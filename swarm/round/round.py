@@ -23,8 +23,6 @@ from typing import Protocol
 
 from swarm import events
 from swarm.chain.position import is_named_by_restart
-from swarm.chain.quality import tally_of
-from swarm.chain.records import Decided
 from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -32,12 +30,12 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import cancel_all, first_of, run_uninterrupted, wait_until_done
 from swarm.net.transport import StreamLostError
-from swarm.round.aggregation import describe_crossing
 from swarm.round.context import Context
 from swarm.round.follow import Follower
 from swarm.round.lead import Leader
 from swarm.round.outcome import Aborted, AttemptError, Committed, InDoubt, Offer, Outcome, TrainerLink
 from swarm.round.polling import poll_voters
+from swarm.round.reports import report_round
 from swarm.round.shared_steps import commit
 from swarm.round.waiting import takes_updates, until_due
 from swarm.storage.stored_chain import encode_restarts
@@ -119,7 +117,7 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
         match outcome:
             case Committed():
                 await run_uninterrupted(adopt(ctx, outcome))
-                _report_round(ctx, outcome.decided, attempt, seconds=monotonic_s() - began_s)
+                report_round(ctx, outcome.decided, attempt, seconds=monotonic_s() - began_s)
                 return Finished(outcome, offer)
             case Aborted(reason):
                 ctx.sink(events.RoundAborted(round=ctx.round, attempt=attempt, reason=reason))
@@ -213,46 +211,6 @@ async def adopt(ctx: Context, outcome: Committed) -> None:
     if ctx.peer.is_auxiliary and outcome.successor.results is not None:
         ctx.aggregator.auxiliary_residual.settle(outcome.decided.value.chunk_digests)
     ctx.begin_round()
-
-
-def _report_round(ctx: Context, decided: Decided, attempt: int, seconds: float) -> None:
-    """Emit the event for the round that has just become the head."""
-    peers = decided.roster.peers
-    if decided.value.is_empty:
-        ctx.sink(events.RoundEmpty(round=ctx.head.round, attempt=attempt, peers=peers))
-        return
-    if decided.value.is_rejected:
-        ctx.sink(_rejection_event(ctx, decided, attempt, seconds))
-        return
-    ctx.sink(
-        events.RoundCommitted(
-            round=ctx.head.round,
-            attempt=attempt,
-            peers=peers,
-            contributors=tuple(peers[index] for index in sorted(decided.counted)),
-            empty=tuple(peers[index] for index in sorted(decided.counted - decided.trained)),
-            voters=len(ctx.voter_set.voters),
-            crossed=describe_crossing(ctx.run, decided),
-            is_thin=ctx.voter_set.is_thin,
-            state_digest=ctx.head.state_digest.hex(),
-            seconds=seconds,
-        )
-    )
-
-
-def _rejection_event(ctx: Context, decided: Decided, attempt: int, seconds: float) -> events.RoundRejected:
-    value = decided.value
-    tally = tally_of(ctx.run, decided.roster, value.quality, base=value.base_digest, candidate=value.candidate)
-    return events.RoundRejected(
-        round=value.round,
-        attempt=attempt,
-        peers=decided.roster.peers,
-        accepting=float(tally.accepting),
-        rejecting=float(tally.rejecting),
-        silent=tally.silent,
-        state_digest=value.state_digest.hex(),
-        seconds=seconds,
-    )
 
 
 async def _recover_from_failure(ctx: Context, trainer: TrainerLink, outcome: Aborted | InDoubt) -> None:

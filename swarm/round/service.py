@@ -87,7 +87,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
 def _receive_statements(ctx: Context, statements: tuple[wire.Sealed, ...], sender: PeerId) -> None:
     """Take note of the owners' statements that a joining peer has refused or disputes."""
     known_peers = ctx.peer.announced().keys() | dict(ctx.voter_set.origin.service).keys()
-    ctx.means.suspects.hear(statements, known_peers)
+    ctx.means.suspects.receive_proofs(statements, known_peers)
     if ctx.run.checks_means:
         ctx.means.suspects.count_disputes(statements, sender, known_peers)
 

@@ -33,8 +33,8 @@ from swarm.node.training.interface import Trainer, Update
 from swarm.node.training.round_length import step_budget
 from swarm.node.training.update_states import Activity, OfferSummary, RoundResult, StepsFate, max_missed_rounds
 from swarm.reduce.reduction import Reduction
-from swarm.round.aggregation import settle_residual
 from swarm.round.outcome import Offer
+from swarm.round.residual import settle_residual
 from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head
 from swarm.storage.residual import Residual

@@ -32,7 +32,7 @@ class MaskedParts(Delivery):
 
     def encode_part(self, chunk: int) -> Encoded:
         """Return the bytes of this peer's masked part of a chunk, or zeros after the commit."""
-        if self.is_over:
+        if self.is_committed:
             return bytes(UINT16.itemsize * self._run.grid.length(chunk))
         return self.masked(chunk).data.cast("B")
 

@@ -137,8 +137,7 @@ class MaskedOwner(Owner):
 
     def _give_up_waiting(self, chunk: int, level: int) -> None:
         """Fail the secure sum if a chunk is incomplete at its last deadline. Self-masks may miss the earlier ones."""
-        own_level, _ = self._scope(chunk)
-        if level >= own_level and not self._is_complete(chunk):
+        if level >= self._scope(chunk).level and not self._is_complete(chunk):
             waited_s = self._attempt.closes_after_s(level)
             peers = ", ".join(self._attempt.roster.peers[index] for index in sorted(self._missing(chunk)))
             self._driver.fail(Code.TOO_LATE, f"after {waited_s:.1f} s parts or self-masks are missing: {peers}")

@@ -29,7 +29,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.peer_state import SecurePeerState
-from swarm.round.aggregation import Masking
+from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from tests.simulated.chaos import checks
 from tests.simulated.chaos.faults import MORE_ROUNDS, WITNESS, ClockedSchedule

@@ -10,8 +10,8 @@ from swarm.net import wire
 from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums
-from swarm.round.aggregation import Masking
 from swarm.round.context import Context
+from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from tests.simulation import SimPeer, Simulation
 

@@ -17,7 +17,7 @@ from swarm.charter.needs import with_needs
 from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.attempt import WINDOW_CHUNKS
-from swarm.reduce.plan import MAX_GROUP_PEERS
+from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from swarm.vector.digest import state_digest
 from tests.simulation import base_zero, make_charter
 
@@ -114,7 +114,7 @@ class Shape:
     def in_force(self, window_chunks: int = WINDOW_CHUNKS) -> Generator[None]:
         """Makes groups as small as this shape wants them, and owners' windows as small as in a run of many chunks."""
         with (
-            patch("swarm.reduce.plan.MAX_GROUP_PEERS", self.group_peers or MAX_GROUP_PEERS),
+            patch("swarm.reduce.group_tree.MAX_GROUP_PEERS", self.group_peers or MAX_GROUP_PEERS),
             patch("swarm.reduce.attempt.WINDOW_CHUNKS", window_chunks),
         ):
             yield

@@ -16,7 +16,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Region
 from swarm.identity.peer_id import PeerId
 from swarm.node.training import updates as working
-from swarm.reduce import plan as planning
+from swarm.reduce import group_tree
 from swarm.round.outcome import Offer
 from swarm.vector.stored import INT8_CODEC, Int8Chunks
 from tests.simulation import Simulation, make_charter
@@ -227,7 +227,7 @@ def test_small_region_keeps_its_updates_in_the_residual_until_it_has_grown(monke
 
 def test_cohorts_pass_on_sums_and_single_updates_stay_in_their_cohort(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nine peers of one region in three cohorts: two parts to each owner in a cohort, two sums to the root."""
-    monkeypatch.setattr(planning, "MAX_GROUP_PEERS", 3)
+    monkeypatch.setattr(group_tree, "MAX_GROUP_PEERS", 3)
 
     async def main() -> None:
         sim, border = await watched((9,), min_contributors=1, chunks=9)

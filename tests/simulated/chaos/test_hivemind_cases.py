@@ -20,7 +20,7 @@ from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.node import engine as engines
 from swarm.node.training.interface import Update
-from swarm.reduce import plan as planning
+from swarm.reduce import group_tree
 from swarm.sovereignty.labels import Label
 from swarm.storage.head import Head
 from tests.long import LONG
@@ -138,7 +138,7 @@ def test_auxiliaries_alone_average_nothing_and_do_not_freeze(monkeypatch: pytest
 @LONG
 def test_overcrowded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sixteen peers, groups of at most three, five rounds: everybody is in every one."""
-    monkeypatch.setattr(planning, "MAX_GROUP_PEERS", 3)
+    monkeypatch.setattr(group_tree, "MAX_GROUP_PEERS", 3)
 
     async def main() -> None:
         sim = Simulation(make_charter(16, members=16, chunk_elements=100), seed=2, rounds=5)

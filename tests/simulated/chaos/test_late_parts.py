@@ -33,7 +33,7 @@ def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypat
         nonlocal late
         if isinstance(frame, wire.Part) and self._stream.local in slow:  # type: ignore[attr-defined]
             await asyncio.sleep(0.2)
-            if sim.peers[SLOW].engine.ctx.aggregator.reduction.delivery.is_over:
+            if sim.peers[SLOW].engine.ctx.aggregator.reduction.delivery.is_committed:
                 late += 1
         await send(self, frame, permit)
 
@@ -86,7 +86,7 @@ def test_uncommitted_attempt_is_discarded_when_its_round_ends(
         ctx = sim.peers[0].engine.ctx
         here = ctx.aggregator.reduction
         assert here is not None
-        assert here.delivery.is_over
+        assert here.delivery.is_committed
         others = sim.decided(0, here.roster.round - 1)
         with monkeypatch.context() as patch:
             patch.setattr(ctx.replica.archive, "committed", lambda _round: others)

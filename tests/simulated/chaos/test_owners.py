@@ -195,5 +195,5 @@ def test_a_wrong_mean_blames_no_owner_above_or_below(layout: str, spoils: str, f
         assert is_sound(sim, 0, first + 1)
         await end(sim)
 
-    with patch("swarm.reduce.plan.MAX_GROUP_PEERS", 2 if layout == "cohorts" else 64):
+    with patch("swarm.reduce.group_tree.MAX_GROUP_PEERS", 2 if layout == "cohorts" else 64):
         run_virtual(main())

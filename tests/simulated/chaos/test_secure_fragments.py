@@ -23,7 +23,7 @@ from swarm.charter.needs import with_needs
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.round.aggregation import Masking
+from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from swarm.storage.head import Head
 from swarm.vector.flatten import tensor_spans

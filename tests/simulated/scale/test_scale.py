@@ -4,7 +4,8 @@ from statistics import median
 
 import pytest
 
-from swarm.reduce.plan import MAX_GROUP_PEERS, ReducePlan
+from swarm.reduce.group_tree import MAX_GROUP_PEERS
+from swarm.reduce.plan import ReducePlan
 from tests.long import LAB
 from tests.simulated.scale.measure import Round, total_share
 from tests.simulated.scale.play import play, report

@@ -10,7 +10,8 @@ from swarm.charter.rules import check_charter
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.delivery import AuxiliaryResidual
-from swarm.reduce.plan import OwnerLimits, ReducePlan
+from swarm.reduce.plan import ReducePlan
+from swarm.reduce.shares import OwnerLimits
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Fragments, Grid
 from tests.simulation import clocked, make_charter

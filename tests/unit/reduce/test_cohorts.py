@@ -12,7 +12,8 @@ from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.cohorts import SERVER_BPS, auxiliary_peers_needed
-from swarm.reduce.plan import OwnerLimits, ReducePlan
+from swarm.reduce.plan import ReducePlan
+from swarm.reduce.shares import OwnerLimits
 from tests.long import example_count
 
 RUN = Run(founded_charter(10**9, 20)).of_round(1)

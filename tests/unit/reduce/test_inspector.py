@@ -16,8 +16,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.inspector import WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum
-from swarm.reduce.plan import OwnerLimits, ReducePlan
-from swarm.round.checks import Suspects
+from swarm.reduce.plan import ReducePlan
+from swarm.reduce.shares import OwnerLimits
+from swarm.round.suspects import Suspects
 from tests.simulation import make_charter
 from tests.unit.reduce.inspectors import ALL, BEFORE, IDS, KEYS, ROSTER, RUN, USUAL, inspector, roster_of
 
@@ -118,11 +119,11 @@ def test_only_a_proof_bars_an_owner_and_the_bar_expires() -> None:
 def test_leader_accepts_only_proofs_against_known_peers() -> None:
     suspects = Suspects(RUN.id, lambda event: None)
     proof = statement(5.0)
-    suspects.hear((statement(0.01), statement(5.0, by=2), proof), {IDS[1]})
+    suspects.receive_proofs((statement(0.01), statement(5.0, by=2), proof), {IDS[1]})
     assert suspects.statements == (proof,)
     for bad in ((replace(proof, author=IDS[0]),), (proof,) * (MAX_REFUSED + 1)):
         with pytest.raises(ProtocolError):
-            suspects.hear(bad, set(IDS))
+            suspects.receive_proofs(bad, set(IDS))
     with pytest.raises(ProtocolError, match="another run"):
         read_statements((proof,), "other")
 
@@ -131,7 +132,7 @@ def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
     suspects = Suspects(RUN.id, lambda event: None)
     proof = statement(5.0)
     older = wire.seal(KEYS[1], replace(wire.decode(proof.payload, wire.MeanMade), round=1))
-    suspects.hear((proof, older), {IDS[1]})
+    suspects.receive_proofs((proof, older), {IDS[1]})
     assert suspects.statements == (proof,)
     late = roster_of(BARRED_ROUNDS, statements=(older,))
     assert barred_owners(service_after(((IDS[1], -200),), late, [ALL])) == {IDS[1]: 199}

@@ -3,7 +3,7 @@
 import random
 import time
 
-from swarm.reduce.owner import ChunkQueue
+from swarm.reduce.chunk_queue import ChunkQueue
 
 CHUNKS = 66_757
 """The chunks of 7 billion parameters."""

@@ -9,8 +9,10 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from swarm.chain.roster import Roster
-from swarm.reduce import plan as planning
-from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Group, ReducePlan, interleave, owner_shares
+from swarm.reduce import group_tree
+from swarm.reduce.group_tree import MAX_GROUP_PEERS, Group
+from swarm.reduce.plan import ReducePlan
+from swarm.reduce.shares import MAX_RATE_BPS, interleave, owner_shares
 from tests.long import example_count
 from tests.unit.reduce.rosters import MBIT, roster_of
 
@@ -34,7 +36,7 @@ def plans(draw: st.DrawFn) -> tuple[ReducePlan, Roster, int, frozenset[int]]:
     chunks = draw(st.integers(1, 20))
     roster = roster_of(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates], number=number)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(planning, "MAX_GROUP_PEERS", draw(st.sampled_from((2, 3, 5, 64))))
+        patch.setattr(group_tree, "MAX_GROUP_PEERS", draw(st.sampled_from((2, 3, 5, 64))))
         plan = ReducePlan(roster, chunks, draw(st.sampled_from((1, 2))))
     failed = draw(st.frozensets(st.sampled_from(everyone)))
     return plan, roster, chunks, failed
@@ -328,7 +330,7 @@ def test_owners_take_turns_from_round_to_round() -> None:
 def test_lane_rates_make_all_links_of_unequal_owners_finish_together() -> None:
     rates_bps = [100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]
     plan = ReducePlan(roster_of(["eu"] * 4, rates_bps=rates_bps), 1600, 1)
-    owned = Counter(plan.root.first)
+    owned = Counter(plan.root.first_owners)
     for participant, rate_bps in enumerate(rates_bps):
         parts = sum(plan.lane_rate_bps(participant, owned[other]) or 0 for other in range(4) if other != participant)
         results = 3 * (plan.lane_rate_bps(participant, owned[participant]) or 0)

@@ -12,8 +12,9 @@ from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.delivery import Contribution, Delivery
+from swarm.reduce.group_tree import Group
 from swarm.reduce.open_sums import OpenSums
-from swarm.reduce.plan import Group, ReducePlan
+from swarm.reduce.plan import ReducePlan
 from swarm.round.outcome import Offer
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from swarm.chain.records import Decided
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.round.aggregation import settle_residual
 from swarm.round.outcome import Offer
+from swarm.round.residual import settle_residual
 from swarm.vector.stored import Int8Chunks
 from tests.long import example_count
 from tests.unit.round.crew import (

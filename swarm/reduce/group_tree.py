@@ -1,0 +1,204 @@
+"""Divides the peers of a region into the groups that average among themselves, and picks each group's chunk owners.
+
+Up to 64 peers form a single *leaf group*, in which faster peers own more chunks (`shares.py`). A larger region is
+divided into several leaf groups, called *cohorts*. These are equally large, unless the charter sets `round_seconds`.
+In that case each is as large as the links of its *team* of owners allow (`cohorts.py`).
+
+An owner can spoil its means, so *proven* peers are preferred. These are all peers but the volunteers that have helped
+in only a few rounds. If an owner fails, the group's other candidates, its *heirs*, take over (`plan.py`).
+"""
+
+import hashlib
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from swarm.chain.roster import Roster
+from swarm.reduce import cohorts
+from swarm.reduce.shares import OwnerLimits, interleave, owner_shares, round_to_chunks
+
+MAX_GROUP_PEERS = 64
+"""A region with more peers than this is divided into cohorts."""
+
+
+@dataclass(frozen=True, eq=False)
+class Group:
+    """A node of the plan's tree: peers, or child groups, that average among themselves."""
+
+    indices: frozenset[int]
+    """All peers in this group, including those of its children."""
+    children: tuple["Group", ...] = ()
+    """The child groups, of which a leaf group has none."""
+    candidates: tuple[int, ...] = ()
+    """In a leaf group, the peers that may own chunks. They are dialable, unless the group has only one peer."""
+    first_owners: tuple[int, ...] = ()
+    """In a leaf group, the first owner of each chunk. Empty if there are no candidates."""
+    vector_bps: float | None = None
+    """If the owners have unequal shares, the rate for a whole vector at which all lanes finish together."""
+    first_children: tuple[int, ...] = ()
+    """If the children are cohorts sized by their links, the one that is first for each chunk. Otherwise empty."""
+
+    @cached_property
+    def owned(self) -> Counter[int]:
+        """In a leaf group, the number of chunks of which each peer is the first owner."""
+        return Counter(self.first_owners)
+
+    @property
+    def senders(self) -> int:
+        """The number of peers that send each chunk to the parent group: the owner, or everyone if there is none."""
+        if self.children or self.first_owners:
+            return 1
+        return len(self.indices)
+
+
+class GroupBuilder:
+    """Builds the groups of one roster, whose indices identify its peers. The arguments are those of `ReducePlan`."""
+
+    def __init__(self, roster: Roster, chunks: int, limits: OwnerLimits | None, fastest_bps: int) -> None:
+        self._roster = roster
+        self._chunks = chunks
+        self._limits = limits
+        self._fastest_bps = fastest_bps
+
+    def build_region(self, indices: Sequence[int]) -> Group:
+        """Build a region's group, which is divided into cohorts if it is large."""
+        cohort_count = -(-len(indices) // MAX_GROUP_PEERS)
+        if cohort_count <= 1:
+            return self._build_leaf(indices)
+
+        # Each round shuffles the peers differently. Dialable ones are dealt first, which spreads them over the cohorts.
+        def dealing_order(index: int) -> tuple[bool, bytes]:
+            participant = self._roster.participants[index]
+            rank = hashlib.sha256(f"{self._roster.round}/{participant.peer}".encode()).digest()
+            return not participant.dialable, rank
+
+        shuffled = sorted(indices, key=dealing_order)
+        if self._limits is not None and self._limits.owner_bps_per_peer:
+            return self._build_region_by_links(shuffled, self._limits)
+
+        children = tuple(self._build_leaf(sorted(shuffled[start::cohort_count])) for start in range(cohort_count))
+        return Group(frozenset(indices), children)
+
+    def _build_region_by_links(self, shuffled: Sequence[int], limits: OwnerLimits) -> Group:
+        """Build a region whose cohorts are as large as their owners can carry, dealing peers in the given order."""
+        eligible, proven = self._eligible_owners(shuffled)
+        if not eligible:
+            return self._build_leaf(sorted(shuffled))
+
+        proven_bps = {index: self._rate_bps(index, limits, is_proven=True) for index in proven}
+        unproven_bps = {
+            index: self._rate_bps(index, limits, is_proven=False) for index in eligible if index not in proven
+        }
+        capacities = cohorts.choose_owners(proven_bps, unproven_bps, len(shuffled), limits.owner_bps_per_peer)
+        owner_teams = cohorts.form_teams(capacities, len(shuffled), MAX_GROUP_PEERS)
+
+        # Each cohort begins with its team, and is filled up until its size is in proportion to the team's capacity.
+        team_capacities = [sum(team.values()) for team in owner_teams]
+        # A cohort's vacancies are capacity / total capacity x peers - team size. They serve only as weights, so they
+        # are multiplied by the total capacity to stay integers.
+        vacancies = [
+            max(1, capacity * len(shuffled) - len(team) * sum(team_capacities))
+            for capacity, team in zip(team_capacities, owner_teams, strict=True)
+        ]
+        cohort_indices = [list(team) for team in owner_teams]
+        non_owners = [index for index in shuffled if index not in capacities]
+        for index, cohort in zip(non_owners, interleave(vacancies, len(non_owners)), strict=True):
+            cohort_indices[cohort].append(index)
+
+        children = tuple(map(self._build_cohort, cohort_indices, owner_teams))
+        if len(children) == 1:
+            return children[0]
+        return Group(frozenset(shuffled), children, first_children=tuple(interleave(team_capacities, self._chunks)))
+
+    def _rate_bps(self, index: int, limits: OwnerLimits, *, is_proven: bool) -> int:
+        """Return the measured rate of a peer's link, or else the rate to assume for it."""
+        participant = self._roster.participants[index]
+        measured_bps = min(participant.up_bps, participant.down_bps, self._fastest_bps)
+        if measured_bps:
+            return measured_bps
+        if participant.is_auxiliary and is_proven:
+            return cohorts.SERVER_BPS
+        return limits.unknown_bps
+
+    def _build_cohort(self, indices: Sequence[int], team: cohorts.Capacities) -> Group:
+        """Build a cohort whose first owners are a team. Any other proven peers in it become heirs."""
+        _, proven = self._eligible_owners(indices)
+        candidates = tuple(sorted({*team, *proven}))
+        turns = interleave([team.get(index, 0) for index in candidates], self._chunks)
+        first = tuple(candidates[turn] for turn in turns)
+        return Group(frozenset(indices), candidates=candidates, first_owners=first)
+
+    def _build_leaf(self, indices: Sequence[int]) -> Group:
+        """Build a leaf group whose owners share the chunks according to their rates."""
+        candidates = tuple(self._choose_candidates(indices))
+        if not candidates:
+            return Group(frozenset(indices))
+
+        participants = self._roster.participants
+        rates_bps = [min(participants[index].up_bps, participants[index].down_bps) for index in candidates]
+        weights = owner_shares(rates_bps, len(indices), self._fastest_bps)
+        if self._limits is not None:
+            capped_weights = self._limits.cap_at_half(weights, rates_bps, len(indices))
+            if capped_weights != weights:
+                weights = round_to_chunks(capped_weights, self._chunks)
+
+        # The assignment rotates by one chunk in every round.
+        turns = interleave(weights, self._chunks)
+        rotation = self._roster.round
+        first = tuple(candidates[turns[(chunk + rotation) % self._chunks]] for chunk in range(self._chunks))
+        vector_bps = self._common_vector_bps(weights, rates_bps, len(indices))
+        return Group(frozenset(indices), candidates=candidates, first_owners=first, vector_bps=vector_bps)
+
+    def _common_vector_bps(self, weights: Sequence[int], rates_bps: Sequence[int], peers: int) -> float | None:
+        """Return the rate for a whole vector that every measured owner can sustain, or None if all shares are equal."""
+        if len(set(weights)) <= 1:
+            return None
+
+        sustained_bps: list[float] = []
+        for weight, measured_bps in zip(weights, rates_bps, strict=True):
+            if measured_bps <= 0:
+                continue
+            rate_bps = measured_bps
+            if not weight and self._limits is not None and self._limits.vector_bps:
+                # A round that is due by the clock continues without a straggler, so a slow peer that owns nothing must
+                # not set the pace.
+                rate_bps = max(measured_bps, self._limits.unknown_bps)
+            vectors_through_link = 1 + (peers - 2) * weight / sum(weights)  # see `shares.py`
+            sustained_bps.append(rate_bps / vectors_through_link)
+        return min(sustained_bps)
+
+    def _choose_candidates(self, indices: Sequence[int]) -> Sequence[int]:
+        """Return the peers of a leaf group that may own chunks: the most trusted class of peers that is not empty."""
+        eligible, proven = self._eligible_owners(indices)
+        for candidates in (proven, eligible, self._dialable(indices)):
+            if candidates:
+                return candidates
+        # A peer that is alone in its group owns the group's chunks, even if it is not dialable.
+        return indices if len(indices) == 1 else ()
+
+    def _eligible_owners(self, indices: Sequence[int]) -> tuple[list[int], list[int]]:
+        """Return the peers that are eligible to own chunks, and those among them that are not new volunteers.
+
+        A trainer that contributes no update is not eligible, because it has no residual to carry the quantisation error
+        of its means.
+        """
+        participants = self._roster.participants
+        eligible = [
+            index
+            for index in self._dialable(indices)
+            if participants[index].contributes or participants[index].is_auxiliary
+        ]
+        unproven = () if self._limits is None else self._limits.unproven
+        proven = [index for index in eligible if participants[index].peer not in unproven]
+        return eligible, proven
+
+    def _dialable(self, indices: Sequence[int]) -> list[int]:
+        """Return the dialable peers, leaving out refused owners unless nobody else would remain."""
+        participants = self._roster.participants
+        refused = () if self._limits is None else self._limits.refused
+        dialable = [index for index in indices if participants[index].dialable]
+        trusted = [index for index in dialable if participants[index].peer not in refused]
+        if trusted:
+            return trusted
+        return dialable
