@@ -25,7 +25,8 @@ import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from peers.models.lora import adapter
-from peers.models.lora.frozen_sources import FrozenSearch, frozen_of
+from peers.models.lora.frozen_search import FrozenSearch
+from peers.models.lora.frozen_sources import frozen_of
 from peers.training.learning_rate import scheduled_rate
 from swarm.charter.manifest import SecureSum
 from swarm.charter.model import Model

@@ -38,7 +38,8 @@ from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import NoMemoryError, peak_bytes, probe
 from peers.machine.needs import Needs, needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
-from peers.models.model import build, report_nothing
+from peers.models.model import build
+from peers.models.progress import report_nothing
 from peers.models.weights import weightless
 from peers.training.step import InnerStep, StepOptions, model_for
 from peers.training.streamed.accumulator import StreamedAccumulator

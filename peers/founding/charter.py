@@ -32,7 +32,7 @@ from swarm.errors import CharterError, UsageError
 from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
-    from peers.models.model import Notify
+    from peers.models.progress import Notify
 
 MIN_MEMBERS_FOR_A_CAP = 3
 """With fewer members, capping each one's weight in the mean at 50 % would leave no choice of weights."""
@@ -130,7 +130,7 @@ def write_charter(
         # The state was hashed for the draft. The preset may have changed its chunks or the outer optimizer's vectors.
         has_other_vectors = outer_rule(charter.outer).dtypes != outer_rule(drafted.outer).dtypes
         if has_other_vectors or charter.reduce.chunk_elements != drafted.reduce.chunk_elements:
-            from peers.models.model import initial_state_digest  # imports torch
+            from peers.models.initial_state import initial_state_digest
 
             digest = initial_state_digest(weights.base_N, charter.outer, charter.reduce, report)
             charter = replace(charter, model=replace(charter.model, state_digest=digest))

@@ -34,7 +34,8 @@ from swarm.text.escaping import printable, shell_word
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from peers.models.model import AllocateBase, InitialState, Notify
+    from peers.models.initial_state import AllocateBase, InitialState
+    from peers.models.progress import Notify
 
 
 @dataclass(frozen=True)
@@ -95,7 +96,7 @@ def _from_config(
     draft: Charter, options: RunOptions, allocate: "AllocateBase", report: "Notify", *, shares_bias: bool
 ) -> tuple[Charter, InitialWeights]:
     """Create seeded weights for the draft's config."""
-    from peers.models.model import initial_state  # imports torch
+    from peers.models.initial_state import initial_state
 
     if shares_bias and _has_router_bias(draft.model.config_json):
         config = json.loads(draft.model.config_json) | {SHARES_BIAS: True}
@@ -184,7 +185,7 @@ def _from_file(
     A file with buffers, such as running statistics or masks, always gets *named tensors*: the charter then identifies
     each tensor of the model. For other files the command decides later, and `charter new` treats them as one vector.
     """
-    from peers.models.model import initial_state_of_tensors  # imports torch
+    from peers.models.initial_state import initial_state_of_tensors
     from peers.models.state_dict import read_state_dict
 
     require_shareable(path)

@@ -162,7 +162,7 @@ def round_traffic(
     Args:
         participants: the number of peers in its group, including itself.
         trainers: the number of those that contribute an update.
-        owned: the share of the chunks that it averages.
+        owned_share: the share of the chunks that it averages.
         trains: whether it contributes an update itself.
     """
     elements = charter.model.parameters / charter.training.fragments

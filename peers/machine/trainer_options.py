@@ -41,4 +41,4 @@ class TrainerOptions(MachineOptions):
 
 
 TRAINER_OPTIONS = tuple(inspect.get_annotations(TrainerOptions))
-"""The names of the options that only the built-in trainer has."""
+"""The names of the options that only the built-in trainer has. `get_annotations` leaves out inherited fields."""

@@ -4,34 +4,26 @@ Training text is *packed*: one sequence holds several documents, whose tokens mu
 
 `transformers` asks one registered function for a mask, and hands the result to another one in every layer. Our "mask"
 only says where documents begin. With padding or a cache, both functions fall back to those of `sdpa`. The models get
-text, never images. There are two ways to compute the attention:
+text, never images. `attention_kernels.py` computes the attention, with FlashAttention's *varlen* kernel where it can.
 
-    varlen      one call of FlashAttention for all documents, where a trial shows that the device computes it correctly
-    by spans    everywhere else: torch's `scaled_dot_product_attention`, for a long document or a few short ones a call
-
-A list of *borders* holds each document's first position among the T flattened tokens, followed by T. For example,
-documents of 3 and 5 tokens have the borders [0, 3, 8].
+Under `torch.compile`, the attention is a custom operator with its own backward pass, which ends this file.
 
 Shapes: B sequences of L tokens, T = B x L; H heads of queries and K of keys and values, each of E values.
 """
 
-import warnings
-from collections.abc import Callable, Iterable, Iterator
-from functools import cache
-from itertools import pairwise
-from typing import Any, NamedTuple, cast
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional
-from torch.nn.attention.varlen import AuxRequest, varlen_attn
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 from transformers.masking_utils import AttentionMaskInterface, sdpa_mask
 from transformers.modeling_utils import AttentionInterface
 
-from peers.machine.device import is_out_of_memory
-from peers.models.torch_modes import autograd_in_operator, outside_of_modes, product_dtype
+from peers.models.attention_kernels import attend_by_spans, attend_sdpa, attend_varlen, has_varlen, varlen_gradients
+from peers.models.torch_modes import autograd_in_operator, product_dtype
 
 MASKLESS = frozenset(
     {"llama", "mistral", "mixtral", "qwen2", "qwen3", "qwen3_moe", "olmo2", "olmo3", "olmoe", "apertus", "smollm3"}
@@ -41,14 +33,6 @@ MASKLESS = frozenset(
 _NEED_THE_MASK = ("attention_dropout", "attn_pdrop", "num_kv_shared_layers")
 """The settings that rule a model out. Gemma 4 slices the mask for its layers with shared keys."""
 _NAME = "tapestry"
-SPAN = 256
-"""The maximum number of queries under one mask. Shorter documents share a call, so that many do not slow a step."""
-_TRIAL_BORDERS = [0, 1, 8, 45, 320, 384]
-"""The documents of the trial: a single token, short ones, and one that is longer than a kernel's tile."""
-_TRIAL_WINDOW = 4
-"""The trial's sliding window, which is so short that one key more or less shows."""
-_TOLERANCE = 0.03
-"""The error that the trial allows, as a share of a tensor's norm. bf16 alone causes about a tenth of it."""
 
 
 class _Documents(NamedTuple):
@@ -69,8 +53,10 @@ def attend_without_mask(model: Any) -> None:
 def _mask(**request: Any) -> _Documents | Tensor | None:
     """The mask function that `transformers` calls once in a forward pass."""
     length = request["q_length"]
-    is_plain = request["kv_length"] == length and request.get("attention_mask") is None and not request.get("use_vmap")
-    if not is_plain or "allow_is_bidirectional_skip" in request:
+    has_cache = request["kv_length"] != length
+    has_padding = request.get("attention_mask") is not None
+    has_custom_pattern = request.get("use_vmap") or "allow_is_bidirectional_skip" in request
+    if has_cache or has_padding or has_custom_pattern:
         return sdpa_mask(**request)
 
     window = request.get("local_size") or 0
@@ -144,153 +130,19 @@ def _attend(
     is_one_document_a_row = len(borders) == rows + 1
 
     if has_varlen(query_BLHE.device, query_BLHE.dtype, heads, key_BLKE.shape[2], size):
-        output_THE, logsumexp_HT = _varlen(flat_inputs, borders, window, scale)
+        output_THE, logsumexp_HT = attend_varlen(flat_inputs, borders, window, scale)
     elif is_one_document_a_row and not window:
-        return _sdpa(query_BLHE, key_BLKE, value_BLKE, None, scale).contiguous(), logsumexp_HT
+        return attend_sdpa(query_BLHE, key_BLKE, value_BLKE, None, scale).contiguous(), logsumexp_HT
     else:
-        output_THE = _by_spans(flat_inputs, borders, window, scale)
+        output_THE = attend_by_spans(flat_inputs, borders, window, scale)
     return output_THE.unflatten(0, (rows, length)).contiguous(), logsumexp_HT
 
 
 def _borders(begins_BL: Tensor | None, rows: int, length: int) -> list[int]:
+    """Return each document's first position among the T flattened tokens, followed by T."""
     if begins_BL is None or is_fake(begins_BL):
         return list(range(0, rows * length + 1, length))
     return [*begins_BL.flatten().nonzero().flatten().tolist(), rows * length]
-
-
-def _flash_arguments(tensors: Iterable[Tensor], borders: list[int]) -> list[Any]:
-    """Return the first arguments of both of FlashAttention's passes. Queries and keys have the same borders."""
-    dense = [tensor.contiguous() for tensor in tensors]
-    borders_on_device = torch.tensor(borders, dtype=torch.int32).to(dense[0].device, non_blocking=True)
-    max_length = max(end - begin for begin, end in pairwise(borders))
-    return [*dense, borders_on_device, borders_on_device, max_length, max_length]
-
-
-def _varlen(inputs: Iterable[Tensor], borders: list[int], window: int, scale: float) -> Any:
-    """Return FlashAttention's output and log-sum-exp for queries [T, H, E], keys and values."""
-    return varlen_attn(
-        *_flash_arguments(inputs, borders),
-        return_aux=AuxRequest(lse=True),
-        scale=scale,
-        window_size=(window - 1, 0),  # for torch, -1 means no limit
-        enable_gqa=True,
-    )
-
-
-def _varlen_gradients(tensors: Iterable[Tensor], borders: list[int], window: int, scale: float) -> Any:
-    """Run FlashAttention's backward kernel on the output's gradient, and the inputs and outputs of `_varlen`."""
-    arguments = _flash_arguments(tensors, borders)
-    kernel = cast("Any", torch.ops.aten._flash_attention_backward)
-    dropout = 0.0
-    is_causal = not window
-    unused_rng_state = (arguments[0].new_zeros(2, dtype=torch.uint64), arguments[0].new_empty(0, dtype=torch.float32))
-    return kernel(
-        *arguments, dropout, is_causal, *unused_rng_state, scale=scale, window_size_left=window - 1, window_size_right=0
-    )
-
-
-def _by_spans(inputs: Iterable[Tensor], borders: list[int], window: int, scale: float) -> Tensor:
-    """Return the output [T, H, E] for flattened queries, keys and values, computed span by span."""
-    spans = list(_spans(borders))
-    lengths = [span[-1] - span[0] for span in spans]
-    # Each input is split once, since the gradient of every single slice would be as large as the whole.
-    pieces = zip(spans, *(tensor[None].split(lengths, 1) for tensor in inputs), strict=True)
-
-    outputs: list[Tensor] = []
-    for span, query, key, value in pieces:
-        is_one_document = len(span) == 2
-        is_windowed = 0 < window < query.shape[1]
-        if is_one_document and not is_windowed:
-            outputs.append(_sdpa(query, key, value, None, scale))
-            continue
-
-        first_key_n = _first_keys(span, window).to(query.device, non_blocking=True)
-        positions_n = torch.arange(len(first_key_n), device=query.device)
-        for begin in range(0, len(first_key_n), SPAN):
-            queries = slice(begin, begin + SPAN)
-            keys = slice(max(0, begin - window), begin + SPAN)
-            mask = (first_key_n[queries, None] <= positions_n[keys]) & (positions_n[keys] <= positions_n[queries, None])
-            outputs.append(_sdpa(query[:, queries], key[:, keys], value[:, keys], mask, scale))
-    return torch.cat(outputs, 1)[0]
-
-
-def _spans(borders: list[int]) -> Iterator[list[int]]:
-    """Yield the borders of each span, which is one long document, or short ones with at most `SPAN` tokens together."""
-    span = borders[:2]
-    for border in borders[2:]:
-        if border - span[0] > SPAN:
-            yield span
-            span = span[-1:]
-        span.append(border)
-    yield span
-
-
-def _first_keys(borders: list[int], window: int) -> Tensor:
-    """Return, for each token between these borders, the first token that it sees, counted from the first border."""
-    first_n = torch.cat([torch.full([end - begin], begin - borders[0]) for begin, end in pairwise(borders)])
-    if not window:
-        return first_n
-    return first_n.maximum(torch.arange(len(first_n)) - window + 1)
-
-
-def _sdpa(query_BLHE: Tensor, key_BLKE: Tensor, value_BLKE: Tensor, mask: Tensor | None, scale: float) -> Tensor:
-    """Run torch's attention, which is causal unless a mask [queries, keys] is given."""
-    groups = query_BLHE.shape[2] // key_BLKE.shape[2]
-    # Without FlashAttention, as on a T4, `enable_gqa` would leave a GPU only the kernel that holds all scores. So a GPU
-    # gets repeated keys and values instead.
-    uses_gqa = groups > 1 and query_BLHE.device.type == "cpu"
-    if groups > 1 and not uses_gqa:
-        key_BLKE = _repeat_heads(key_BLKE, groups)
-        value_BLKE = _repeat_heads(value_BLKE, groups)
-
-    query, key, value = (tensor.transpose(1, 2) for tensor in (query_BLHE, key_BLKE, value_BLKE))
-    output_BHLE = functional.scaled_dot_product_attention(
-        query, key, value, mask, is_causal=mask is None, scale=scale, enable_gqa=uses_gqa
-    )
-    return output_BHLE.transpose(1, 2)
-
-
-def _repeat_heads(heads_BLKE: Tensor, groups: int) -> Tensor:
-    return heads_BLKE[:, :, :, None].expand(-1, -1, -1, groups, -1).flatten(2, 3)
-
-
-@cache
-def has_varlen(device: torch.device, dtype: torch.dtype, heads: int, key_heads: int, size: int) -> bool:
-    """Return whether `varlen_attn` runs with such heads, and gives the outputs and gradients of attention by spans."""
-    if dtype not in (torch.bfloat16, torch.float16):
-        return False
-    try:
-        error = outside_of_modes(lambda: _measure_varlen_error(device, dtype, heads, key_heads, size))
-    except (RuntimeError, ValueError, TypeError) as refusal:
-        if is_out_of_memory(refusal):
-            raise
-        return False
-
-    is_accurate = error <= _TOLERANCE  # false for a NaN
-    if not is_accurate:
-        warnings.warn(f"torch's varlen_attn is wrong on {device} by {error:.0%}, and is not used", stacklevel=1)
-    return is_accurate
-
-
-def _measure_varlen_error(device: torch.device, dtype: torch.dtype, heads: int, key_heads: int, size: int) -> float:
-    """Return the largest relative error of varlen's output and gradients, against attention by spans in float32."""
-    generator = torch.Generator().manual_seed(0)
-    *inputs, grad_output = (
-        torch.randn(_TRIAL_BORDERS[-1], count, size, generator=generator).to(device, dtype)
-        for count in (heads, key_heads, key_heads, heads)
-    )
-    scale = 0.7 * size**-0.5  # not the default, so that a kernel which ignores it fails
-
-    errors: list[Tensor] = []
-    for window in (0, _TRIAL_WINDOW):
-        fast = _varlen(inputs, _TRIAL_BORDERS, window, scale)  # first, so that a refusal costs no memory
-        leaves = [tensor.float().requires_grad_() for tensor in inputs]
-        plain = _by_spans(leaves, _TRIAL_BORDERS, window, scale)
-
-        expected = (plain.detach(), *torch.autograd.grad(plain, leaves, grad_output.float()))
-        actual = (fast[0], *_varlen_gradients([grad_output, *inputs, *fast], _TRIAL_BORDERS, window, scale))
-        errors += [(value - right).norm() / right.norm() for value, right in zip(actual, expected, strict=True)]
-    return float(torch.stack(errors).max())
 
 
 def _gradients(tensors: list[Tensor], begins_BL: Tensor | None, window: int, scale: float) -> list[Tensor]:
@@ -303,7 +155,7 @@ def _gradients(tensors: list[Tensor], begins_BL: Tensor | None, window: int, sca
     rows, length, heads, size = query_BLHE.shape
     if has_varlen(query_BLHE.device, query_BLHE.dtype, heads, key_BLKE.shape[2], size):
         flat = [*(tensor.flatten(0, 1) for tensor in tensors[:-1]), logsumexp_HT]
-        gradients = _varlen_gradients(flat, _borders(begins_BL, rows, length), window, scale)
+        gradients = varlen_gradients(flat, _borders(begins_BL, rows, length), window, scale)
         return [gradient.unflatten(0, (rows, length)).contiguous() for gradient in gradients]
 
     # The other kernels share no form for what their backward passes need, so the forward pass is repeated.

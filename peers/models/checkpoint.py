@@ -6,6 +6,7 @@
     LICENSE ...            other files that belong to the model (`peers.models.files`)
 
 A run that begins from such a folder is said to *adopt* it. Nothing is fetched, and no code from the folder is run.
+A *router* chooses the experts in a mixture-of-experts layer, and some balance them with a bias that is no parameter.
 """
 
 import json
@@ -28,26 +29,24 @@ from peers.models.dequantise import require_unquantised
 from peers.models.dry_run import logits_of
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, ORIGINAL_CARD_NAME, licence_in, read_files, require_size
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
+from peers.models.initial_state import (
+    IN_MEMORY,
+    AllocateBase,
+    InitialState,
+    allocate_base_for,
+    initial_state_of_base,
+    initial_state_of_tensors,
+)
 from peers.models.lora.adapter import add_adapter, targets_in
 from peers.models.lora.frozen import forget_after_use, load_frozen
 from peers.models.lora.frozen_sources import contents_in
 from peers.models.lora.options import Lora
 from peers.models.mapped import DTYPE_NAMES
-from peers.models.model import (
-    BYTE_VALUES,
-    IN_MEMORY,
-    PIECE_ELEMENTS,
-    AllocateBase,
-    InitialState,
-    Notify,
-    allocate_base_for,
-    initial_state_of_base,
-    initial_state_of_tensors,
-    report_nothing,
-    vector_parameters,
-)
+from peers.models.model import BYTE_VALUES, PIECE_ELEMENTS, vector_parameters
 from peers.models.original_layout import layout_of
+from peers.models.outline import Outline
 from peers.models.pretrained import head_settings, lacks_causal_lm
+from peers.models.progress import Notify, report_nothing
 from peers.models.shard_writer import saved_tensors
 from peers.models.weights import buffers_of, generation_settings, load_one_by_one, outline_of, stored_tensors
 from swarm.charter.manifest import Outer, Reduce
@@ -63,6 +62,10 @@ from swarm.vector.flatten import named_parameters
 _DTYPES: dict[str, Dtype] = {"BF16": "bfloat16", "F16": "float16"}
 _IGNORED_KEYS = ("_name_or_path", "transformers_version", "auto_map", SHARES_BIAS)
 """The keys of a config that say nothing about the model, or that name code to run."""
+_NO_TOWER_WARNING = (
+    "the run keeps only this checkpoint's language model, so exports will lack its vision tower: "
+    "use `tapestry found --lora` if you need it"
+)
 
 
 @dataclass(frozen=True)
@@ -79,6 +82,7 @@ class Checkpoint:
     """The files that every peer gets, by name."""
     licence: str
     dtype: Dtype
+    """The type of most of the checkpoint's weights."""
     logits_LV: torch.Tensor | None
     """The checkpoint's own logits for the tokens of `peers.models.dry_run`, unless it stays frozen."""
     adapter: Adapter
@@ -121,10 +125,7 @@ def adopt(
     dtype = _majority_dtype(folder / name for name in weight_files)
 
     if lora is None:
-        shares_bias = shares_bias and bool(router_biases(outline_of(folder, shares_bias=False).model))
-        outline = outline_of(folder, shares_bias=shares_bias)
-        if shares_bias:
-            config[SHARES_BIAS] = True
+        outline = _outline_for_run(folder, config, shares_bias=shares_bias)
         base_N, relocate = allocate_base_for(outline.parameters, allocate, notify)
         model = load_one_by_one(folder, outline, relocate)
         adapter = Adapter()
@@ -137,16 +138,11 @@ def adopt(
     require_size(sum(map(len, files.values())), folder)
 
     warnings: list[str] = []
-    # Of a model for text and images, `transformers` may load only the language model. The other tensors, such as the
-    # vision tower's, then travel in a file of their own, so that exports can restore them.
-    may_have_tower = lora is None and "text_config" in config
-    if may_have_tower and model.config.model_type != config["model_type"]:
+    if lora is None and _is_only_language_model(model, config):
+        # The other tensors, such as the vision tower's, travel in a file of their own, so exports can restore them.
         untrained = _untrained_file(folder, model, state.parameters)
         if untrained is None:
-            warnings.append(
-                "the run keeps only this checkpoint's language model, so exports will lack its vision tower: "
-                "use `tapestry found --lora` if you need it"
-            )
+            warnings.append(_NO_TOWER_WARNING)
         else:
             files[UNTRAINED_NAME] = untrained
     if tokenizer_digest:
@@ -165,6 +161,19 @@ def adopt(
         adapted=None if lora is None else model,
         warnings=warnings,
     )
+
+
+def _outline_for_run(folder: Path, config: dict[str, Any], *, shares_bias: bool) -> Outline:
+    """Return the model without weights. If it has routers' biases and they are shared, note that in `config`."""
+    shares_bias = shares_bias and bool(router_biases(outline_of(folder, shares_bias=False).model))
+    if shares_bias:
+        config[SHARES_BIAS] = True
+    return outline_of(folder, shares_bias=shares_bias)
+
+
+def _is_only_language_model(model: Any, config: dict[str, Any]) -> bool:
+    """Return whether `transformers` has loaded only the language model of a checkpoint for text and images."""
+    return "text_config" in config and model.config.model_type != config["model_type"]
 
 
 def _list_weight_files(folder: Path) -> list[str]:

@@ -1,7 +1,7 @@
 """Lets `transformers` build or load a model that is larger than the memory, one parameter at a time.
 
     outline = Outline(make_without_weights)     # learns names and shapes
-    model = outline.fill(make, take)            # `take` gets each parameter as it appears, and moves it elsewhere
+    model = outline.fill(make, relocate)        # `relocate` gets each parameter as it appears, and moves it elsewhere
 
 The library still draws every random number and converts every tensor itself, so the result matches its own bit for bit.
 """
@@ -70,13 +70,13 @@ class Outline:
             self._names[module_number, attribute] = name
 
     def fill(self, make: Callable[[], Any], relocate: Relocate) -> Any:
-        """Build a model with `make`, pass each of its parameters through `take`, and return it.
+        """Build a model with `make`, pass each of its parameters through `relocate`, and return it.
 
         Raises:
             ValueError: That model has other parameters than the outline.
         """
         order: dict[nn.Module, int] = {}
-        addresses: dict[str, int] = {}  # of the data that `take` has returned, by name
+        addresses: dict[str, int] = {}  # of the data that `relocate` has returned, by name
 
         def hand_over(name: str, parameter: Tensor) -> None:
             if addresses.get(name) != parameter.data_ptr():

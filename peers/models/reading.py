@@ -60,12 +60,15 @@ class Reading:
         return lambda model: [score(model) for score in scorers]
 
     def text_scorer(self, text: bytes, window: int, max_windows: int = WINDOWS_AT_ONCE) -> Callable[[Any], float]:
-        """Return a function that scores a model in bits per byte on a text, with `max_windows` windows a pass at most."""
+        """Return a function that scores a model in bits per byte on a text, with at most `max_windows` a pass."""
         tokenizer = self.tokenizer
         if tokenizer is None:
             return lambda model: bits_per_byte(model, text, window, MAX_SCORED_BYTES, max_windows)
         first_token = self.boundary if self.bos is None else self.bos
         return lambda model: bits_per_byte_of_tokens(model, tokenizer, first_token, text, window, max_windows)
+
+
+_AS_BYTES = Reading(folder=None, tokenizer=None, boundary=0)
 
 
 def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = False) -> Reading:
@@ -83,7 +86,7 @@ def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = Fals
     if not digest:
         if adopted and not charter_model.checkpoint_digest:
             raise ModelError("this run began from no checkpoint: it needs no adopted model")
-        return Reading(None, None, 0)
+        return _AS_BYTES
 
     if not adopted:
         raise ModelError(
@@ -97,7 +100,7 @@ def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = Fals
 
 
 def write_tokenizer(folder: Path, context_length: int) -> None:
-    """Write the tokenizer files for a model of bytes. `longest` is the model's context length in tokens."""
+    """Write the tokenizer files for a model of bytes. `context_length` is in tokens."""
     from transformers import PreTrainedTokenizerFast
 
     wrapped = PreTrainedTokenizerFast(
@@ -116,7 +119,7 @@ def reading_of(folder: Path, config: Any) -> Reading:
     with suppress(OSError, ValueError, KeyError, TypeError):
         vocabulary = json.loads((folder / "tokenizer.json").read_bytes())["model"]["vocab"]
         if vocabulary == byte_vocabulary():  # the tokenizer that `write_tokenizer` writes
-            return Reading(None, None, 0)
+            return _AS_BYTES
     return Reading(folder, read_tokenizer(folder), boundary_of(config))
 
 

@@ -19,8 +19,8 @@ from transformers.core_model_loading import revert_weight_conversion
 
 from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
 from peers.models.mapped import header_of
-from peers.models.model import Notify, progress_reporter
 from peers.models.original_layout import OriginalLayout
+from peers.models.progress import Notify, progress_reporter
 from swarm.node.lifecycle.heap import return_freed
 from swarm.storage.disk import write_at
 from swarm.vector.flatten import check_length, named_parameters, tensor_spans, write_spans
@@ -51,38 +51,14 @@ def save_weights(
         ValueError: The base is another model's.
         OSError: The disk refuses.
     """
-    named = named_parameters(model)
-    check_length(named, base_N)
-    spans = {id(span.whole): span for span in tensor_spans(named)}
-    saved = saved_tensors(model)
+    source = _TensorSource(model, base_N, dtype, float32_names)
     to_stored = partial(revert_weight_conversion, model) if layout is None else layout.converter(model)
 
-    def allocate(name: str, device: str) -> Tensor:
-        """Return an empty tensor with the shape and the exported type of a model's tensor."""
-        tensor = saved[name]
-        name_in_base = spans[id(tensor)].name if id(tensor) in spans else name
-        is_cast = tensor.is_floating_point() and name_in_base not in float32_names
-        return torch.empty(tensor.shape, dtype=dtype if is_cast else tensor.dtype, device=device)
-
-    def read(name: str) -> Tensor:
-        """Return a model's tensor with its values, which a parameter takes from the base."""
-        span = spans.get(id(saved[name]))
-        tensor = allocate(name, "cpu")
-        if span is None:
-            return tensor.copy_(saved[name])
-        write_spans(base_N, [replace(span, whole=tensor)])
-        return tensor
-
-    # Convert meta tensors to plan the files. A tensor that comes out as the same object is at most renamed. The others
-    # are split or fused, which stays within a layer, so they are converted layer by layer.
-    meta_tensors = {name: allocate(name, "meta") for name in saved}
+    # Plan the files by converting tensors without data. A tensor has a `name` in the model, and a `key` in the files.
+    meta_tensors = {name: source.allocate(name, "meta") for name in source.names}
     planned: dict[str, Tensor] = to_stored(meta_tensors)
-    keys = {id(tensor): key for key, tensor in planned.items()}
-    renamed = {name: keys[id(tensor)] for name, tensor in meta_tensors.items() if id(tensor) in keys}
-    converted_by_layer: dict[str, list[str]] = defaultdict(list)
-    for name in meta_tensors:
-        if name not in renamed:
-            converted_by_layer[_LAYER_PREFIX.findall(name)[0]].append(name)
+    keys_of_renamed = _find_renamed(meta_tensors, planned)
+    converted_layers = _group_by_layer(name for name in meta_tensors if name not in keys_of_renamed)
 
     untrained: dict[str, Tensor] = {}
     if layout is not None:
@@ -93,14 +69,59 @@ def save_weights(
         planned[key] = torch.empty(tensor.shape, dtype=dtype if is_widened else tensor.dtype, device="meta")
 
     def stored_tensors() -> Iterator[tuple[str, Tensor]]:
-        for name, key in renamed.items():
-            yield key, read(name)
-        for names in converted_by_layer.values():
-            yield from to_stored({name: read(name) for name in names}).items()
+        for name, key in keys_of_renamed.items():
+            yield key, source.read(name)
+        for names in converted_layers:  # splitting and fusing stay within a layer
+            yield from to_stored({name: source.read(name) for name in names}).items()
         for key, tensor in untrained.items():
             yield key, tensor.to(planned[key].dtype)
 
     _write_planned(folder, planned, stored_tensors(), notify)
+
+
+class _TensorSource:
+    """Provides a model's tensors in their exported types: its parameters from a base, and its buffers from itself."""
+
+    def __init__(self, model: Any, base_N: Readable, dtype: torch.dtype, float32_names: Collection[str]) -> None:
+        named = named_parameters(model)
+        check_length(named, base_N)
+        self._spans = {id(span.whole): span for span in tensor_spans(named)}
+        """Each parameter's place in the base, by the parameter's id."""
+        self._saved = saved_tensors(model)
+        self._base_N = base_N
+        self._dtype = dtype
+        self._float32_names = float32_names
+        self.names = list(self._saved)
+
+    def allocate(self, name: str, device: str) -> Tensor:
+        """Return an empty tensor with the shape and the exported type of the named one."""
+        tensor = self._saved[name]
+        span = self._spans.get(id(tensor))
+        name_in_base = name if span is None else span.name  # a tied parameter has several names
+        is_cast = tensor.is_floating_point() and name_in_base not in self._float32_names
+        return torch.empty(tensor.shape, dtype=self._dtype if is_cast else tensor.dtype, device=device)
+
+    def read(self, name: str) -> Tensor:
+        """Return the named tensor with its values."""
+        span = self._spans.get(id(self._saved[name]))
+        tensor = self.allocate(name, "cpu")
+        if span is None:
+            return tensor.copy_(self._saved[name])
+        write_spans(self._base_N, [replace(span, whole=tensor)])
+        return tensor
+
+
+def _find_renamed(by_name: Mapping[str, Tensor], by_key: Mapping[str, Tensor]) -> dict[str, str]:
+    """Return the key for each name whose tensor is neither split nor fused, and so is the same object in both."""
+    keys_by_id = {id(tensor): key for key, tensor in by_key.items()}
+    return {name: keys_by_id[id(tensor)] for name, tensor in by_name.items() if id(tensor) in keys_by_id}
+
+
+def _group_by_layer(names: Iterable[str]) -> list[list[str]]:
+    names_by_layer: dict[str, list[str]] = defaultdict(list)
+    for name in names:
+        names_by_layer[_LAYER_PREFIX.findall(name)[0]].append(name)
+    return list(names_by_layer.values())
 
 
 def shard_names(count: int) -> list[str]:

@@ -65,7 +65,7 @@ def _group_into_shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[Mappin
     for name, tensor in tensors:
         shard[name] = tensor.contiguous()
         size_bytes += tensor.nbytes
-        del tensor
+        del tensor  # or it would outlive its shard while the next tensor is read
         if size_bytes >= _SHARD_BYTES:
             yield shard
             shard.clear()

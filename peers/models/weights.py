@@ -28,10 +28,11 @@ from transformers.utils import logging as transformers_logging
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files, put_stop_tokens
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
-from peers.models.model import Notify, build, report_nothing, with_shared_bias
+from peers.models.model import build, with_shared_bias
 from peers.models.original_layout import read_layout
 from peers.models.outline import Outline, Relocate, weightless
 from peers.models.pretrained import load_causal_lm, load_config, new_causal_lm
+from peers.models.progress import Notify, report_nothing
 from peers.models.shard_writer import save_weights
 from swarm.charter.model import SHARES_BIAS, Dtype, Model
 from swarm.errors import ModelError, first_line
@@ -67,7 +68,7 @@ def outline_of(folder: Path, *, shares_bias: bool | None = None) -> Outline:
 
 
 def load_one_by_one(folder: Path, outline: Outline, relocate: Relocate) -> Any:
-    """Load a model like `load_model`, but pass each parameter to `take` before the next is read. Raises ModelError."""
+    """Load a model like `load_model`, but `relocate` each parameter before the next is read. Raises ModelError."""
 
     def load() -> Any:
         return with_shared_bias(_load_from_tensors(folder, outline, stored_tensors(folder), torch.float32))

@@ -15,7 +15,7 @@ from peers.machine.daily import PeerInRun
 from peers.machine.fit import PlannedPeer, describe_frozen
 from peers.machine.peer_role import RunPeers
 from peers.machine.wear import HOME_BPS
-from peers.models.resolver import HubSource
+from peers.models.hub_source import HubSource
 from peers.running import messages
 from peers.running.options import PeerOptions, monthly_bytes
 from peers.running.pausing import parse_hours

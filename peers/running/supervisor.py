@@ -21,7 +21,7 @@ import msgspec
 
 from peers.data.handover import ReadProgress, clear, hand_over, take_remarks
 from peers.data.tokenizer import keep_tokenizer
-from peers.models.lora.frozen_sources import FrozenSearch
+from peers.models.lora.frozen_search import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.stall_watch import StallWatch
 from peers.running.trainer_launch import TrainerLaunch

@@ -62,7 +62,7 @@ class DeviceCopier:
         """Allocate the pinned rings for a kind of device.
 
         Args:
-            usual_bytes: The size of a typical upload. The host stages that much without waiting, up to 512 MiB.
+            typical_bytes: The size of a typical upload. The host stages that much without waiting, up to 512 MiB.
         """
         self.kind = kind
         self.refusal = ""

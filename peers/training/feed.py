@@ -39,7 +39,7 @@ class Feed:
         Args:
             batches: An endless stream of tokens [B, L+1].
             taken: The number of sequences that earlier feeds gave to steps.
-            starved: Called in the step's thread when it has waited some seconds for a batch.
+            on_starved: Called in the step's thread when it has waited some seconds for a batch.
         """
         self._on_starved = on_starved
         self.taken = taken

@@ -29,7 +29,7 @@ class FrozenWeights:
 
         Args:
             model: A model from `peers.models.lora.frozen.map_adapted`.
-            holding: The form and the precision to begin with.
+            layout: The form and the precision to begin with.
             is_auto: Whether the form was predicted, and not chosen by the user. Only then may it change.
         """
         self.form: FrozenFormat = layout.form

@@ -75,7 +75,7 @@ class Credentials:
         chunk_elements: int = 4096,
         admission: Literal["member", "mixed"] = "member",
     ) -> None:
-        from peers.models.model import initial_state
+        from peers.models.initial_state import initial_state
         from tests.state0 import write_state0
 
         folder.mkdir(parents=True, exist_ok=True)

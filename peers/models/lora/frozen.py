@@ -22,11 +22,11 @@ from torch import Tensor, nn
 from peers.machine.accelerator import FrozenFormat, Kind
 from peers.machine.adapter_memory import NF4_BLOCK
 from peers.models.attention import attend_without_mask
+from peers.models.experts import cast_experts
 from peers.models.lora.adapter import ROUTERS, add_adapter
 from peers.models.lora.frozen_layers import FrozenConv1D, FrozenLinear, has_large_weights, install_converting_layers
 from peers.models.lora.nf4 import quantise_nf4
 from peers.models.mapped import forget_pages
-from peers.models.model import cast_experts
 from peers.models.weights import load_mapped
 from swarm.charter.model import Adapter
 

@@ -31,7 +31,7 @@ class FrozenLinear(nn.Linear):
     scales: Tensor | None
 
     def forward(self, input: Tensor) -> Tensor:
-        return _affine(self, input, is_transposed=True)
+        return _affine(self, input, is_transposed=True)  # a linear layer computes input @ weight.T
 
 
 class FrozenConv1D(Conv1D):
@@ -69,7 +69,7 @@ def has_large_weights(module: nn.Module) -> bool:
 
 def _converting_forward(module: Any, inputs: Tensor, *others: Any, **named: Any) -> Any:
     """Run any other layer, such as stacked experts, on converted weights. The backward pass converts them again."""
-    dtype = wide_product_dtype(inputs)
+    dtype = wide_product_dtype(inputs)  # autocast's type, or else float32
 
     def compute(inputs: Tensor, *others: Any) -> Any:
         converted = copy.copy(module)
@@ -79,7 +79,7 @@ def _converting_forward(module: Any, inputs: Tensor, *others: Any, **named: Any)
         return type(module).forward(converted, inputs, *others, **named)
 
     if all(weight.dtype == dtype for weight in module.parameters(recurse=False) if weight.ndim > 1):
-        return compute(inputs, *others)
+        return compute(inputs, *others)  # nothing is converted, so autograd keeps no copies
     return checkpoint(compute, inputs, *others, use_reentrant=False)
 
 

@@ -1,49 +1,36 @@
-"""Decides where peers, bootstrap nodes and commands look for the frozen weights, and in which order.
+"""Finds the frozen weights for commands and bootstrap nodes. A starting peer uses `frozen_search.py` instead.
 
 A run that trains a LoRA adapter keeps an open model's weights frozen. The charter names them only by a digest of their
 *list of contents*, which gives each file's name, size and digest. `STATE` is a peer's state folder, and *the hub* is
-Hugging Face. A *fault* is a sentence on why a source did not give a file.
+Hugging Face. A *fault* is a sentence on why a source did not give a file. The sources are, in order:
 
-    a peer              STATE/frozen, --adopt, the Hugging Face cache; then the hub and (its node) other peers in turn
-    a bootstrap node    --adopt, STATE/frozen, the folder that `tapestry found` noted, the Hugging Face cache
     a command           STATE/frozen, the Hugging Face cache, its own cache, this machine's peer, the hub, other peers
+    a bootstrap node    --adopt, STATE/frozen, the folder that `tapestry found` noted, the Hugging Face cache
 
 `peers.models.resolver` checks and fetches the files. None of this needs torch.
 """
 
 import fcntl
 import math
-import queue
-import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import cycle
 from pathlib import Path
 
 from platformdirs.unix import Unix
 
 from peers.data.locations import find_location
 from peers.data.progress import show_reading
-from peers.models import hub, resolver
+from peers.models import hub, hub_source, resolver
 from peers.models.locate import resolve
-from peers.models.resolver import MISSING, HubSource, Source, fill, find, from_folder
-from swarm import events
+from peers.models.resolver import MISSING, Source, fill, find, from_folder
 from swarm.charter.model import Model
-from swarm.clock import process_s
-from swarm.corpora import frozen, mailbox, model_files
-from swarm.corpora.contents import Count, contents_of, digest_of, encode, ignore_count
+from swarm.corpora import frozen, model_files
+from swarm.corpora.contents import contents_of, digest_of, encode, ignore_count
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, UsageError
-from swarm.node.lifecycle.data_cap import DataCap
-from swarm.sandbox.start import SCRATCH_NAME
-from swarm.storage.disk import disk_errors, replace_file
+from swarm.storage.disk import disk_errors
 from swarm.text.escaping import printable, shell_word
-
-_POLL_INTERVAL_S = 0.1
-# The pause after the hub has given nothing doubles between these bounds.
-_MIN_PAUSE_S = 30.0
-_MAX_PAUSE_S = 900.0
 
 FromPeers = Callable[[CorpusFolder, Callable[[int], None]], None]
 """A function that fills a folder from peers, and reports the bytes that are there. It raises NetworkError."""
@@ -87,7 +74,7 @@ def frozen_of(state: Path | None, model: Model) -> Path:
 
 
 def _find_by_digest(model: Model) -> Path:
-    caches = (_download_folder(model), _hub_snapshot(model))
+    caches = (_download_folder(model), hub_snapshot(model))
     locations = [path for path in caches if path is not None and hub.has_weights(path)]
     if not locations and hub.pinned_id(model.origin):
         locations = [resolve(model.origin).folder]
@@ -114,7 +101,7 @@ def estimate_local_bytes(state: Path, adopted: Path | None, model: Model) -> tup
     """
     local_bytes = 0
     linkable_bytes = 0
-    for location in (state / frozen.FOLDER_NAME, adopted, _hub_snapshot(model)):
+    for location in (state / frozen.FOLDER_NAME, adopted, hub_snapshot(model)):
         if location is None:
             continue
         with suppress(OSError):
@@ -127,12 +114,12 @@ def estimate_local_bytes(state: Path, adopted: Path | None, model: Model) -> tup
 
 
 def provide(
-    state: Path, model: Model, others: Sequence[Path], from_peers: FromPeers, notify: Callable[[str], None]
+    state: Path, model: Model, other_states: Sequence[Path], from_peers: FromPeers, notify: Callable[[str], None]
 ) -> None:
     """Fetch the weights for a command, unless this machine has them. `frozen_of` then finds them, also later on.
 
     Args:
-        others: Further state folders, which may have the weights.
+        other_states: Further state folders, which may have the weights.
 
     Raises:
         NetworkError: Neither the hub nor peers give them.
@@ -144,23 +131,9 @@ def provide(
     if any(not candidate.lacking() for candidate in folders):
         return
     folder = folders[-1]
-    hub_source = HubSource(model.origin)
-
-    def progress_from(source: str) -> frozen.Progress:
-        doing = f"come from {source} into {folder.path.parent}"
-        return frozen.Progress(doing, folder.contents.bytes, lambda note: notify(note.text))
-
-    def ask_peers(folder: CorpusFolder) -> list[str]:
-        try:
-            from_peers(folder, progress_from("peers"))
-        except (ModelError, NetworkError) as error:
-            return [str(error)]
-        return []
-
-    local_paths = (*paths[:-1], *(other / frozen.FOLDER_NAME for other in others))
+    local_paths = (*paths[:-1], *(other / frozen.FOLDER_NAME for other in other_states))
     local_sources = [partial(from_folder, path, ignore_count) for path in local_paths]
-    ask_hub_briefly = partial(hub_source.fetch, resolver.SHORT_WINDOW_S, progress_from("Hugging Face"))
-    ask_hub_patiently = partial(hub_source.fetch, math.inf, progress_from("Hugging Face"))
+    remote_sources = _remote_sources(model, folder, from_peers, notify)
 
     with disk_errors(folder.path):
         folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -172,8 +145,30 @@ def provide(
         fill(folder, local_sources, lambda fault: None)
 
         faults: list[str] = []
-        if not fill(folder, (ask_hub_briefly, ask_peers, ask_hub_patiently), faults.append):
+        if not fill(folder, remote_sources, faults.append):
             raise NetworkError(f"the frozen weights are not on this machine: {'; '.join(dict.fromkeys(faults))}")
+
+
+def _remote_sources(
+    model: Model, folder: CorpusFolder, from_peers: FromPeers, notify: Callable[[str], None]
+) -> list[Source]:
+    """Return a command's sources on the network: the hub while it is fast, then peers, and the hub at any speed."""
+    hub_client = hub_source.HubSource(model.origin)
+
+    def progress_from(source: str) -> frozen.Progress:
+        activity = f"come from {source} into {folder.path.parent}"
+        return frozen.Progress(activity, folder.contents.bytes, lambda note: notify(note.text))
+
+    def ask_peers(folder: CorpusFolder) -> list[str]:
+        try:
+            from_peers(folder, progress_from("peers"))
+        except (ModelError, NetworkError) as error:
+            return [str(error)]
+        return []
+
+    ask_hub_briefly = partial(hub_client.fetch, hub_source.SHORT_WINDOW_S, progress_from("Hugging Face"))
+    ask_hub_patiently = partial(hub_client.fetch, math.inf, progress_from("Hugging Face"))
+    return [ask_hub_briefly, ask_peers, ask_hub_patiently]
 
 
 def link_frozen(charter: Path, model: Model, adopt: Path | None, state: Path, notify: Callable[[str], None]) -> bool:
@@ -208,8 +203,8 @@ def link_frozen(charter: Path, model: Model, adopt: Path | None, state: Path, no
 
     if adopt is not None:  # it replaces an earlier folder, whose files may have changed
         adopted = resolve(adopt).folder
-        _refuse_adopted(link_files(adopted, resolver.files_to_relink(adopted, folder)), model)
-    locations = (find_location(charter, folder.digest), _hub_snapshot(model))
+        refuse_adopted(link_files(adopted, resolver.files_to_relink(adopted, folder)), model)
+    locations = (find_location(charter, folder.digest), hub_snapshot(model))
     sources = [partial(link_missing, path) for path in locations if path is not None]
     if fill(folder, sources, lambda fault: notify(f"frozen weights: {fault}")):
         return True
@@ -224,129 +219,7 @@ def link_frozen(charter: Path, model: Model, adopt: Path | None, state: Path, no
     return False
 
 
-class _EndedError(Exception):
-    """The peer has ended."""
-
-
-class FrozenSearch:
-    """A peer's search for the frozen weights in the places where its node may not look, for one start of that node.
-
-    It runs in a thread of the supervisor, so the peer can be stopped meanwhile.
-    """
-
-    def __init__(
-        self, state: Path, model: Model, adopted: Path | None, *, needs_frozen: bool, cap_bytes: int = 0
-    ) -> None:
-        """Start the search. Call it after the node's `CharterReady`, when the markers of earlier starts are gone."""
-        self._state = state
-        self._model = model
-        self._adopted = adopted
-        self._needs_frozen = needs_frozen
-        self._cap = DataCap(state, cap_bytes)
-        self._outbox = queue.SimpleQueue[events.Note | Exception]()
-        self._reported: list[events.Note] = []
-        self._ended = threading.Event()
-        threading.Thread(target=self._run, daemon=True).start()
-
-    def take_notes(self) -> Iterator[events.Note]:
-        """Yield the notes since the last call. If an error has ended the search, it is raised here."""
-        while not self._outbox.empty():
-            item = self._outbox.get()
-            if isinstance(item, Exception):
-                raise item
-            yield item
-
-    def end(self) -> None:
-        """Ask the search to stop, without waiting for it."""
-        self._ended.set()
-
-    def _run(self) -> None:
-        try:
-            while not mailbox.has_model_files(self._state / SCRATCH_NAME):  # the list of contents is among them
-                self._stop_if_ended(_POLL_INTERVAL_S)
-            folder = frozen.folder_in(self._state, self._model.adapter)
-
-            for fault in resolver.clean(folder, self._check_counter(folder.path)):
-                self._warn(f"frozen weights: {fault}: it is fetched again")
-            if self._adopted is not None:
-                _refuse_adopted(from_folder(self._adopted, self._check_counter(self._adopted), folder), self._model)
-            if self._needs_frozen:
-                fill(folder, self._sources(), self._warn)
-                self._from_node(folder)  # the node tells the trainer that the weights are here, but only on its turn
-        except _EndedError:
-            pass
-        except Exception as error:  # noqa: BLE001 - the supervisor raises it, or its node would wait forever
-            self._outbox.put(error)
-
-    def _sources(self) -> Iterator[Source]:
-        """Yield the cache, and then the hub and the node in turn forever. The node's turn ends if peers have failed."""
-        hub_source = HubSource(self._model.origin)
-        window_s = resolver.SHORT_WINDOW_S
-        pause_s = 0.0
-        next_try_s = 0.0
-
-        def from_hub(folder: CorpusFolder) -> list[str]:
-            nonlocal window_s, pause_s, next_try_s
-            if hub_source.hub_id is None or process_s() < next_try_s:
-                return []
-
-            repo = hub_source.hub_id.repo
-            missing_before = folder.missing_bytes()
-            note = events.Note(text=f"asking Hugging Face for the frozen weights of {repo}", holds_up="files")
-            self._report_once(note)
-            with self._cap.counting() as count:
-                faults = hub_source.fetch(window_s, self._progress("come from Hugging Face"), folder, count)
-
-            has_progressed = folder.missing_bytes() < missing_before
-            pause_s = 0.0 if has_progressed else min(max(2 * pause_s, _MIN_PAUSE_S), _MAX_PAUSE_S)
-            next_try_s = process_s() + pause_s
-            window_s = resolver.LONG_WINDOW_S
-            return [f"{fault}: this peer asks other peers" for fault in faults]
-
-        yield self._from_cache
-        yield from cycle((from_hub, self._from_node))
-
-    def _from_cache(self, folder: CorpusFolder) -> list[str]:
-        snapshot = _hub_snapshot(self._model)
-        if snapshot is None:
-            return []
-        faults = from_folder(snapshot, self._check_counter(snapshot), folder)
-        remedy = "delete it from the Hugging Face cache. The peer looks elsewhere"
-        return [f"frozen weights: {fault}: {remedy}" for fault in faults if not fault.endswith(MISSING)]
-
-    def _from_node(self, folder: CorpusFolder) -> list[str]:
-        """Give the node a turn to fetch the weights from peers, by creating a marker file, and wait until it is over.
-
-        No faults are returned, because the node reports those of peers itself.
-        """
-        self._stop_if_ended()
-        turn_marker = self._state / frozen.SEARCHED_NAME
-        replace_file(turn_marker, [])
-        while turn_marker.exists() and folder.lacking():
-            self._stop_if_ended(_POLL_INTERVAL_S)
-        return []
-
-    def _stop_if_ended(self, wait_s: float = 0.0) -> None:
-        """Wait for `wait_s`, and raise _EndedError if the search is no longer wanted."""
-        if self._ended.wait(wait_s):
-            raise _EndedError
-
-    def _progress(self, doing: str) -> frozen.Progress:
-        return frozen.Progress(doing, self._model.adapter.frozen_bytes, self._outbox.put, self._stop_if_ended)
-
-    def _check_counter(self, path: Path) -> Count:
-        return self._progress(f"in {path} are checked").add
-
-    def _warn(self, text: str) -> None:
-        self._report_once(events.Note(text=text, is_warning=True))
-
-    def _report_once(self, note: events.Note) -> None:
-        if note not in self._reported:
-            self._reported.append(note)
-            self._outbox.put(note)
-
-
-def _refuse_adopted(faults: Sequence[str], model: Model) -> None:
+def refuse_adopted(faults: Sequence[str], model: Model) -> None:
     """Refuse the folder of `--adopt` with a ModelError, if it has any fault."""
     if faults:
         raise ModelError(
@@ -355,7 +228,7 @@ def _refuse_adopted(faults: Sequence[str], model: Model) -> None:
         )
 
 
-def _hub_snapshot(model: Model) -> Path | None:
+def hub_snapshot(model: Model) -> Path | None:
     """Return the snapshot of the charter's commit in the Hugging Face cache, complete or not."""
     hub_id = hub.pinned_id(model.origin)
     return None if hub_id is None else hub.snapshot_in(hub_id.cache, hub_id.revision)
@@ -365,7 +238,7 @@ def _command_locations(state: Path, model: Model) -> list[Path]:
     """Return the folders in which commands look for the weights. The last one takes their downloads."""
     own = state / frozen.FOLDER_NAME
     locations = [own]
-    snapshot = _hub_snapshot(model)
+    snapshot = hub_snapshot(model)
     if snapshot is not None:
         locations.append(snapshot)
     return [*locations, _download_folder(model) or own]

@@ -24,12 +24,13 @@ from peers.data.tokenizer import tokenizer_files
 from peers.models import hub, locate, resolver
 from peers.models.card import CHARTER_COPY, hub_repository, read_card_position
 from peers.models.files import ADAPTER_CONFIG_NAME, files_of
+from peers.models.initial_state import allocate_base_for, initial_state
 from peers.models.initial_state_file import create_initial_state_file
 from peers.models.locate import resolve
 from peers.models.lora.adapter_folder import frozen_named_in, load_adapted_base, read_adapter
 from peers.models.lora.frozen import load_frozen
 from peers.models.lora.frozen_sources import frozen_of, require_frozen
-from peers.models.model import allocate_base_for, initial_state, load_vector
+from peers.models.model import load_vector
 from peers.models.reading import write_tokenizer
 from peers.models.weights import (
     adopted_buffers,

@@ -127,7 +127,7 @@ class StateKeeper(ABC):
             folder: The trainer's scratch folder.
             digest: This trainer's `setup_digest`.
             pause_s: The minimum time between two saves.
-            alike: The digests of the same set-up with other kinds of states, which are converted.
+            convertible_digests: The digests of the same set-up with other kinds of states, which are converted.
 
         Raises:
             StateError: An unusable state cannot be removed.

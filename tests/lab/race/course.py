@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from benchmarks.home.charters import founded_charter
 from benchmarks.wan.topology import Host, Topology
 from peers.founding.throughput import step_seconds
-from peers.models.model import initial_state
+from peers.models.initial_state import initial_state
 from swarm.charter import files, passport, signing
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT

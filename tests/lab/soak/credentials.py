@@ -7,7 +7,7 @@ from pathlib import Path
 from peers.data.choice import select_data
 from peers.data.gather import DataFile
 from peers.data.handover import TrainerData
-from peers.models.model import initial_state
+from peers.models.initial_state import initial_state
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.cli.governing import read_rules
-from peers.models.model import initial_state
+from peers.models.initial_state import initial_state
 from swarm.charter import files, passport
 from swarm.charter.admission import Admitted, admit
 from swarm.charter.signing import run_id, verify_charter

@@ -9,7 +9,7 @@ from peers.founding.default_model import SHAPES, llama_config, usual_memory_gb, 
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
 from peers.machine.fit import hypothetical_peer
-from peers.models import model
+from peers.models.initial_state import initial_state
 from swarm.charter.countries import all_codes
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION, is_jurisdiction
@@ -40,7 +40,7 @@ def test_default_model_fills_the_gpu_of_a_gaming_pc(words: int, gpu_gb: int, lea
 def test_parameters_are_counted_as_transformers_makes_them() -> None:
     charter = samples.charter()
     shape = SHAPES[-1]
-    state = model.initial_state(json.dumps(llama_config(shape, 64)), 0, charter.outer, charter.reduce)
+    state = initial_state(json.dumps(llama_config(shape, 64)), 0, charter.outer, charter.reduce)
     assert state.parameters == shape.parameters(256)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from peers.models.model import initial_state
+from peers.models.initial_state import initial_state
 from swarm.chain.run import outer_rule
 from swarm.charter.manifest import AdamW, Nesterov, Outer, Reduce
 from swarm.errors import StateError

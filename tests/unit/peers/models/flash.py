@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.library import _scoped_library
 
-from peers.models.attention import has_varlen
+from peers.models.attention_kernels import has_varlen
 
 
 @contextmanager

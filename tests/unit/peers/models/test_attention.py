@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 
-from peers.models import attention
+from peers.models import attention, attention_kernels
 from peers.models.attention import MASKLESS
 from peers.models.loss import causal_loss, loss_for
 from peers.models.model import build
@@ -60,7 +60,7 @@ def squares(seen: Operations, length: int) -> list[str]:
 
 @pytest.fixture
 def _short_spans(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attention, "SPAN", 16)
+    monkeypatch.setattr(attention_kernels, "SPAN", 16)
 
 
 @pytest.mark.usefixtures("_short_spans")

@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig, FineGrainedFP
 from peers.models.checkpoint import adopt
 from peers.models.dequantise import dequantise
 from peers.models.lora.nf4 import import_bitsandbytes
-from peers.models.model import report_nothing
+from peers.models.progress import report_nothing
 from peers.models.weights import load_model
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.errors import ModelError, UsageError

@@ -13,10 +13,11 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig
 
-from peers.models import model, shard_writer
+from peers.models import model, progress, shard_writer
 from peers.models.checkpoint import adopt
+from peers.models.initial_state import IN_MEMORY, allocate_base_for, initial_state, initial_state_digest
 from peers.models.initial_state_file import create_initial_state_file
-from peers.models.model import build, initial_state
+from peers.models.model import build
 from peers.models.outline import Outline, weightless
 from peers.models.weights import flatten_parameters, load_model, save_model
 from peers.tools.lineage.weights import is_base
@@ -115,7 +116,7 @@ def test_weights_that_a_model_replaces_or_swaps_reach_the_right_offset() -> None
         return made
 
     outline = Outline(weightless()(make))
-    base_N, take = model.allocate_base_for(outline.parameters, model.IN_MEMORY, model.report_nothing)
+    base_N, take = allocate_base_for(outline.parameters, IN_MEMORY, progress.report_nothing)
     outline.fill(make, take)
     assert np.array_equal(base_N, flatten_parameters(make()))
 
@@ -165,7 +166,7 @@ class Watched:
 def test_founding_export_adoption_and_verification_use_a_fraction_of_the_models_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(model, "_QUICK_ELEMENTS", 0)
+    monkeypatch.setattr(progress, "_QUICK_ELEMENTS", 0)
     save_model(model_of(small := config_of("llama")), initial_state(small, 0, OUTER, REDUCE).base, None, tmp_path / "m")
     watch = Watch()  # after the imports of those calls
     with create_initial_state_file(tmp_path / "state0") as file:
@@ -181,4 +182,4 @@ def test_founding_export_adoption_and_verification_use_a_fraction_of_the_models_
     assert is_base(tmp_path / "m", adopted.state.base)
     written_N = read_initial_weights(tmp_path / "state0")
     assert written_N is not None
-    assert model.initial_state_digest(written_N, OUTER, REDUCE) == made.state_digest
+    assert initial_state_digest(written_N, OUTER, REDUCE) == made.state_digest

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from peers.models import resolver
-from peers.models.lora.frozen_sources import FrozenSearch, estimate_local_bytes, frozen_of, link_frozen, provide
+from peers.models import hub_source, resolver
+from peers.models.lora.frozen_search import FrozenSearch
+from peers.models.lora.frozen_sources import estimate_local_bytes, frozen_of, link_frozen, provide
 from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
@@ -176,7 +177,7 @@ def test_only_the_bytes_that_the_hub_sends_count_against_a_data_cap(machine: Mac
 
 
 def test_unresponsive_hub_is_abandoned(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolver, "REQUEST_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(hub_source, "REQUEST_TIMEOUT_S", 0.05)
     machine.hub.shutdown()  # its port still takes connections
     assert "it cannot be reached: check the network, or HTTPS_PROXY" in machine.start()
 
@@ -184,8 +185,8 @@ def test_unresponsive_hub_is_abandoned(machine: Machine, monkeypatch: pytest.Mon
 def test_slow_hub_is_abandoned_and_retried_if_peers_have_nothing(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resolver, "SHORT_WINDOW_S", 1e-9)
-    monkeypatch.setattr(resolver, "MIN_BPS", 1e15)
+    monkeypatch.setattr(hub_source, "SHORT_WINDOW_S", 1e-9)
+    monkeypatch.setattr(hub_source, "MIN_BPS", 1e15)
     assert "it sends less than" in machine.start()
     assert not machine.is_whole
     machine.turn.unlink()

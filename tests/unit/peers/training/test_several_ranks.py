@@ -15,7 +15,8 @@ import pytest
 from peers.data.handover import hand_over
 from peers.machine.accelerator import Device, Split, devices_for, devices_to_use
 from peers.machine.trainer_memory import TrainerSetup
-from peers.models.model import build, initial_state
+from peers.models.initial_state import initial_state
+from peers.models.model import build
 from peers.training.config import TrainerConfig
 from peers.training.launcher import Launch
 from swarm.charter import files

@@ -47,7 +47,7 @@ def make_state(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None
     """
     from peers.data.tokenizer import keep_tokenizer
     from peers.models.checkpoint import adopt
-    from peers.models.model import initial_state
+    from peers.models.initial_state import initial_state
 
     charter = make_charter(3)
     state.mkdir(parents=True)

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from peers.data.formats.remarks import Remarks
-from peers.models.model import initial_state
+from peers.models.initial_state import initial_state
 from peers.tools.lineage.measures import find_held_out_files, score_held_out
 from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov, Reduce
