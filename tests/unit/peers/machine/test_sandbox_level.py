@@ -56,7 +56,7 @@ def test_non_open_text_requires_a_trainer_without_network(host: Host, tmp_path: 
     one, two, insisting = outcomes(
         host.name, tmp_path, OTHER, OTHER | {"ranks": 2}, OTHER | {"ranks": 2, "needs_all": True}
     )
-    assert (one["level"], one["lowest"], one["has_driver"]) == (host.one, FILTERED, True)
+    assert (one["level"], one["min_level"], one["has_driver"]) == (host.one, FILTERED, True)
     assert (two["level"], two["ranks"]) == (host.one, 1 if host.two == NONE else 2)
     if host.two == NONE:
         assert re.match("only one of 2 devices trains.*--sandbox none", two["rank_warning"])
@@ -93,7 +93,7 @@ def test_sandbox_level_never_goes_below_what_the_policy_requires(tmp_path: Path)
 @LONG
 def test_a_typed_level_is_the_one_that_the_trainer_gets(tmp_path: Path) -> None:
     found = outcomes("plain", tmp_path, *(OTHER | {"user_level": level} for level in levels.LADDER))
-    assert [(each["level"], each["highest"]) for each in found] == [(level, level) for level in levels.LADDER]
+    assert [(each["level"], each["requested_level"]) for each in found] == [(level, level) for level in levels.LADDER]
 
 
 @LONG
@@ -115,7 +115,7 @@ def test_driver_that_starts_in_no_sandbox_needs_open_text_or_consent(tmp_path: P
 @LONG
 def test_a_driver_that_only_landlock_stops_keeps_the_namespaces(tmp_path: Path) -> None:
     (found,) = outcomes("plain", tmp_path, OTHER | {"ranks": 2}, DRIVER_LISTS="/")
-    assert (found["level"], found["highest"], found["ranks"]) == (NAMESPACES, NAMESPACES, 2)
+    assert (found["level"], found["requested_level"], found["ranks"]) == (NAMESPACES, NAMESPACES, 2)
 
 
 @LONG
