@@ -73,6 +73,16 @@ class Replica:
         self._weights_N.detach().copy_(torch.from_numpy(weights_N))
 
 
+@dataclass(frozen=True)
+class _MeanInFlight:
+    """A round's mean, whose outer step has not been taken yet."""
+
+    round: int
+    reduced: "Reduced"
+    tokens: list[int]
+    """The tokens of each contributor."""
+
+
 @dataclass(kw_only=True)
 class DiLoCo:
     """A whole run. Call `round` for every round, and `outer_step` at the end to apply a mean still in flight."""
@@ -89,8 +99,7 @@ class DiLoCo:
 
     def __post_init__(self) -> None:
         self._momentum_VN = self.run.outer_optimizer.zero_state(self.base_N.size)
-        self._in_flight: tuple[int, Reduced, list[int]] | None = None
-        """The round, the all-reduce and the contributors' tokens of a mean that has not been applied yet."""
+        self._in_flight: _MeanInFlight | None = None
         self.step: OuterStep | None = None
         """The latest settings of an adaptive schedule, which inner optimizers follow (diloco/hyperparameters.py)."""
 
@@ -122,9 +131,16 @@ class DiLoCo:
 
         # 4. The all-reduce gives every peer the same weighted mean (reduce/reduction.py).
         judges = {replica.name: replica.judge for replica in contributors} if run.is_guarded else None
-        grid = run.of_round(number).grid
-        sweep_rounds = run.fragments.sweep_rounds
-        reduced = all_reduce(grid, run.codec, x_MF, number, judges, run.result_codec, weights, sweep_rounds)
+        reduced = all_reduce(
+            run.of_round(number).grid,
+            run.codec,
+            x_MF,
+            round_number=number,
+            judges=judges,
+            result_codec=run.result_codec,
+            weights=weights,
+            sweep_rounds=run.fragments.sweep_rounds,
+        )
 
         # 5. Real peers now vote (round/round.py). Only a committed round changes residuals (round/aggregation.py).
         for replica, residual_F in zip(contributors, reduced.residuals_MF, strict=True):
@@ -133,7 +149,7 @@ class DiLoCo:
             replica.tokens = 0
 
         # 6. The outer step happens at once, or during the next round's inner steps.
-        self._in_flight = number, reduced, tokens
+        self._in_flight = _MeanInFlight(number, reduced, tokens)
         if not self.delay_steps:
             self.outer_step()
 
@@ -163,7 +179,9 @@ class DiLoCo:
         """Apply the mean in flight as a gradient g of the Shared Base (storage/head.py), and rebase every peer."""
         if self._in_flight is None:
             return
-        number, reduced, tokens = self._in_flight
+        number = self._in_flight.round
+        reduced = self._in_flight.reduced
+        tokens = self._in_flight.tokens
         self._in_flight = None
         if self.run.is_adaptive:  # more peers and a longer run get more momentum (chain/schedule.py)
             self.step = next_step(self.run, self.step, number, max(reduced.peers), tokens)
@@ -228,7 +246,7 @@ def all_reduce(
         judges: Each peer's evidence for the guards, in the order of `x_MF`, or None for a mean without guards.
         result_codec: The encoding on the way back, by default `codec`.
         weights: The weights of the updates, by default all equal.
-        sweep_rounds: The run's `Fragments.sweep_rounds`, by which the judges measure time.
+        sweep_rounds: The number of rounds that cover all layers of the model, by which the judges measure time.
     """
     peer_count = len(x_MF)
     if result_codec is None:

@@ -42,7 +42,10 @@ class _OffsetAnchor:
 
 
 _Anchor = Vector | _OffsetAnchor | None
-"""A fragment's anchor: its values, its offset from the base, or None if it equals the base."""
+"""A fragment's anchor, in one of three forms that `_read_anchor` and `_write_anchor` handle.
+
+It is None while it equals the base. Otherwise it is an `_OffsetAnchor` for corrected weights, or else float32 values.
+"""
 
 
 class InnerSteps:
@@ -61,7 +64,7 @@ class InnerSteps:
         self._anchors: dict[int, _Anchor] = {}
         self._paused_fragment: int | None = None
         """The last update's fragment, while training is paused. Its anchor equals its weights, so it is not stored."""
-        self._spare: _Anchor = None
+        self._spare_anchor: _Anchor = None
         """The memory of a discarded anchor, for reuse."""
 
         scattered = [span.name for span in weights if not span.tensor.is_contiguous()]
@@ -82,9 +85,10 @@ class InnerSteps:
         """
         anchor = self._anchors.pop(fragment, None)
         next_anchor = self._allocate_anchor(anchor) if keeps_training else None
+        is_overwritten_in_place = next_anchor is anchor and isinstance(anchor, np.ndarray)
         for piece, weights_n in read_pieces(self._pieces(fragment)):
             anchor_n = self._read_anchor(anchor, piece)
-            if next_anchor is anchor and isinstance(anchor, np.ndarray):
+            if is_overwritten_in_place:
                 anchor_n = anchor_n.copy()  # it is a view of the memory that the next line overwrites
             out_F[self._slice_in_fragment(piece)] = anchor_n - self._write_anchor(next_anchor, piece, weights_n)
 
@@ -107,7 +111,7 @@ class InnerSteps:
     def follow(self, base_N: Readable, changed: Iterable[int]) -> None:
         """Move the model to a new base in which some fragments have changed, keeping the unsent steps on top of it."""
         # Plain 16-bit weights would lose steps when they are rounded, so their anchor has to keep the difference.
-        is_coarse = any(span.tensor.itemsize < 4 and not span.is_corrected for span in self._weights)
+        loses_steps_to_rounding = any(span.tensor.itemsize < 4 and not span.is_corrected for span in self._weights)
 
         # The paused fragment is reset even if it has not changed. After secure aggregation has failed, the node asks
         # for a new update on the same base, and that must not repeat the steps that were in the failed sum.
@@ -121,12 +125,12 @@ class InnerSteps:
                 write_pieces((piece, base_N[piece.in_vector]) for piece in self._pieces(fragment))
                 continue
 
-            next_anchor = self._allocate_anchor(anchor) if is_coarse else None
+            next_anchor = self._allocate_anchor(anchor) if loses_steps_to_rounding else None
             write_pieces(self._rebase(base_N, fragment, anchor, next_anchor))
             if next_anchor is not None:
                 self._anchors[fragment] = next_anchor
             elif anchor is not None:
-                self._spare = anchor
+                self._spare_anchor = anchor
 
         self._base_N = base_N
         self._paused_fragment = None
@@ -182,8 +186,8 @@ class InnerSteps:
         """Return memory for an anchor, reusing that of `previous` or the spare one if it has the right form."""
         reusable = previous
         if reusable is None:
-            reusable = self._spare
-            self._spare = None
+            reusable = self._spare_anchor
+            self._spare_anchor = None
 
         elements = self._fragments.grid(0).elements
         if any(span.is_corrected for span in self._weights):

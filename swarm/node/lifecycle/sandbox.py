@@ -100,9 +100,11 @@ def build(settings: NodeConfig, temporary: Path, data: Sequence[Path]) -> Sandbo
     """Create the sandbox for a node whose peer trains on the folders `data`."""
     if landlock.abi() < landlock.MIN_ABI:
         cause = "this kernel has no Landlock (Linux 5.19 or later has)"
-        return Sandbox(None, False, f"nothing but its program keeps the node process from the data: {cause}")
+        return Sandbox(
+            None, hide_data=False, sentence=f"nothing but its program keeps the node process from the data: {cause}"
+        )
     if not Path(settings.state).is_dir():
-        return Sandbox(None, False, "the node process has no state folder to be kept in")
+        return Sandbox(None, hide_data=False, sentence="the node process has no state folder to be kept in")
 
     allowed = rules(settings, temporary)
     ruleset = landlock.make_ruleset(allowed)
@@ -111,7 +113,13 @@ def build(settings: NodeConfig, temporary: Path, data: Sequence[Path]) -> Sandbo
     if overlap:
         data_path, needed_path = overlap
         cause = f"{data_path} overlaps with {needed_path}, which the node needs: move one of them"
-        return Sandbox(ruleset, False, f"nothing but its program keeps the node process from the data: {cause}")
+        return Sandbox(
+            ruleset, hide_data=False, sentence=f"nothing but its program keeps the node process from the data: {cause}"
+        )
 
     hidden = "the data" if data else "files outside its state folder"
-    return Sandbox(ruleset, True, f"the node process and its daemon cannot open {hidden} (Landlock {landlock.abi()})")
+    return Sandbox(
+        ruleset,
+        hide_data=True,
+        sentence=f"the node process and its daemon cannot open {hidden} (Landlock {landlock.abi()})",
+    )

@@ -10,7 +10,7 @@ compute gradients:
   3. A checker at another address gets the chunks and the shuffled sequences. It answers with the cosine between each
      sequence's gradient and each update.
   4. The findings add up to a verdict (`verdicts.py`), which reaches the commit record through the coordinator's join
-     request (`swarm.chain.verdicts`).
+     request (`verdict_registry.py`).
 
 A *finding* is one check's t statistic for one peer, which is high if its update fits its claim. A *verdict* sets the
 peer's *standing*: unchecked, checked or failed. A *household* is the set of peers at one network address.
@@ -33,7 +33,7 @@ from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.verdicts import MIN_TRAINERS_FOR_CHECKS, Standing, Verdict, newest_verdicts, pack_verdicts, verdict_key
+from swarm.chain.verdicts import MIN_TRAINERS_FOR_CHECKS, Standing
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -45,6 +45,7 @@ from swarm.node.spot_checks.trainer_side import (
     claimed_rounds,
     max_sampled_chunks,
 )
+from swarm.node.spot_checks.verdict_registry import VerdictRegistry
 from swarm.node.spot_checks.verdicts import (
     KEPT_FINDINGS,
     SEQUENCES,
@@ -77,8 +78,6 @@ _POLLS_PER_ROUND = 10
 _MAX_STRIKES = 3
 """After this many missing claims in a row, a peer is unchecked again. After as many updates that consist only of weight
 decay, it fails."""
-_FULL_REPORTERS = 2
-"""The number of coordinators that repeat all verdicts in every join request. Others report only what differs."""
 _MAX_CASES = 4 * wire.MAX_PEERS
 """The number of peers for which verdicts and cases are kept in memory."""
 
@@ -145,8 +144,7 @@ class SpotCheckCoordinator:
         self._shards = text
         self._random = random
         self._cases = defaultdict[PeerId, _Case](lambda: _Case(ctx.round))
-        self._verdicts: dict[bytes, Verdict] = {}
-        """The newest verdict for each `verdict_key`, with the least recently mentioned first."""
+        self._verdicts = VerdictRegistry()
         self._sample: _Sample | None = None
         self._busy_checkers = set[PeerId]()
         self._budget = float(_INITIAL_BUDGET)
@@ -164,18 +162,7 @@ class SpotCheckCoordinator:
 
         roster = self._read_recorded_verdicts()
         participants = () if roster is None else roster.participants
-        # To keep rosters small, leave out whatever enough coordinators with lower ids already report.
-        lower_reports = [other.verdicts for other in participants if other.verdicts is not None and other.peer < ctx.me]
-        already_reported = newest_verdicts(lower_reports) if len(lower_reports) >= _FULL_REPORTERS else {}
-
-        present = {participant.peer for participant in participants}.union(ctx.peer.announced())
-        to_report: dict[bytes, Verdict] = {}
-        for peer in sorted(present):
-            key = verdict_key(peer)
-            verdict = self._verdicts.get(key)
-            if verdict is not None and verdict != already_reported.get(key):
-                to_report[key] = verdict
-        return pack_verdicts(to_report)
+        return self._verdicts.pack_report(ctx.me, participants, ctx.peer.announced())
 
     def _has_text(self) -> bool:
         """Return whether this peer stores any corpus. One that has only the tokenizer knows the shards' sizes too."""
@@ -204,14 +191,9 @@ class SpotCheckCoordinator:
             if decided is None:
                 continue
             self._last_roster = decided.roster
-            recorded = newest_verdicts(participant.verdicts for participant in decided.roster.participants)
-            for key, verdict in recorded.items():
-                known = self._verdicts.pop(key, verdict)
-                self._verdicts[key] = max(verdict, known)
+            self._verdicts.adopt_from(decided.roster)
 
-        while len(self._verdicts) > _MAX_CASES:
-            oldest = next(iter(self._verdicts))
-            del self._verdicts[oldest]
+        self._verdicts.trim(_MAX_CASES)
         if len(self._cases) > _MAX_CASES:
             self._cases.clear()
         return self._last_roster
@@ -219,9 +201,6 @@ class SpotCheckCoordinator:
     def _committed(self, round_number: int) -> Decided | None:
         with suppress(ProtocolError, StateError):  # The rounds report a damaged record.
             return self._ctx.replica.archive.committed(round_number)
-
-    def _standing(self, peer: PeerId) -> Standing:
-        return self._verdicts.get(verdict_key(peer), Verdict()).standing
 
     # --- choosing whom to check ---------------------------------------------------------------------------------------
 
@@ -343,7 +322,8 @@ class SpotCheckCoordinator:
         # the peer that is most likely to pass.
         remaining = waiting[len(peers) :]
         if remaining:
-            peers.append(min(remaining, key=lambda peer: (cases[peer].is_doubtful, -self._standing(peer))))
+            # Standings are numbers, which rise from failed to checked.
+            peers.append(min(remaining, key=lambda peer: (cases[peer].is_doubtful, -self._verdicts.standing(peer))))
         if len(peers) < 2:
             return None
 
@@ -509,7 +489,7 @@ class SpotCheckCoordinator:
         if case.missing_claims >= _MAX_STRIKES and not case.decay_only_updates:
             self._conclude(peer, Standing.UNCHECKED)
         else:
-            self._conclude(peer, self._standing(peer))
+            self._conclude(peer, self._verdicts.standing(peer))
 
     def _add_finding(self, peer: PeerId, finding: Finding) -> None:
         """Add a finding to a peer's case, and conclude the case if the evidence suffices."""
@@ -517,7 +497,7 @@ class SpotCheckCoordinator:
         case.missing_claims = 0
         case.findings.append(finding)
 
-        standing = decide_standing(list(case.findings), self._standing(peer))
+        standing = decide_standing(list(case.findings), self._verdicts.standing(peer))
         if standing is not None:
             case.findings.clear()
             self._conclude(peer, standing)
@@ -531,13 +511,11 @@ class SpotCheckCoordinator:
         case = self._cases[peer]
         pause_rounds = _PENALTY_ROUNDS if standing is Standing.FAILED else _RECHECK_ROUNDS
         case.due_round = self._ctx.round + pause_rounds
-        if standing is self._standing(peer):
+        if standing is self._verdicts.standing(peer):
             return
 
         case.findings.clear()
-        key = verdict_key(peer)
-        previous = self._verdicts.pop(key, Verdict())
-        self._verdicts[key] = Verdict(previous.serial + 1, standing)
+        self._verdicts.issue(peer, standing)
 
 
 def _are_valid_cosines(answer: wire.Cosines, sequences: int, peers: int) -> bool:

@@ -118,7 +118,9 @@ class NodeEnd:
     def __post_init__(self) -> None:
         self._round = 0
         self._update: asyncio.Future[Update] | None = None
+        """The update that the trainer was last asked for."""
         self._score: asyncio.Future[Losses | None] | None = None
+        """The answer to the latest `Score` request."""
         self._score_number = 0
         """The number of the latest `Score` request. Answers to earlier ones are ignored."""
 
@@ -128,7 +130,7 @@ class NodeEnd:
         """The task that sends a base, which may take a while. Later messages must not overtake it."""
         self._has_base_since_release = False
         """Whether a base was sent after the last `Release`. The trainer then answers before it moves to that base."""
-        self._open_releases = 0
+        self._unanswered_releases = 0
         """How many `Release` messages are not answered yet. Only the last answer means that the trainer is free."""
         self._is_free = asyncio.Event()
         """Set while the trainer is not working on a base."""
@@ -141,6 +143,7 @@ class NodeEnd:
         self.account: Callable[[], messages.Account] = messages.Account
         """Returns what has become of the trainer's updates. The node sets this once its rounds have begun."""
         self.hello: asyncio.Future[messages.TrainerHello] = asyncio.get_running_loop().create_future()
+        """Completes once the trainer has built its model, and that model matches the charter."""
 
     @classmethod
     async def open(
@@ -211,15 +214,15 @@ class NodeEnd:
             self._unpin_older_bases()
 
     def _on_update(self, message: messages.UpdateMade) -> None:
-        if not self._open_releases:
+        if not self._unanswered_releases:
             self._is_free.set()
         if self._update is not None and not self._update.done():
             update = Update(self.shared.update_F, message.tokens, message.tokens_per_s, message.step_s, message.receipt)
             self._update.set_result(update)
 
     def _on_released(self) -> None:
-        self._open_releases = max(0, self._open_releases - 1)
-        if self._open_releases:
+        self._unanswered_releases = max(0, self._unanswered_releases - 1)
+        if self._unanswered_releases:
             return
         self._is_free.set()
         if not self._has_base_since_release:
@@ -253,11 +256,12 @@ class NodeEnd:
             lr_decay=head.rules.lr_decay,
             keeps_steps=keeps_steps,
             is_fresh=is_fresh,
+            # A trainer that does not wait is in the middle of a step, and reads this message only afterwards.
             since_s=None if seconds is None or charter.training.waits else process_s(),
             inner_lr=charter.training.inner_lr if is_amended else None,
             outer_step=head.step_settings,
         )
-        if self._round == head.rules.scoring_round:
+        if self._round == head.rules.scoring_round:  # the run's last round, which only scores the final model
             order = msgspec.structs.replace(order, seconds=0.0, is_final=True)
         self._sending_base = asyncio.create_task(self._send_base(order, head.record_digest, head.base_N.pin()))
         return self._update
@@ -268,8 +272,9 @@ class NodeEnd:
             # Count in a thread, because a newcomer's first count reads all records.
             tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record_digest)
             order = msgspec.structs.replace(order, tokens=tokens)
-            if self._reported_plan_tokens < order.lr_decay.tokens <= tokens:
-                self._reported_plan_tokens = order.lr_decay.tokens
+            planned_tokens = order.lr_decay.tokens
+            if tokens >= planned_tokens and planned_tokens > self._reported_plan_tokens:
+                self._reported_plan_tokens = planned_tokens
                 self.on_message(messages.Warned(_PLAN_IS_DONE))
             await self._send_with_base(order, base_N)
 
@@ -300,7 +305,7 @@ class NodeEnd:
             return
         self._is_free.clear()
         self._has_base_since_release = False
-        self._open_releases += 1
+        self._unanswered_releases += 1
         self._write(messages.Release())
 
     def keep_training(self) -> None:

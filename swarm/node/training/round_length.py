@@ -116,7 +116,7 @@ class StepBudget:
         self._has_warned = False
         self._began_s: float | None = None
         """When the steps of the next update began."""
-        self._seconds: float | None = None
+        self._planned_s: float | None = None
         """The planned time for those steps, or None if the trainer makes the charter's number of them."""
         self.step_s = 0.0
         """How long the trainer's shortest step takes."""
@@ -133,10 +133,10 @@ class StepBudget:
             self._began_s = monotonic_s()
         participants = () if last is None else last.participants
         paces = [participant.tokens_per_s for participant in participants if participant.contributes]
-        self._seconds = planned_s(training.target_tokens, paces)
-        if self._seconds is not None:
+        self._planned_s = planned_s(training.target_tokens, paces)
+        if self._planned_s is not None:
             pace = swarm_pace(paces)
-            self._sink(events.RoundPlanned(round=head.round + 1, seconds=self._seconds, swarm_tokens_per_s=pace))
+            self._sink(events.RoundPlanned(round=head.round + 1, seconds=self._planned_s, swarm_tokens_per_s=pace))
 
     def seconds(self, *, is_late: bool, has_carried: bool) -> float | None:
         """Return the time for further steps, or None for the charter's number of steps.
@@ -146,15 +146,22 @@ class StepBudget:
             has_carried: Whether the residual holds entire updates that earlier rounds have not taken.
         """
         left_s = self._left_s
-        # A late update would stay late for ever if it were given as many steps again. An outsider gets each base after
-        # the others, so even the planned time would end too late for it.
-        if is_late and (self._is_outsider or left_s is None or left_s < self.step_s):
+        if is_late and self._must_deliver_at_once(left_s):
             left_s = 0.0
+        if left_s != 0.0:
+            return left_s
 
-        # Unless there is late work to deliver, the update needs at least one step.
-        if left_s == 0.0 and not (is_late and has_carried):
-            return _ONE_STEP_S
-        return left_s
+        # The time is up. Unless there is late work to deliver, the update still needs one step.
+        has_late_work = is_late and has_carried
+        return 0.0 if has_late_work else _ONE_STEP_S
+
+    def _must_deliver_at_once(self, left_s: float | None) -> bool:
+        """Return whether further steps would make an update that is already late miss this round too."""
+        if self._is_outsider:
+            return True  # It gets each base after the others, so even the planned time would end too late for it.
+        if left_s is None:
+            return True  # With as many steps again, it would stay late for ever.
+        return left_s < self.step_s
 
     async def wait_until_planned_time(self) -> None:
         """Hold a late update back until the planned time.
@@ -179,9 +186,10 @@ class StepBudget:
 
     @property
     def _left_s(self) -> float | None:
-        if self._seconds is None or self._began_s is None:
+        """What remains of the planned time, or None if the round is counted in steps."""
+        if self._planned_s is None or self._began_s is None:
             return None
-        return max(0.0, self._seconds - (monotonic_s() - self._began_s))
+        return max(0.0, self._planned_s - (monotonic_s() - self._began_s))
 
 
 class TimeBudget(StepBudget):
@@ -191,7 +199,7 @@ class TimeBudget(StepBudget):
 
     def plan(self, training: Training, head: Head, last: Roster | None, due_in_s: float) -> None:
         self._began_s = monotonic_s()
-        self._seconds = due_in_s
+        self._planned_s = due_in_s
 
     async def wait_until_planned_time(self) -> None:
         """Return at once, because the round itself holds every update back until it is due."""
@@ -200,7 +208,7 @@ class TimeBudget(StepBudget):
         self.mark_due()
 
     def mark_due(self) -> None:
-        self._seconds = 0.0
+        self._planned_s = 0.0
 
 
 def step_budget(training: Training, me: PeerId, sink: events.Sink) -> StepBudget:

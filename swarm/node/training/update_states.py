@@ -80,12 +80,12 @@ class TrackerState:
     """The account of one trainer's work that no round has counted yet."""
 
     activity: Activity = Activity.HANDED_OVER
-    steps: StepsFate = StepsFate.KEPT
+    steps_fate: StepsFate = StepsFate.KEPT
     carried: Mapping[int, int] = field(default_factory=dict[int, int])
     """For each fragment, the tokens of the whole updates that wait in its residual."""
     inherited_tokens: int = 0
     """The tokens in the residual that an earlier process saved. They move to `carried` when the first round begins."""
-    is_carried_over: bool = False
+    has_carried_past_empty_round: bool = False
     """Whether the last record had no updates, and this peer's offer for it has gone into the residual."""
     is_idle: bool = False
     """Whether the trainer has stopped making steps."""
@@ -119,9 +119,11 @@ class TrackerState:
 
     def is_late(self, run: Run, round_number: int) -> bool:
         """Return whether the update for a round includes work that an earlier round should have taken."""
-        if self.steps is not StepsFate.KEPT:
+        if self.steps_fate is not StepsFate.KEPT:
             return False
-        return self.missed_rounds > 0 or (self.is_carried_over and self.carried_into(run, round_number) > 0)
+        return self.missed_rounds > 0 or (
+            self.has_carried_past_empty_round and self.carried_into(run, round_number) > 0
+        )
 
 
 # --- what events and actions talk about -------------------------------------------------------------------------------
@@ -418,22 +420,21 @@ def advance(state: TrackerState, event: Event, run: Run) -> Transition:
         case IdlenessChanged():
             return replace(state, is_idle=event.is_idle), []
         case RoundBegan():
-            state = _with_carried(
-                state, run, event.round, state.carried_into(run, event.round) + state.inherited_tokens
-            )
-            return replace(state, inherited_tokens=0, rounds_begun=state.rounds_begun + 1), []
+            return _on_round_began(state, event, run)
         case TrainerAsked():
-            return replace(state, activity=Activity.ASKED, steps=StepsFate.KEPT), []
+            return replace(state, activity=Activity.ASKED, steps_fate=StepsFate.KEPT), []
         case UpdateArrived():
-            is_carried_over = state.is_carried_over and not event.is_in_time
-            return replace(state, activity=Activity.HANDED_OVER, is_carried_over=is_carried_over), []
+            has_carried_past_empty_round = state.has_carried_past_empty_round and not event.is_in_time
+            return replace(
+                state, activity=Activity.HANDED_OVER, has_carried_past_empty_round=has_carried_past_empty_round
+            ), []
         case UpdateMeasured():
             return replace(state, zero_updates=state.zero_updates + 1 if event.is_zero else 0), []
         case OfferMade():
             # A spent update repeats batches from before the restart. Those steps have also changed the weights of the
             # other fragments, from where they must not reach a later sum.
             if event.round == state.spent_round and run.fragments.count > 1:
-                state = replace(state, steps=StepsFate.DROPPED)
+                state = replace(state, steps_fate=StepsFate.DROPPED)
             return state, []
         case LateUpdateAdded():
             tokens = state.carried_into(run, event.round) + event.tokens
@@ -459,17 +460,29 @@ def advance(state: TrackerState, event: Event, run: Run) -> Transition:
             return _on_stored(state, leftover, run)
         case DiskRefused(leftover):
             if leftover.origin is Origin.EMPTY_ROUND:
-                state = replace(state, is_carried_over=False)
+                state = replace(state, has_carried_past_empty_round=False)
             return _drop(state, run, leftover.round, leftover.tokens, DISK_FULL)
         case HeadJumped():
             return _on_head_jumped(state, event, run)
         case RolledBack():
             return _on_rolled_back(state, event, run)
         case Leaving():
-            is_late = state.activity is Activity.WITHOUT_QUORUM or state.missed_rounds > 0
-            if event.step_tokens and is_late:
-                return state, [Report(event.round, event.step_tokens, LEFT, kept=False)]
-            return state, []
+            return _on_leaving(state, event)
+
+
+def _on_round_began(state: TrackerState, event: RoundBegan, run: Run) -> Transition:
+    """Count the round, and assign any tokens that an earlier process has saved to its fragment."""
+    tokens = state.carried_into(run, event.round) + state.inherited_tokens
+    state = _with_carried(state, run, event.round, tokens)
+    return replace(state, inherited_tokens=0, rounds_begun=state.rounds_begun + 1), []
+
+
+def _on_leaving(state: TrackerState, event: Leaving) -> Transition:
+    """Report the trainer's steps as lost, if a round should already have taken them."""
+    is_late = state.activity is Activity.WITHOUT_QUORUM or state.missed_rounds > 0
+    if event.step_tokens and is_late:
+        return state, [Report(event.round, event.step_tokens, LEFT, kept=False)]
+    return state, []
 
 
 def _on_offer_lost(state: TrackerState, event: OfferLost, run: Run) -> Transition:
@@ -481,14 +494,15 @@ def _on_offer_lost(state: TrackerState, event: OfferLost, run: Run) -> Transitio
         reason = TOO_LARGE
 
     if event.has_diverged:
-        state = replace(state, steps=StepsFate.DIVERGED)
+        state = replace(state, steps_fate=StepsFate.DIVERGED)
     elif event.is_damaged:
-        state = replace(state, steps=StepsFate.DROPPED)
+        state = replace(state, steps_fate=StepsFate.DROPPED)
     state = replace(state, spent_round=0)  # the next steps repeat no batches
     return _drop(state, run, event.round, event.tokens, reason)
 
 
 def _on_round_ended(state: TrackerState, event: RoundEnded, run: Run) -> Transition:
+    """Choose how to continue, from what the record says about this peer and whether it had an offer."""
     offer = event.offer
     if event.result is RoundResult.EMPTY:
         return _on_empty_round(state, event, run)
@@ -506,7 +520,7 @@ def _on_round_ended(state: TrackerState, event: RoundEnded, run: Run) -> Transit
 
 def _on_empty_round(state: TrackerState, event: RoundEnded, run: Run) -> Transition:
     """Carry the offer past a record without updates. Such a round asks for none, so it does not count as missed."""
-    state = _with_quorum(state)
+    state = _quorum_regained(state)
     offer = event.offer
     if offer is None:
         if event.round == state.spent_round:
@@ -534,17 +548,18 @@ def _on_earlier_process_counted(state: TrackerState, event: RoundEnded, run: Run
 
 def _on_steps_missed(state: TrackerState, event: RoundEnded, run: Run) -> Transition:
     """Handle a round for which no update was ready. The steps stay with the trainer, or are dropped."""
-    state = replace(_with_quorum(state), missed_rounds=state.missed_rounds + 1)
+    state = replace(_quorum_regained(state), missed_rounds=state.missed_rounds + 1)
     actions: list[Action] = []
     if state.is_first_round and event.result is RoundResult.UNKNOWN:
         state, actions = _forget(state, run, event.round)  # the round may have counted the saved residual
 
     # One step may outlast many rounds, so steps that were too old stay so until the trainer has been told.
-    is_too_old = _carries_late_work(run) and (_is_too_old(state, run) or state.steps is StepsFate.DROPPED)
+    was_dropped_before = state.steps_fate is StepsFate.DROPPED
+    is_too_old = _carries_late_work(run) and (_is_too_old(state, run) or was_dropped_before)
     repeats_spent_batches = event.round == state.spent_round
-    if state.steps is not StepsFate.DIVERGED:
-        keeps = _carries_late_work(run) and not is_too_old and not repeats_spent_batches
-        state = replace(state, steps=StepsFate.KEPT if keeps else StepsFate.DROPPED)
+    if state.steps_fate is not StepsFate.DIVERGED:
+        keeps_steps = _carries_late_work(run) and not is_too_old and not repeats_spent_batches
+        state = replace(state, steps_fate=StepsFate.KEPT if keeps_steps else StepsFate.DROPPED)
 
     tokens = event.step_tokens
     if is_too_old and state.carried_tokens:
@@ -552,7 +567,7 @@ def _on_steps_missed(state: TrackerState, event: RoundEnded, run: Run) -> Transi
         state, more_actions = _forget_all(state, run)
         actions += more_actions
     reason = TOO_OLD if is_too_old else NOT_READY
-    return state, [*actions, Report(event.round, tokens, reason, kept=state.steps is StepsFate.KEPT)]
+    return state, [*actions, Report(event.round, tokens, reason, kept=state.steps_fate is StepsFate.KEPT)]
 
 
 def _on_offer_missed(
@@ -572,9 +587,10 @@ def _on_offer_missed(
 
 
 def _on_norm_checked(state: TrackerState, event: NormChecked, run: Run) -> Transition:
+    """Request that a whole update is stored, unless it is too large or too old, or the charter drops late work."""
     leftover = event.leftover
     if not event.is_within_bound:
-        return _drop(replace(state, steps=StepsFate.DIVERGED), run, leftover.round, leftover.tokens, TOO_LARGE)
+        return _drop(replace(state, steps_fate=StepsFate.DIVERGED), run, leftover.round, leftover.tokens, TOO_LARGE)
     if leftover.origin is Origin.MISSED_ROUND:
         if not _carries_late_work(run):
             return state, [Report(leftover.round, leftover.tokens, NOT_IN_ROSTER, kept=False)]
@@ -589,17 +605,18 @@ def _on_stored(state: TrackerState, leftover: Leftover, run: Run) -> Transition:
         case Origin.LATE:
             return state, []  # its steps were reported when their round ended
         case Origin.EMPTY_ROUND:
-            return replace(state, is_carried_over=True), []
+            return replace(state, has_carried_past_empty_round=True), []
         case Origin.MISSED_ROUND:
             reason = PARTITIONED if state.activity is Activity.WITHOUT_QUORUM else NOT_IN_ROSTER
             return state, [Report(leftover.round, leftover.tokens, reason, kept=True)]
 
 
 def _on_settled(state: TrackerState, event: Settled, run: Run) -> Transition:
+    """Decide about the steps after an offer that was in the roster, and drop a residual that keeps being left out."""
     if not event.is_within_bound:
-        state = replace(state, steps=StepsFate.DIVERGED)
+        state = replace(state, steps_fate=StepsFate.DIVERGED)
     elif event.is_rejected:
-        state = replace(state, steps=StepsFate.DROPPED)  # the later steps build on the rejected update
+        state = replace(state, steps_fate=StepsFate.DROPPED)  # the later steps build on the rejected update
 
     left_out_rounds = state.left_out_rounds + 1 if event.is_left_out else 0
     if left_out_rounds < max_missed_rounds(run):
@@ -612,10 +629,10 @@ def _on_round_closed(state: TrackerState, event: RoundClosed, run: Run) -> Trans
     """Decide about the steps that were made beside the offer while there was no quorum."""
     actions: list[Action] = []
     if state.activity is Activity.WITHOUT_QUORUM:
-        state = _with_quorum(state)
+        state = _quorum_regained(state)
         if not _carries_late_work(run):
             state = _drop_steps(state)
-        actions.append(Report(event.round, event.step_tokens, PARTITIONED, kept=state.steps is StepsFate.KEPT))
+        actions.append(Report(event.round, event.step_tokens, PARTITIONED, kept=state.steps_fate is StepsFate.KEPT))
 
     # The count starts again once the old steps are dropped. An idle trainer has none that could grow old.
     if _is_too_old(state, run) or (state.is_idle and not state.carried_tokens):
@@ -632,12 +649,12 @@ def _on_head_jumped(state: TrackerState, event: HeadJumped, run: Run) -> Transit
 def _on_rolled_back(state: TrackerState, event: RolledBack, run: Run) -> Transition:
     """Drop everything that the trainer has made, and its optimizer's state."""
     tokens = max(event.step_tokens, state.carried_tokens)
-    state, actions = _forget_all(_with_quorum(state), run)
+    state, actions = _forget_all(_quorum_regained(state), run)
     if tokens:
         actions.insert(0, Report(event.round, tokens, TAKEN_BACK, kept=False))
     state = replace(
         state,
-        steps=StepsFate.DIVERGED,
+        steps_fate=StepsFate.DIVERGED,
         inherited_tokens=0,
         spent_round=0,
         counted_round=0,
@@ -656,7 +673,7 @@ def _is_too_old(state: TrackerState, run: Run) -> bool:
     return state.missed_rounds >= max_missed_rounds(run)
 
 
-def _with_quorum(state: TrackerState) -> TrackerState:
+def _quorum_regained(state: TrackerState) -> TrackerState:
     """End `Activity.WITHOUT_QUORUM`, because a round has ended."""
     if state.activity is Activity.WITHOUT_QUORUM:
         return replace(state, activity=Activity.HANDED_OVER)
@@ -665,7 +682,7 @@ def _with_quorum(state: TrackerState) -> TrackerState:
 
 def _drop_steps(state: TrackerState) -> TrackerState:
     """Drop the trainer's steps, without undoing the stronger `StepsFate.DIVERGED`."""
-    return replace(state, steps=StepsFate.DROPPED) if state.steps is StepsFate.KEPT else state
+    return replace(state, steps_fate=StepsFate.DROPPED) if state.steps_fate is StepsFate.KEPT else state
 
 
 def _with_carried(state: TrackerState, run: Run, round_number: int, tokens: int) -> TrackerState:

@@ -150,8 +150,8 @@ class UpdateTracker:
     async def _request_update(self, head: Head) -> Update:
         """Give the trainer the base of `head`, and wait for its update."""
         round_number = head.round + 1
-        keeps_steps = self._state.steps is StepsFate.KEPT
-        resets_optimizer = self._state.steps is StepsFate.DIVERGED
+        keeps_steps = self._state.steps_fate is StepsFate.KEPT
+        resets_optimizer = self._state.steps_fate is StepsFate.DIVERGED
         is_late = self._state.is_late(self.run, round_number)
         seconds = self._budget.seconds(is_late=is_late, has_carried=self.carried_into(round_number) > 0)
         future = self._trainer.begin(head, seconds, keeps_steps=keeps_steps, is_fresh=resets_optimizer)
@@ -200,7 +200,7 @@ class UpdateTracker:
         self._apply(states.UpdateArrived(is_in_time=False))
         self._budget.step_s = update.step_s
 
-        if self._state.steps is not StepsFate.KEPT:
+        if self._state.steps_fate is not StepsFate.KEPT:
             # The update is dropped. That happens to every update if one step outlasts the rounds that may be missed.
             limit_s = (max_missed_rounds(self.run) - 1) * self.run.charter.training.round_seconds
             self._budget.warn_if_slow(round_number, limit_s)
