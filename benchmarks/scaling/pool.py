@@ -42,7 +42,14 @@ STEP_SOURCES = (
     "swarm.charter.manifest",
 )
 """The code that decides the result of a data-parallel training. Whole packages, so that no new file is missed."""
-SWARM_SOURCES = (*STEP_SOURCES, "swarm.diloco", "swarm.chain.run", "swarm.vector", "swarm.reduce")
+SWARM_SOURCES = (
+    *STEP_SOURCES,
+    "swarm.diloco",
+    "swarm.chain.run",
+    "swarm.chain.token_weights",
+    "swarm.vector",
+    "swarm.reduce",
+)
 
 
 class Job(Protocol):

@@ -108,7 +108,8 @@ def service_after(before: Service, roster: Roster, contributors: Sequence[bytes]
     after = dict(before)
     if roster.has_updates:
         for peer, rounds in before:
-            after[peer] = rounds + 1 if rounds < 0 else rounds // 2
+            is_barred = rounds < 0
+            after[peer] = rounds + 1 if is_barred else rounds // 2
 
         useful = useful_contributors(roster, contributors)
         for participant in roster.participants:

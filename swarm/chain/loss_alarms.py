@@ -53,7 +53,7 @@ class JumpDetector:
     """Raises an alarm while the loss is well above its *usual* value, which is the second lowest so far."""
 
     two_lowest: tuple[float, ...] = ()
-    """The lowest loss alone would not do, because a single false claim would then raise an alarm."""
+    """The two lowest losses so far. With only the lowest, a single false claim could raise an alarm."""
     last_good: Score = _NO_SCORE
     """The last score that was close to the usual loss."""
     alarm: Alarm | None = None
@@ -86,7 +86,8 @@ _RISE_TIMES_NOISE = 4
 _FLAT_ROUND_FACTOR = 1.25
 """Losses fall ever more slowly, so after an improvement in round R, no flat loss is a stall before R times this."""
 _MAX_PATIENCE_ROUNDS = 600
-"""That is two days of a public run, whose loss rises every morning when the PCs that trained overnight leave."""
+"""The limit on `patience_rounds`. That is two days of a public run, whose loss rises every morning when the PCs that
+trained overnight leave."""
 
 
 @dataclass(frozen=True)
@@ -134,7 +135,7 @@ class StallDetector:
         )
 
     def _without_improvement(self, recent: Sequence[Score], level: float, best: Score) -> "StallDetector":
-        """Count a score that has not improved the level, and raise the alarm if that has gone on for too long."""
+        """Count a score that has not improved the level, and raise the alarm if that has lasted too long."""
         newest = recent[-1]
         losses = [score.loss for score in recent]
         score_count = self.scores_since_best + 1

@@ -248,7 +248,16 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     digest = hashlib.sha256(sealed.payload).digest()
     sites = sites_of(run, participants, roster.same_address)
     return Roster(
-        roster.round, roster.ballot, participants, weights, digest, capped, roster.refused, record_format, sites, tokens
+        round=roster.round,
+        ballot=roster.ballot,
+        participants=participants,
+        weights=weights,
+        digest=digest,
+        capped=capped,
+        refused=roster.refused,
+        format=record_format,
+        sites=sites,
+        credited_tokens=tokens,
     )
 
 
@@ -309,16 +318,16 @@ def sites_of(run: Run, participants: Sequence[Participant], same_address: Sequen
         ProtocolError: A group in `same_address` has fewer than two indices, or an index is out of range or repeated.
     """
     if not run.charter.quorum.spread:
-        participants = ()
+        participants = ()  # nobody has a site, so any group is invalid
 
-    site_of_index: dict[int, int] = {}
-    for group in same_address:
-        for index in group:
-            if 0 <= index < len(participants):
-                site_of_index[index] = group[0]
-    # A group that is too small, an index out of range and a repeated index all make the left side the smaller one.
-    if len(site_of_index) != sum(max(2, len(group)) for group in same_address):
+    grouped = [index for group in same_address for index in group]
+    are_groups = all(len(group) >= 2 for group in same_address)
+    are_in_range = all(0 <= index < len(participants) for index in grouped)
+    if not are_groups or not are_in_range or len(set(grouped)) != len(grouped):
         raise ProtocolError("a roster whose groups by address are not groups of its participants")
+
+    # A site is numbered by its first peer.
+    site_of_index = {index: group[0] for group in same_address for index in group}
     return {participant.peer: site_of_index.get(index, index) for index, participant in enumerate(participants)}
 
 

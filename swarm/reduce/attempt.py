@@ -183,10 +183,8 @@ class Attempt:
     @property
     def window_chunks(self) -> int:
         """How many chunks a sender may be ahead of an owner's first unfinished chunk."""
-        divisor = min(
-            self.run.chunk_size_ratio, _MAX_WINDOW_DIVISOR
-        )  # `coarseness` is the chunk size over the default size
-        return -(-WINDOW_CHUNKS // divisor)
+        divisor = min(self.run.chunk_size_ratio, _MAX_WINDOW_DIVISOR)
+        return math.ceil(WINDOW_CHUNKS / divisor)
 
     @property
     def window_grace_s(self) -> float:

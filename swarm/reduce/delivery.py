@@ -88,15 +88,15 @@ class Delivery:
         self._run.codec.decode_into(data, received_n, is_checked=True)
         return received_n
 
-    def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
-        """Encode a mean that includes this peer's unquantised part, and keep its error times `own_share`, W / w."""
+    def encode_mean(self, chunk: int, mean_n: Vector, error_factor: float, codec: Codec) -> Encoded:
+        """Encode a mean with this peer's unquantised part in it, and keep its error times `error_factor`, W / w."""
         if chunk not in self._mean_ids:
-            return self._mean_errors.encode_keeping_error(chunk, mean_n, codec, own_share)
+            return self._mean_errors.encode_keeping_error(chunk, mean_n, codec, error_factor)
 
         # This peer quantised its group's sum, and then took over from the failed owner above. Both errors count.
         error_n = scratch(mean_n.size)
         data = codec.encode(mean_n, error_n)
-        scale_error(error_n, own_share)
+        scale_error(error_n, error_factor)
         self._mean_errors.add_to(chunk, error_n)
         with suppress(StateError):
             self._mean_errors.put(chunk, error_n)
@@ -198,8 +198,8 @@ def quantisation_error(run: Run, x_n: Vector) -> Vector:
     return error_n
 
 
-def scale_error(error_n: Vector, share: float) -> None:
-    """Turn a mean's quantisation error into its owner's residual, by multiplying it in place by `share`, W / w."""
-    assert share >= 0, share
-    if share != 1:
-        np.multiply(error_n, np.float32(share), out=error_n)
+def scale_error(error_n: Vector, factor: float) -> None:
+    """Turn a mean's quantisation error into its owner's residual, by multiplying it in place by `factor`, W / w."""
+    assert factor >= 0, factor
+    if factor != 1:
+        np.multiply(error_n, np.float32(factor), out=error_n)

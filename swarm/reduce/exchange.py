@@ -3,6 +3,9 @@
 *Parts* (chunks of this peer's update) and *sums* (its group's means of chunks) go up to the owner, while the *results*,
 the final means, come back on the same stream. `Reduction` opens the lane and calls `exchange`. The owner's side is
 `Reduction.serve`.
+
+Peers average in a tree of groups. A peer that owns a chunk in its own group adds up that group's parts first, and so
+sends the owner one level up a sum instead of a part.
 """
 
 import asyncio
@@ -19,20 +22,20 @@ from swarm.vector.threads import Yielder
 _MAX_CHUNKS_PER_REQUEST = 512
 
 
-async def exchange(attempt: Attempt, owner: Owner, stream: AuditedStream, chunks: Sequence[int]) -> None:
+async def exchange(attempt: Attempt, local_owner: Owner, stream: AuditedStream, chunks: Sequence[int]) -> None:
     """Send this peer's part or sum of each chunk over a lane, and return once all their results have arrived.
 
-    `owner` is this peer's own `Owner`. For the chunks that it owns in a lower group, its sum replaces this peer's part.
+    `local_owner` holds the sums of the chunks that this peer owns in its own group.
 
     Raises:
         StreamLostError: The peer at the other end is gone.
         ProtocolError: The peer at the other end broke the protocol.
     """
-    sum_chunks = [chunk for chunk in chunks if owner.has_sum(chunk)]
+    sum_chunks = [chunk for chunk in chunks if local_owner.has_sum(chunk)]
     part_chunks = sorted(set(chunks) - set(sum_chunks))
     await all_of(
         _send_parts(attempt, stream, part_chunks),
-        _send_sums(attempt, owner, stream, sum_chunks),
+        _send_sums(attempt, local_owner, stream, sum_chunks),
         _receive_results(attempt, stream, set(chunks)),
     )
 
@@ -49,35 +52,35 @@ async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[
 
     yielder = Yielder()  # on a fast link, `send` never yields to other tasks
     rate_bps = attempt.lane_rate_bps(recipient, len(chunks))
-    with attempt.parts_pacer.lane(stream, len(chunks), rate_bps) as lane:
+    with attempt.parts_pacer.lane(stream, len(chunks), rate_bps) as pace:
         for chunk in chunks:
-            await lane.wait_for_turn()
+            await pace.wait_for_turn()
             if attempt.is_closed:
                 return
             data = await attempt.jobs.run(attempt.delivery.encode_part, chunk)
             if attempt.is_closed:
                 return
             await stream.send(wire.Part(chunk, memoryview(data)), contribution.permit)
-            lane.mark_sent()
+            pace.mark_sent()
             await yielder.after(attempt.run.grid.length(chunk))
 
 
-async def _send_sums(attempt: Attempt, owner: Owner, stream: AuditedStream, chunks: Sequence[int]) -> None:
+async def _send_sums(attempt: Attempt, local_owner: Owner, stream: AuditedStream, chunks: Sequence[int]) -> None:
     """Send each sum as soon as it is ready. If a sum is empty or the gate denies it, only request the result."""
     ready: asyncio.Queue[int] = asyncio.Queue()
     for chunk in chunks:
-        owner.notify_when_summed(chunk, ready)
+        local_owner.notify_when_summed(chunk, ready)
 
     yielder = Yielder()
     for _ in chunks:
         chunk = await ready.get()
         await yielder.after(attempt.run.grid.length(chunk))
-        group_sum = owner.sums.get(chunk)
+        group_sum = local_owner.sums.get(chunk)
         if group_sum is None or not attempt.roster.contributors(group_sum.contributors):
             await stream.send(_result_request(attempt, (chunk,)))
             continue
 
-        permit = attempt.request_permit(owner.members_behind(group_sum), stream.remote)
+        permit = attempt.request_permit(local_owner.members_behind(group_sum), stream.remote)
         if isinstance(permit, Denied):
             await stream.send(_result_request(attempt, (chunk,)))
         else:

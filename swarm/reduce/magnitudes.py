@@ -47,7 +47,7 @@ class Pattern:
         return self.untouched_share > _SPARSE_SHARE
 
     def may_differ_from(self, typical: "Pattern") -> bool:
-        """Return whether so many rows are untouched that an honest pattern may be unrelated to the typical one."""
+        """Return whether enough rows are untouched for an honest pattern to be unrelated to the typical one."""
         return typical.is_sparse or min(self.untouched_share, typical.untouched_share) > _PARTLY_SPARSE_SHARE
 
     def is_nearly_identical(self, other: "Pattern") -> bool:

@@ -43,7 +43,7 @@ class ClosedSum:
     """The peers whose updates are in the mean."""
     values_n: Vector
     """The mean of these updates, or zeros if there are none."""
-    own_share: float = 0.0
+    error_factor: float = 0.0
     """The total weight divided by this peer's, which scales the quantisation error for this peer's residual."""
     length: float = 0.0
     """The value for `wire.Sum.length`, which is 0 unless this is a guarded mean for an owner above."""
@@ -159,9 +159,9 @@ class OpenSums:
             return self._empty_sum(chunk)
 
         weight = self._weight_of(open_sum.counted)
-        own_share = weight / self._roster.weights[own_index] if own_index in open_sum.counted else 0.0
+        error_factor = weight / self._roster.weights[own_index] if own_index in open_sum.counted else 0.0
         mean_n = np.divide(open_sum.sum_n, np.float32(weight), out=open_sum.sum_n)
-        return ClosedSum(frozenset(open_sum.counted), mean_n, own_share)
+        return ClosedSum(frozenset(open_sum.counted), mean_n, error_factor)
 
     def discard(self, chunk: int) -> None:
         """Drop a chunk's sum and recycle its buffer. No thread may be working on it."""
@@ -288,14 +288,14 @@ class GuardedOpenSums(OpenSums):
         if merged.own_factor:
             self._own_factors[chunk] = merged.own_factor
         own_weight = self._roster.weights[own_index] * self._own_factors.get(chunk, 0.0)
-        own_share = 0.0
+        error_factor = 0.0
         if own_index in counted and own_weight:
-            own_share = self._weight_of(counted) / own_weight
+            error_factor = self._weight_of(counted) / own_weight
 
         return ClosedSum(
             counted,
             merged.values_n,
-            own_share,
+            error_factor,
             length=merged.length if goes_up else 0.0,
             length_of_updates=merged.length,
             updates=guarded,

@@ -417,7 +417,7 @@ class Owner:
         """Encode a mean, and keep the quantisation error if this peer has a residual that can carry it."""
         delivery = self._attempt.delivery
         if self._attempt.index in closed.counted:
-            return delivery.encode_mean(chunk, closed.values_n, closed.own_share, codec)
+            return delivery.encode_mean(chunk, closed.values_n, closed.error_factor, codec)
         if delivery.auxiliary_residual is not None and closed.counted:
             return delivery.auxiliary_residual.encode(
                 chunk, closed.values_n, codec, self._share_of_result(chunk, closed)

@@ -199,8 +199,8 @@ class ReducePlan:
 
         position = leaf.candidates.index(leaf.first_owners[chunk])
         heirs = leaf.candidates[position + 1 :] + leaf.candidates[:position]
-        # Equal owners repeat with this period, so the quotient spreads a failed owner's chunks over all its heirs.
-        # That matters most for a cohort's server, whose chunks a single home PC could not inherit.
+        # Equal owners take turns, so one owner's chunks are a period apart, and each of them starts at the next heir.
+        # Spreading them matters most for a cohort's server, whose chunks a single home PC could not inherit.
         period = len(leaf.candidates) if self._limits is None else len(leaf.owned)
         start = chunk // period
         for step in range(len(heirs)):

@@ -116,11 +116,13 @@ class DueRule(Protocol):
         """The last time at which the open round still needed peers that were at their inner steps, or 0."""
         ...
 
-    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, roster_s: float | None) -> None:
-        """Open round `number`.
+    def begin(
+        self, run: Run, voter_set: VoterSet, round_number: int, last_roster: Roster | None, roster_s: float | None
+    ) -> None:
+        """Open a new round.
 
         Args:
-            last: The roster of the previous record.
+            last_roster: The roster of the previous record.
             roster_s: When this peer received that roster, or None if it was not in it.
         """
         ...
@@ -152,6 +154,7 @@ class AfterSeconds:
     that was not in the roster learns the time from the leader.
     """
 
+    # Timed rounds never wait for inner steps, so these and the last two methods have nothing to report.
     is_busy = False
     steps_needed_until_s = 0.0
 
@@ -174,16 +177,19 @@ class AfterSeconds:
 
     @property
     def ends_steps(self) -> bool:
-        return not self.left_s
+        return self.left_s == 0
 
-    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, roster_s: float | None) -> None:
+    def begin(
+        self, run: Run, voter_set: VoterSet, round_number: int, last_roster: Roster | None, roster_s: float | None
+    ) -> None:
         self._run = run
-        if roster_s is not None and last is not None and not last.has_updates:
+        was_in_roster = roster_s is not None
+        if was_in_roster and last_roster is not None and not last_roster.has_updates:
             return  # a record without updates does not restart the timer
 
         now_s = monotonic_s()
         round_s = run.charter.training.round_seconds
-        self._knows_time = roster_s is not None
+        self._knows_time = was_in_roster
         began_s = now_s if roster_s is None else roster_s
         self._due_s = max(began_s + round_s, now_s + _QUIET_SHARE * round_s)
 
@@ -239,6 +245,7 @@ class AfterSteps:
     joined, and does not run while the round cannot do without those that are still training.
     """
 
+    # There is no timer: an update is due as soon as it exists, and trainers are never cut short.
     left_s = 0.0
     reported_left_s = None
     ends_steps = False
@@ -258,30 +265,34 @@ class AfterSteps:
 
     @property
     def pause_s(self) -> float:
-        return usual_pause_s(self._run, max(self._usual_s, monotonic_s() - self._began_s))
+        return usual_pause_s(self._run, max(self._median_round_s, monotonic_s() - self._began_s))
 
     @property
     def is_busy(self) -> bool:
         phases = (announcement.phase for announcement in self._announced().values())
         return not self._is_overlong and any(phase in TRAINING_PHASES for phase in phases)
 
-    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, roster_s: float | None) -> None:
+    def begin(
+        self, run: Run, voter_set: VoterSet, round_number: int, last_roster: Roster | None, roster_s: float | None
+    ) -> None:
         now_s = monotonic_s()
-        if self._round and last is not None and last.has_updates:
+        has_timed_last_round = self._round != 0
+        if has_timed_last_round and last_roster is not None and last_roster.has_updates:
             self._round_durations_s.append(now_s - self._began_s)
-            contributors = {participant.peer for participant in last.participants if participant.contributes}
+            contributors = {participant.peer for participant in last_roster.participants if participant.contributes}
             self._still_training.doubted -= contributors
 
         self._run = run
         self._voter_set = voter_set
-        self._round = number
+        self._round = round_number
         self._began_s = now_s
         self.steps_needed_until_s = 0.0
 
         members = dict(voter_set.members)
         self._member_of = {peer: members.get(peer, peer) for peer in voter_set.peers}
-        if last is not None and not voter_set.restarts:  # a committee has only a few of the trainers
-            for participant in last.participants:
+        # The voters may be only a few of the trainers, so add the last roster, unless the founders have replaced it.
+        if last_roster is not None and not voter_set.restarts:
+            for participant in last_roster.participants:
                 if not participant.leaves:
                     self._member_of[participant.peer] = participant.member
 
@@ -294,8 +305,8 @@ class AfterSteps:
             self._still_training.doubted |= needed
             needed = frozenset[PeerId]()
 
-        # On average, half of all peers join before any given peer does. So every peer can measure this wait as the time
-        # from its own join to the last one, however early the first peer came.
+        # The deadline runs from the median join, not the first. On average that matches what followers measure to adapt
+        # the deadline, which is the time from their own join to the last one.
         trainers = self._trainers()
         half_joined_s = self._followers.waiting_since_s(self._round, ballot, trainers, max(1, len(trainers) // 2))
         if half_joined_s is None:
@@ -319,7 +330,7 @@ class AfterSteps:
         finished = trainers - all_training
 
         # The round can go ahead if half of the trainers are done, and neither a quorum nor a secure sum needs the rest.
-        if self._run.secure is not None and len({self._member_of[peer] for peer in finished}) < SECURE_MEMBERS:
+        if self._are_too_few_for_secure_sum(finished):
             training = all_training  # including a member that has just returned, and is in no record yet
         elif self._voter_set.has_quorum(live_voters - training) and len(training) <= len(finished):
             return frozenset()
@@ -330,18 +341,21 @@ class AfterSteps:
         self.steps_needed_until_s = now_s
         return training
 
+    def _are_too_few_for_secure_sum(self, peers: Set[PeerId]) -> bool:
+        return self._run.secure is not None and len({self._member_of[peer] for peer in peers}) < SECURE_MEMBERS
+
     def _trainers(self) -> set[PeerId]:
         """Return the known participants, apart from those that announce no training."""
         announced = self._announced()
         return {peer for peer in self._member_of if peer not in announced or announced[peer].phase != "auxiliary"}
 
     @property
-    def _usual_s(self) -> float:
+    def _median_round_s(self) -> float:
         return median(self._round_durations_s) if self._round_durations_s else 0.0
 
     @property
     def _is_overlong(self) -> bool:
         """Whether the round has lasted so long that the remaining trainers have probably hung."""
         ceiling_s = scaled_deadlines(self._run, Phase.JOIN).ceiling_s
-        limit_s = max(_OVERLONG_CEILINGS * ceiling_s, _OVERLONG_ROUNDS * self._usual_s)
+        limit_s = max(_OVERLONG_CEILINGS * ceiling_s, _OVERLONG_ROUNDS * self._median_round_s)
         return monotonic_s() - self._began_s > limit_s

@@ -165,13 +165,13 @@ class Followers:
             return None
         return times_s[count - 1]
 
-    def join_spread_s(self, round_number: int, ballot: wire.Ballot, leader_s: float, early_s: float) -> float:
+    def join_spread_s(self, round_number: int, ballot: wire.Ballot, leader_s: float, not_before_s: float) -> float:
         """Return the time from the first join of an attempt to the last, given that its leader joined at `leader_s`.
 
-        The leader's wait for peers that never came does not count, nor does any time before `early_s`.
+        The leader's wait for peers that never came does not count, nor does any time before `not_before_s`.
         """
         times_s = [leader_s, *self._join_times_s.get((round_number, ballot), {}).values()]
-        first_s = max(min(times_s), early_s)
+        first_s = max(min(times_s), not_before_s)
         return max(0.0, max(times_s) - first_s)
 
     def dismiss_under_other_rules(self, rules: RulesId, frame: wire.Frame) -> None:

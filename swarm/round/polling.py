@@ -27,10 +27,11 @@ _MAX_POLLED = 32
 that the next attempt fails too."""
 _LARGE_ROSTER = 64
 _LARGE_ROSTER_SLOWDOWN = 5
+"""With more than `_LARGE_ROSTER` peers, non-voters may poll this many times less often."""
 _VOTERS_POLLED = 3
 _PEERS_AHEAD_POLLED = 2
-_REFUSED = wire.Status(-1, b"", 0, "")
-"""The status of a peer that is alive, but gave no usable answer."""
+_UNUSABLE_STATUS = wire.Status(-1, b"", 0, "")
+"""The status of a peer that is alive, but gave no usable answer. Its head, -1, is behind every real one."""
 _ASK_LIMIT_S = 3.0
 _POLLS_WHEN_IDLE = 8
 
@@ -102,7 +103,7 @@ def time_to_next_poll_s(ctx: Context) -> float:
     often, because they only need to hear of a new leader.
     """
     is_large_run = len(ctx.attendance.last_participants) > _LARGE_ROSTER
-    if is_large_run and ctx.due.reported_left_s is not None and not ctx.is_voter and ctx.due.left_s:
+    if is_large_run and ctx.due.reported_left_s is not None and not ctx.is_voter and ctx.due.left_s > 0:
         return ctx.due.pause_s * _LARGE_ROSTER_SLOWDOWN
     return ctx.due.pause_s
 
@@ -130,7 +131,7 @@ def _peers_ahead(ctx: Context) -> list[PeerId]:
 
 async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
     """Ask a peer for its status, and exchange a record if either side lacks one. Return None if it does not answer."""
-    status = _REFUSED
+    status = _UNUSABLE_STATUS
     try:
         try:
             status = await ctx.peer.caller.ask(
@@ -164,7 +165,7 @@ async def _ask_record(ctx: Context, peer: PeerId) -> None:
 async def _push_missing_record(ctx: Context, peer: PeerId, status: wire.Status) -> None:
     """Send a lagging voter its next record once the round is due. It may know neither that it votes nor whom to ask."""
     is_lagging_voter = 0 <= status.head < ctx.head.round and peer in ctx.voter_set.peers
-    if not is_lagging_voter or ctx.due.left_s:
+    if not is_lagging_voter or ctx.due.left_s > 0:
         return
     record = ctx.replica.store.load_record(status.head + 1)
     if record is None:

@@ -105,7 +105,7 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
         ctx.enter_attempt(attempt)
         update = offer if takes_updates(ctx) else None
         # Before an update first leaves this peer, make sure that no bit has flipped in the base it was trained from.
-        if update is not None and not update.ballots and not await ctx.hardware.ensure_unflipped():
+        if update is not None and _is_unsent(update) and not await ctx.hardware.ensure_unflipped():
             update.is_damaged = True
             trainer.start_over()
             continue
@@ -189,7 +189,7 @@ async def _commit_pushed_record(ctx: Context) -> Committed | None:
     if record is None:
         return None
     try:
-        return await commit(ctx, record, None, sorted(ctx.voter_set.peers))
+        return await commit(ctx, record, candidate=None, holders=sorted(ctx.voter_set.peers))
     except ProtocolError as error:
         ctx.sink(events.FrameRefused(peer="", reason=str(error)))
     except StreamLostError as error:
@@ -261,7 +261,12 @@ def _is_offer_lost(ctx: Context, offer: Offer | None, outcome: Aborted | InDoubt
     # An earlier process revealed a self-mask in this round, so the round cannot take a new update either.
     if ctx.round == ctx.aggregator.masks.spent_before:
         return False
-    return offer.is_spent or (offer.has_diverged and not offer.ballots)
+    return offer.is_spent or (offer.has_diverged and _is_unsent(offer))
+
+
+def _is_unsent(offer: Offer) -> bool:
+    """Return whether an update has not entered the all-reduce of any attempt yet."""
+    return not offer.ballots
 
 
 def _backoff_s(me: PeerId, failures: int) -> float:
@@ -297,7 +302,7 @@ async def take_restart(ctx: Context) -> bool:
         ctx.inbox.clear_restarts()
 
     ctx.begin_round()
-    ctx.followers.clear_before(ctx.round + 1, 0)
+    ctx.followers.clear_before(ctx.round + 1, attempt=0)  # all of them joined in the old term
     is_voter = ctx.me in voter_set.peers
     ctx.sink(events.Restarted(term=newest.term, round=newest.round, voters=len(voter_set.voters), is_elector=is_voter))
 

@@ -139,9 +139,7 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
         return wire.Refusal("late", f"this peer is in attempt {ctx.open_round.attempt} already")
 
     is_voter = stream.remote in ctx.voter_set.voters
-    vote_bytes = len(join.accepted.value) if is_voter and join.accepted else 0
-    if len(signed_join.payload) > _MAX_JOIN_BYTES + vote_bytes + len(join.verdicts or b""):
-        raise ProtocolError(f"a join of more than {_MAX_JOIN_BYTES} bytes, beside a voter's earlier vote")
+    _check_join_size(signed_join, join, is_voter=is_voter)
     if is_voter:
         # The leader may have to propose the reported vote again, so an impossible one voids the promise.
         check_accepted(ctx.replica, join.ballot, join.accepted)
@@ -154,6 +152,14 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
         stream.send_timeout_s = None  # a busy voter may read nothing for minutes, so the leader probes it instead
     await _serve_follower(ctx, FollowerConnection(stream, signed_join, join, participant))
     return None
+
+
+def _check_join_size(signed_join: wire.Sealed, join: wire.Join, *, is_voter: bool) -> None:
+    """Check a join's length, allowing extra for a voter's earlier vote and for the verdicts of spot checks."""
+    vote_bytes = len(join.accepted.value) if is_voter and join.accepted else 0
+    verdict_bytes = len(join.verdicts or b"")
+    if len(signed_join.payload) > _MAX_JOIN_BYTES + vote_bytes + verdict_bytes:
+        raise ProtocolError(f"a join of more than {_MAX_JOIN_BYTES} bytes, beside a voter's earlier vote")
 
 
 def _answer_if_out_of_step(ctx: Context, join: wire.Join, sender: PeerId) -> wire.Frame | None:

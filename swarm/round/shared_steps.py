@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import NoReturn
 
 from swarm import events
 from swarm.chain.records import Record, Value, value_digest
@@ -194,8 +195,6 @@ async def verify_candidate(
         results = computed.results
         successor = computed.successor
     else:
-        # In a large run, the known holders come last, because all late peers would otherwise ask the same one.
-        asked_first = 0 if are_many(len(roster.participants)) else 1
         results = await collect_results(
             run=ctx.replica.run_of(value),
             value=value,
@@ -203,7 +202,7 @@ async def verify_candidate(
             reduction=ctx.aggregator.reduction,
             archive=ctx.replica.archive,
             caller=ctx.peer.caller,
-            holders=[*holders[:asked_first], *result_sources(roster, ctx.me), *holders[asked_first:]],
+            holders=_order_holders(holders, roster, ctx.me),
         )
         successor = await ctx.replica.compute(results, effective_peers, value.step)
 
@@ -212,17 +211,28 @@ async def verify_candidate(
     if successor.state_digest != value.state_digest:
         successor = await ctx.hardware.compute_again(value, results, successor)
     if successor.state_digest != value.state_digest:
-        reason = (
-            "it leads to another state than this peer has computed twice; if no other peer says so, suspect this one"
-        )
-        ctx.hardware.report_fault(roster.ballot.leader, reason, is_repaired=False)
-        raise ProtocolError(
-            f"round {value.round} leads to state {successor.state_digest.hex()[:16]} here and to "
-            f"{value.state_digest.hex()[:16]} at its leader: one of the two machines does not compute as it should"
-        )
+        _refuse_other_state(ctx, value, roster, successor)
     if successor.ranges != value.ranges:
         raise ProtocolError(f"round {value.round} leads to other ranges of secure sums here than at its leader")
     return Candidate(encoded, digest, value, results, successor)
+
+
+def _refuse_other_state(ctx: Context, value: Value, roster: Roster, successor: Successor) -> NoReturn:
+    """Blame the hardware of a value's leader, and raise ProtocolError, because this peer gets another state."""
+    reason = "it leads to another state than this peer has computed twice; if no other peer says so, suspect this one"
+    ctx.hardware.report_fault(roster.ballot.leader, reason, is_repaired=False)
+    raise ProtocolError(
+        f"round {value.round} leads to state {successor.state_digest.hex()[:16]} here and to "
+        f"{value.state_digest.hex()[:16]} at its leader: one of the two machines does not compute as it should"
+    )
+
+
+def _order_holders(known_holders: Sequence[PeerId], roster: Roster, me: PeerId) -> list[PeerId]:
+    """Return the peers to ask for missing results, in order."""
+    sampled = result_sources(roster, me)
+    if are_many(len(roster.participants)):
+        return [*sampled, *known_holders]  # otherwise all late peers would ask the same one
+    return [*known_holders[:1], *sampled, *known_holders[1:]]
 
 
 def result_sources(roster: Roster, me: PeerId) -> list[PeerId]:

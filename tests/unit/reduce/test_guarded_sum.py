@@ -171,8 +171,8 @@ def test_a_sum_of_a_group_counts_like_its_members(weights: tuple[int, ...], comm
     assert np.abs(above.merge().values_n - merged(parts, weights)).max() < 1e-5
 
 
-def test_own_share_is_the_inverse_of_the_peers_influence_on_the_mean() -> None:
-    """A peer carries `own_share` units for each unit that quantising takes from a result, or from a sum going up."""
+def test_error_factor_is_the_inverse_of_the_peers_influence_on_the_mean() -> None:
+    """A peer carries `error_factor` units for each unit that quantising takes from a result, or from a sum going up."""
     weights = (3, 1, 2)
     for goes_up in (False, True):
         made: list[np.ndarray] = []
@@ -187,7 +187,7 @@ def test_own_share_is_the_inverse_of_the_peers_influence_on_the_mean() -> None:
                 open_sums.add_part(0, participant, RUN.codec.encode(other_n))
             taken = open_sums.take(0, 0, goes_up=goes_up)
             made.append(taken.values_n.astype(np.float64))
-            share = taken.own_share
+            share = taken.error_factor
         moved = float(np.dot(made[1] - made[0], across_n) / np.dot(across_n, across_n))
         assert share * moved == pytest.approx(1e-3, rel=0.02)
 

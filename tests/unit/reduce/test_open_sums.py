@@ -67,7 +67,7 @@ def test_the_mean_is_the_dense_weighted_mean_of_those_counted(
     taken = open_sums.take(chunk, me, goes_up=False)
     weight = sum(weights[participant] for participant in counted)
     assert taken.counted == set(counted)
-    assert taken.own_share == weight / weights[me]
+    assert taken.error_factor == weight / weights[me]
     assert np.abs(taken.values_n - dense / (weight or 1)).max() <= 2e-6 * largest + 1e-30
 
 
@@ -91,7 +91,7 @@ def test_group_sum_counts_with_the_weight_of_all_its_participants(
     taken = open_sums.take(0, 1, goes_up=False)
     weight = sum(weights[participant] for participant in counted)
     assert taken.counted == counted
-    assert taken.own_share == weight / weights[1]
+    assert taken.error_factor == weight / weights[1]
     assert np.abs(taken.values_n - dense / weight).max() < 1e-5
 
 
@@ -132,7 +132,7 @@ def test_bad_bytes_are_refused_and_leave_the_sum_alone() -> None:
             with pytest.raises(ProtocolError):
                 open_sums.add(0, {participant}, bad)
     taken = open_sums.take(0, 0, goes_up=False)
-    assert (taken.counted, taken.own_share) == ({0}, 1)
+    assert (taken.counted, taken.error_factor) == ({0}, 1)
     assert taken.values_n.tobytes() == RUN.codec.decode(good, RUN.grid.length(0)).tobytes()
 
 
@@ -141,7 +141,7 @@ def test_discarding_forgets_the_sum() -> None:
     open_sums.add(0, {0}, encoded(0))
     open_sums.discard(0)
     taken = open_sums.take(0, 0, goes_up=False)
-    assert (taken.counted, taken.own_share) == (frozenset(), 0)
+    assert (taken.counted, taken.error_factor) == (frozenset(), 0)
     assert not taken.values_n.any()
 
 

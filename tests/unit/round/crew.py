@@ -145,7 +145,7 @@ def _pass_on(
 def _quantise(open_sums: OpenSums, owner: HandReduction, chunk: int) -> tuple[bytes, bytes]:
     taken = open_sums.take(chunk, owner.index, goes_up=False)
     if owner.index in taken.counted:
-        data = owner.delivery.encode_mean(chunk, taken.values_n, taken.own_share, RUN.codec)
+        data = owner.delivery.encode_mean(chunk, taken.values_n, taken.error_factor, RUN.codec)
     else:
         data = RUN.codec.encode(taken.values_n)
     return owner.roster.bitmap(taken.counted), data
