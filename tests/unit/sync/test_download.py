@@ -330,7 +330,7 @@ def test_interrupted_download_resumes(tmp_path: Path) -> None:
         await count.reaches(source, 70)
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
-        return len((await partials.open(TARGET)).held)
+        return len((await partials.open(TARGET)).verified)
 
     async def second() -> tuple[int, int]:
         crowd = Crowd(RUN, CHAIN)

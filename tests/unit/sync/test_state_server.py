@@ -285,7 +285,7 @@ def test_simultaneous_newcomers_share_one_hashing_of_the_state(monkeypatch: pyte
         hashed += 1
         return state_leaf(vector, chunk, data)
 
-    monkeypatch.setattr("swarm.sync.state_server.state_leaf", counted)
+    monkeypatch.setattr("swarm.sync.pinned_states.state_leaf", counted)
 
     async def main() -> None:
         server = await Booth(head=replace(HEADS[1], leaves=())).open()
