@@ -33,7 +33,12 @@ class Upload:
     """Paces everything that one peer sends to downloaders, so that its rounds keep priority."""
 
     def __init__(self, up_bps: Callable[[], int], run: Run | None = None) -> None:
-        """Create a pacer. `up_bps` returns the measured uplink in bits per second, or 0 before any measurement."""
+        """Create a pacer.
+
+        Args:
+            up_bps: Returns the measured uplink in bits per second, or 0 before any measurement.
+            run: The run's settings. Without them, downloads get only the minimum share during a round.
+        """
         self._up_bps = up_bps
         self._run = run
         self._max_round_bits = 0
@@ -111,7 +116,7 @@ class Upload:
         """Wait until the downloads' share of the uplink covers these bytes, or until the round ends."""
         share_bps = SHARE * (self._up_bps() or _UNMEASURED_BPS)
         if self._run is not None and self._reduce_durations_s:
-            # Downloads may also have what remains after enough for the round to match the fastest recent all-reduce.
+            # Reserve the rate at which this round would be as quick as the fastest recent one. Downloads get the rest.
             reserved_bps = _RESERVE_FACTOR * self._max_round_bits / min(self._reduce_durations_s)
             share_bps = max(share_bps, self._link_bps - reserved_bps)
 

@@ -40,7 +40,7 @@ class Download:
         path = shutil.copytree(self.weights, self.weights.with_name(name))
         return CorpusFolder(path, self.folder.encoded, self.folder.contents)
 
-    async def run(self, donors: list[PeerId]) -> None:
+    async def run(self, source_peers: list[PeerId]) -> None:
         async def leave_turns() -> None:
             while True:
                 (self.state / frozen.SEARCHED_NAME).touch()
@@ -52,7 +52,7 @@ class Download:
         )
         config = NodeConfig(join=(), state=str(self.state), needs_frozen=True)
         supervisor = asyncio.create_task(leave_turns())
-        await Downloads(config, cast(Engine, engine), donors, self.notes.append).frozen_weights()
+        await Downloads(config, cast(Engine, engine), source_peers, self.notes.append).frozen_weights()
         supervisor.cancel()
         assert files_in(self.folder.path) == files_in(self.weights)
         assert mailbox.has_frozen(self.state / "trainer")
@@ -132,7 +132,7 @@ def test_a_resumed_file_is_not_read_into_memory(tmp_path: Path) -> None:
     shutil.copyfile(download.weights / FIRST, download.folder.path / f"{FIRST}.part")
 
     async def scenario() -> int:
-        source_peers = [await download.town.add(1, download.copy("donor"))]
+        source_peers = [await download.town.add(1, download.copy("source_peer"))]
         tracemalloc.start()
         assert await frozen.fetch(
             download.town.caller(), source_peers, download.folder, set(), download.town.report, id
@@ -169,7 +169,7 @@ def test_lack_of_disk_space_is_reported_before_any_download(tmp_path: Path, monk
 def test_source_rehashes_a_file_once_after_each_change(tmp_path: Path) -> None:
     download = Download(tmp_path, 100)
     bad_sources = set[PeerId]()
-    given = download.copy("donor")
+    given = download.copy("source_peer")
 
     def change(at_s: int) -> None:
         flip(given.path / FIRST)

@@ -37,12 +37,12 @@ class Home:
         self,
         town: Town,
         place: Path,
-        donors: Sequence[PeerId],
+        source_peers: Sequence[PeerId],
         *,
         room: int = 100,
         scored: str = "",
     ) -> None:
-        """`room` is the number of shards that fit on the disk, and `donors` are the peers to download from."""
+        """`room` is the number of shards that fit on the disk."""
         self.scratch = place / "trainer"
         self.scratch.mkdir(parents=True, exist_ok=True)
         self.folder = place / "corpora"
@@ -54,7 +54,7 @@ class Home:
             run_id=town.run.id,
             caller=town.caller(),
             server=CorpusServer(town.gate(), unlimited_upload(), town.said.append),
-            node=NodeView(lambda: self.corpora, lambda: self.head, lambda _: first, lambda: donors),
+            node=NodeView(lambda: self.corpora, lambda: self.head, lambda _: first, lambda: source_peers),
             folder=self.folder,
             scratch=self.scratch,
             limit_bytes=room * (SHARD_BYTES + 50),

@@ -27,8 +27,8 @@ def source(tmp_path: Path) -> CorpusFolder:
     return make_folder(tmp_path / "source", SIZE, 100)
 
 
-async def begun(town: Town, donors: list[PeerId], source: CorpusFolder, path: Path) -> CorpusFolder:
-    folder = await fetch_contents(town.caller(), donors, source.digest, path, town.report)
+async def begun(town: Town, source_peers: list[PeerId], source: CorpusFolder, path: Path) -> CorpusFolder:
+    folder = await fetch_contents(town.caller(), source_peers, source.digest, path, town.report)
     assert folder is not None
     return folder
 

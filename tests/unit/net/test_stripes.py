@@ -12,6 +12,7 @@ from swarm.net.tcp import bbr, lane, lanes, rates, stripes
 from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import StreamLostError
 from tests.unit.net.lane_server import HOST, THERE, Door, port_of, run
+from tests.unit.net.lossy_link import lossy  # noqa: F401
 
 FRAME_BYTES = 300_000
 pytestmark = pytest.mark.usefixtures("lossy")

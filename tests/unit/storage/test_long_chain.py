@@ -219,8 +219,8 @@ def test_newcomer_fetches_batches_from_all_sources_and_verifies_few_joins(roster
         assert sum(store.batches) == ROUNDS - RECENT
         assert len(store.batches) <= 11
         assert len(rosters_read) <= RECENT + len(store.batches)
-        assert min(given[donor] for donor in sources) >= 16
-        assert sum(given[donor] for donor in sources) < 2 * ROUNDS
+        assert min(given[source_peer] for source_peer in sources) >= 16
+        assert sum(given[source_peer] for source_peer in sources) < 2 * ROUNDS
 
     run_virtual(main())
 
@@ -320,9 +320,9 @@ def test_a_fork_is_not_taken_if_the_chain_has_moved_meanwhile() -> None:
 # --- visitors ---------------------------------------------------------------------------------------------------------
 
 
-async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> VisitorChain:
+async def visit(crowd: Crowd, store: Store, *source_peers: PeerId) -> VisitorChain:
     visitor = VisitorChain(RUN, crowd.caller(), lambda text: None, store)
-    await visitor.query_peers(donors)
+    await visitor.query_peers(source_peers)
     await visitor.update()
     return visitor
 
@@ -344,7 +344,7 @@ def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> Non
         assert visitor.record(7) == chain()[6].record
         assert visitor.decided(7).digest == chain()[6].digest
         visitor = await visit(crowd, store, behind)
-        assert visitor.end.round == ROUNDS - 3 and visitor.record(ROUNDS) is None, "no donor stands on later ones"
+        assert visitor.end.round == ROUNDS - 3 and visitor.record(ROUNDS) is None, "no source peer stands on later ones"
         restarted = await crowd.add(52, chain=other)
         for sources in ((ahead, restarted), (ahead,)):
             assert (await visit(crowd, store, *sources)).end == other[-1].after.position

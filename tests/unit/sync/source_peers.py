@@ -1,6 +1,6 @@
 """A test fixture for catching up: source peers on an in-memory network, and a client that downloads from them.
 
-The source peers (called donors in these tests) are honest unless a test overrides their answers.
+The source peers are honest unless a test overrides their answers.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -46,7 +46,7 @@ class Crowd:
         self.seen: list[events.AnyEvent] = []
         """Events of the caller."""
         self.refused: list[events.AnyEvent] = []
-        """Events of the donors."""
+        """Events of the source peers."""
         self.said: list[str] = []
         self.asked: list[PeerId] = []
         self.store = MemoryStore()
@@ -66,7 +66,7 @@ class Crowd:
         run: Run | None = None,
         upload: Upload | None = None,
     ) -> PeerId:
-        """Adds a donor, with `run` and `chain` of its own if they are given."""
+        """Adds a source peer, with `run` and `chain` of its own if they are given."""
         chain = self.chain if chain is None else chain
         run = run or self.run
         identity = peer_identity(number)
@@ -124,14 +124,14 @@ class Crowd:
         return Caller(self.audited(identity), wire.Hello(run.id, passports.encode(passport)))
 
     async def catch_up(
-        self, donors: Sequence[PeerId], head: Head | None = None, caller: Caller | None = None
+        self, source_peers: Sequence[PeerId], head: Head | None = None, caller: Caller | None = None
     ) -> CaughtUp:
         caller = caller or self.caller()
-        catching = CatchUp(self.run, self.store, caller, donors, self.partials, self.seen.append)
+        catching = CatchUp(self.run, self.store, caller, source_peers, self.partials, self.seen.append)
         return await catching.run(head and head.pin())
 
     def lost(self) -> dict[PeerId, str]:
-        """Donors that were dropped or left, with the last reason."""
+        """Source peers that were dropped or left, with the last reason."""
         return {PeerId(event.peer): event.reason for event in self.seen if isinstance(event, events.PeerLost)}
 
 

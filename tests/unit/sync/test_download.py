@@ -76,10 +76,10 @@ class Asker:
         )
         self.seconds = 0.0
 
-    async def run(self, donors: Sequence[PeerId]) -> bool:
+    async def run(self, source_peers: Sequence[PeerId]) -> bool:
         """Downloads the state, and compares it bit by bit. False if it did not come."""
         began_s = monotonic_s()
-        vectors = await self.download.run(donors)
+        vectors = await self.download.run(source_peers)
         self.seconds = monotonic_s() - began_s
         if vectors is None:
             return False
@@ -105,8 +105,8 @@ class Count:
             self.of[source] += 1
             self._changed.fire()
 
-    async def reaches(self, donor: PeerId, pieces: int) -> None:
-        while self.of[donor] < pieces:
+    async def reaches(self, source_peer: PeerId, pieces: int) -> None:
+        while self.of[source_peer] < pieces:
             await self._changed.wait()
 
 
@@ -183,11 +183,11 @@ async def another_runs_state(stream: AuditedStream, request: wire.Request) -> bo
 
 
 def test_rates_of_all_sources_add_up() -> None:
-    async def main(donors: int) -> float:
+    async def main(source_count: int) -> float:
         crowd = PacedCrowd()
         client = Asker(crowd)
-        assert await client.run([await crowd.add_paced(50 + number) for number in range(donors)])
-        assert client.received <= PIECES + 2 * donors
+        assert await client.run([await crowd.add_paced(50 + number) for number in range(source_count)])
+        assert client.received <= PIECES + 2 * source_count
         return client.seconds
 
     alone_s = run_virtual(main(1))
