@@ -20,8 +20,7 @@ from swarm import events
 from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
-from swarm.charter import restart as restarts
-from swarm.charter.restart import Restart, SignedRestart
+from swarm.charter.restart import Restart, SignedRestart, encode, sign_restart
 from swarm.clock import monotonic_s, unix_s
 from swarm.compat.charters import first_final_round
 from swarm.identity.key import Identity
@@ -39,7 +38,7 @@ AWAY_S = 600.0
 """If the node has been offline for longer than this, it does not let its run begin anew."""
 POLL_EVERY_S = 5.0
 
-Present = Sequence[wire.Announcement]
+Announcements = Sequence[wire.Announcement]
 """The announcements of the peers in the DHT."""
 
 
@@ -63,6 +62,7 @@ class Opening:
     """The founder's key file. Its modification time records when this node last checked on the run."""
     sink: events.Sink
     _appointed_s: float = float("-inf")
+    """The time of this process's last appointment."""
     is_over: bool = False
     """Whether the run can no longer begin anew. This holds even if the key could not be deleted."""
 
@@ -88,32 +88,31 @@ class Opening:
             remove_opening_key(self.key_file, self.sink)
         self.is_over = True
 
-    async def appoint(self, peer: PeerId, member: str, present: Present) -> tuple[bytes, ...]:
+    async def appoint(self, peer: PeerId, member: str, announcements: Announcements) -> tuple[bytes, ...]:
         """Appoint `peer` to begin the run if that is allowed, and return the restart that is then in force, if any.
 
         Raises:
             IdentityError: The key cannot be read.
             StateError: The disk fails.
         """
-        documents = load_restarts(self.store)
+        restarts = load_restarts(self.store)
         # A peer that others cannot dial could not lead a round.
-        is_behind_nat = any(entry.peer == peer and not entry.dialable for entry in present)
-        if is_behind_nat or not self._may_begin(documents, present):
-            return documents
+        is_behind_nat = any(entry.peer == peer and not entry.dialable for entry in announcements)
+        if is_behind_nat or not self._may_begin(restarts, announcements):
+            return restarts
 
-        term = read_restarts(documents, self.run).term + 1 if documents else 1
+        # Of several restarts, the one with the highest serial number, its term, wins.
+        term = read_restarts(restarts, self.run).term + 1 if restarts else 1
         appointment = Restart(run_id=self.run.id, term=term, round=0, record="", peers=(peer,), members=(member,))
-        signed = restarts.sign_restart(
-            SignedRestart(restart=appointment), self.run.charter, Identity.load(self.key_file)
-        )
-        documents = (restarts.encode(signed),)
-        await self.store.save_restarts(encode_restarts(documents))
+        signed = sign_restart(SignedRestart(restart=appointment), self.run.charter, Identity.load(self.key_file))
+        restarts = (encode(signed),)
+        await self.store.save_restarts(encode_restarts(restarts))
         self._appointed_s = monotonic_s()
-        return documents
+        return restarts
 
     async def watch(
         self,
-        find_present: Callable[[], Awaitable[Present]],
+        read_dht: Callable[[], Awaitable[Announcements]],
         send_restart: Callable[[PeerId, tuple[bytes, ...]], Awaitable[None]],
     ) -> None:
         """Watch the run until it is under way. If the appointed peer of an open run leaves, appoint a waiting one.
@@ -122,37 +121,40 @@ class Opening:
         """
         while not self.is_over:
             await asyncio.sleep(POLL_EVERY_S)
-            present = await find_present()
-            if not _is_young(present):
+            announcements = await read_dht()
+            if not _is_young(announcements):
                 self.end()
                 return
             with suppress(OSError):
-                os.utime(self.key_file)
+                os.utime(self.key_file)  # This is the time that `_was_away_too_long` reads after the next start.
 
-            documents = load_restarts(self.store) if self.run.charter.admits_volunteers else ()
-            waiting = [entry for entry in present if entry.phase != "leaving" and entry.dialable]
-            if documents and waiting and self._may_begin(documents, present):
+            if not self.run.charter.admits_volunteers:
+                continue
+
+            restarts = load_restarts(self.store)
+            waiting = [entry for entry in announcements if entry.phase != "leaving" and entry.dialable]
+            if restarts and waiting and self._may_begin(restarts, announcements):
                 successor = waiting[0]
                 member = passports.decode(successor.passport).payload.member
-                new_documents = await self.appoint(successor.peer, member, present)
-                await send_restart(successor.peer, new_documents)
+                new_restarts = await self.appoint(successor.peer, member, announcements)
+                await send_restart(successor.peer, new_restarts)
 
-    def peers_with_final_records(self, present: Present) -> list[PeerId]:
+    def peers_with_final_records(self, announcements: Announcements) -> list[PeerId]:
         """Return the peers whose records this node may keep, because no new beginning will replace them."""
         min_round = 0 if self.is_over else first_final_round(self.run.charter)
-        return sorted(entry.peer for entry in present if entry.phase != "leaving" and entry.round >= min_round)
+        return sorted(entry.peer for entry in announcements if entry.phase != "leaving" and entry.round >= min_round)
 
-    def _may_begin(self, documents: tuple[bytes, ...], present: Present) -> bool:
+    def _may_begin(self, restarts: tuple[bytes, ...], announcements: Announcements) -> bool:
         """Return whether a new peer may be appointed, because no earlier one is there and nobody is past round 1."""
-        if self.is_over or not self.key_file.exists() or not _is_young(present):
+        if self.is_over or not self.key_file.exists() or not _is_young(announcements):
             return False
-        if any(entry.round > 1 and entry.phase != "leaving" for entry in present):
+        if any(entry.round > 1 and entry.phase != "leaving" for entry in announcements):
             return False
-        if not documents:
+        if not restarts:
             return True
 
-        phases = {entry.peer: entry.phase for entry in present}
-        appointed = read_restarts(documents, self.run).peers
+        phases = {entry.peer: entry.phase for entry in announcements}
+        appointed = read_restarts(restarts, self.run).peers
         appointed_phases = [phases[peer] for peer in appointed if peer in phases]
         if appointed_phases:
             return all(phase == "leaving" for phase in appointed_phases)
@@ -160,5 +162,6 @@ class Opening:
         return monotonic_s() - self._appointed_s > ARRIVING_S
 
 
-def _is_young(present: Present) -> bool:
-    return all(entry.round <= YOUNG_ROUNDS for entry in present)
+def _is_young(announcements: Announcements) -> bool:
+    """Return whether no peer has got beyond the rounds during which the run may begin anew."""
+    return all(entry.round <= YOUNG_ROUNDS for entry in announcements)

@@ -146,6 +146,7 @@ MOVED_TYPES = {
     "peers.tools.build.record.BuildRecord": "peers.tools.build.manifest.BuildManifest",
     "swarm.charter.manifest.Adapter": "swarm.charter.model.Adapter",
     "swarm.charter.manifest.Model": "swarm.charter.model.Model",
+    "swarm.sovereignty.signed.Receipt": "swarm.sovereignty.signed.FrameReceipt",
 }
 """Stored types that moved or were renamed, while their old module stayed."""
 

@@ -74,12 +74,17 @@ GENESIS_RULES = RulesId()
 
 @dataclass(frozen=True)
 class Rules:
-    """The rules of a run at one point. Two are equal if they have the same id and took effect in the same round."""
+    """The rules of a run at one point. Two are equal if they have the same id and took effect in the same round.
+
+    An amendment *finishes* a run by setting the charter's `run.final_rounds`. Those rounds are counted from the round
+    whose commit record contains the amendment, and the learning rate decays during them.
+    """
 
     run_id: str
     charter: Charter = field(compare=False)
     """The charter in force. After an amendment, `run_id` is no longer its digest."""
     in_force: RulesId = GENESIS_RULES
+    """The id of these rules, which names the amendment and the revocations that have been applied."""
     revoked: Revoked = field(default=NOTHING_REVOKED, compare=False)
     previous: "Rules | None" = field(default=None, repr=False, compare=False)
     """The rules that the newest amendment replaced."""
@@ -107,10 +112,7 @@ class Rules:
 
     @property
     def member_keys(self) -> frozenset[PeerId]:
-        """The keys of the members that have not been revoked, which are those that can sign governance documents.
-
-        These are not the peers that vote on rounds.
-        """
+        """The keys of the members that have not been revoked. Only they can sign governance documents."""
         return frozenset(member.key for member in self.charter.members if not self.revoked.has_key(member.key))
 
     @property
@@ -118,7 +120,7 @@ class Rules:
         """The number of members that must sign an amendment, or the revocation of someone else's key."""
         if self.charter.governance.amend_threshold:
             return self.charter.governance.amend_threshold
-        return 2 * len(self.member_keys) // 3 + 1
+        return 2 * len(self.member_keys) // 3 + 1  # more than two thirds
 
     @property
     def last_round(self) -> int:
@@ -140,12 +142,12 @@ class Rules:
         if not self.last_round:
             return decay
 
-        first = self.finish_from
-        last = self.last_round - 1 if self.scoring_round else self.last_round
-        if decay.from_round:
-            first = min(first, decay.from_round)
-            last = min(last, decay.from_round + decay.rounds)
-        return msgspec.structs.replace(decay, from_round=first, rounds=max(1, last - first))
+        start_round = self.finish_from
+        end_round = self.last_round - 1 if self.scoring_round else self.last_round
+        if decay.from_round:  # The charter has a decay of its own, which a finish never delays.
+            start_round = min(start_round, decay.from_round)
+            end_round = min(end_round, decay.from_round + decay.rounds)
+        return msgspec.structs.replace(decay, from_round=start_round, rounds=max(1, end_round - start_round))
 
     def admit(self, signed: SignedPassport, remote: PeerId, now_s: float) -> Admitted | Refused:
         """Check the passport that the peer `remote` has shown against these rules, at the Unix time `now_s`."""
@@ -295,10 +297,14 @@ def apply_record_documents(rules: Rules, documents: Sequence[bytes], round_numbe
 
         # This is updated after each document, because after a rollback one record may cancel a finish and start
         # another.
-        finish_from = rules.finish_from
-        if not rules.charter.run.final_rounds:
-            finish_from = 0
-        elif not finish_from:
-            finish_from = round_number
-        rules = replace(rules, since=round_number, finish_from=finish_from)
+        rules = replace(rules, since=round_number, finish_from=_first_final_round(rules, round_number))
     return rules
+
+
+def _first_final_round(rules: Rules, round_number: int) -> int:
+    """Return the value of `finish_from` for rules that have just changed in this round."""
+    if not rules.charter.run.final_rounds:
+        return 0  # No end is set, or it was called off.
+    if rules.finish_from:
+        return rules.finish_from  # The final rounds have begun earlier.
+    return round_number

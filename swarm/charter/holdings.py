@@ -46,20 +46,22 @@ def in_force_for(
     # Each epoch may have other members, who can make further revocations valid, so alternate between the two kinds.
     applied: list[bytes] = []
     while True:
-        rules = _apply_valid(rules, revocations, applied)
-        amended = _apply_valid(rules, amendments_by_epoch.get(rules.epoch + 1, ()), applied)
-        if amended is rules:
+        rules, applied_revocations = _apply_valid(rules, revocations)
+        # At most one of the rivals for the next epoch applies, because the first valid one takes that epoch.
+        rules, applied_amendments = _apply_valid(rules, amendments_by_epoch.get(rules.epoch + 1, ()))
+        applied += applied_revocations + applied_amendments
+        if not applied_amendments:
             return rules, tuple(applied)
-        rules = amended
 
 
-def _apply_valid(rules: Rules, documents: Iterable[bytes], applied: list[bytes]) -> Rules:
-    """Apply each document that is valid at its turn, append it to `applied`, and return the resulting rules."""
+def _apply_valid(rules: Rules, documents: Iterable[bytes]) -> tuple[Rules, list[bytes]]:
+    """Apply each document that is valid at its turn, and return the resulting rules and those documents."""
+    applied: list[bytes] = []
     for data in documents:
         with suppress(CharterError):  # It is already in force, or is not valid after the others.
             rules = apply_document(rules, data)
             applied.append(data)
-    return rules
+    return rules, applied
 
 
 def newest_of(rules: Rules, held: Iterable[bytes]) -> Rules:
@@ -191,6 +193,7 @@ def _judge_amendment(
     if rival is None or (not is_epoch_recorded and digest < rival.digest):
         return Accepted(data)
 
+    # The rival wins. Find out who has signed both, as far as this peer has the rival's signatures.
     signed_both = amendment_signers(signed, previous.member_keys)
     for known in map(decode, held):
         if isinstance(known, SignedAmendment) and amendment_digest(known.amendment) == rival.digest:

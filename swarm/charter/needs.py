@@ -27,9 +27,7 @@ def with_needs(charter: Charter) -> Charter:
     # The fields that it uses determine a first bound. Some values of old fields need a newer release too.
     release = serialization.required_release(msgspec.structs.replace(charter, needs=""))
 
-    if serialization.is_newer(_ALL_SCRIPTS_RELEASE, release) and any(
-        map(SPACES_AND_JOINERS.search, _names_in(charter))
-    ):
+    if serialization.is_newer(_ALL_SCRIPTS_RELEASE, release) and _has_joiners_in_names(charter):
         release = _ALL_SCRIPTS_RELEASE
 
     has_masked_fragments = charter.training.fragments > 1 and isinstance(charter.aggregation, SecureSum)
@@ -41,13 +39,13 @@ def with_needs(charter: Charter) -> Charter:
     return msgspec.structs.replace(charter, needs=needs)
 
 
-def _names_in(charter: Charter) -> list[str]:
-    """Return all the names and licences in a charter."""
+def _has_joiners_in_names(charter: Charter) -> bool:
+    """Return whether any name or licence in a charter has a joiner or a wide space."""
     names = [charter.run.name, charter.model.origin, charter.model.licence, *charter.data.licences]
     names += [table.name for table in (*charter.members, *charter.regions, *charter.data.corpora)]
     for corpus in charter.data.corpora:
         names += corpus.licences
-    return names
+    return any(map(SPACES_AND_JOINERS.search, names))
 
 
 def check_needs(charter: Charter) -> None:

@@ -86,7 +86,17 @@ def issue(
         raise PassportError(f"{key} is not the key of a member of run {charter.run.name}")
     if peer_id == key:
         raise PassportError("a member's key signs passports and runs no peer: make a second key for the peer")
-    return _sign(member_identity, charter, names[0], peer_id, jurisdiction, expires_s, now_s, role, run)
+    return _sign(
+        member_identity,
+        charter,
+        member=names[0],
+        peer_id=peer_id,
+        jurisdiction=jurisdiction,
+        expires_s=expires_s,
+        now_s=now_s,
+        role=role,
+        run=run,
+    )
 
 
 def volunteer(
@@ -99,7 +109,17 @@ def volunteer(
     """
     if not charter.admits_volunteers:
         raise PassportError(f"run {charter.run.name} admits only peers with a member's passport")
-    return _sign(identity, charter, OPEN_MEMBER, identity.peer_id, jurisdiction, expires_s, now_s, "peer", run)
+    return _sign(
+        identity,
+        charter,
+        member=OPEN_MEMBER,
+        peer_id=identity.peer_id,
+        jurisdiction=jurisdiction,
+        expires_s=expires_s,
+        now_s=now_s,
+        role="peer",
+        run=run,
+    )
 
 
 @lru_cache(_CACHED_PASSPORTS)
@@ -149,6 +169,7 @@ def digest(signed: SignedPassport) -> str:
 def _sign(
     identity: Identity,
     charter: Charter,
+    *,
     member: str,
     peer_id: PeerId,
     jurisdiction: str,

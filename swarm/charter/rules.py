@@ -111,6 +111,7 @@ _MAX_RANGES = 2**24
 # Deadlines, quality votes and privacy.
 MAX_DEADLINE_S = 86_400.0
 MAX_MAD_FACTOR = 1_000.0
+"""The limit on `deadlines.mad_factor`, a multiple of the median absolute deviation of a phase's duration."""
 MIN_LINK_BPS = 1_000
 MAX_LINK_BPS = 2**40
 MAX_TOLERANCE_PERCENT = 10_000.0

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 LOG_NAME = "events.jsonl"
-_AT_ONCE_BYTES = 8 * 1024 * 1024
+_MAX_READ_BYTES = 8 * 1024 * 1024
 _STARTED = b'"NodeStarted"'
 
 
@@ -47,20 +47,24 @@ class Tail:
 
         complete = data[: data.rfind(b"\n") + 1]  # A line that is still being written waits for the next read.
         lines = complete.splitlines()
-        if self._offset == 0 and lines and lines[0] == self._started_line:
-            del lines[0]  # This is the copy that a rotation made.
-        for line in reversed(lines):
-            if _STARTED in line:
-                self._started_line = line
-                break
+        self._drop_repeated_start(lines)
 
         self._offset += len(complete)
-        self.has_more = len(data) == _AT_ONCE_BYTES
+        self.has_more = len(data) == _MAX_READ_BYTES
         if self._inode != newest_inode and not self.has_more:  # The rotated file is finished.
             self._inode = newest_inode
             self._offset = 0
             self.has_more = True
         return lines
+
+    def _drop_repeated_start(self, lines: list[bytes]) -> None:
+        """Remove the `NodeStarted` line that a rotation has copied to a file's start, and remember the newest one."""
+        if self._offset == 0 and lines and lines[0] == self._started_line:
+            del lines[0]
+        for line in reversed(lines):
+            if _STARTED in line:
+                self._started_line = line
+                break
 
     def _open_files(self, stack: ExitStack) -> dict[int, BinaryIO]:
         """Open the log's files that exist, and return them by inode, newest first."""
@@ -74,8 +78,8 @@ class Tail:
     def _read_next(self, files: dict[int, BinaryIO]) -> bytes:
         """Read from the current position, or from the start of the oldest file if ours is gone or was truncated."""
         if self._inode is None or self._inode not in files or files[self._inode].seek(0, os.SEEK_END) < self._offset:
-            self._inode = next(reversed(files))
+            self._inode = next(reversed(files))  # the oldest
             self._offset = 0
         file = files[self._inode]
         file.seek(self._offset)
-        return file.read(_AT_ONCE_BYTES)
+        return file.read(_MAX_READ_BYTES)

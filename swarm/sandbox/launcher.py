@@ -10,10 +10,13 @@ The sandbox is built in three nested processes:
 The new root, called the *view*, contains only the files that the program needs (`view.py`). Landlock is the Linux
 feature with which a process gives up access to files.
 
-Layers that the host refuses are left out, as are those above the highest level of isolation that was requested
-(`levels.py`). Each step notes its failure in `missing`, which maps a level to the reason why it was not reached, and
-the final level is derived from that. All three processes exist at every level, so that nothing outlives the launcher.
-For a quick start, this module imports only what loads in milliseconds.
+Each layer raises the *level* of isolation (`levels.py`), from `NONE` through `FILTERED` (system calls),
+`NETWORK_NAMESPACE` and `NAMESPACES` to `CONFINED` (Landlock too). Layers that the host refuses are left out, as are
+those above the level `spec.highest`. Each step notes its failure in `missing`, which maps a level to the reason why it
+was not reached, and the final level is derived from that.
+
+All three processes exist at every level, so that nothing outlives the launcher. For a quick start, this module imports
+only what loads in milliseconds.
 """
 
 import json
@@ -27,7 +30,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from swarm.sandbox import kernel, landlock, levels, namespaces, places, seccomp, view
+from swarm.sandbox import file_rules, kernel, landlock, levels, namespaces, seccomp, view
 from swarm.sandbox.namespaces import Namespaces
 from swarm.sandbox.spec import CAUSE, FAILED, Spec
 
@@ -68,7 +71,7 @@ def main() -> NoReturn:
     for descriptor in (lifeline_read, status_write, *spec.descriptors):
         os.close(descriptor)
     if entered.flags:
-        kernel.drop_capabilities()
+        kernel.drop_capabilities()  # New namespaces came with capabilities, which the launcher no longer needs.
     _forward_suspend(guard_pid)
 
     program_status = os.read(status_read, _MAX_STATUS_BYTES)  # This is empty if the guard died first.
@@ -142,16 +145,16 @@ def _run_guard(spec: Spec, entered: Namespaces, missing: dict[str, str], lifelin
     # When the first process of a PID namespace dies, the kernel kills all others. Without such a namespace, the guard
     # must instead survive the launcher and kill them itself, so it only asks to be woken in case it is suspended.
     kernel.die_with_parent(signal.SIGKILL if entered.has_processes else signal.SIGCONT)
-    is_launcher_dead, _, _ = select.select([lifeline], [], [], 0)
+    is_launcher_dead, _, _ = select.select([lifeline], [], [], 0)  # It may have died before the line above.
     if is_launcher_dead:
         os._exit(FAILED)
 
     # In the terminal's session, the program could slow down everything else there through /proc/self/autogroup.
     os.setsid()
-    with suppress(OSError):
-        if spec.nice and os.nice(spec.nice) and kernel.is_supported():
-            kernel.nice_session(spec.nice)
+    if spec.nice:
+        _lower_priority(spec.nice)
 
+    # The folders of the view in which other programs' unix sockets can still be reached.
     uncovered = _enter_view(spec, entered) if entered.has_view else ()
     if kernel.is_supported() and spec.highest != levels.NONE:
         _filter_calls(_choose_sockets(spec, entered, uncovered), missing)
@@ -170,6 +173,14 @@ def _run_guard(spec: Spec, entered: Namespaces, missing: dict[str, str], lifelin
         if pid == program_pid:
             os.write(status_pipe, str(status).encode())
             os._exit(0)
+
+
+def _lower_priority(nice: int) -> None:
+    """Lower the priority of this process and of its session, as far as the host allows."""
+    with suppress(OSError):
+        niceness = os.nice(nice)
+        if niceness and kernel.is_supported():
+            kernel.nice_session(nice)
 
 
 def _end_with_launcher(lifeline: int) -> None:
@@ -216,9 +227,7 @@ def _filter_calls(sockets: seccomp.Sockets, missing: dict[str, str]) -> None:
 def _become_program(spec: Spec, entered: Namespaces, missing: dict[str, str], uncovered: tuple[str, ...]) -> NoReturn:
     """Complete the sandbox, report its level to the node, and execute the command."""
     applied = "namespaces for users, network, mounts, processes and IPC, system calls filtered"
-    # Lower levels use Landlock too wherever the kernel has it, because nothing else may be protecting the files there.
-    wants_landlock = spec.highest == levels.CONFINED if entered.has_processes else spec.highest != levels.NONE
-    if kernel.is_supported() and wants_landlock:
+    if kernel.is_supported() and _wants_landlock(spec, entered):
         try:
             _restrict_files(spec, entered, missing)
             applied += f", Landlock {landlock.abi()}"
@@ -227,15 +236,11 @@ def _become_program(spec: Spec, entered: Namespaces, missing: dict[str, str], un
 
     level, detail = levels.level_reached(missing, applied)
     if uncovered:
-        unavailable = "connections" if spec.has_driver else "unix sockets"
+        unavailable = "connections" if spec.has_driver else "unix sockets"  # as `_choose_sockets` has decided
         detail += f"; no {unavailable}, because no overlay can be put over {uncovered[0]}"
     if not levels.is_enough(level, spec.required):
         _fail(levels.refusal(level, levels.with_remedy(level, detail), spec.required))
-
-    # This is the first message on the socket, and is written before any of the command's own code runs.
-    message = json.dumps({"t": "Confined", "isolation": level, "detail": detail}).encode() + b"\n"
-    with suppress(BrokenPipeError):  # The node was stopped early, which the program will find out by itself.
-        os.write(spec.control_fd, message)
+    _report_level(spec.control_fd, level, detail)
 
     try:
         os.chdir(spec.folder if os.access(spec.folder, os.X_OK) else "/")
@@ -244,51 +249,29 @@ def _become_program(spec: Spec, entered: Namespaces, missing: dict[str, str], un
         _fail(f"cannot start {spec.command[0]}: {error.strerror}")
 
 
+def _wants_landlock(spec: Spec, entered: Namespaces) -> bool:
+    if entered.has_processes:  # The level `NAMESPACES` is reached, so Landlock is the layer on top.
+        return spec.highest == levels.CONFINED
+    # Lower levels use Landlock too wherever the kernel has it, because nothing else may be protecting the files there.
+    return spec.highest != levels.NONE
+
+
 def _restrict_files(spec: Spec, entered: Namespaces, missing: dict[str, str]) -> None:
     """Apply Landlock to this process, if the kernel has it. Raises OSError."""
     if landlock.abi() < landlock.MIN_ABI:
         missing[levels.CONFINED] = "the kernel has no Landlock"
         return
 
-    # Without a view, /tmp and /dev/shm are the host's, where the program could leave data for others to pick up.
-    private_temporary = view.TEMPORARY if entered.has_view else ()
-    rules = landlock.AccessRules(
-        run=spec.run,
-        read=(*spec.read, *spec.files, "/proc"),
-        write=(*spec.write, *private_temporary),
-        write_into=_writable_proc(spec, entered),
-        share=_host_shared_memory(spec) if spec.has_driver and not entered.has_view else (),
-        use=view.devices(),
-        without_tcp=not entered.has_network,
-        without_others=True,
-    )
-    ruleset = landlock.make_ruleset(rules)
+    ruleset = landlock.make_ruleset(file_rules.prepare_rules(spec, entered))
     landlock.restrict_self(ruleset)
     os.close(ruleset)
 
 
-def _writable_proc(spec: Spec, entered: Namespaces) -> tuple[str, ...]:
-    """Return the part of /proc that may be written. CUDA does not start unless it can name its threads there."""
-    if entered.has_processes or (spec.has_driver and entered.has_view):
-        return ("/proc",)  # The view has already made the kernel's own entries read-only.
-    if not spec.has_driver:
-        return ()
-
-    # Allow only this process's threads, because all of /proc would let root change the kernel's settings in /proc/sys.
-    # A rule applies to one inode, and the kernel makes a new one whenever it has dropped the folder from its cache, so
-    # the program has to keep the folder open.
-    threads = "/proc/self/task"
-    os.set_inheritable(os.open(threads, os.O_PATH), True)
-    return (threads,)
-
-
-def _host_shared_memory(spec: Spec) -> tuple[str, ...]:
-    """Return the host's /dev/shm for a driver, unless the data or the state folder with the peer's key is inside it."""
-    os.umask(0o077)  # Other users can list that folder, and must not read what the program puts there.
-    private_paths = map(Path, (*spec.read, *spec.write))
-    if places.find_overlap(private_paths, (view.SHARED_MEMORY,)):
-        return ()
-    return (view.SHARED_MEMORY,)
+def _report_level(control_fd: int, level: str, detail: str) -> None:
+    """Send the level to the node as the socket's first message, before any of the command's own code runs."""
+    message = json.dumps({"t": "Confined", "isolation": level, "detail": detail}).encode() + b"\n"
+    with suppress(BrokenPipeError):  # The node was stopped early, which the program will find out by itself.
+        os.write(control_fd, message)
 
 
 def _exit_like(status: int) -> NoReturn:

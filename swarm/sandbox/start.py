@@ -88,7 +88,7 @@ def start_sandboxed(
         required: The lowest acceptable level (`swarm.sandbox.levels`).
         highest: The level to stop at, even if the host allows more. The default is the strongest one.
         has_driver: Whether the command will load the driver of a GPU or another accelerator.
-        own: Further folders that it may write, besides its scratch folder.
+        writable: Further folders that it may write, besides its scratch folder.
         withheld: The environment variables that it must not inherit.
         file_fd: The descriptor of the vectors that it shares in a file, or -1.
         nice: How much to lower its priority.

@@ -106,6 +106,7 @@ class Gate:
         self._region = region
         self._label = label
         self._border_rules = partial(BorderRules, min_contributors)
+        """Returns the charter's current rules. They are fixed until `follow_charter` replaces this function."""
         self._policy = policy
         self._budget = budget
         self._on_decision = on_decision
@@ -116,7 +117,7 @@ class Gate:
         """The update that `measure_update` has just measured, and the largest root mean square of its chunks."""
         self._last_denied_aggregate: Decision | None = None
         """Remembered so that a denied aggregate is recorded once a round, and not once for every chunk."""
-        self.protocol_permit = self._make_permit("protocol", PROTOCOL_KINDS, None)
+        self.protocol_permit = self._make_permit("protocol", PROTOCOL_KINDS, peers=None)
         """The permanent permit for frames that carry neither an update nor a fresh aggregate."""
 
     def protect(self, by: Privacy) -> None:
@@ -141,6 +142,15 @@ class Gate:
     @property
     def _min_contributors(self) -> int:
         return self._border_rules().min_contributors
+
+    @property
+    def _min_masking_members(self) -> int:
+        """The number of members that must mask their updates together before the border rule is lifted.
+
+        With two, either could subtract its own update from the sum. The sum must also have as many members as the
+        charter demands of any aggregate.
+        """
+        return max(SECURE_MEMBERS, self._min_contributors)
 
     def set_isolation(self, level: str) -> None:
         """Set the trainer's isolation level, as its launcher reported it. Until then it counts as not isolated."""
@@ -184,9 +194,7 @@ class Gate:
                 is 0 if the owners can read the update.
         """
         denied = self._check_content(update_N, grid, max_rms, receipt)
-        # Masking lifts the border rule only if enough members hide the update. With two, either could subtract its own
-        # update from the sum, and the sum must also have as many members as the charter demands of any aggregate.
-        if denied is None and masked_among < max(SECURE_MEMBERS, self._min_contributors):
+        if denied is None and masked_among < self._min_masking_members:
             denied = self._check_border(recipients, regions)
 
         self._record("update", round_number, denied, basis)
@@ -360,7 +368,7 @@ class Gate:
         self._record("verdict", round_number, denied, allowed=allowed)
         if denied is not None:
             return denied
-        return self._make_permit(f"verdict/{round_number}", frozenset({Kind.VERDICT}), None)
+        return self._make_permit(f"verdict/{round_number}", frozenset({Kind.VERDICT}), peers=None)
 
     def _check_held_out_data(self) -> Denied | None:
         """Deny a quality vote if the data that it was scored on allows none."""
@@ -436,7 +444,7 @@ class Gate:
                 Reason.SERVICE_NOT_NAMED, f"no figures may go to {address}: the policy's figures_to names {services}"
             )
 
-        self._record("figures", 0, denied)
+        self._record("figures", round_number=0, denied=denied)
         if denied is not None:
             return denied
         return self._make_permit(f"figures/{address}", frozenset({Kind.FIGURES}), frozenset({address}))
@@ -462,10 +470,11 @@ class Gate:
         self, subject: str, round_number: int, denied: Denied | None, basis: str = "", allowed: Reason = Reason.ALLOWED
     ) -> None:
         """Pass a decision to `on_decision`. `allowed` is the reason code to record if nothing was denied."""
-        if denied is None:
-            decision = Decision("permit", subject, round_number, allowed, self._policy.digest, basis)
-        else:
-            decision = Decision("denied", subject, round_number, denied.code, self._policy.digest, basis, denied.reason)
+        decision = Decision(
+            verdict="permit", subject=subject, round=round_number, code=allowed, policy=self._policy.digest, basis=basis
+        )
+        if denied is not None:
+            decision = replace(decision, verdict="denied", code=denied.code, reason=denied.reason)
 
         if self._on_decision is None or decision == self._last_denied_aggregate:
             return

@@ -31,16 +31,16 @@ import blake3
 from swarm.clock import WallClock
 from swarm.errors import StateError, disk_errors
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, truncate_to_ms
-from swarm.sovereignty.merkle import HASH_BYTES, Frontier, consistency_proof, peaks_of, root_of
+from swarm.sovereignty.merkle import Frontier, consistency_proof, peaks_of, root_of
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.receipts import Buffer, FrameInbox
 from swarm.sovereignty.statements import ends_inside_a_line
+from swarm.sovereignty.tree_file import TreeFile
 from swarm.text.escaping import shell_word
 
 LEDGER_NAME = "ledger.jsonl"
 DECIDED_BY = "gate"
 """The text in the recipient field of entries that are decisions."""
-_FLUSH_BYTES = 64 * 1024
 _ENTRY_SALT_BYTES = 2 * SALT_BYTES
 """Each entry has two salts: one for the consortium tier and one for the private tier."""
 _ENTRIES_PER_SALT_DRAW = 256
@@ -48,78 +48,6 @@ _TAIL_SEARCH_BYTES = 4 * 1024 * 1024
 """How much of the ledger's end is searched for the tree's last entry. After a crash, the tree lacks far less."""
 _LINES_PER_TURN = 64
 """The number of lines that are added to the tree before other tasks get a turn."""
-
-
-def stored_nodes(size: int) -> int:
-    """Return the number of complete nodes, including leaves, in a tree of `size` entries."""
-    # The leaves form one perfect tree for each set bit of `size`, and a perfect tree of k leaves has 2k - 1 nodes. For
-    # example, 6 leaves form trees of 4 and 2, with 7 + 3 = 10 nodes.
-    return 2 * size - size.bit_count()
-
-
-def node_position(level: int, index: int) -> int:
-    """Return the number of nodes that precede a node in the tree file. Leaves are at level 0."""
-    # A node is stored after the last leaf under it, and after the lower nodes which that leaf completes.
-    last_leaf = ((index + 1) << level) - 1
-    return stored_nodes(last_leaf) + level
-
-
-class TreeFile:
-    """The complete nodes of a Merkle tree on disk, 32 bytes each, so that a proof costs O(log n) reads and no memory.
-
-    Each leaf is followed by the nodes that it completes, so new nodes are always appended. The file is only a cache,
-    which nobody but its writer trusts. It is rebuilt from the ledger if it is missing, belongs to another ledger, or is
-    too short because a crash lost unflushed nodes. Methods that use the file raise `OSError` if the disk fails.
-    """
-
-    def __init__(self, path: Path) -> None:
-        path.touch()
-        self._file: BinaryIO = path.open("rb+", buffering=0)
-        self._flushed_nodes = self._file.seek(0, os.SEEK_END) // HASH_BYTES
-        self._unflushed = bytearray()
-
-    @property
-    def size(self) -> int:
-        """The number of ledger entries whose nodes are all present."""
-        nodes = self._flushed_nodes + len(self._unflushed) // HASH_BYTES
-        size = nodes // 2
-        while stored_nodes(size + 1) <= nodes:
-            size += 1
-        return size
-
-    def cut(self, size: int) -> None:
-        """Truncate the file to the nodes that the first `size` entries complete."""
-        self.flush()
-        self._flushed_nodes = stored_nodes(size)
-        self._file.truncate(self._flushed_nodes * HASH_BYTES)
-        self._file.seek(self._flushed_nodes * HASH_BYTES)
-
-    def add(self, nodes: list[bytes]) -> None:
-        """Append the nodes that one leaf completes."""
-        self._unflushed += b"".join(nodes)
-        if len(self._unflushed) >= _FLUSH_BYTES:
-            self.flush()
-
-    def node(self, level: int, index: int) -> bytes:
-        """Return the hash of a complete node."""
-        position = node_position(level, index)
-        if position >= self._flushed_nodes:
-            start = (position - self._flushed_nodes) * HASH_BYTES
-            return bytes(self._unflushed[start : start + HASH_BYTES])
-        self._file.seek(position * HASH_BYTES)
-        return self._file.read(HASH_BYTES)
-
-    def flush(self) -> None:
-        """Hand the new nodes to the operating system."""
-        while self._unflushed:
-            self._file.seek(self._flushed_nodes * HASH_BYTES)
-            # Rounding down means that a node which was written only in part is written again in full.
-            written_nodes = self._file.write(self._unflushed) // HASH_BYTES
-            del self._unflushed[: written_nodes * HASH_BYTES]
-            self._flushed_nodes += written_nodes
-
-    def close(self) -> None:
-        self._file.close()
 
 
 class Ledger(AbstractContextManager["Ledger", None]):

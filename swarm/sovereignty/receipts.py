@@ -20,7 +20,7 @@ from swarm.errors import ProtocolError, disk_errors
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
-from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES, Receipt, Signed
+from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES, FrameReceipt, Signed
 
 Buffer = bytes | bytearray | memoryview
 RECEIPTS_NAME = "receipts"
@@ -116,7 +116,7 @@ class _ReceiptTally:
     unsaved: int = 0
     """The number of receipts that the `.count` file does not include yet."""
 
-    def add(self, receipt: Receipt) -> None:
+    def add(self, receipt: FrameReceipt) -> None:
         self.newest = max(self.newest, receipt.number)
         self.frames += len(receipt.frames)
         self.unsaved += 1
@@ -151,7 +151,7 @@ class Receipts:
                 break
             digests = b"".join(digest for digest, _ in frames)
             total_bytes = sum(size_bytes for _, size_bytes in frames)
-            receipt = Receipt(self._run_id, sender, self._next_number(sender), total_bytes, digests, at)
+            receipt = FrameReceipt(self._run_id, sender, self._next_number(sender), total_bytes, digests, at)
             new_receipts.append(receipt.sign(self._identity))
 
         if new_receipts:
@@ -168,7 +168,7 @@ class Receipts:
         """Allocate the number of the next receipt for a sender, continuing from the newest one on disk."""
         if sender not in self._last_numbers:
             last_number = 0
-            for _, receipt in statements.newest_first(self._issued_folder / f"{sender}.jsonl", Receipt.read):
+            for _, receipt in statements.newest_first(self._issued_folder / f"{sender}.jsonl", FrameReceipt.read):
                 last_number = receipt.number
                 break
             self._last_numbers[sender] = last_number
@@ -188,7 +188,7 @@ class Receipts:
         Raises:
             ProtocolError: The receipt is not for this peer, or counts more frames than were sent.
         """
-        receipt = Receipt.read(signed)
+        receipt = FrameReceipt.read(signed)
         if receipt.sender != self._identity.peer_id or receipt.run_id != self._run_id:
             raise ProtocolError("a receipt for another peer or another run")
 
@@ -222,6 +222,6 @@ def _read_tally(path: Path) -> _ReceiptTally:
             offset = counted_bytes
             tally = _ReceiptTally(newest, frames)
 
-    for _, receipt in statements.read_verified(path, Receipt.read, offset):
+    for _, receipt in statements.read_verified(path, FrameReceipt.read, offset):
         tally.add(receipt)
     return tally

@@ -8,7 +8,7 @@ re-encoding. On disk, each one is a JSON line (`encode_line`).
 """
 
 import math
-from typing import Self
+from typing import ClassVar, Self
 
 import msgspec
 
@@ -37,29 +37,34 @@ class Signed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The base class of tree heads and receipts.
 
-    A statement is encoded as msgpack. Its class name is the signature's domain, so one kind cannot pass for the other.
+    A statement is encoded as msgpack.
     """
+
+    DOMAIN: ClassVar[str]
+    """The name of this kind of statement. The signature covers it, so that one kind cannot pass for the other."""
 
     def sign(self, identity: Identity) -> Signed:
         """Return this statement, signed by `identity`."""
         payload = serialization.to_msgpack(self)
-        return Signed(identity.peer_id, payload, identity.sign(type(self).__name__, payload))
+        return Signed(identity.peer_id, payload, identity.sign(self.DOMAIN, payload))
 
     @classmethod
     def _read(cls, signed: Signed, max_bytes: int) -> Self:
         """Check the size and the signature, and only then decode the payload. Raise `ProtocolError` on failure."""
         if len(signed.payload) > max_bytes:
-            raise ProtocolError(f"a {cls.__name__} of {len(signed.payload)} bytes")
-        if not verify(signed.author, signed.signature, cls.__name__, signed.payload):
-            raise ProtocolError(f"a {cls.__name__} with a signature that is not its author's")
+            raise ProtocolError(f"a {cls.DOMAIN} of {len(signed.payload)} bytes")
+        if not verify(signed.author, signed.signature, cls.DOMAIN, signed.payload):
+            raise ProtocolError(f"a {cls.DOMAIN} with a signature that is not its author's")
         try:
             return msgspec.msgpack.decode(signed.payload, type=cls)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise ProtocolError(f"a bad {cls.__name__}: {error}") from None
+            raise ProtocolError(f"a bad {cls.DOMAIN}: {error}") from None
 
 
 class TreeHead(Statement, frozen=True):
     """The author's statement that the first `size` entries of its ledger in this run have this Merkle root."""
+
+    DOMAIN: ClassVar[str] = "TreeHead"
 
     run_id: str
     size: int
@@ -80,11 +85,13 @@ class TreeHead(Statement, frozen=True):
         return head
 
 
-class Receipt(Statement, frozen=True):
+class FrameReceipt(Statement, frozen=True):
     """The author's statement that it has received these frames from `sender` since its last receipt, in this order.
 
     A stream may break while frames are in flight, so a receipt covers only those that arrived.
     """
+
+    DOMAIN: ClassVar[str] = "Receipt"
 
     run_id: str
     sender: PeerId
@@ -96,7 +103,7 @@ class Receipt(Statement, frozen=True):
     at: float
 
     @classmethod
-    def read(cls, signed: Signed) -> "Receipt":
+    def read(cls, signed: Signed) -> "FrameReceipt":
         """Verify the author's signature and return the receipt, or raise `ProtocolError` if it is invalid."""
         receipt = cls._read(signed, MAX_RECEIPT_BYTES)
         counts_are_valid = 0 < receipt.number <= _MAX_COUNT and 0 <= receipt.bytes <= _MAX_COUNT

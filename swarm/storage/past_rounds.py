@@ -11,7 +11,7 @@ from pathlib import Path
 
 from swarm.chain.records import Decided, LoadRecord, value_in
 from swarm.errors import ProtocolError
-from swarm.sovereignty.auditing.audit import owner_of
+from swarm.sovereignty.auditing.stored_heads import owner_of
 from swarm.sovereignty.auditing.withdrawal import Round, Trail
 from swarm.sovereignty.ledger import LEDGER_NAME, read_entries
 from swarm.sovereignty.permit import Decision, Kind, basis_of, read_decision

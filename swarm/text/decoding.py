@@ -122,21 +122,27 @@ def decode_chunks(chunks: Iterable[bytes], encoding: str = "") -> Iterator[str]:
         try:
             text = decoder.decode(chunk, is_last)
         except UnicodeDecodeError as error:
-            valid = error.object[: error.start]
-            line += valid.decode(codec, "replace").count("\n")
-            if mark_bytes:
+            line += error.object[: error.start].decode(codec, "replace").count("\n")
+            if mark_bytes:  # The mark leaves no doubt about the encoding, so there is nothing to guess.
                 raise NotTextError(line, f"damaged {codec.upper()} text", "") from None
-
-            # The decoder's input begins with the bytes of a character that the previous chunk left incomplete.
-            carried_bytes = len(error.object) - len(chunk)
-            before = previous_chunk[: len(previous_chunk) - carried_bytes] + valid
-            after = error.object[error.start :] + next(chunks, b"")
-            context_bytes = _SAMPLE_BYTES // 2
-            raise _decoding_error(line, before[-context_bytes:], after[:context_bytes], encoding) from None
+            before, after = _bytes_around(error, previous_chunk, chunk, next_chunk=next(chunks, b""))
+            raise _decoding_error(line, before, after, encoding) from None
         line += text.count("\n")
         previous_chunk = chunk
         if text:
             yield text
+
+
+def _bytes_around(
+    error: UnicodeDecodeError, previous_chunk: bytes, chunk: bytes, next_chunk: bytes
+) -> tuple[bytes, bytes]:
+    """Return a sample of the bytes before an invalid byte in `chunk`, and one of the bytes from it onwards."""
+    # The decoder's input begins with the bytes of a character that the previous chunk left incomplete.
+    carried_bytes = len(error.object) - len(chunk)
+    before = previous_chunk[: len(previous_chunk) - carried_bytes] + error.object[: error.start]
+    after = error.object[error.start :] + next_chunk
+    context_bytes = _SAMPLE_BYTES // 2
+    return before[-context_bytes:], after[:context_bytes]
 
 
 def _read_beginning(chunks: Iterator[bytes]) -> bytes:
@@ -172,7 +178,7 @@ def _check_beginning(beginning: bytes, encoding: str) -> None:
     # Latin text in UTF-16 is valid UTF-8, in which every other byte is zero.
     zero_counts = {"utf-16-le": sample[1::2].count(0), "utf-16-be": sample[::2].count(0)}
     for likely, zeros in zero_counts.items():
-        if len(sample) > 3 and zeros > len(sample) // 4:
+        if len(sample) > 3 and zeros > len(sample) // 4:  # more than half of at least two characters
             raise NotTextError(1, f"not UTF-8 text, but probably {likely} without a byte-order mark", likely)
 
 
@@ -189,7 +195,8 @@ def _decoding_error(line: int, before: bytes, after: bytes, encoding: str) -> No
     """Return the error for an invalid byte, given the valid bytes before it and the bytes from it onwards."""
     from swarm.text.code_pages import likely_encoding
 
-    if not encoding and _is_utf8(before + after[1:], 1):
+    # If the text is valid UTF-8 without that one byte, and is not plain ASCII, it is not in another code page.
+    if not encoding and _is_utf8(before + after[1:], min_characters=1):
         return NotTextError(line, "a damaged character in UTF-8 text", "")
     likely = likely_encoding(before + after)
     cause = f"not {encoding or 'UTF-8'} text"

@@ -6,9 +6,12 @@ from collections import Counter
 import msgspec
 
 _HEADER = re.compile(r"\s*(\[\[?)([^\[\]]+)\]\]?\s*(#.*)?$")
+"""Matches `[table]` or `[[table]]`. Group 1 is the opening brackets, and group 2 the name."""
 _KEY = re.compile(r"""\s*((?:[\w-]+|"[^"\n]*"|'[^'\n]*')(?:\s*\.\s*(?:[\w-]+|"[^"\n]*"|'[^'\n]*'))*)\s*=""")
+"""Matches the key before an equals sign, which may be dotted and have quoted parts."""
 _MULTILINE_QUOTES = re.compile('"""|' + "'''")
 _ERROR_PATH = re.compile(r" - at `(?:key in )?\$\.?([^`]*)`$")
+"""Matches the end of msgspec's message, such as " - at `$.training.inner_steps`", and captures the path."""
 _UNKNOWN_FIELD = re.compile(r"unknown field `([^`]*)`")
 
 

@@ -4,9 +4,9 @@
 exchanges tensors with the job.
 """
 
-from dataclasses import dataclass
 from statistics import median
 
+import msgspec
 import numpy as np
 
 from peers.founding.options import RunOptions
@@ -36,21 +36,20 @@ _REFERENCE_NS = 2.5
 _PROBE_REPEATS = 9
 
 
-@dataclass(frozen=True, kw_only=True)
-class GatewayNeeds:
-    """A gateway's predicted needs. The field names are keys of the `--json` output."""
+class GatewayNeeds(msgspec.Struct, frozen=True, kw_only=True):
+    """A gateway's predicted needs. `--json` prints them, some under other names."""
 
     predicted: bool = True
     fragments: int
     memory_bytes: int
     disk_bytes: int
-    least_memory_bytes: int
+    in_files_memory_bytes: int = msgspec.field(name="least_memory_bytes")
     """The memory needed if the node keeps its vectors in files."""
-    most_disk_bytes: int
+    in_files_disk_bytes: int = msgspec.field(name="most_disk_bytes")
     """The disk space needed in that case."""
     cores: int
     round_cpu_s: float
-    most_round_cpu_s: float
+    in_files_round_cpu_s: float = msgspec.field(name="most_round_cpu_s")
     """A round's CPU time if the vectors are in files."""
     folder_round_bytes: int
     """The bytes written to the shared folder in a round, and read once. The folder never holds more."""
@@ -65,12 +64,12 @@ class GatewayNeeds:
         download_s = 8 * self.download_bytes / self.link_bps
         rows = {
             "memory": (
-                f"{format_size(self.memory_bytes)} and no GPU, or {format_size(self.least_memory_bytes)} {in_files}"
+                f"{format_size(self.memory_bytes)} and no GPU, or {format_size(self.in_files_memory_bytes)} {in_files}"
             ),
-            "disk": f"{format_size(self.disk_bytes)}, or {format_size(self.most_disk_bytes)} {in_files}",
+            "disk": f"{format_size(self.disk_bytes)}, or {format_size(self.in_files_disk_bytes)} {in_files}",
             "cores": (
                 f"{self.cores}; a round takes its node {format_duration(self.round_cpu_s)} of CPU time, or "
-                f"{format_duration(self.most_round_cpu_s)} {in_files}"
+                f"{format_duration(self.in_files_round_cpu_s)} {in_files}"
             ),
             "folder traffic": (
                 f"{format_size(self.folder_round_bytes)} a round with {format_count(self.fragments, 'fragment')}, "
@@ -126,11 +125,11 @@ def compute_needs(run: Charter, options: RunOptions, checkpoints: int, slowness:
         fragments=fragments,
         memory_bytes=in_memory.memory_bytes + buffers_bytes,
         disk_bytes=in_memory.disk_bytes,
-        least_memory_bytes=in_files.memory_bytes + buffers_bytes,
-        most_disk_bytes=in_files.disk_bytes,
+        in_files_memory_bytes=in_files.memory_bytes + buffers_bytes,
+        in_files_disk_bytes=in_files.disk_bytes,
         cores=_CORES_BESIDE_NODE + NODE_CORES,
         round_cpu_s=cpu_s,
-        most_round_cpu_s=_IN_FILES_FACTOR * cpu_s,
+        in_files_round_cpu_s=_IN_FILES_FACTOR * cpu_s,
         # A fragment's update goes through the folder in one direction, and its new base in the other.
         folder_round_bytes=2 * FLOAT_BYTES * parameters // fragments,
         folder_model_bytes=FLOAT_BYTES * parameters,

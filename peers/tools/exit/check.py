@@ -48,11 +48,12 @@ from swarm.charter.manifest import Charter
 from swarm.errors import LineageError, PassportError, PolicyError, ProtocolError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
-from swarm.sovereignty.auditing.audit import audit, read_heads
+from swarm.sovereignty.auditing.audit import audit
+from swarm.sovereignty.auditing.stored_heads import read_heads
 from swarm.sovereignty.ledger import LEDGER_NAME, try_decode_line
 from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.receipts import RECEIPTS_NAME
-from swarm.sovereignty.signed import Receipt
+from swarm.sovereignty.signed import FrameReceipt
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.policies import kept_policies, policies_of
 from swarm.storage.shared_base import EXPORT
@@ -336,7 +337,7 @@ def _check_receipts(path: Path, run: Run, peer: PeerId, sent: Counter[tuple[str,
     count = 0
     for signed in statements.read(path):
         try:
-            receipt = Receipt.read(signed)
+            receipt = FrameReceipt.read(signed)
         except ProtocolError as error:
             raise LineageError(f"{path.name} among the receipts: {error}") from None
         if (signed.author, receipt.sender, receipt.run_id) != (path.stem, peer, run.id):

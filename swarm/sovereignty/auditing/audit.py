@@ -18,17 +18,17 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
-from swarm.errors import ProtocolError, StateError
-from swarm.identity.peer_id import PeerId, parse_peer_id
-from swarm.sovereignty import statements
+from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
+from swarm.sovereignty.auditing.stored_heads import (
+    CollectedHeads,
+    StoredHead,
+    collect_heads,
+)
 from swarm.sovereignty.entry import Entry, event_of, has_valid_check
-from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.ledger import read_lines, try_decode_line
 from swarm.sovereignty.merkle import Frontier
-from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.signed import Signed, TreeHead
 from swarm.text.escaping import printable
 
 _FRAMING_BYTES = 4 + 16
@@ -83,15 +83,6 @@ class Fault:
 
     code: Code
     text: str
-
-
-@dataclass(frozen=True)
-class StoredHead:
-    """A tree head with a valid signature, and the file in which it was found."""
-
-    author: PeerId
-    head: TreeHead
-    file: Path
 
 
 @dataclass
@@ -210,64 +201,43 @@ def audit(
 
     Args:
         notaries: Files of heads, folders of such files, or other peers' state folders.
-        owner: The peer whose ledger this should be. By default, it is inferred as in `owner_of`.
+        owner: The peer whose ledger this should be. By default, it is inferred from the files beside it.
         until_s: The time at which the audited copy was made, in Unix seconds. Heads that were signed later are not
             compared with the ledger, but they are counted and checked for forks.
 
     Raises:
         StateError: A file cannot be read, or there are notaries but the ledger's owner is unknown.
     """
-    local_heads, notes = _read_local_heads(ledger)
-    if not owner:
-        owner = _infer_owner(local_heads, ledger)
-    if notaries and owner is None:
-        raise StateError(f"nothing says whose ledger {ledger} is: give --peer")
+    heads = collect_heads(ledger, notaries, owner, until_s)
+    replay = read_ledger(ledger, [stored.head.size for stored in (*heads.own, *heads.notarised)], recognise)
+    faults = _find_faults(heads, replay)
 
-    own_heads: list[StoredHead] = []
-    faults: list[Fault] = []
-    for stored in local_heads:
-        if stored.author == owner:
-            own_heads.append(stored)
-        else:
-            faults.append(Fault(Code.WRONG_SIGNER, f"wrong signer: {stored.file} has a head by {stored.author}"))
-
-    run_ids = {stored.head.run_id for stored in own_heads}
-    all_notarised, notary_notes = _read_notarised_heads(notaries, owner, run_ids)
-    notes += notary_notes
-    notarised = [stored for stored in all_notarised if stored.head.at <= until_s]
-    later = [stored for stored in all_notarised if stored.head.at > until_s]
-
-    replay = read_ledger(ledger, [stored.head.size for stored in (*own_heads, *notarised)], recognise)
-    faults += replay.faults
-    faults += _compare_with_heads(own_heads, replay, "its own head")
-    faults += _find_forks([*notarised, *later])
-    faults += _compare_with_heads(notarised, replay, "a notarised head")
-
-    if notaries and not notarised:
+    notes = list(heads.notes)
+    if notaries and not heads.notarised:
         notes.append("no notary holds a head of this peer")
-    if own_heads and own_heads[-1].head.size < replay.entries:
-        notes.append(f"entries from {own_heads[-1].head.size} onwards are not signed yet")
+    if heads.own and heads.own[-1].head.size < replay.entries:
+        notes.append(f"entries from {heads.own[-1].head.size} onwards are not signed yet")
 
-    notarised_size = max((stored.head.size for stored in notarised), default=0)
+    notarised_size = max((stored.head.size for stored in heads.notarised), default=0)
     if faults:
         verdict = "refuted"
         summary = REFUTED
     else:
-        verdict = "witnessed" if notarised else "self-consistent, unwitnessed"
+        verdict = "witnessed" if heads.notarised else "self-consistent, unwitnessed"
         summary = replay.disclosure.summarise_ledger(replay.entries, notarised_size)
 
     return Audit(
         ledger=str(ledger),
-        peer=owner,
+        peer=heads.owner,
         verdict=verdict,
         entries=replay.entries,
         bytes=dict(replay.totals),
         recipients=dict(replay.recipients),
         wire_bytes=replay.wire_bytes,
         root=replay.roots[replay.entries].hex(),
-        own_heads=len(own_heads),
+        own_heads=len(heads.own),
         torn_lines=replay.torn,
-        witnesses=tuple(sorted({str(stored.file) for stored in notarised})),
+        witnesses=tuple(sorted({str(stored.file) for stored in heads.notarised})),
         witnessed_entries=min(notarised_size, replay.entries),
         unwitnessed_entries=max(0, replay.entries - notarised_size),
         notes=tuple(notes),
@@ -275,25 +245,8 @@ def audit(
         codes=tuple(dict.fromkeys(fault.code.value for fault in faults)),
         summary=summary,
         disclosure=replay.disclosure,
-        later_heads=len(later),
+        later_heads=len(heads.later),
     )
-
-
-def owner_of(ledger: Path) -> PeerId | None:
-    """Return a ledger's owner according to the heads beside it or its folder's name, or None if neither tells.
-
-    Raises:
-        StateError: The heads cannot be read.
-    """
-    heads, _ = _read_local_heads(ledger)
-    return _infer_owner(heads, ledger)
-
-
-def newest_head(ledger: Path) -> Signed:
-    """Return the newest signed head beside a ledger, or raise `StateError` if there is none."""
-    for signed, _ in statements.newest_first(ledger.with_name(HEADS_NAME), TreeHead.read):
-        return signed
-    raise StateError(f"no signed head is stored beside {ledger}, so there is nothing to check it against")
 
 
 def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = None) -> Replay:
@@ -343,6 +296,19 @@ def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = 
     return replay
 
 
+def _find_faults(heads: CollectedHeads, replay: Replay) -> list[Fault]:
+    """Return all faults: those in the ledger's lines, in the signed heads, and between the two."""
+    faults = [
+        Fault(Code.WRONG_SIGNER, f"wrong signer: {stored.file} has a head by {stored.author}")
+        for stored in heads.foreign
+    ]
+    faults += replay.faults
+    faults += _compare_with_heads(heads.own, replay, "its own head")
+    faults += _find_forks([*heads.notarised, *heads.later])
+    faults += _compare_with_heads(heads.notarised, replay, "a notarised head")
+    return faults
+
+
 def _compare_with_heads(heads: Iterable[StoredHead], replay: Replay, description: str) -> Iterator[Fault]:
     """Yield a fault for each signed head that the ledger does not match."""
     for stored in heads:
@@ -371,63 +337,3 @@ def _describe_faults(faults: Sequence[Fault]) -> tuple[str, ...]:
     if len(faults) > _MAX_NAMED_FAULTS:
         texts.append(f"and {len(faults) - _MAX_NAMED_FAULTS} more")
     return tuple(texts)
-
-
-def _infer_owner(local_heads: Sequence[StoredHead], ledger: Path) -> PeerId | None:
-    if local_heads:
-        return local_heads[-1].author
-    try:
-        return parse_peer_id(ledger.absolute().parent.name)
-    except ValueError:
-        return None
-
-
-def _read_local_heads(ledger: Path) -> tuple[list[StoredHead], list[str]]:
-    """Return the heads that are stored beside a ledger, and notes for the report."""
-    path = ledger.with_name(HEADS_NAME)
-    if not path.exists():
-        return [], ["no signed heads are stored beside it"]
-    return read_heads([path])
-
-
-def _read_notarised_heads(
-    notaries: Sequence[Path], owner: PeerId | None, run_ids: set[str]
-) -> tuple[list[StoredHead], list[str]]:
-    """Return the owner's heads that the notaries keep, and notes for the report. Empty `run_ids` match any run."""
-    notarised: list[StoredHead] = []
-    notes: list[str] = []
-    for path in notaries:
-        if (path / NOTARY_FOLDER).is_dir():
-            files = sorted((path / NOTARY_FOLDER).glob("*.jsonl"))
-        elif path.is_dir():
-            files = sorted(path.glob("*.jsonl"))
-        else:
-            files = [path]
-
-        heads, file_notes = read_heads(files)
-        notes += file_notes
-        for stored in heads:
-            is_same_run = not run_ids or stored.head.run_id in run_ids
-            if stored.author == owner and is_same_run:
-                notarised.append(stored)
-    return notarised, notes
-
-
-def read_heads(files: Iterable[Path]) -> tuple[list[StoredHead], list[str]]:
-    """Return the validly signed heads in these files, and a note for each file that also contains others.
-
-    Raises:
-        StateError: A file cannot be read.
-    """
-    heads: list[StoredHead] = []
-    notes: list[str] = []
-    for file in files:
-        invalid = 0
-        for signed in statements.read(file):
-            try:
-                heads.append(StoredHead(signed.author, TreeHead.read(signed), file))
-            except ProtocolError:
-                invalid += 1
-        if invalid:
-            notes.append(f"{invalid} heads in {file} do not carry their author's signature and count for nothing")
-    return heads, notes

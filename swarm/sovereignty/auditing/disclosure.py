@@ -16,6 +16,7 @@ UNRECORDED = "unrecorded"
 REFUTED = "This record cannot tell whether text has left, because it is damaged, changed or another peer's"
 _LIMITS = "that other programs sent nothing, or that model updates reveal nothing of the text that they were trained on"
 _OFFLINE_LEVELS = frozenset(map(levels.format_option, levels.LADDER[1:]))
+"""The isolation levels at which a trainer has no network, as the ledger spells them. That is every level above none."""
 
 
 @dataclass
@@ -43,23 +44,30 @@ class Disclosure:
                 this field says what was decided, such as the trainer's sandbox (`permit.Decision`).
             recognised: The kind that an old `corpus` entry would have today, if that is known.
         """
-        if Kind.MODEL_FILES in (kind, recognised):
+        is_known_text = recognised is not None or permit.endswith(SHARDS_PERMIT)
+        if kind is Kind.MODEL_FILES or recognised is Kind.MODEL_FILES:
             self.model_file_bytes += size_bytes
-        elif kind is Kind.CORPUS and (recognised or permit.endswith(SHARDS_PERMIT)):
+        elif kind is Kind.CORPUS and is_known_text:
             self.text_bytes += size_bytes
         elif kind is Kind.CORPUS:
             self.unclear_bytes += size_bytes
-        elif permit.startswith(SANDBOX_ENTRY) or (kind is Kind.DECISION and not permit):
-            # A decision that an export hides could be the one that records a trainer without a sandbox.
+        else:
+            self._note_trainer(kind, permit)
+
+    def _note_trainer(self, kind: Kind, permit: str) -> None:
+        """Note whether an entry shows that a trainer ran, and in which sandbox."""
+        # A decision that an export hides could be the one that records a trainer without a sandbox.
+        is_hidden_decision = kind is Kind.DECISION and not permit
+        if permit.startswith(SANDBOX_ENTRY) or is_hidden_decision:
             self.has_trainer = True
             level = permit.removeprefix(SANDBOX_ENTRY) or UNRECORDED
             if level not in self.sandboxes:
                 self.sandboxes.append(level)
-        elif permit.startswith(POLICY_ENTRY):
+        elif permit.startswith(POLICY_ENTRY):  # A policy is recorded whenever a peer begins to train on data.
             self.has_trainer = True
         elif kind is Kind.UPDATE or permit.startswith(("permit/update/", "denied/update/")):
             self.has_trainer = True
-            if not self.sandboxes:
+            if not self.sandboxes:  # No entry before this update has named a sandbox.
                 self.sandboxes = [UNRECORDED]
 
     def summarise_ledger(self, entries: int, notarised: int) -> str:

@@ -20,8 +20,9 @@ from msgspec.structs import replace
 
 from swarm.errors import ProtocolError, StateError, disk_errors
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty.auditing.audit import format_counts, newest_head
+from swarm.sovereignty.auditing.audit import format_counts
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
+from swarm.sovereignty.auditing.stored_heads import newest_head
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Event, ForConsortium, ForOwner, Tier, commitment, event_of
 from swarm.sovereignty.ledger import read_entries
 from swarm.sovereignty.merkle import InMemoryTree, includes, inclusion_proof, roots_at

@@ -15,11 +15,11 @@ from pathlib import Path
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
-from swarm.sovereignty.auditing.audit import owner_of
+from swarm.sovereignty.auditing.stored_heads import owner_of
 from swarm.sovereignty.entry import Entry
 from swarm.sovereignty.ledger import read_entries
 from swarm.sovereignty.receipts import RECEIPTS_NAME
-from swarm.sovereignty.signed import Receipt
+from swarm.sovereignty.signed import FrameReceipt
 
 _MAX_LISTED_ENTRIES = 20
 
@@ -104,7 +104,7 @@ def reconcile(a: Path, b: Path) -> Reconciliation:
 
 
 def _compare(
-    ledger: Path, sender: PeerId, receiver: PeerId, receipts: Sequence[Receipt], faults: list[str]
+    ledger: Path, sender: PeerId, receiver: PeerId, receipts: Sequence[FrameReceipt], faults: list[str]
 ) -> Direction:
     """Match the receiver's receipts with the sender's ledger, and append any contradictions to `faults`."""
     sent = [entry for entry in read_entries(ledger) if entry.peer == receiver]
@@ -155,17 +155,17 @@ def _compare(
 
 def _read_receipts(
     sender_folder: Path, receiver_folder: Path, sender: PeerId, receiver: PeerId, faults: list[str]
-) -> list[Receipt]:
+) -> list[FrameReceipt]:
     """Return the receiver's receipts for the sender from both folders, in order. Invalid ones are added to `faults`."""
     paths = (
         sender_folder / RECEIPTS_NAME / "got" / f"{receiver}.jsonl",
         receiver_folder / RECEIPTS_NAME / "given" / f"{sender}.jsonl",
     )
-    by_number: dict[int, Receipt] = {}
+    by_number: dict[int, FrameReceipt] = {}
     for path in paths:
         for signed in statements.read(path):
             try:
-                receipt = Receipt.read(signed)
+                receipt = FrameReceipt.read(signed)
             except ProtocolError as error:
                 faults.append(f"{path}: {error}")
                 continue

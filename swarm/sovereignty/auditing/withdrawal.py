@@ -55,7 +55,9 @@ class Trail:
 
     def session_at(self, entry: int) -> Session | None:
         """Return the session in which a ledger entry was written, or None if that is unknown."""
-        earlier = [s for s in self.sessions if s.entry <= entry and s not in self.stray_sessions]
+        earlier = [
+            session for session in self.sessions if session.entry <= entry and session not in self.stray_sessions
+        ]
         if not earlier:
             return None
 
@@ -112,13 +114,17 @@ class _Origin(Enum):
 
 
 def assess_impact(
-    dataset: str, trails: Sequence[Trail], chain: Sequence[Round], zero: Base, member_peers: Collection[PeerId] = ()
+    dataset: str,
+    trails: Sequence[Trail],
+    chain: Sequence[Round],
+    initial_base: Base,
+    member_peers: Collection[PeerId] = (),
 ) -> Impact:
     """Return the report on the data set with this name.
 
     Args:
         chain: The committed rounds, in order.
-        zero: The base from which the first of those rounds started.
+        initial_base: The base from which the first of those rounds started.
         member_peers: All peers that may have had the data set, with or without a trail.
     """
     peers_with_trail = {trail.peer for trail in trails if trail.peer is not None}
@@ -129,7 +135,7 @@ def assess_impact(
     contributors = {contribution.peer for contribution in contributions if contribution.peer is not None}
 
     first_affected = min((contribution.round for contribution in contributions), default=math.inf)
-    last_clean = zero
+    last_clean = initial_base
     affected: list[Base] = []
     holders: set[PeerId] = set()
     for round_ in chain:

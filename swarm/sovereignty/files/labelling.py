@@ -122,7 +122,7 @@ def _skip_unless_named(
         matching: The patterns that match the file, each with the index of its data set.
         script_endings: The endings that count as data only because a user's script reads them (rule 7).
     """
-    patterns = [pattern for _, pattern in matching]
+    patterns = [pattern.text for pattern in matching]
     ending = normalise_name(file.path.suffix)
 
     always_needs_label = script_sees_folder and ending in ALWAYS_DATA
@@ -142,7 +142,7 @@ def _label_file(
     file: DataFile, matching: Collection[DatasetPattern], policy: Policy, hints: Sequence[str]
 ) -> LabelledFile | LeftOut:
     """Assign a file to the one data set that covers it, leave it out, or refuse it (rules 2, 4 and 5)."""
-    indices = sorted({index for index, _ in matching})
+    indices = sorted({pattern.dataset for pattern in matching})
     datasets = [policy.datasets[index] for index in indices]
     if len(datasets) > 1:
         both = f"{datasets[0].name} and {datasets[1].name}"
@@ -155,7 +155,7 @@ def _label_file(
             raise UnlabelledDataError(f"{file.path} has no label: no data set in {policy.origin} covers it{hint}")
         return LeftOut(file.path, "no data set of the policy covers it", file.size_bytes)
 
-    if ending in _OFTEN_METADATA and not _names_ending([pattern for _, pattern in matching], ending):
+    if ending in _OFTEN_METADATA and not _names_ending([pattern.text for pattern in matching], ending):
         why = f'no pattern names its ending, such as "*{file.path.suffix.lower()}"'
         data_bytes = 0 if metadata_keyword(file.path.name) else file.size_bytes
         return LeftOut(file.path, why, data_bytes)

@@ -16,33 +16,48 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from itertools import chain
+from typing import NamedTuple
 
-DatasetPattern = tuple[int, str]
-"""The index of the data set that owns a pattern, and the pattern."""
 _ENDING = re.compile(r"(?:\.[A-Za-z]{1,8}|\.[Bb][Zz]2){1,2}\Z")
+"""Matches one or two extensions at the end of a name, such as ".JSONL.gz"."""
 _MAX_ENDING_LENGTH = 18
 _MAX_HINTS = 5
 """The number of unused patterns that get a hint of their own."""
 
 
+class DatasetPattern(NamedTuple):
+    """A pattern as the policy spells it, with the index of the data set that lists it."""
+
+    dataset: int
+    text: str
+
+
+class _Wildcard(NamedTuple):
+    """A pattern with wildcards, compiled for names as they are spelt and for normalised ones."""
+
+    pattern: DatasetPattern
+    exact_regex: re.Pattern[str]
+    normalised_regex: re.Pattern[str]
+
+
 class Patterns:
     """The patterns of several data sets, which are identified by their indices."""
 
-    def __init__(self, patterns_by_owner: Sequence[Sequence[str]]) -> None:
+    def __init__(self, patterns_by_dataset: Sequence[Sequence[str]]) -> None:
         # Patterns without wildcards are looked up in dictionaries, because a policy may list very many files by name.
         self._by_exact_path: dict[str, list[DatasetPattern]] = defaultdict(list)
         self._by_normalised_path: dict[str, list[DatasetPattern]] = defaultdict(list)
-        self._wildcards: list[tuple[DatasetPattern, re.Pattern[str], re.Pattern[str]]] = []
+        self._wildcards: list[_Wildcard] = []
 
-        for owner, patterns in enumerate(patterns_by_owner):
-            for pattern in patterns:
-                owned = (owner, pattern)
-                path = _strip(pattern)
+        for dataset, texts in enumerate(patterns_by_dataset):
+            for text in texts:
+                pattern = DatasetPattern(dataset, text)
+                path = _strip(text)
                 if _has_wildcard(path):
-                    self._wildcards.append((owned, _compile(path), _compile(normalise_name(path))))
+                    self._wildcards.append(_Wildcard(pattern, _compile(path), _compile(normalise_name(path))))
                 else:
-                    self._by_exact_path[path].append(owned)
-                    self._by_normalised_path[normalise_name(path)].append(owned)
+                    self._by_exact_path[path].append(pattern)
+                    self._by_normalised_path[normalise_name(path)].append(pattern)
 
     def assign(self, names: Iterable[str]) -> "PatternMatches":
         """Find the patterns that match each name. Patterns without wildcards add nothing to the time per name."""
@@ -52,8 +67,8 @@ class Patterns:
 
         used: set[DatasetPattern] = set().union(*matching.values())
         all_patterns = list(chain.from_iterable(self._by_exact_path.values()))
-        all_patterns += [owned for owned, _, _ in self._wildcards]
-        return PatternMatches(matching, tuple(owned for owned in all_patterns if owned not in used))
+        all_patterns += [wildcard.pattern for wildcard in self._wildcards]
+        return PatternMatches(matching, tuple(pattern for pattern in all_patterns if pattern not in used))
 
     def _match(self, name: str, spelling_counts: Counter[str]) -> Iterator[DatasetPattern]:
         """Yield the patterns that match a name. `spelling_counts` has the number of paths with each normalised form."""
@@ -71,9 +86,9 @@ class Patterns:
 
         if self._wildcards:
             normalised = normalise_name(name)
-            for owned, exact_regex, normalised_regex in self._wildcards:
-                if exact_regex.fullmatch(name) or normalised_regex.fullmatch(normalised):
-                    yield owned
+            for wildcard in self._wildcards:
+                if wildcard.exact_regex.fullmatch(name) or wildcard.normalised_regex.fullmatch(normalised):
+                    yield wildcard.pattern
 
 
 class PatternMatches:
@@ -90,8 +105,8 @@ class PatternMatches:
 
         known_paths = _with_folders(self.matching)
         hints = [
-            f"{pattern!r} matches no data file{_suggest_fix(pattern, known_paths)}"
-            for _, pattern in self.unused[:_MAX_HINTS]
+            f"{pattern.text!r} matches no data file{_suggest_fix(pattern.text, known_paths)}"
+            for pattern in self.unused[:_MAX_HINTS]
         ]
         remaining = len(self.unused) - len(hints)
         if remaining:
@@ -155,11 +170,11 @@ def _compile(pattern: str) -> re.Pattern[str]:
         starts_name = not regex or regex.endswith(("/", "/)*"))
         not_hidden = r"(?!\.)" if starts_name else ""
         match token:
-            case "**/" if starts_name:
+            case "**/" if starts_name:  # any number of folders
                 regex += r"(?:(?!\.)[^/]+/)*"
-            case "**/":
+            case "**/":  # nothing, or the rest of this name and any number of folders
                 regex += r"(?:[^/]*/(?:(?!\.)[^/]+/)*)?"
-            case "**":
+            case "**":  # the rest of this name, and any number of further names
                 regex += not_hidden + r"[^/]*(?:/(?!\.)[^/]*)*"
             case "*":
                 regex += not_hidden + "[^/]*"

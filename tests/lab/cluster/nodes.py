@@ -113,13 +113,13 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
     def of(number: int) -> dict[str, Any]:
         timed = [*pairwise(clock[number] for clock in clocks[fragments - 1 :])]
         node_s, loop_s = (median(after[which] - before[which] for before, after in timed) for which in (0, 1))
-        predicted_bytes = needs.memory_bytes if number < in_memory else needs.least_memory_bytes
+        predicted_bytes = needs.memory_bytes if number < in_memory else needs.in_files_memory_bytes
         return {
             "vectors_in": "memory" if number < in_memory else "files",
             "peak_bytes": watches[number].used.peak_bytes,
             "predicted_bytes": predicted_bytes - beside_bytes,
             "round_cpu_s": node_s,
-            "predicted_cpu_s": needs.round_cpu_s if number < in_memory else needs.most_round_cpu_s,
+            "predicted_cpu_s": needs.round_cpu_s if number < in_memory else needs.in_files_round_cpu_s,
             "node_ns_per_parameter": 1e9 * node_s / each,
             "loop_ns_per_parameter": 1e9 * loop_s / each,
             "ledger_lines": len(peers[number].ledger()),

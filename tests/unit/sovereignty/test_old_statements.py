@@ -12,7 +12,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.notary import Notary
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.receipts import FrameInbox, Receipts
-from swarm.sovereignty.signed import Receipt, Signed, TreeHead
+from swarm.sovereignty.signed import FrameReceipt, Signed, TreeHead
 from tests.simulation import peer_identity
 
 ME = peer_identity(0)
@@ -28,7 +28,7 @@ def verified(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 def receipt(number: int) -> Signed:
-    return Receipt("run", ME.peer_id, number, 10, bytes(3 * 32), 0.0).sign(OTHER)
+    return FrameReceipt("run", ME.peer_id, number, 10, bytes(3 * 32), 0.0).sign(OTHER)
 
 
 def test_only_the_last_whole_head_is_verified(tmp_path: Path, verified: list[object]) -> None:
@@ -53,9 +53,11 @@ def test_only_the_last_whole_head_is_verified(tmp_path: Path, verified: list[obj
 
 
 def test_lines_longer_than_a_block_are_read_intact_in_reverse(tmp_path: Path) -> None:
-    made = [Receipt("run", ME.peer_id, n + 1, 1, bytes(32 * size), 0.0) for n, size in enumerate((1, 5000, 1500, 2))]
+    made = [
+        FrameReceipt("run", ME.peer_id, n + 1, 1, bytes(32 * size), 0.0) for n, size in enumerate((1, 5000, 1500, 2))
+    ]
     statements.append(tmp_path / "file", [each.sign(OTHER) for each in made])
-    assert [each for _, each in statements.newest_first(tmp_path / "file", Receipt.read)] == made[::-1]
+    assert [each for _, each in statements.newest_first(tmp_path / "file", FrameReceipt.read)] == made[::-1]
 
 
 @pytest.mark.parametrize("count", [None, "", "12 9", "99999999 500 0\n"])
@@ -77,4 +79,4 @@ def test_receipts_are_counted_from_their_saved_count(tmp_path: Path, verified: l
         again.keep(receipt(71), 3 * 71 - 1)
     assert len(verified) == 2 + (70 % 32 if count is None else 70)
     again.keep(receipt(71), 3 * 71)
-    assert Receipt.read(given).number == 71
+    assert FrameReceipt.read(given).number == 71

@@ -14,7 +14,7 @@ from swarm.sovereignty.receipts import (
     FrameInbox,
     Receipts,
 )
-from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES, Receipt
+from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES, FrameReceipt
 from tests.simulation import peer_identity
 from tests.unit.sovereignty.ledgers import ADA, BO, CY, RUN_ID, Machine
 
@@ -88,7 +88,7 @@ def test_one_copy_of_a_receipt_is_enough_and_two_must_be_the_same(pair: tuple[Ma
     given = bo.folder / "receipts" / "given" / f"{ADA.peer_id}.jsonl"
     statements.replace(given, [])
     assert reconcile(ada.path, bo.path).directions[0].agreed_frames == 3
-    other = Receipt(RUN_ID, ADA.peer_id, 1, len(sent[0]), Receipt.read(receipt).digests[:32], 0.0).sign(BO)
+    other = FrameReceipt(RUN_ID, ADA.peer_id, 1, len(sent[0]), FrameReceipt.read(receipt).digests[:32], 0.0).sign(BO)
     statements.replace(given, [other])
     assert "two different receipts with number 1" in reconcile(ada.path, bo.path).faults[0]
 
@@ -101,8 +101,8 @@ def test_receipts_that_lie_about_bytes_or_signer_are_faults(pair: tuple[Machine,
     ada.sign()
     bo.sign()
     given = bo.folder / "receipts" / "given" / f"{ADA.peer_id}.jsonl"
-    inside = Receipt.read(receipt)
-    short = Receipt(RUN_ID, ADA.peer_id, 1, inside.bytes - 1, inside.digests, inside.at)
+    inside = FrameReceipt.read(receipt)
+    short = FrameReceipt(RUN_ID, ADA.peer_id, 1, inside.bytes - 1, inside.digests, inside.at)
     statements.replace(given, [short.sign(BO)])
     assert "for the same frames" in reconcile(ada.path, bo.path).faults[0]
     statements.replace(given, [inside.sign(CY)])
@@ -136,7 +136,7 @@ def test_a_receipt_is_kept_once_and_never_for_more_than_was_sent(pair: tuple[Mac
         fresh.keep(third, 5)
     with pytest.raises(ProtocolError, match="another peer"):
         Receipts(ada.folder, CY, RUN_ID).keep(third, 100)
-    assert Receipt.read(Machine(bo.folder, BO).countersign(ADA.peer_id, sent)[0]).number == 4
+    assert FrameReceipt.read(Machine(bo.folder, BO).countersign(ADA.peer_id, sent)[0]).number == 4
 
 
 def test_receipts_wait_until_they_are_taken_and_are_bounded(pair: tuple[Machine, Machine]) -> None:
@@ -145,7 +145,7 @@ def test_receipts_wait_until_they_are_taken_and_are_bounded(pair: tuple[Machine,
     for number in range(MAX_RECEIPT_FRAMES + 1):
         inbox.note(ADA.peer_id, b"%d" % number)
     made = bo.receipts.countersign(inbox, ADA.peer_id, 0.0)
-    assert [len(Receipt.read(each).frames) for each in made] == [MAX_RECEIPT_FRAMES, 1]
+    assert [len(FrameReceipt.read(each).frames) for each in made] == [MAX_RECEIPT_FRAMES, 1]
     assert bo.receipts.countersign(inbox, ADA.peer_id, 1.0) == made
     assert not inbox.senders
     bo.receipts.mark_delivered(ADA.peer_id)

@@ -27,7 +27,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.notary import KEPT_HEADS, MAX_FORK_LINES, Notary
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.signed import Receipt, TreeHead
+from swarm.sovereignty.signed import FrameReceipt, TreeHead
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(3))
@@ -160,7 +160,7 @@ def test_both_ends_countersign_and_reconcile(tmp_path: Path) -> None:
             # No peer has countersigned the frames after the last receipt: they are control frames of the exchange.
             assert set(direction.sent_only_by_kind) <= {"evidence", "hello"}
         got = ada.folder / "receipts" / "got" / f"{BO.peer_id}.jsonl"
-        numbers = [Receipt.read(signed).number for signed in statements.read(got)]
+        numbers = [FrameReceipt.read(signed).number for signed in statements.read(got)]
         assert numbers == list(range(1, len(numbers) + 1))
 
     play(tmp_path, scene)
@@ -229,7 +229,7 @@ def test_evidence_of_others_and_of_other_runs_is_refused(tmp_path: Path) -> None
         size = 3
         root = bytes(32)
         good = TreeHead(RUN.id, size, root, 1, 0.0)
-        foreign = Receipt(RUN.id, BO.peer_id, 1, 0, bytes(32), 0.0)
+        foreign = FrameReceipt(RUN.id, BO.peer_id, 1, 0, bytes(32), 0.0)
         for request, cause in (
             (wire.ShowHead(good.sign(CY), ()), "of another peer"),
             (wire.ShowHead(TreeHead("d" * 64, size, root, 1, 0.0).sign(ADA), ()), "another run"),
@@ -258,7 +258,7 @@ def test_a_peer_that_cannot_be_reached_gets_its_receipts_later(tmp_path: Path) -
         await bo.show(1, ADA)
         given = list(statements.read(bo.folder / "receipts" / "given" / f"{ADA.peer_id}.jsonl"))
         assert len(given) == 1
-        assert len(Receipt.read(given[0]).frames) == 2
+        assert len(FrameReceipt.read(given[0]).frames) == 2
         network.transport(ADA.peer_id)
         again = Peer(network, ada.folder, ADA)
         await again.transport.serve(again.server.handle)

@@ -25,7 +25,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.policy import read_policy
-from swarm.sovereignty.signed import Receipt
+from swarm.sovereignty.signed import FrameReceipt
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.disk import replace_file
 from swarm.storage.policies import keep_policy
@@ -164,5 +164,5 @@ def countersign(state: Path, run: str) -> None:
     entries = [decode_line(line) for line in (state / LEDGER_NAME).read_bytes().splitlines(keepends=True)]
     sent = [entry for entry in entries if entry.peer == other.peer_id][:5]
     digests = b"".join(bytes.fromhex(entry.digest) for entry in sent)
-    receipt = Receipt(run, ME.peer_id, 1, sum(entry.bytes for entry in sent), digests, 0.0)
+    receipt = FrameReceipt(run, ME.peer_id, 1, sum(entry.bytes for entry in sent), digests, 0.0)
     statements.append(state / "receipts" / "got" / f"{other.peer_id}.jsonl", [receipt.sign(other)])
