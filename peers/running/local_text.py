@@ -99,7 +99,7 @@ class JobText:
             services=self._services,
             figures_to=policy.figures_to,
         )
-        return node, replace(training, policy_level=policy.isolation)
+        return node, replace(training, required=policy.isolation)
 
 
 class OwnText:
@@ -154,4 +154,4 @@ class OwnText:
         )
         needs_packed_copy = self.dp is None and not training.command
         packed = create_copy_folder(self._state, self._data) if needs_packed_copy else None
-        return node, replace(training, data_files=trainer_data, packed=packed, policy_level=policy.isolation)
+        return node, replace(training, data_files=trainer_data, packed=packed, required=policy.isolation)
