@@ -35,6 +35,7 @@ PHASE_STEPS = 24
 _DELAY_SHARE = 2 / 3
 """If trainers do not wait, the share of the steps between two updates that pass before a result arrives."""
 _CHUNKS = 64
+"""A pacing splits the model into this many chunks, which make up its fragments."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +112,24 @@ class _Peers:
         return sum(scores) / len(scores)
 
 
+@dataclass(kw_only=True)
+class _VariantDiLoCo(DiLoCo):
+    """DiLoCo in which the peers' updates are altered as a variant prescribes. The last peer is the faulty one."""
+
+    variant: Variant
+    random: np.random.Generator
+
+    def offer(self, number: int, replica: Replica, indices_F: np.ndarray) -> Vector:
+        if not self.variant.has_feedback:
+            replica.residual_N[:] = 0
+        update_F = super().offer(number, replica, indices_F)
+        if self.variant.is_nudged and number == 1 and replica is self.replicas[0]:
+            update_F = np.nextafter(update_F, np.float32(np.inf))
+        if replica is self.replicas[-1]:
+            return _apply_fault(self.variant.fault, update_F, self.random)
+        return update_F
+
+
 def train(setup: Setup, texts: Texts, variant: Variant, *, seed: int, rounds: int) -> tuple[Point, ...]:
     """Train one variant with one seed, and return its curve of held-out losses."""
     count = variant.peers or setup.peers or len(texts.train)
@@ -118,19 +137,6 @@ def train(setup: Setup, texts: Texts, variant: Variant, *, seed: int, rounds: in
     random = np.random.default_rng(seed)
     # `batches(round)` returns a new iterator. The cache makes all steps of a round draw from the same one.
     batches_by_peer = [lru_cache(1)(sampler.batches) for sampler in peers.samplers]
-
-    class VariantDiLoCo(DiLoCo):
-        """DiLoCo in which the peers' updates are altered as the variant prescribes."""
-
-        def offer(self, number: int, replica: Replica, indices_F: np.ndarray) -> Vector:
-            if not variant.has_feedback:
-                replica.residual_N[:] = 0
-            update_F = super().offer(number, replica, indices_F)
-            if variant.is_nudged and number == 1 and replica is peers.replicas[0]:
-                update_F = np.nextafter(update_F, np.float32(np.inf))
-            if replica is peers.replicas[-1]:
-                return _apply_fault(variant.fault, update_F, random)
-            return update_F
 
     arguments = peers.diloco_arguments(
         lambda peer, round_number: next(batches_by_peer[peer](round_number)),
@@ -140,7 +146,7 @@ def train(setup: Setup, texts: Texts, variant: Variant, *, seed: int, rounds: in
         reduce=variant.reduce(setup.chunk_elements),
         aggregation=Mean(guarded=variant.is_guarded),
     )
-    diloco = VariantDiLoCo(**arguments)
+    diloco = _VariantDiLoCo(**arguments, variant=variant, random=random)
 
     active_count = count - 1 if variant.fault == "absent" else count
     points = [(0, peers.bits_per_byte())]

@@ -127,11 +127,7 @@ async def connect_peers(
         base: Makes the initial weights from their number.
         is_late: Whether this peer is a newcomer, which the charter does not name as a first voter.
     """
-    # Tune the process as a real node does.
-    torch.set_num_threads(1)
-    keep_freed_chunks()
-    schedule_as_batch()
-    leave_imports_out_of_collections()
+    _tune_process_like_a_node()
 
     identity = Identity.generate()
     member = Identity.generate()
@@ -149,8 +145,7 @@ async def connect_peers(
         addresses=addresses,
         is_late=is_late,
     )
-    texts = await context.exchange("card", msgspec.json.encode(introduction).decode())
-    introductions = [msgspec.json.decode(text, type=Introduction) for text in texts]
+    introductions = await _exchange_introductions(context, introduction)
     if context.rank == 0:
         unsigned = SignedCharter(charter=_with_state_digest(make_charter(context, introductions), base))
         context.rendezvous.publish("charter", files.encode_toml(sign_charter(unsigned, member)))
@@ -158,27 +153,40 @@ async def connect_peers(
     charter = verify_charter(signed)
     run = Run(charter)
 
-    for introduction in introductions[: context.rank]:  # each pair dials once
-        await _connect(transport, introduction)
+    lower_ranks = introductions[: context.rank]
+    for other in lower_ranks:  # each pair dials once
+        await _connect(transport, other)
     # Start the DHT only when all are connected. If it dialled a peer that is dialling it, libp2p would back off.
     await context.exchange("connected")
+    dht = await network.join_dht(lambda: run, [other.peer for other in lower_ranks])
+
+    jurisdiction = context.site.jurisdiction
     return PeerSetup(
         stack=stack,
         transport=transport,
-        dht=await network.join_dht(lambda: run, [introduction.peer for introduction in introductions[: context.rank]]),
+        dht=dht,
         identity=identity,
         run=run,
         charter_bytes=files.encode_toml(signed).encode(),
-        passport=issue(member, charter, identity.peer_id, context.site.jurisdiction, unix_s() + _LIFETIME_S, unix_s()),
+        passport=issue(member, charter, identity.peer_id, jurisdiction, unix_s() + _LIFETIME_S, unix_s()),
         addresses=addresses,
-        peers=tuple(introduction.peer for introduction in introductions),
-        abroad=frozenset(
-            introduction.peer
-            for introduction in introductions
-            if introduction.jurisdiction != context.site.jurisdiction
-        ),
+        peers=tuple(other.peer for other in introductions),
+        abroad=frozenset(other.peer for other in introductions if other.jurisdiction != jurisdiction),
         base=base,
     )
+
+
+def _tune_process_like_a_node() -> None:
+    torch.set_num_threads(1)
+    keep_freed_chunks()
+    schedule_as_batch()
+    leave_imports_out_of_collections()
+
+
+async def _exchange_introductions(context: WorkerContext, own: Introduction) -> list[Introduction]:
+    """Publish this peer's introduction, and return those of all peers in the order of their ranks."""
+    texts = await context.exchange("card", msgspec.json.encode(own).decode())
+    return [msgspec.json.decode(text, type=Introduction) for text in texts]
 
 
 def _initial_state(run: Run, base: Callable[[int], Vector]) -> tuple[Vector, ...]:

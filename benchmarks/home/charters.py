@@ -123,9 +123,12 @@ def read_charter(path: Path) -> Charter:
 
 
 def with_our_keys(charter: Charter, seed: int, servers: int = 1, *, has_text: bool = False) -> Charter:
-    """Return the same rules with the simulation's keys and dates."""
+    """Return the same rules with the simulation's keys and dates, and with the first server as the first voter.
+
+    Spot checks (`weights.audited`) stay on only if the run has a text of its own, which they need.
+    """
     template = draft(charter.model.parameters)
-    members = template.members[: len(charter.members)]
+    members = template.members if charter.members else ()  # the founder is the only member, if there is one
     server = identity(0, seed).peer_id
     genesis = manifest.Genesis(peers=(server,), members=tuple(member.name for member in members))
     charter = replace(

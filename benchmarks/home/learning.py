@@ -129,7 +129,9 @@ class Learner:
         self._steps_by_round: dict[int, int] = {}
         self._spot_check: SpotCheck | None = None
         self._passes_left = 0.0
+        """The sequences of the current spot check whose time has not been spent yet."""
         self._cosines = wire.Cosines()
+        """The result of the last spot check."""
         self._noise = torch.Generator().manual_seed(number)
 
         matrices = _matrices(self._weights_N)
@@ -234,7 +236,9 @@ class Learner:
         return update_F.copy(), self._claimed_steps(steps)
 
     def _train(self, tokens_SBL: Tensor, real_steps: int) -> None:
+        """Make one step on each batch. Together they stand for `real_steps` steps of the real model."""
         training = self._run.charter.training
+        # The warm-up counts the steps of all peers together.
         steps_so_far = self._conduct.tokens / (training.batch_size * training.sequence_length) + real_steps
         rate = training.inner_lr * min(1.0, steps_so_far / max(1, training.recipe.warmup_steps))
         for tokens_BL in tokens_SBL:

@@ -77,8 +77,18 @@ def revoke(
     signed = [proposal.add_signature(document, rules, signer) for document in revocations]
     write_document(file, b"".join(map(epochs.encode, signed)), CharterError)
 
+    if peer and not (member or passport) and rules.charter.admits_volunteers:
+        print_message(f"warning: --peer covers only passports that you issued. To ban a volunteer, use --member {peer}")
+    _print_revocations(file, signed, rules, signer, as_json=json)
+
+
+def _print_revocations(
+    file: Path, signed: list[SignedRevocation], rules: Rules, signer: Identity, *, as_json: bool
+) -> None:
+    """Print what the revocations in a file withdraw, the signatures that they have and need, and the next step."""
     scopes = ", ".join(describe_scope(document.revocation) for document in signed)
     signatures = min(len(revocation_signers(document, rules.member_keys)) for document in signed)
+    # A revocation's `key` is the issuer of the passports. A member needs nobody else to withdraw its own.
     are_all_own = all(document.revocation.key == signer.peer_id for document in signed)
     needed = 1 if are_all_own else rules.threshold
     if len(signed) > 1:  # A peer reads only one document from each file.
@@ -86,8 +96,6 @@ def revoke(
     else:
         next_step = f"put {file} into the STATE/governance of one peer; the others get it from there"
 
-    if peer and not (member or passport) and rules.charter.admits_volunteers:
-        print_message(f"warning: --peer covers only passports that you issued. To ban a volunteer, use --member {peer}")
     first = signed[0].revocation
     print_result(
         {
@@ -100,7 +108,7 @@ def revoke(
             "threshold": needed,
         },
         f"{scopes} withdrawn: {signatures} valid signatures, {needed} needed\nnext: {next_step}",
-        as_json=json,
+        as_json=as_json,
     )
 
 

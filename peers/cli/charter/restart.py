@@ -8,7 +8,7 @@ the network.
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document, write_document
+from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
@@ -30,6 +31,9 @@ from swarm.errors import CharterError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.text.escaping import shell_word
+
+if TYPE_CHECKING:
+    from swarm.chain.position import ChainPosition
 
 app = typer.Typer(help="Give a run new voters when the majority of its old ones is lost for good.")
 
@@ -206,12 +210,6 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
     newest_rules = newest_of(last.rules, document_store.held)
     check_not_expired(newest_rules.charter, unix_s())
 
-    # A peer is banned if it is a revoked volunteer, which is its own issuer, or if the rules now refuse the passport
-    # with which it voted. A peer that still votes at the chain's end is judged by its newer passport.
-    banned: set[str] = {entry.peer for entry in newest_rules.revoked.entries if entry.key == entry.peer}
-    banned |= last.voter_set.withdrawn(newest_rules)
-    banned |= target.voter_set.withdrawn(newest_rules) - last.voter_set.peers
-
     rollback: dict[str, int] = {}
     if target.round < last.round:
         rollback = rollback_fields(charter, undoes=last.round - target.round, epoch=last.rules.epoch)
@@ -221,6 +219,16 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
         charter=target.rules.charter,
         next_term=next_term(Run(charter), last.voter_set.term),  # It is later than the term of any round.
         members=dict(target.voter_set.members),
-        banned=frozenset(banned),
+        banned=_banned_peers(newest_rules, target, last),
         rollback=rollback,
     )
+
+
+def _banned_peers(rules: Rules, target: "ChainPosition", last: "ChainPosition") -> frozenset[str]:
+    """Return the peers whose votes would not count under these rules, after a restart from `target`."""
+    # A volunteer issues its own passport, so a revocation names it both as the issuer and as the peer.
+    banned: set[str] = {entry.peer for entry in rules.revoked.entries if entry.key == entry.peer}
+    # A voter is banned if the rules now refuse the passport with which it last voted.
+    banned |= last.voter_set.withdrawn(rules)
+    banned |= target.voter_set.withdrawn(rules) - last.voter_set.peers
+    return frozenset(banned)
