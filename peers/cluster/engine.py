@@ -1,32 +1,23 @@
 """Presents a job's model and optimizers to `job.Gateway`. A stack with other tensors overrides `Engine.layers`.
 
-This module also finds a rank's *boxes*, or rectangular shards, of a tensor. It reads and writes them as safetensors
-itself, so that a site needs only torch.
+The *job* is a cluster's training job, and the *gateway* is the Tapestry peer that represents it in a run. To obey the
+gateway, `job.Gateway` must read and change the weights, set the learning rate, and compute losses. It does all that
+through an `Engine`, on every rank at once. The gateway knows tensors by their names in a Hugging Face checkpoint.
 """
 
-import json
 import math
-import mmap
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, TensorProperties, TensorStorageMetadata
-from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-RowRanges = dict[str, list[int]]
-"""The start and the stop along the first dimension, by the tensor's name."""
-_FLOATS = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
-_INTEGERS = {"I64": torch.int64, "I32": torch.int32, "I16": torch.int16, "I8": torch.int8, "U8": torch.uint8}
-_DTYPES = _FLOATS | _INTEGERS | {"BOOL": torch.bool}
-_HEADER_SIZE_BYTES = 8
+from .boxes import local_shard
+
 _BLOCK_PREFIX = re.compile(r".*?\b\d+\.")
 """Matches a tensor's name up to the number of its block, such as "model.layers.3."."""
 
@@ -100,19 +91,19 @@ class Engine:
             weight_decay_share: The factor for the job's own weight decay.
             lag: The maximum number of steps by which momentum may delay a gradient. None and 0 set no limit.
         """
-        for group, own in zip(self._param_groups(), self._own_settings, strict=True):
+        for group, own_settings in zip(self._param_groups(), self._own_settings, strict=True):
             group["lr"] = rate
-            if "weight_decay" in own:
-                group["weight_decay"] = weight_decay_share * own["weight_decay"]
+            if "weight_decay" in own_settings:
+                group["weight_decay"] = weight_decay_share * own_settings["weight_decay"]
 
             # AdamW's momentum b lags by b / (1 - b) steps. Muon's is Nesterov's, and lags by b * b / (1 - b). The two
             # limits below are these equations solved for b.
-            if "betas" in own:
+            if "betas" in own_settings:
                 max_beta = lag / (1 + lag) if lag else 1
-                group["betas"] = (min(own["betas"][0], max_beta), *own["betas"][1:])
-            elif "momentum" in own:
+                group["betas"] = (min(own_settings["betas"][0], max_beta), *own_settings["betas"][1:])
+            elif "momentum" in own_settings:
                 max_momentum = (math.sqrt(lag * (lag + 4)) - lag) / 2 if lag else 1
-                group["momentum"] = min(own["momentum"], max_momentum)
+                group["momentum"] = min(own_settings["momentum"], max_momentum)
 
     def reset(self) -> None:
         """Forget the optimizers' states."""
@@ -151,126 +142,3 @@ class Engine:
 
     def _shards(self) -> list[Tensor]:
         return [local_shard(tensor) for tensor in (*self.parts.parameters(), *self.parts.buffers())]
-
-
-def local_shard(tensor: Tensor) -> Tensor:
-    """Return a view of this rank's shard of a tensor."""
-    return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
-
-
-def box_of(tensor: Tensor) -> ChunkStorageMetadata:
-    """Return the offsets and sizes of this rank's shard in the whole tensor. A scalar counts as one row."""
-    if isinstance(tensor, DTensor) and tensor.ndim:
-        (box,) = tensor.__create_chunk_list__()
-        return box
-    return ChunkStorageMetadata(torch.Size([0] * max(1, tensor.ndim)), torch.Size(tensor.shape or [1]))
-
-
-def boxes_in(tensors: dict[str, Tensor], rows: RowRanges) -> Iterator[tuple[str, Tensor, Sequence[int]]]:
-    """Yield this rank's parts of some rows, each as the name, a view of the shard, and its offsets within the rows."""
-    for name, tensor in tensors.items():
-        if name not in rows:
-            continue
-        shard = torch.atleast_1d(local_shard(tensor))
-        if not shard.numel():
-            continue
-
-        # Describe the rows as the only chunk of a checkpoint, and let torch intersect it with this rank's box.
-        start, stop = rows[name]
-        row_shape = tensor.shape[1:]
-        chunk = ChunkStorageMetadata(torch.Size([start] + [0] * len(row_shape)), torch.Size([stop - start, *row_shape]))
-        stored = TensorStorageMetadata(TensorProperties(), torch.Size(tensor.shape or [1]), [chunk])
-        for item in create_read_items_for_chunk_list(name, stored, [box_of(tensor)]):
-            yield name, shard[box_slices(item.dest_offsets, item.lengths)], item.storage_offsets
-
-
-def box_slices(offsets: Sequence[int], lengths: Sequence[int]) -> tuple[slice, ...]:
-    """Return the index that selects a box with these offsets and lengths."""
-    return tuple(slice(start, start + length) for start, length in zip(offsets, lengths, strict=True))
-
-
-def encode_boxes(boxes: Sequence[tuple[str, Tensor, Sequence[int]]]) -> bytearray:
-    """Encode the result of `boxes_in` as a file, as the Hugging Face writer of `torch.distributed.checkpoint` would."""
-    sharding = json.dumps({name: {"saved_offsets": offsets} for name, _, offsets in boxes})
-    fields: dict[str, Any] = {"__metadata__": {"format": "pt", "DCP_SHARDING_INFO": sharding}}
-    dtype_names = {dtype: name for name, dtype in _DTYPES.items()}
-    data_bytes = 0
-    for name, box, _ in sorted(boxes, key=lambda entry: -entry[1].itemsize):  # widest first, so that all are aligned
-        data_offsets = [data_bytes, data_bytes + box.nbytes]
-        fields[name] = {"dtype": dtype_names[box.dtype], "shape": box.shape, "data_offsets": data_offsets}
-        data_bytes += box.nbytes
-
-    text = json.dumps(fields).encode()
-    text += b" " * (-len(text) % _HEADER_SIZE_BYTES)
-    header = len(text).to_bytes(_HEADER_SIZE_BYTES, "little") + text
-    content = bytearray(len(header) + data_bytes)
-    content[: len(header)] = header
-
-    views = _tensor_views(content)
-    for name, box, _ in boxes:
-        views[name].copy_(box)
-    return content
-
-
-def map_safetensors(path: Path) -> dict[str, Tensor]:
-    """Map a safetensors file, so that a rank reads only the pages of its boxes. Raises OSError or ValueError."""
-    with path.open("rb") as file:
-        try:
-            return _tensor_views(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
-        except ValueError as error:
-            raise ValueError(f"{path} is damaged: {error}") from None
-
-
-def _tensor_views(content: bytearray | mmap.mmap) -> dict[str, Tensor]:
-    """Return views of the tensors in a safetensors file. Raises ValueError if it is damaged.
-
-    The format has no checksum, so damage shows only in tensors that do not cover the data exactly once.
-    """
-    header, data_offset = _parse_header(content)
-    extents = sorted((*_byte_range(name, entry), name) for name, entry in header.items() if name != "__metadata__")
-    data = torch.frombuffer(content, dtype=torch.uint8)[data_offset:]
-    named_bytes = extents[-1][1] if extents else 0
-    if named_bytes != len(data):
-        raise ValueError(f"it has {len(data)} bytes of data, and its header names {named_bytes}")
-
-    views: dict[str, Tensor] = {}
-    previous_stop = 0
-    for start, stop, name in extents:
-        if start != previous_stop:
-            raise ValueError(f"{name} overlaps another tensor, or follows a gap")
-        try:
-            views[name] = data[start:stop].view(_DTYPES[header[name]["dtype"]]).view(header[name]["shape"])
-        except RuntimeError as error:
-            raise ValueError(f"{name} cannot be mapped: {error}") from None
-        previous_stop = stop
-    return views
-
-
-def _parse_header(content: bytearray | mmap.mmap) -> tuple[dict[str, Any], int]:
-    """Return a safetensors file's header, and the offset of the data after it."""
-    data_offset = _HEADER_SIZE_BYTES + int.from_bytes(content[:_HEADER_SIZE_BYTES], "little")
-    if data_offset > len(content):
-        raise ValueError("it ends inside its header")
-    try:
-        header = json.loads(content[_HEADER_SIZE_BYTES:data_offset].decode())
-    except (ValueError, RecursionError) as error:
-        raise ValueError(f"its header is no JSON: {error}") from None
-    if not isinstance(header, dict):
-        raise ValueError("its header is no JSON object")
-    return header, data_offset
-
-
-def _byte_range(name: str, entry: Any) -> tuple[int, int]:
-    """Validate a tensor's entry in a header, and return the start and stop of its bytes."""
-    match entry:
-        case {"dtype": str(dtype), "shape": list(shape), "data_offsets": [start, stop]} if dtype in _DTYPES:
-            # Slices and `view` would give a meaning to negative numbers.
-            are_counts = all(type(value) is int and value >= 0 for value in (start, stop, *shape))
-            if are_counts and math.prod(filter(None, shape)) < 2**63:  # an empty tensor has strides too
-                size_bytes = _DTYPES[dtype].itemsize * math.prod(shape)
-                if stop - start != size_bytes:
-                    raise ValueError(f"{name} has {stop - start} bytes, and its shape needs {size_bytes}")
-                return start, stop
-        case _:
-            pass
-    raise ValueError(f"{name} has no valid dtype, shape and data_offsets: {entry!s:.200}")

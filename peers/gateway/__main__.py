@@ -5,8 +5,6 @@ import socket
 from contextlib import closing, suppress
 from pathlib import Path
 
-import msgspec
-
 from peers.training.config import TrainerConfig
 from peers.training.trainer import main
 from swarm.clock import process_began_s, process_s
@@ -21,20 +19,15 @@ def serve(config: TrainerConfig) -> None:
     import torch  # only now, when stop signals are ignored
 
     from peers.gateway.contract import VERSION, write_json
-    from peers.gateway.probe import Probe
+    from peers.gateway.preparation import describe_model, job_settings, put_model_files
     from peers.gateway.rounds import Gateway
-    from peers.gateway.tensors import CheckpointTensors
-    from peers.models.files import await_files, put_files
-    from peers.models.hub import CONFIG_NAME
-    from peers.models.model import build
-    from peers.models.outline import weightless
-    from peers.models.weights import adopted_buffers, save_model
+    from peers.models.files import await_files
+    from peers.models.weights import save_model
     from swarm.charter import files, signing
-    from swarm.diloco.layout import Layout
     from swarm.node.training import messages
     from swarm.node.training.link import TrainerEnd
     from swarm.node.training.shared_vectors import SharedVectors
-    from swarm.vector.flatten import named_parameters, schema, schema_digest
+    from swarm.vector.flatten import schema_digest
 
     # Get the charter and the model's files from the node.
     torch.set_num_threads(config.options.threads_of_rank)
@@ -42,46 +35,25 @@ def serve(config: TrainerConfig) -> None:
     end.send(messages.Imported(process_s() - process_began_s()))
     charter = files.decode_toml(end.await_charter()).charter
     model = charter.model
-    training = charter.training
     model_files = Path(config.adopted) if config.adopted else None
-    if model.files_digest or (model.tokenizer_digest and charter.data.corpora and model_files is None):
+    lacks_tokenizer = model.tokenizer_digest and charter.data.corpora and model_files is None
+    if model.files_digest or lacks_tokenizer:
         end.send(messages.Busy("the gateway waits for the model's files: they come from other peers"))
         model_files = await_files(end, Path(config.state), model)
 
-    # Find out which tensors a job must hold. The members' own model cannot be computed here, so it has no probe.
-    if model.named_tensors and model_files is not None:
-        layout = Layout.read(model_files, model)
-        tensors = CheckpointTensors.of_layout(layout)
-        vector_schema = layout.schema
-        probe = None
-    else:
-        with weightless():
-            skeleton = build(model.config_json)
-        skeleton.load_state_dict(adopted_buffers(model, model_files), strict=False)
-        tensors = CheckpointTensors.of_model(skeleton)
-        vector_schema = schema(named_parameters(skeleton).items())
-        probe = Probe(skeleton, training.sequence_length)
+    tensors, vector_schema, probe = describe_model(charter, model_files)
 
     # Prepare the shared folder. Jobs wait for gateway.json, so it is written last.
     path = Path(config.cluster)
-    usual_umask = os.umask(_GROUP_UMASK)
+    previous_umask = os.umask(_GROUP_UMASK)
     with disk_errors(path):
         shared = SharedVectors(config.shared_fd, config.file_fd)
         gateway = Gateway(charter, end, shared, path, Path(config.scratch), tensors, probe)
-        (path / "model").mkdir(exist_ok=True)
-        if model_files is not None:
-            put_files(model_files, path / "model")
-        if model.config_json:
-            (path / "model" / CONFIG_NAME).write_text(model.config_json, "utf-8")
+        put_model_files(path / "model", model, model_files)
+        run_fields = {"version": VERSION, "run": signing.run_id(charter)}
+        write_json(path / "gateway.json", run_fields | job_settings(charter))
 
-        identity = {"version": VERSION, "run": signing.run_id(charter)}
-        settings = {
-            "sequence_length": training.sequence_length,
-            "batch_size": training.batch_size,
-            "recipe": msgspec.to_builtins(training.recipe) | {"weight_decay": training.inner_weight_decay},
-        }
-        write_json(path / "gateway.json", identity | settings)
-
+    # Serve jobs. After the run's last round, stop the job and keep new ones from starting.
     end.send(messages.TrainerHello(schema_digest(vector_schema)))
     with closing(gateway.folder) as folder:
         base_N, reason = gateway.run()
@@ -90,9 +62,9 @@ def serve(config: TrainerConfig) -> None:
         with suppress(OSError):
             if folder.job is not None:
                 folder.job.order("stop", error=None)
-            write_json(path / "gateway.json", identity | {"ended": True})
+            write_json(path / "gateway.json", run_fields | {"ended": True})
 
-    os.umask(usual_umask)
+    os.umask(previous_umask)
     if model.config_json:
         with disk_errors(Path(config.export)):
             save_model(model, base_N, model_files, Path(config.export))

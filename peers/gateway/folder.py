@@ -73,6 +73,7 @@ class Job:
     last_beat_s: float
     """The time at which its heartbeat last changed, by this process's clock."""
     status: Status = Status(version=VERSION, beat=-1)  # noqa: RUF009 - it is frozen
+    """The content of its status file. The beat is -1 until that has been read."""
     recent_beats: int = 0
     """The number of its heartbeats since the chosen job's last one."""
     beats_beside_chosen: int = 0
@@ -82,7 +83,7 @@ class Job:
     pauses_s: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=16))
     """The value of `silent_s` before each of its last heartbeats."""
     last_order: int = -1
-    """The number of the last order."""
+    """The number of the last order, or -1 before the first."""
     is_refused: bool = False
     is_stuck: bool = False
     """Whether an answer or a step is overdue. The heartbeat continues while a collective hangs."""
@@ -90,7 +91,7 @@ class Job:
     """The time of its last order, answer or step."""
 
     @property
-    def patience_s(self) -> float:
+    def silence_limit_s(self) -> float:
         """The silence after which no round waits for this job. After twice as long, a newer job replaces it."""
         return max(SILENT_AFTER_S, _SILENT_AFTER_PAUSES * median(self.pauses_s))
 
@@ -191,7 +192,8 @@ class SharedFolder:
             with suppress(OSError):  # no reason to give the chosen job's weights up
                 self._scan_other_jobs()
 
-        rivals = [job for job in self._jobs.values() if job is not self.job and job.recent_beats and not job.is_refused]
+        alive = [job for job in self._jobs.values() if job.recent_beats > 0]
+        rivals = [job for job in alive if job is not self.job and not job.is_refused]
         if self.job is not None:
             self._check_chosen_job(self.job, rivals)
         elif rivals:
@@ -200,19 +202,22 @@ class SharedFolder:
             self.job = newest
 
     def _check_chosen_job(self, job: Job, rivals: list[Job]) -> None:
+        """Read the chosen job's heartbeat, and settle which job keeps the folder. Raises as `poll`."""
         if _read_heartbeat(job, self._run_id) and not job.is_stuck:
+            # The chosen job is healthy, and each rival has had a heartbeat since its last one. So both are running.
             for rival in rivals:
                 rival.recent_beats = 0
                 rival.beats_beside_chosen += 1
                 if rival.beats_beside_chosen >= RIVAL_BEATS:
                     self.refuse(rival, f"job {job.path.name} uses this folder: end it, or give each job a gateway")
+
         if job.is_stuck and any(rival.recent_beats >= RIVAL_BEATS for rival in rivals):
             raise RefusedError("it does not answer, and a newer job has come")
 
-        is_replaced = bool(rivals) and job.silent_s > 2 * job.patience_s
+        is_replaced = bool(rivals) and job.silent_s > 2 * job.silence_limit_s
         if job.status.ended or is_replaced or job.silent_s > DEAD_AFTER_S:
             self.job = None
-            job.recent_beats = 0
+            job.recent_beats = 0  # it can be chosen again only after a new heartbeat
             for tensors_folder in job.path.glob("*/"):
                 shutil.rmtree(tensors_folder, ignore_errors=True)
             state = "ended" if job.status.ended else "no heartbeat"
@@ -265,10 +270,10 @@ class SharedFolder:
 
         job.is_stuck = False
         job.last_active_s = process_s()
-        job.remove_old_orders(job.last_order)  # the last order stays, for `resume`
+        job.remove_old_orders(job.last_order)  # the last order stays, for `resume_numbering`
         return answer
 
-    def expect_steps(self, job: Job) -> None:
+    def check_for_overdue_step(self, job: Job) -> None:
         """Mark a job as stuck if it should be training and its next step is overdue."""
         was_stuck = job.is_stuck
         job.is_stuck = process_s() - job.last_active_s > LONGEST_STEP_S
@@ -295,6 +300,7 @@ class SharedFolder:
             if waited_s >= limit_s:
                 return result
             self.poll()
+            # Polling adds about a tenth to the wait, at most.
             self._pause(min(_SCAN_INTERVAL_S, _MIN_POLL_S + waited_s / 10))
 
 

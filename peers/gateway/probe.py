@@ -33,6 +33,7 @@ The median is used because rounding may send single tokens to other experts.
 _MIN_TOLERANCE_NATS = 1e-5
 _MAX_TOKENS = 128
 _TOKEN_STRIDE = 7919
+"""A prime, whose multiples spread the sequence's tokens over the whole vocabulary."""
 _ATTENTION = re.compile(r"(.*?\.(\d+)\.).*(attn|attention)")
 """Matches the name of an attention's tensor. Its first groups are the layer's prefix and the layer's number."""
 _GAIN = 3.0
@@ -87,9 +88,11 @@ class SharpenedBase:
     """
 
     def __init__(self, base_N: Readable, tensors: Sequence[TensorRows]) -> None:
+        """Wrap a base. `tensors` has each tensor's name, shape and offset in the vector."""
         self._base_N = base_N
         self.size = base_N.size
 
+        # Find the last layer that has an attention, as a pair of its number and its prefix.
         matches = [_ATTENTION.match(rows.name) for rows in tensors]
         layers = [(int(match[2]), match[1]) for match in matches if match]
         self.changed: list[TensorRows] = []
@@ -100,7 +103,8 @@ class SharpenedBase:
         _, last_prefix = max(layers)
         for rows, match in zip(tensors, matches, strict=True):
             is_weight_of_last_layer = rows.name.startswith(last_prefix) and rows.name.endswith("weight")
-            # Norms are changed too, because trained ones may have gains that make the attention a matter of rounding.
+            # The layer's norms are changed too. With the large gains that training can give them, the attention would
+            # become so sharp that rounding decides it.
             is_norm = len(rows.shape) == 1
             if is_weight_of_last_layer and (match or is_norm):
                 self.changed.append(rows)
@@ -113,7 +117,7 @@ class SharpenedBase:
                 continue
             tensor_n = values_n[rows.offset - part.start : rows.in_vector.stop - part.start]
             if len(rows.shape) == 1:
-                np.clip(tensor_n, -1, 1, out=tensor_n)
+                np.clip(tensor_n, -1, 1, out=tensor_n)  # a norm must not add to `_GAIN`
             else:
                 np.random.default_rng(rows.offset).standard_normal(dtype=np.float32, out=tensor_n)
                 tensor_n *= _GAIN / math.sqrt(rows.width)

@@ -92,6 +92,7 @@ class JobWeights:
         self.had_rates = False
         """Whether the job was ever allowed to step."""
         self._was_paused_at_update = False
+        """Whether the job had no rates when it gave its last update, so that z still equalled y afterwards."""
 
         self.pause()
         shapes = {rows.name: rows.whole_shape for rows in tensors.shared + tensors.fixed_rows}
@@ -160,26 +161,26 @@ class JobWeights:
         work = self._work_since_update(answer)
         self._counts_at_update = answer
         self._y[fragment] = z_F
-        self._was_paused_at_update = not self._rates_end
+        self._was_paused_at_update = self._rates_end == 0
         return work
 
-    def follow(self, before_N: Readable, base_N: Readable, changed: Iterable[int]) -> None:
+    def move_to_base(self, previous_N: Readable, base_N: Readable, changed: Iterable[int]) -> None:
         """Move the job from one base to the next, in which the fragments `changed` differ.
 
         After secure aggregation has failed, the two bases are the same, and this undoes the steps of the failed update.
         """
         for fragment in sorted({*changed, *self._y}):
-            self._follow_fragment(before_N, base_N, fragment)
+            self._move_fragment(previous_N, base_N, fragment)
         self._set_fixed()  # an engine may move a buffer that the run's model does not
 
-    def _follow_fragment(self, before_N: Readable, base_N: Readable, fragment: int) -> None:
+    def _move_fragment(self, previous_N: Readable, base_N: Readable, fragment: int) -> None:
         pieces = self._tensors.of_fragment(self._fragments, fragment)
         y_F = self._y.pop(fragment, None)
 
         def base_minus_y(rows: TensorRows) -> Tensor:
             change_n = np.zeros(math.prod(rows.shape), np.float32)
             for piece in pieces[rows]:
-                np.subtract(base_N[piece.in_vector], _read_y(piece, y_F, before_N), out=change_n[piece.in_rows])
+                np.subtract(base_N[piece.in_vector], _read_y(piece, y_F, previous_N), out=change_n[piece.in_rows])
             return torch.from_numpy(change_n)
 
         # Running statistics, such as batch norm's, are measurements. Adding their change to a base that has made the
@@ -195,7 +196,7 @@ class JobWeights:
         return [math.nan if loss is None else loss for loss in self._ask("score", tokens=tokens).losses]
 
     @contextmanager
-    def holding(self, base_N: Readable) -> Generator[None]:
+    def temporarily_load(self, base_N: Readable) -> Generator[None]:
         """Pause the job, and let it hold a base instead of its own weights for the duration of the context."""
         self.pause()
         self._ask("stash")
@@ -236,7 +237,7 @@ class JobWeights:
     def _work_since_update(self, counts: Counts) -> Counts:
         steps = max(0, counts.steps - self._counts_at_update.steps)
         tokens = max(0, counts.tokens - self._counts_at_update.tokens)
-        if tokens > MAX_ROUND:
+        if tokens > MAX_ROUND:  # the limit on round numbers also serves for counts of tokens
             raise RefusedError(f"it counts {tokens:,} tokens for one update, and the most is {MAX_ROUND:,}")
         return Counts(steps=steps, tokens=tokens, loss=counts.loss)
 

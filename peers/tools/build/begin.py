@@ -1,4 +1,8 @@
-"""Implements `tapestry build new`: reads the policy, verifies the Shared Base, and creates the build's folder."""
+"""Implements `tapestry build new`: reads the policy, verifies the Shared Base, and creates the build's folder.
+
+A *build* fine-tunes the Shared Base into a member's own model, in stages. After each, a quality check scores the model
+on held-out text.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +14,8 @@ from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError, new_folder
 from peers.tools.build.manifest import Base, BuildManifest, write_manifest
 from peers.tools.build.quality_check import missing_held_out
-from peers.tools.build.sources import LabelledFolder, decide, held_out_files, own_languages, read_labelled_folder
+from peers.tools.build.scoring_plan import held_out_files, own_languages
+from peers.tools.build.sources import LabelledFolder, decide, read_labelled_folder
 from peers.tools.lineage.base import VerifiedBase, verify_base, write_base
 from swarm.clock import unix_s
 from swarm.errors import StateError
@@ -80,7 +85,7 @@ def require_held_out(data: LabelledFolder, manifest: BuildManifest) -> None:
     for name in trainable:
         languages = own_languages(data, [name], manifest)
         held_out = held_out_files(data, [name], manifest)
-        gaps_by_dataset.append(missing_held_out(languages, held_out, ()))
+        gaps_by_dataset.append(missing_held_out(languages, held_out, before=()))
 
     if gaps_by_dataset and all(gaps_by_dataset):
         fewest_gaps = min(gaps_by_dataset, key=len)

@@ -7,8 +7,9 @@ It reports the scores of the last stage's quality check, which `quality_check.py
 from collections.abc import Sequence
 
 from peers.models.card import origin_front_matter, origin_line
-from peers.tools.build.manifest import BuildManifest, Evaluation, Stage, TaskScore, format_trained
+from peers.tools.build.manifest import BuildManifest, Stage, format_trained
 from peers.tools.build.quality_check import worst_retention
+from peers.tools.build.scores import Evaluation, TaskScore
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
@@ -75,7 +76,7 @@ def _origin_section(manifest: BuildManifest) -> list[str]:
 def _stage_line(stage: Stage) -> str:
     trained_part = "a LoRA adapter" if stage.method == "lora" else "all weights"
     return (
-        f"- Stage {stage.n}, {_STAGE_TITLES[stage.name]}: {trained_part}, {stage.settings.steps} steps, isolation "
+        f"- Stage {stage.number}, {_STAGE_TITLES[stage.name]}: {trained_part}, {stage.settings.steps} steps, isolation "
         f"`{stage.isolation}`, weights `{stage.result}`."
     )
 
@@ -106,7 +107,7 @@ def _data_row(stage: Stage, dataset: DataUsed) -> str:
     name = _cell(dataset.name) if is_open else _HIDDEN_NAME
     digest = dataset.digest if is_open else "(not given)"
     return (
-        f"| {stage.n}-{stage.name} | {name} | {dataset.label} | {_cell(dataset.licence)} | {dataset.residency} | "
+        f"| {stage.number}-{stage.name} | {name} | {dataset.label} | {_cell(dataset.licence)} | {dataset.residency} | "
         f"{dataset.files} | {dataset.bytes} | {digest} |"
     )
 

@@ -17,7 +17,8 @@ from peers.data.digests import matches_digest, weights_digest
 from peers.provenance.mark import MODEL_FOLDER
 from peers.tools.build.card import model_card
 from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
-from peers.tools.build.manifest import BuildManifest, Method, Result, Stage, read_manifest, write_manifest
+from peers.tools.build.manifest import BuildManifest, Result, Stage, read_manifest, write_manifest
+from peers.tools.build.settings import Method
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.sandbox.start import Scratch
 from swarm.sovereignty.ledger import LEDGER_NAME
@@ -114,7 +115,7 @@ def place_model(build: Path, weights: Path, manifest: BuildManifest) -> BuildMan
 
     remove_folder(new_model)
     _link_tree(weights, new_model)
-    result = Result(folder=MODEL_FOLDER, digest=weights_digest(new_model), stage=manifest.accepted_stages[-1].n)
+    result = Result(folder=MODEL_FOLDER, digest=weights_digest(new_model), stage=manifest.accepted_stages[-1].number)
     manifest = msgspec.structs.replace(manifest, result=result)
     replace_file(new_model / CARD, [model_card(manifest, build.resolve().name).encode()])
 

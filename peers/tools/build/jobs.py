@@ -13,7 +13,8 @@ import msgspec
 from peers.data.gather import DataFile
 from peers.machine.accelerator import Kind, Precision
 from peers.privacy.extraction import Canary
-from peers.tools.build.manifest import Evaluation, Method, Settings, StageName, TaskLimits
+from peers.tools.build.scores import Evaluation
+from peers.tools.build.settings import Method, Settings, StageName, TaskLimits
 from swarm.sovereignty.policy import Quoting
 
 STOP = b"stop\n"

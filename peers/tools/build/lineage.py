@@ -2,7 +2,7 @@
 
 A build fine-tunes the Shared Base in stages, and a *rebase* moves those stages to a newer base (see `manifest.py`).
 Every digest in the build's manifest is first recomputed from the files, and the base is checked against the run's
-commit records. In this module, `steps` are the verified rounds of those records.
+commit records.
 
 The statement identifies each data set only by a salted hash, its *commitment*. An *artefact* is the owner's description
 of a data set, with the salt. The owner keeps them in BUILD/artefacts.json, so that a second signature gives the same
@@ -173,8 +173,8 @@ def _relation_to_chain(
     if old_round is None:
         if old_base.round > len(verified_rounds):
             raise LineageError(
-                f"the records end at round {len(verified_rounds)}, before round {old_base.round} that {build} was trained on: "
-                "give `lineage sign --state` a peer's folder that has come so far"
+                f"the records end at round {len(verified_rounds)}, before round {old_base.round} that {build} was "
+                "trained on: give `lineage sign --state` a peer's folder that has come so far"
             )
         return "withdrawn"
     if old_round > manifest.base.round:

@@ -10,21 +10,25 @@ A build is a folder in which a member fine-tunes the Shared Base, stage by stage
     BUILD/model/              the result, if every stage was accepted: weights, tokenizer and model card
     BUILD/work/               an unfinished or refused stage with its checkpoints, private to this machine
 
-A stage is one training: continued pre-training (`cpt`), instruction tuning (`sft`) or preference alignment (`dpo`). It
-changes all weights (`full`) or trains an adapter (`lora`), and a quality check then accepts or refuses it. A *rebase*
-applies a build's adapters to a newer Shared Base.
+A stage is one training (`settings.py`), which a quality check then accepts or refuses by its scores (`scores.py`). Each
+stage starts from the result of the one before, so the digests in `parent` and `result` chain the stages together. A
+`weights_digest` is the hash of a model folder's weights.
 
-The model after a stage is the base with every accepted stage up to it applied in order, so the digests in `parent` and
-`result` chain the stages together. This module judges nothing and does not import torch.
+A *rebase* makes a new build by applying the stages' adapters to a newer Shared Base. The manifest remembers the bases
+that the stages were really trained on. For example, if stages 1 and 2 were trained on round 10, and stage 3 on round 20
+after a first rebase, then after a second one `rebased` has round 20 and `stages=3`, and `rebased.earlier` has round 10
+and `stages=2`.
 """
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
 from peers.provenance.mark import BUILD_MANIFEST_NAME
+from peers.tools.build.scores import Evaluation, LanguageScore
+from peers.tools.build.settings import Canaries, Limits, ManifestPart, Method, Settings, StageName
 from swarm.errors import StateError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.storage.disk import disk_errors, read_file, replace_file, sync_folder
@@ -35,15 +39,8 @@ DECISIONS_NAME = "decisions.jsonl"
 WORK_FOLDER = "work"
 MANIFEST_VERSION = 1
 
-StageName = Literal["cpt", "sft", "dpo"]
-Method = Literal["full", "lora"]
 
-
-class _Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The base class of all parts of a manifest."""
-
-
-class Base(_Part, frozen=True, kw_only=True):
+class Base(ManifestPart, frozen=True, kw_only=True):
     """The verified Shared Base that a build starts from. All ids and digests are hexadecimal."""
 
     run_id: str
@@ -61,123 +58,13 @@ class Base(_Part, frozen=True, kw_only=True):
     licence: str = ""
     """The licence of that model."""
     frozen: str = ""
-    """In an adapter run, the digest of that model's weights. BUILD/base has the adapter merged into them."""
+    """If the run trains only an adapter, the digest of that model's frozen weights. BUILD/base has the two merged."""
 
 
-class Settings(_Part, frozen=True, kw_only=True):
-    """A stage's training settings. With the digests of its data they decide whether the stage was already done."""
-
-    steps: int = 100
-    """Optimiser steps."""
-    batch_size: int = 8
-    """Sequences (for `dpo`: pairs) per step."""
-    sequence_length: int = 256
-    """Tokens of a sequence, at least 64; longer examples are cut."""
-    learning_rate: float = 5e-4
-    """The peak learning rate, which decays linearly to zero after `warmup_steps`."""
-    weight_decay: float = 0.0
-    warmup_steps: int = 0
-    checkpoint_steps: int = 50
-    """Steps between two checkpoints, which is the most work that a crash can lose."""
-    seed: int = 0
-    lora_rank: int = 16
-    lora_alpha: int = 32
-    beta: float = 0.1
-    """DPO's beta (arXiv 2305.18290): how far the preferences may pull the model from its parent."""
-
-
-class Canaries(_Part, frozen=True, kw_only=True):
-    """To test for memorisation, `count` random secrets are planted in the data and later ranked by likelihood."""
-
-    count: int = 2
-    insertions: int = 1
-    """How often each secret occurs in the data."""
-    alternatives: int = 1023
-    """Random secrets that a canary is ranked with. The highest measurable exposure is log2(alternatives + 1) bits."""
-
-
-class LanguageScore(_Part, frozen=True, kw_only=True):
-    """Held-out bits per byte in one language; lower is better."""
-
-    language: str
-    is_own: bool
-    """Whether some stage of the build trains on this language."""
-    base: float
-    """The Shared Base's score."""
-    before: float
-    """The score of the model that the stage began with."""
-    after: float
-    scored_bytes: int
-
-
-class CanaryScore(_Part, frozen=True, kw_only=True):
-    """How much likelier a secret is to the model than others of its kind (Carlini et al., arXiv 1802.08232)."""
-
-    rank: int
-    """1 if no alternative is likelier."""
-    alternatives: int
-    exposure_bits: float
-    """log2(alternatives + 1) - log2(rank): 1.4 on average where nothing was memorised."""
-
-
-class TaskScore(_Part, frozen=True, kw_only=True):
-    """The result of one evaluation task of the quality check."""
-
-    n: int
-    """The task's position in `Limits.tasks`, counted from 1."""
-    name: str
-    is_open: bool
-    """Whether all of its data is labelled open."""
-    metric: str
-    higher_is_better: bool
-    base: float
-    before: float
-    after: float
-    stderr: float | None
-    """The standard error of `after`."""
-    examples: int
-
-
-class Evaluation(_Part, frozen=True, kw_only=True):
-    """All scores of one model."""
-
-    languages: tuple[LanguageScore, ...]
-    canaries: tuple[CanaryScore, ...]
-    tasks: tuple[TaskScore, ...] = ()
-
-
-class TaskLimits(_Part, frozen=True, kw_only=True):
-    """An evaluation task. A stage is refused if its score is below `at_least` or above `at_most`."""
-
-    task: str
-    """A YAML file of lm-evaluation-harness, or a file of questions. The path is relative to the recipe."""
-    metric: str = ""
-    """The metric to which the limits apply. If it is empty, the task's first metric is used."""
-    at_least: float | None = None
-    at_most: float | None = None
-    max_worsening: float | None = None
-    """The most by which the metric may be worse than the Shared Base's."""
-    limit: int | None = None
-    """The maximum number of examples to evaluate."""
-    num_fewshot: int | None = None
-    chat: bool = False
-    """Whether questions are asked through the model's chat template."""
-
-
-class Limits(_Part, frozen=True, kw_only=True):
-    """The checks that a stage must pass to be accepted. A check without a result counts as failed."""
-
-    retention_factor: float = 1.25
-    """In languages that the build does not train on, the loss may be at most this multiple of the Shared Base's."""
-    max_exposure_bits: float = 9.0
-    """The limit on any canary's exposure, log2(alternatives + 1) - log2(rank), which measures memorisation."""
-    tasks: tuple[TaskLimits, ...] = ()
-
-
-class Stage(_Part, frozen=True, kw_only=True):
+class Stage(ManifestPart, frozen=True, kw_only=True):
     """A finished stage, which the quality check has accepted or refused."""
 
-    n: int
+    number: int = msgspec.field(name="n")
     """The stage's position in the build, counted from 1."""
     name: StageName
     method: Method
@@ -206,7 +93,7 @@ class Stage(_Part, frozen=True, kw_only=True):
     finished: float
 
 
-class Result(_Part, frozen=True, kw_only=True):
+class Result(ManifestPart, frozen=True, kw_only=True):
     """The build's model."""
 
     folder: str
@@ -216,27 +103,36 @@ class Result(_Part, frozen=True, kw_only=True):
     """The number of the last stage that the model includes."""
 
 
-class Rebased(_Part, frozen=True, kw_only=True):
-    """The base on which stages were trained before a rebase."""
+class Rebased(ManifestPart, frozen=True, kw_only=True):
+    """One rebase in a build's history. The entries form a linked list, with the newest first."""
 
     base: Base
+    """The Shared Base that the build had before this rebase."""
     build: str
-    """The `result` digest of the build on that base."""
+    """The digest of the build's model before this rebase."""
     scores: tuple[LanguageScore, ...]
     """The scores of the newer Shared Base (`base`), the model before the rebase (`before`) and this one (`after`)."""
     stages: int | None = None
-    """How many of the first stages were rebased. Later ones were trained on the present base. None in old manifests."""
+    """The number of stages that the build had at this rebase. Manifests of earlier versions lack it."""
     earlier: "Rebased | None" = None
-    """The rebase before that one, if some stages had been rebased already."""
+    """The rebase before this one, if any."""
 
 
-class BuildManifest(_Part, frozen=True, kw_only=True):
+class EarlierBase(NamedTuple):
+    """A Shared Base that a build has left by a rebase, with the stages that were trained on it."""
+
+    rebased: Rebased
+    stages: tuple[Stage, ...]
+
+
+class BuildManifest(ManifestPart, frozen=True, kw_only=True):
     """The content of BUILD/build.json."""
 
     version: Literal[1] = MANIFEST_VERSION
     code: str
     """The version of this software that last wrote the manifest."""
     created: float
+    """Unix seconds."""
     base: Base
     member: str
     """The member that the build belongs to; empty if unknown."""
@@ -250,7 +146,9 @@ class BuildManifest(_Part, frozen=True, kw_only=True):
     stages: tuple[Stage, ...] = ()
     """The stages in order. A refused stage is always the last, and the next attempt replaces it."""
     result: Result | None = None
+    """None until a stage has been accepted."""
     rebased: Rebased | None = None
+    """The newest rebase, or None if all stages were trained on `base`."""
 
     @property
     def accepted_stages(self) -> tuple[Stage, ...]:
@@ -263,32 +161,38 @@ class BuildManifest(_Part, frozen=True, kw_only=True):
         return self.accepted_stages[-1].result if self.accepted_stages else self.base.weights
 
     @property
-    def earlier_bases(self) -> tuple[tuple[Rebased, tuple[Stage, ...]], ...]:
-        """The earlier bases from which stages were rebased, oldest first, each with the stages trained on it."""
-        newest_first: list[Rebased] = []
+    def earlier_bases(self) -> tuple[EarlierBase, ...]:
+        """The bases on which stages were trained before a rebase, oldest first."""
+        bases: list[EarlierBase] = []
+        assigned_count = 0
+        for rebased in self._rebases_oldest_first():
+            # A base's own stages are those that were added between the previous rebase and its own.
+            stage_count = self._stage_count_at(rebased)
+            stages = self.stages[assigned_count:stage_count]
+            if stages:
+                bases.append(EarlierBase(rebased, stages))
+            assigned_count = max(assigned_count, stage_count)
+        return tuple(bases)
+
+    def _rebases_oldest_first(self) -> list[Rebased]:
+        rebases: list[Rebased] = []
         rebased = self.rebased
         while rebased is not None:
-            newest_first.append(rebased)
+            rebases.insert(0, rebased)
             rebased = rebased.earlier
+        return rebases
 
-        moves: list[tuple[Rebased, tuple[Stage, ...]]] = []
-        start = 0
-        for rebased in reversed(newest_first):
-            end = rebased.stages
-            if end is None:
-                # Earlier versions stored no count. The rebased stages are those that finished before this build began.
-                end = sum(1 for stage in self.stages if stage.finished <= self.created)
-            stages = self.stages[start:end]
-            if stages:
-                moves.append((rebased, stages))
-            start = max(start, end)
-        return tuple(moves)
+    def _stage_count_at(self, rebased: Rebased) -> int:
+        if rebased.stages is not None:
+            return rebased.stages
+        # Earlier versions stored no count. The rebase created this build, so its stages finished before that.
+        return sum(1 for stage in self.stages if stage.finished <= self.created)
 
 
 def format_trained(stages: Sequence[Stage]) -> str:
     """Return a phrase such as "stages 1 to 3 were trained", which the caller completes with their base."""
-    first = stages[0].n
-    last = stages[-1].n
+    first = stages[0].number
+    last = stages[-1].number
     if first == last:
         return f"stage {first} was trained"
     return f"stages {first} to {last} were trained"

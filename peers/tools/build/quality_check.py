@@ -14,7 +14,8 @@ A missing result counts as a failure. This module only compares scores, and does
 import math
 from collections.abc import Collection, Sequence
 
-from peers.tools.build.manifest import Evaluation, Limits, TaskLimits, TaskScore
+from peers.tools.build.scores import Evaluation, TaskScore
+from peers.tools.build.settings import Limits, TaskLimits
 
 
 def missing_held_out(own: Collection[str], held_out: Collection[str], before: Collection[str]) -> tuple[str, ...]:
@@ -85,7 +86,7 @@ def worst_retention(evaluation: Evaluation) -> float | None:
 def _task_failures(number: int, task: TaskLimits, scores: Sequence[TaskScore]) -> list[str]:
     """Return a sentence for each limit that the task with this number breaks."""
     # The difference is finite only if both scores are.
-    usable = [score for score in scores if score.n == number and math.isfinite(score.after - score.base)]
+    usable = [score for score in scores if score.number == number and math.isfinite(score.after - score.base)]
     if not usable:
         return [f"no result on the task {task.task}"]
     score = usable[0]

@@ -28,20 +28,12 @@ from peers.tools.build.folder import (
     work_folder,
 )
 from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
-from peers.tools.build.manifest import (
-    DECISIONS_NAME,
-    WORK_FOLDER,
-    Base,
-    BuildManifest,
-    Evaluation,
-    LanguageScore,
-    Rebased,
-    Result,
-    write_manifest,
-)
+from peers.tools.build.manifest import DECISIONS_NAME, WORK_FOLDER, Base, BuildManifest, Rebased, Result, write_manifest
 from peers.tools.build.quality_check import refusal_reasons
 from peers.tools.build.sandboxed import run_sandboxed
-from peers.tools.build.sources import LabelledFolder, plan_scoring, read_labelled_folder, require_allowed, scoring_files
+from peers.tools.build.scores import Evaluation, LanguageScore
+from peers.tools.build.scoring_plan import plan_scoring, scoring_files
+from peers.tools.build.sources import LabelledFolder, read_labelled_folder, require_allowed
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import find_round
 from swarm.clock import unix_s
@@ -155,8 +147,8 @@ def _require_adapters(build: Path, manifest: BuildManifest) -> None:
     for stage in manifest.accepted_stages:
         if stage.method == "full":
             raise BuildError(
-                f"stage {stage.n}-{stage.name} of {build} changed all weights: only adapters carry over to another "
-                "base. Run its recipe on a new build"
+                f"stage {stage.number}-{stage.name} of {build} changed all weights: only adapters carry over to "
+                "another base. Run its recipe on a new build"
             )
         require_digest(build / stage.folder, stage.result)
 
@@ -263,11 +255,12 @@ def _rebase_history(manifest: BuildManifest, old_result: Result, scores: tuple[L
     A stage is listed only under the base that it was trained on, however often its build is rebased afterwards.
     """
     stage_count = len(manifest.accepted_stages)
-    moved_count = sum(len(stages) for _, stages in manifest.earlier_bases)
+    rebased_count = sum(len(stages) for _, stages in manifest.earlier_bases)
+    # An entry of an earlier version has no count of stages, so the count is always written anew.
     earlier = None
-    if moved_count and manifest.rebased is not None:
-        if moved_count == stage_count:
+    if rebased_count and manifest.rebased is not None:
+        if rebased_count == stage_count:
             # No stage was trained on the base that the build now leaves, so that base gets no entry.
             return msgspec.structs.replace(manifest.rebased, scores=scores, stages=stage_count)
-        earlier = msgspec.structs.replace(manifest.rebased, stages=moved_count)
+        earlier = msgspec.structs.replace(manifest.rebased, stages=rebased_count)
     return Rebased(base=manifest.base, build=old_result.digest, scores=scores, stages=stage_count, earlier=earlier)

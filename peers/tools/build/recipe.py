@@ -1,7 +1,7 @@
 """Reads and checks a recipe, the TOML file that lists the stages of a build in order.
 
 A build fine-tunes the Shared Base into a member's own model. *Canaries* are random secrets that are planted in the data
-to test for memorisation. The recipe's tables correspond to types in `peers.tools.build.manifest`:
+to test for memorisation. The recipe's tables correspond to types in `peers.tools.build.settings`:
 
     version = 1
 
@@ -23,7 +23,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from peers.tools.build.manifest import Canaries, Limits, Method, Settings, StageName, TaskLimits
+from peers.tools.build.settings import Canaries, Limits, Method, Settings, StageName, TaskLimits
 from swarm.errors import DataError, UsageError
 from swarm.storage.disk import read_file
 from swarm.text.decoding import NotTextError, decode_document

@@ -73,7 +73,7 @@ def run_sandboxed(
         file.write(msgspec.json.encode(job))
 
     control, worker_control = socket.socketpair()
-    shared_fd = make_shared_fd()
+    shared_fd = make_shared_fd()  # the sandbox passes one on to every trainer, although a worker shares no vectors
     command = [sys.executable, "-P", "-m", "peers.tools.build.worker", str(job_path.absolute())]
     if ranks > 1:
         launch = Launch(ranks=ranks, threads=1, control_fd=worker_control.fileno(), shared_fd=shared_fd)
@@ -154,7 +154,7 @@ def relay_messages(control: socket.socket, show: Callable[[FromWorker], None]) -
                     return outcomes
                 buffer += data
             elif stop_requested_s is not None and process_s() - stop_requested_s > STOP_LIMIT_S:
-                raise KeyboardInterrupt
+                raise KeyboardInterrupt  # the worker is too slow to stop, which counts as a second Ctrl+C
         except KeyboardInterrupt:
             if stop_requested_s is not None or not is_training:
                 raise

@@ -9,7 +9,6 @@ changed.
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,7 +19,7 @@ from peers.data.fingerprint import data_used
 from peers.data.gather import DataFile
 from peers.machine.accelerator import Device, cpu, devices_for
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
-from peers.privacy.extraction import Canary, new_canaries, write_canaries
+from peers.privacy.extraction import write_canaries
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build import sources
 from peers.tools.build.folder import (
@@ -33,78 +32,21 @@ from peers.tools.build.folder import (
     with_stage,
     work_folder,
 )
-from peers.tools.build.jobs import KNOWN_TO_TRAINER, WEIGHTS_FOLDER, FromWorker, TrainStage
-from peers.tools.build.manifest import (
-    WORK_FOLDER,
-    BuildManifest,
-    Canaries,
-    Method,
-    Settings,
-    Stage,
-    StageName,
-    write_manifest,
-)
+from peers.tools.build.jobs import KNOWN_TO_TRAINER, WEIGHTS_FOLDER, FromWorker, Scoring, TrainStage
+from peers.tools.build.manifest import WORK_FOLDER, BuildManifest, Stage, write_manifest
+from peers.tools.build.plan import Plan, begin_or_resume, plan_of
 from peers.tools.build.quality_check import refusal_reasons
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sandboxed import run_sandboxed
+from peers.tools.build.scoring_plan import CANARIES_NAME, plan_scoring, scoring_files
 from peers.tools.lineage.base import read_context_length
 from swarm.clock import unix_s
 from swarm.errors import DataError
 from swarm.sovereignty.artefacts import DataUsed
-from swarm.storage.disk import disk_errors, read_file, replace_file
+from swarm.sovereignty.files.labelling import LabelledFile
+from swarm.storage.disk import disk_errors
 
-_PLAN_NAME = "plan.json"
 _OWNER_ONLY = 0o600
-
-
-class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Everything that determines a stage's weights. It is stored beside the checkpoints to recognise a repetition."""
-
-    name: StageName
-    method: Method
-    settings: Settings
-    canaries: Canaries
-    data: tuple[tuple[str, str], ...]
-    """The name and digest of each data set."""
-    parent: str
-    """The digest of the model that the stage starts from."""
-    planted: tuple[Canary, ...] = ()
-    """The secrets that were drawn according to the settings in `canaries`."""
-    started: float = 0.0
-
-    def is_like(self, other: "Plan") -> bool:
-        """Return whether the plans differ at most in their random canaries and their start time."""
-        return msgspec.structs.replace(self, planted=other.planted, started=other.started) == other
-
-
-def plan_of(stage: StageRequest | Stage, datasets: Sequence[DataUsed], parent: str) -> Plan:
-    """Return the plan of a requested or finished stage on these data sets, without any canaries drawn."""
-    return Plan(
-        name=stage.name,
-        method=stage.method,
-        settings=stage.settings,
-        canaries=stage.canaries,
-        data=tuple((dataset.name, dataset.digest) for dataset in datasets),
-        parent=parent,
-    )
-
-
-def begin_or_resume(work: Path, wanted: Plan) -> Plan:
-    """Return the plan saved in `work` if it is like `wanted`. Otherwise, empty `work` and save one with new canaries.
-
-    Raises:
-        StateError: the disk refuses.
-    """
-    with suppress(msgspec.DecodeError):  # the plan is missing or damaged
-        saved = msgspec.json.decode(read_file(work / _PLAN_NAME) or b"", type=Plan)
-        if wanted.is_like(saved):
-            return saved
-
-    remove_folder(work)
-    plan = msgspec.structs.replace(wanted, planted=new_canaries(wanted.canaries.count), started=unix_s())
-    work_folder(work)  # creates `work` again
-    replace_file(work / _PLAN_NAME, [msgspec.json.encode(plan)], mode=_OWNER_ONLY)
-    return plan
 
 
 @dataclass(frozen=True)
@@ -153,8 +95,9 @@ def run_stage(
         device = device or cpu()
         _check_sequence_length(build, request.settings.sequence_length)
         parent = _verify_parent(build, manifest)
-        scoring = sources.plan_scoring(build, manifest, data, request.limits.tasks, request.data)
+        scoring = plan_scoring(build, manifest, data, request.limits.tasks, request.data)
 
+        # Train and score in the sandbox.
         number = len(manifest.accepted_stages) + 1
         folder = f"{number}-{request.name}"
         work = build / WORK_FOLDER / folder
@@ -164,37 +107,25 @@ def run_stage(
         )
 
         out = work_folder(work)
-        is_supported = device.kind in KNOWN_TO_TRAINER
-        job = TrainStage(
-            stage=request.name,
-            method=request.method,
-            settings=request.settings,
-            base=str((build / BASE_FOLDER).absolute()),
-            parent=str(parent.absolute()),
-            files=tuple(DataFile.of(file) for file in files),
-            planted=plan.planted,
-            insertions=request.canaries.insertions,
-            scoring=scoring,
-            out=str(out.absolute()),
-            device=device.kind,
-            precision=device.precision if is_supported else "fp32",
-        )
-        inputs = [build / BASE_FOLDER, parent, *(file.path for file in files), *sources.scoring_files(scoring)]
-        ranks = devices_for(request.settings.batch_size, sandbox.ranks if is_supported else 1)
+        job = _make_job(request, plan, files, scoring, device, base=build / BASE_FOLDER, parent=parent, out=out)
+        inputs = [build / BASE_FOLDER, parent, *(file.path for file in files), *scoring_files(scoring)]
+        max_ranks = sandbox.ranks if device.kind in KNOWN_TO_TRAINER else 1
+        ranks = devices_for(request.settings.batch_size, max_ranks)
         outcome = run_sandboxed(
             job, work, read=inputs, required=data.policy.isolation, show=show, ranks=ranks, sandbox=sandbox
         )
 
+        # Check the quality, and install the stage if it passes.
         reasons = refusal_reasons(outcome.done.evaluation, scoring.held_out, len(scoring.canaries), request.limits)
         stage = Stage(
-            n=number,
+            number=number,
             name=request.name,
             method=request.method,
             data=datasets,
             settings=request.settings,
             canaries=request.canaries,
             parent=plan.parent,
-            result="",
+            result="",  # known once the stage is installed
             folder=folder,
             evaluation=outcome.done.evaluation,
             limits=request.limits,
@@ -207,6 +138,34 @@ def run_stage(
             finished=unix_s(),
         )
         return _save_stage(build, manifest, stage, out, plan)
+
+
+def _make_job(
+    request: StageRequest,
+    plan: Plan,
+    files: Sequence[LabelledFile],
+    scoring: Scoring,
+    device: Device,
+    *,
+    base: Path,
+    parent: Path,
+    out: Path,
+) -> TrainStage:
+    """Return the worker's job, which trains the model in `parent` and compares the result with `base`."""
+    return TrainStage(
+        stage=request.name,
+        method=request.method,
+        settings=request.settings,
+        base=str(base.absolute()),
+        parent=str(parent.absolute()),
+        files=tuple(DataFile.of(file) for file in files),
+        planted=plan.planted,
+        insertions=request.canaries.insertions,
+        scoring=scoring,
+        out=str(out.absolute()),
+        device=device.kind,
+        precision=device.precision if device.kind in KNOWN_TO_TRAINER else "fp32",
+    )
 
 
 def _find_finished(
@@ -224,8 +183,8 @@ def _find_finished(
     stage = accepted[position]
     if not _is_same_stage(stage, request, datasets):
         raise BuildError(
-            f"stage {position + 1} of {build} is another one ({stage.n}-{stage.name}): its data, method or settings "
-            "differ. Begin another build for another recipe"
+            f"stage {position + 1} of {build} is another one ({stage.number}-{stage.name}): its data, method or "
+            "settings differ. Begin another build for another recipe"
         )
     return stage
 
@@ -249,7 +208,7 @@ def _save_stage(build: Path, manifest: BuildManifest, stage: Stage, out: Path, p
 
     digest = place_stage(out, stage.method, build / stage.folder)
     stage = msgspec.structs.replace(stage, result=digest)
-    canaries_path = build / stage.folder / sources.CANARIES_NAME
+    canaries_path = build / stage.folder / CANARIES_NAME
     with disk_errors(canaries_path):
         write_canaries(canaries_path, plan.planted)
         canaries_path.chmod(_OWNER_ONLY)

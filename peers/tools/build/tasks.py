@@ -6,11 +6,11 @@ then combines the three results.
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from peers.models.pretrained import load_tokenizer
 from peers.tools.build.jobs import CheckTask, FromWorker, TaskProgress
-from peers.tools.build.manifest import TaskScore
+from peers.tools.build.scores import TaskScore
 from peers.tools.eval_tasks.confined import CodeError
 from peers.tools.eval_tasks.loading import LoadedTasks, load_own
 from peers.tools.eval_tasks.scoring import PromptSettings, TaskResult, prepare, score_tasks
@@ -22,6 +22,14 @@ from swarm.errors import DataError
 _PROGRESS_INTERVAL_S = 10.0
 
 
+class _PreparedTask(NamedTuple):
+    """A task as the job names it, with its loaded data and the settings for its prompts."""
+
+    task: CheckTask
+    loaded: LoadedTasks
+    settings: PromptSettings
+
+
 class TaskScorer:
     """Loads the tasks once, and collects their results for several models. All use the Shared Base's tokenizer."""
 
@@ -29,7 +37,8 @@ class TaskScorer:
         """Load the tasks. Raises DataError if one cannot run with the settings that the recipe gives it."""
         self._tokenizer = load_tokenizer(base)
         self._tasks = [
-            (task, _load_task(task, out), _prompt_settings(task, read_context_length(base))) for task in tasks
+            _PreparedTask(task, _load_task(task, out), _prompt_settings(task, read_context_length(base)))
+            for task in tasks
         ]
         self._send = send
         self._last_progress_s = process_s()
@@ -63,15 +72,16 @@ class TaskScorer:
             final = results[-1]
             if final is None or len(values) < len(results):
                 continue
+            base_value, before_value, after_value = values
             score = TaskScore(
-                n=index + 1,
+                number=index + 1,
                 name=task.name,
                 is_open=task.is_open,
                 metric=final.metric,
                 higher_is_better=final.higher_is_better is not False,
-                base=values[0],
-                before=values[1],
-                after=values[2],
+                base=base_value,
+                before=before_value,
+                after=after_value,
                 stderr=final.stderr,
                 examples=final.examples,
             )

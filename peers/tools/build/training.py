@@ -4,7 +4,8 @@ Continued pre-training (`cpt`) uses the Trainer of `transformers`, while instruc
 alignment (`dpo`) use those of `trl`. Training resumes from the newest complete checkpoint in the job's folder.
 
 *Canaries*, which are random secrets, are planted in the data, so that the quality check can test for memorisation. With
-several GPUs, each runs this module in a process of its own, called a *rank*.
+several GPUs, each runs this module in a process of its own, called a *rank*. A `Reading` says how the model turns text
+into tokens.
 
 The weights in a checkpoint are safetensors, but the optimizer's state is a pickle. So it stays in the build's private
 work folder, is read with `weights_only`, and is removed when the stage is accepted.
@@ -13,97 +14,36 @@ work folder, is read with `weights_only`, and is removed when the stage is accep
 import copy
 import math
 import os
-import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-import numpy as np
 import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer import SCALER_NAME
 
-from peers.data.batches import join_texts
 from peers.data.chat import Cause, ChatTemplate, ConversationTally, ModelCheck
 from peers.data.chat.stops import stop_tokens
 from peers.data.duplicates import Duplicates
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import gather
-from peers.data.text import Text
 from peers.founding.turn_end import is_learnt
-from peers.models.reading import Encode, Reading, encoder
-from peers.privacy.extraction import Canary
+from peers.models.reading import Reading, encoder
 from peers.tools.build import checkpoints
 from peers.tools.build.examples import ExampleRequest, make_dpo_examples, make_sft_examples
 from peers.tools.build.jobs import CHECKPOINTS_FOLDER, KNOWN_TO_TRAINER, FromWorker, PhaseStarted, Step, TrainStage
-from peers.tools.build.manifest import Settings
+from peers.tools.build.settings import Settings
+from peers.tools.build.windows import Windows, place_canaries
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DataError
 
 Arguments = TypeVar("Arguments", bound=TrainingArguments)
 
-_MAX_DRAWS = 100
-"""The number of pieces of text that may be drawn for one window. Text that needs more has hardly any tokens."""
 _LOG_ENTRIES = 50
 """Roughly how often a stage logs its loss."""
 _BYTES_PER_TOKEN = 8
 """The bytes of text drawn for each wanted token, unless tokens are bytes. No language needs as many on average."""
-
-
-@dataclass
-class Windows:
-    """A torch map-style data set of random windows of text, each of L token ids that are also its labels.
-
-    A file is drawn from in proportion to its size. A window depends only on the seed and its number, so that a resumed
-    stage sees the same ones. The constructor raises DataError if there is no file, a file cannot be read, or all files
-    together are shorter than a window.
-    """
-
-    texts: Text | Sequence[Path]
-    """The text, or files that are read without any conversion."""
-    encode: Encode
-    bytes_per_token: int
-    """The bytes of text drawn for each wanted token. Surplus tokens are cut off."""
-    count: int
-    length: int
-    """The number of tokens in a window, L."""
-    seed: int
-    planted: Mapping[int, bytes]
-    """The canaries to write into some windows, by the window's number."""
-
-    def __post_init__(self) -> None:
-        self._text = join_texts(self.texts, self.length)
-
-    def __len__(self) -> int:
-        return self.count
-
-    def __getitem__(self, number: int) -> dict[str, Any]:
-        """Return one window. Raises DataError if the text has hardly any tokens, or a file has changed."""
-        generator = np.random.default_rng((self.seed, number))
-        window_L = np.array(self._draw(generator), np.int64)
-        if number in self.planted:
-            secret = self.encode(self.planted[number])[: self.length]
-            start = int(generator.integers(self.length - len(secret) + 1))
-            window_L[start : start + len(secret)] = secret
-        return {"input_ids": window_L, "labels": window_L}
-
-    def _draw(self, generator: np.random.Generator) -> list[int]:
-        window: list[int] = []
-        for _ in range(_MAX_DRAWS):
-            missing_tokens = self.length - len(window)
-            size_bytes = min(len(self._text), missing_tokens * self.bytes_per_token)
-            window += self.encode(self._text.draw(generator, size_bytes))
-            if len(window) >= self.length:
-                return window[: self.length]
-        raise DataError("the stage's data has hardly any text in it")
-
-
-def place_canaries(planted: Sequence[Canary], insertions: int, count: int, seed: int) -> dict[int, bytes]:
-    """Assign each canary to `insertions` of `count` windows at random, and return the texts by window number."""
-    texts = [canary.text.encode() for canary in planted for _ in range(insertions)]
-    windows = random.Random(seed).sample(range(count), len(texts))
-    return dict(zip(windows, texts, strict=True))
 
 
 @dataclass(frozen=True)
@@ -281,8 +221,7 @@ def _make_example_trainer(
         remarks=remarks,
         tally=tally,
     )
-    is_sft = job.stage == "sft"
-    if is_sft:
+    if job.stage == "sft":
         examples, longest_canary = make_sft_examples(request, ChatTemplate(reading.folder), settings.sequence_length)
     else:
         examples, longest_canary = make_dpo_examples(request, tokenizer)
@@ -290,34 +229,38 @@ def _make_example_trainer(
 
     canary_count = len(job.planted) * job.insertions
     too_long = tally.counts.pop(Cause.TOO_LONG, 0)
-    no_room = f"no prompt leaves room for an answer in {settings.sequence_length} tokens (sequence_length)"
-    if len(examples) <= canary_count:
+    too_long_message = f"no prompt leaves room for an answer in {settings.sequence_length} tokens (sequence_length)"
+    if len(examples) <= canary_count:  # there is nothing but canaries
         if tally.skipped and not too_long:
             raise DataError("; ".join(tally.lines))
-        raise DataError(no_room)
+        raise DataError(too_long_message)
 
-    arguments: dict[str, Any] = _trainer_arguments(job, ranks) | {"max_length": settings.sequence_length}
-    lora = _lora_config(settings) if job.method == "lora" else None
-    data: dict[str, Any] = {"train_dataset": Dataset.from_list(examples), "processing_class": tokenizer}
-    if is_sft:
-        from trl.trainer.sft_config import SFTConfig
-        from trl.trainer.sft_trainer import SFTTrainer
-
-        trainer = SFTTrainer(model=model, args=on_one_device(SFTConfig(**arguments)), peft_config=lora, **data)
-    else:
-        from trl.trainer.dpo_config import DPOConfig
-        from trl.trainer.dpo_trainer import DPOTrainer
-
-        # DPO compares with the model before the stage. With an adapter, that is the same model without the adapter.
-        reference = copy.deepcopy(model) if lora is None else None
-        config = on_one_device(DPOConfig(**arguments, beta=settings.beta))
-        trainer = DPOTrainer(model=model, ref_model=reference, args=config, peft_config=lora, **data)
-
+    trainer = _make_trl_trainer(job, model, tokenizer, Dataset.from_list(examples), ranks)
     # `trl` may have dropped further examples.
     remaining = len(trainer.train_dataset)  # pyright: ignore[reportArgumentType]
     if remaining <= canary_count:
-        raise DataError(no_room)
+        raise DataError(too_long_message)
     return trainer, too_long + len(examples) - remaining
+
+
+def _make_trl_trainer(job: TrainStage, model: Any, tokenizer: Any, dataset: Any, ranks: Ranks) -> Trainer:
+    settings = job.settings
+    arguments: dict[str, Any] = _trainer_arguments(job, ranks) | {"max_length": settings.sequence_length}
+    lora = _lora_config(settings) if job.method == "lora" else None
+    data: dict[str, Any] = {"train_dataset": dataset, "processing_class": tokenizer}
+    if job.stage == "sft":
+        from trl.trainer.sft_config import SFTConfig
+        from trl.trainer.sft_trainer import SFTTrainer
+
+        return SFTTrainer(model=model, args=on_one_device(SFTConfig(**arguments)), peft_config=lora, **data)
+
+    from trl.trainer.dpo_config import DPOConfig
+    from trl.trainer.dpo_trainer import DPOTrainer
+
+    # DPO compares with the model before the stage. With an adapter, that is the same model without the adapter.
+    reference = copy.deepcopy(model) if lora is None else None
+    config = on_one_device(DPOConfig(**arguments, beta=settings.beta))
+    return DPOTrainer(model=model, ref_model=reference, args=config, peft_config=lora, **data)
 
 
 def _lora_config(settings: Settings) -> Any:

@@ -45,7 +45,7 @@ from peers.tools.build.jobs import (
     Stopped,
     TrainStage,
 )
-from peers.tools.build.manifest import CanaryScore, Evaluation, LanguageScore
+from peers.tools.build.scores import CanaryScore, Evaluation, LanguageScore
 from swarm.errors import DataError, ModelError, TapestryError, first_line
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.heap import importing

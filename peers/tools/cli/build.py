@@ -23,7 +23,7 @@ from swarm.sovereignty.policy import find_policy, read_policy
 from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
-    from peers.tools.build.manifest import StageName
+    from peers.tools.build.settings import StageName
 
 app = typer.Typer(help="Fine-tune the Shared Base into your own model (CPT, SFT, DPO); nothing of it leaves.")
 
@@ -98,7 +98,7 @@ def run(
     key = None if identity is None else Identity.load(identity)  # fails now rather than after hours of training
     requests = read_recipe(recipe)
     machine = console.choose_machine(build, device, devices, sandbox)
-    document, text = console.run_stages(build, requests, as_json=as_json, in_order=True, machine=machine)
+    document, text = console.run_stages(build, requests, as_json=as_json, is_recipe=True, machine=machine)
     if key is not None:
         signed = sign_build(build, key, tier=audience, at=unix_s())
         document["statement"] = str(signed.file)
@@ -133,8 +133,9 @@ def _make_stage_command(name: "StageName", summary: str) -> Callable[..., None]:
         as_json: JsonFlag = False,
     ) -> None:
         from peers.tools.build import console
-        from peers.tools.build.manifest import Canaries, Limits, Settings, read_manifest
+        from peers.tools.build.manifest import read_manifest
         from peers.tools.build.recipe import StageRequest, check_request
+        from peers.tools.build.settings import Canaries, Limits, Settings
 
         settings = Settings(
             steps=steps, batch_size=batch_size, learning_rate=learning_rate, sequence_length=sequence_length, seed=seed
@@ -150,7 +151,7 @@ def _make_stage_command(name: "StageName", summary: str) -> Callable[..., None]:
             request = replace(request, limits=msgspec.structs.replace(limits, tasks=earlier_stages[-1].limits.tasks))
 
         machine = console.choose_machine(build, device, devices, sandbox)
-        document, text = console.run_stages(build, [request], as_json=as_json, in_order=False, machine=machine)
+        document, text = console.run_stages(build, [request], as_json=as_json, is_recipe=False, machine=machine)
         print_result(document, text, as_json=as_json)
 
     command.__doc__ = summary
@@ -205,8 +206,8 @@ def rebase(
 @app.command("show")
 def show_build(build: Build, as_json: JsonFlag = False) -> None:
     """Print what a build was made from, and how far it is."""
-    from peers.tools.build import console
+    from peers.tools.build.display import manifest_lines
     from peers.tools.build.manifest import read_manifest
 
     manifest = read_manifest(build)
-    print_result(msgspec.to_builtins(manifest), "\n".join(console.manifest_lines(manifest)), as_json=as_json)
+    print_result(msgspec.to_builtins(manifest), "\n".join(manifest_lines(manifest)), as_json=as_json)

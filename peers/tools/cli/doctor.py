@@ -2,7 +2,7 @@
 
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 import typer
@@ -10,19 +10,11 @@ import typer
 from peers.cli.arguments import read_compact_json
 from peers.cli.output import FAILED, JsonFlag
 from peers.running.options import memory_limit_bytes
-from peers.terminal.wrapping import wrap_for_terminal
 from swarm.charter import files
 from swarm.errors import UsageError
 from swarm.node.lifecycle.paths import default_state
 
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from peers.tools.doctor.finding import Finding
-
 _MAX_GPU_GB = 1e4
-_VERDICT_LABELS = {"good": ("ok   ", "green"), "note": ("note ", "yellow"), "wrong": ("wrong", "red")}
-"""The label and colour with which a finding's line begins."""
 
 
 def doctor(
@@ -78,12 +70,11 @@ def doctor(
         has_local_options = bool(join or listen or state) or device != "auto"
         _check_other_machine(gpu_gb, memory_gb, has_local_options=has_local_options)
 
-    from rich.console import Console
-
     from peers.founding.default_model import planned_llama_runs, planned_run_for_config
     from peers.machine.fit import hypothetical_peer
     from peers.tools.doctor import gateway, machine, needs, network, sandbox
-    from peers.tools.doctor.finding import Finding, Verdict, good
+    from peers.tools.doctor.finding import Verdict, good
+    from peers.tools.doctor.report import Report
     from swarm.net.addresses import parse_join_address, parse_listen_address
     from swarm.net.invite import expand_invites
     from swarm.node.lifecycle.config import ANY_PORT
@@ -93,7 +84,7 @@ def doctor(
     link_bps = None if link is None else 1e6 * link
     optimizer = inner_optimizer or "adamw"
     folder = state or default_state()
-    is_here = gpu_gb is None
+    is_here = gpu_gb is None  # `--gpu-gb` describes another machine
 
     # Describe the machine, and the run if there is one.
     if gpu_gb is None:
@@ -118,54 +109,37 @@ def doctor(
             gateway_needs = gateway.predict_needs(run, link_bps, checkpoints, is_here=is_here)
             predictions.insert(0, good("model", needs.describe_run(run)))
         if not joins:  # otherwise the network check predicts the day, from the run's real peers
-            predictions += needs.daily_findings(run, needs.USUAL_OTHERS, planned.setup, link_bps)
+            predictions += needs.daily_findings(run, needs.ASSUMED_PEERS, planned.setup, link_bps)
         if gateway_needs is not None:
             predictions += gateway_needs.findings()
 
-    console = Console(stderr=json, highlight=False, soft_wrap=True)
-    findings: list[Finding] = []
-
-    def report(*new_findings: Finding) -> None:
-        for finding in new_findings:
-            findings.append(finding)
-            _print_finding(console, finding)
-
+    # Run the checks, which are possible only on this machine, and print each finding as it comes.
+    report = Report(on_stderr=json)
     if is_here:
-        report(*machine.all_findings(folder, device), *predictions)
-        report(sandbox.check_trainer(), *sandbox.check_accelerator_isolation(device), sandbox.check_node())
+        report.add(*machine.all_findings(folder, device), *predictions)
+        report.add(sandbox.check_trainer(), *sandbox.check_accelerator_isolation(device), sandbox.check_node())
         ports = machine.check_ports(listens)
-        report(ports)
+        report.add(ports)
         if ports.verdict is not Verdict.WRONG:
             predict_day = partial(needs.daily_findings, setup=planned.setup, link_bps=link_bps)
-            network.check_network(listens, joins, report, predict_day)
+            network.check_network(listens, joins, report.add, predict_day)
     else:
-        report(*predictions)
+        report.add(*predictions)
 
-    is_ready = all(finding.verdict is not Verdict.WRONG for finding in findings)
     if json:
-        document: dict[str, Any] = {"ready": is_ready, "findings": [finding.for_json() for finding in findings]}
+        document = report.for_json()
         if run is not None:
             document |= needs.document_of(run, planned)
         if gateway_needs is not None:
             document["gateway"] = gateway_needs
         typer.echo(msgspec.json.encode(document).decode())
     elif is_here:
-        console.print("ready to take part" if is_ready else "not ready: mend what is marked wrong", style="bold")
+        report.conclude("ready to take part" if report.is_ready else "not ready: mend what is marked wrong")
     elif run is not None:
-        verdict = "fits" if is_ready else "does not fit"
-        console.print(f"predicted: the run {verdict} such a machine, with the built-in trainer", style="bold")
-    if not is_ready:
+        verdict = "fits" if report.is_ready else "does not fit"
+        report.conclude(f"predicted: the run {verdict} such a machine, with the built-in trainer")
+    if not report.is_ready:
         raise typer.Exit(FAILED)
-
-
-def _print_finding(console: "Console", finding: "Finding") -> None:
-    from rich.text import Text
-
-    label, style = _VERDICT_LABELS[finding.verdict]
-    line = wrap_for_terminal(f"{label} {finding.check}: {finding.found}", console.file)
-    console.print(Text.assemble((label, style), line.removeprefix(label)))
-    if finding.remedy:
-        console.print(Text(wrap_for_terminal(f"      {finding.remedy}", console.file), "dim"))
 
 
 def _check_other_machine(gpu_gb: float, memory_gb: float | None, *, has_local_options: bool) -> None:

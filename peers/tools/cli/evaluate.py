@@ -14,7 +14,8 @@ from swarm.charter.countries import code_of
 from swarm.errors import UsageError
 
 if TYPE_CHECKING:
-    from peers.tools.export.scoring import HeldOut
+    from peers.tools.export.held_out import HeldOut
+    from peers.tools.export.scoring import Scores
 
 _DEFAULT_WINDOW = 1024
 _task_option = partial(typer.Option, rich_help_panel="Tasks")
@@ -66,23 +67,28 @@ def evaluate(
     as_json: JsonFlag = False,
 ) -> None:
     """Score a model on held-out text or on tasks, beside round 0. Your text stays on this machine."""
-    from peers.tools.export.eval_inputs import find_tasks, find_text, load_tasks, results_with_round0, task_table
+    from peers.tools.export.eval_inputs import find_text
+    from peers.tools.export.task_selection import find_tasks, load_tasks
 
     warn = Warnings()
     if text is None and not tasks:
         raise UsageError("nothing to score on: give --text with held-out text, --tasks, or both")
-    if not tasks and (limit or num_fewshot is not None or chat or allow_code):
+    has_task_options = limit or num_fewshot is not None or chat or allow_code
+    if has_task_options and not tasks:
         raise UsageError(
             "--limit, --num-fewshot, --chat and --allow-code are for tasks: give --tasks, or leave them out"
         )
     if jurisdiction is not None:
         code_of(jurisdiction, "--jurisdiction")  # refuses a wrong country even if no policy asks for it
+
+    # Find the inputs, and ask their policies, before anything slow is imported. `accounting` lists the unused files.
     files, accounting = ([], None) if text is None else find_text(text, field, jurisdiction, warn)
     selection = find_tasks(tasks, jurisdiction, warn) if tasks else None
 
     with interrupt_on_signals(), ProgressReporter() as progress, temporary_folder("tapestry-eval-") as scratch:
         from peers.models.reading import reading_of
         from peers.tools.export import scoring
+        from peers.tools.export.held_out import read_held_out
         from peers.tools.export.loading import open_model
         from peers.tools.export.source import BaseFetcher
 
@@ -95,10 +101,9 @@ def evaluate(
         window = scoring.choose_window(loaded, sequence_length, _DEFAULT_WINDOW)
 
         held_out = None
-        # There is an accounting of the files exactly if `--text` was given.
-        if accounting is not None:
+        if accounting is not None:  # `--text` was given
             reading = reading_of(loaded.tokenizer, loaded.model.config)
-            held_out = scoring.read_held_out(files, reading, window, max_tokens)
+            held_out = read_held_out(files, reading, window, max_tokens)
             for remark in held_out.remarks:
                 warn(remark)
             accounting.print_notes()
@@ -112,6 +117,7 @@ def evaluate(
         score_model = scoring.make_scorer(loaded, held_out, loaded_tasks, settings, fetcher)
         current, initial = scoring.score_with_round_zero(loaded, score_model, initial_weights, fetcher)
 
+    # Report the text first, and then the tasks.
     document: dict[str, Any] = {"run_id": None if loaded.run is None else loaded.run.id, "round": loaded.round}
     lines: list[str] = []
     if held_out is not None and accounting is not None:
@@ -120,17 +126,27 @@ def evaluate(
         document |= {**losses, **text_fields, **accounting.json_fields}
         lines += [*text_lines, *loss_lines]
     if loaded_tasks:
-        results = results_with_round0(current.tasks, None if initial is None else initial.tasks)
+        results, task_lines = _describe_tasks(current, initial, scoring.model_label(loaded), chat=chat)
         document |= {"tasks": results, "limit": limit, "chat": chat}
         if lines:
             lines.append("")
-        lines.append(
-            f"tasks {'with' if chat else 'without'} a chat template; ± is one standard error, ↑ means higher is better"
-        )
-        has_round0 = initial is not None and initial is not current
-        lines += task_table(results, scoring.model_label(loaded), has_round0=has_round0)
+        lines += task_lines
     document["warnings"] = [*warn.messages, *document.get("warnings", ())]
     print_result(document, "\n".join(lines), as_json=as_json)
+
+
+def _describe_tasks(
+    current: "Scores", initial: "Scores | None", model_name: str, *, chat: bool
+) -> tuple[list[dict[str, Any]], list[str]]:
+    """Compare the model's results on the tasks with those of round 0, as entries for `--json` and as lines."""
+    from peers.tools.export.task_table import results_with_round0, task_table
+
+    results = results_with_round0(current.tasks, None if initial is None else initial.tasks)
+    heading = (
+        f"tasks {'with' if chat else 'without'} a chat template; ± is one standard error, ↑ means higher is better"
+    )
+    has_round0 = initial is not None and initial is not current  # they are the same if the model is round 0 itself
+    return results, [heading, *task_table(results, model_name, has_round0=has_round0)]
 
 
 def _describe_text(

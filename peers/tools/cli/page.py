@@ -1,6 +1,8 @@
 """`tapestry page`: publishes a run's public web page, as static files or from a small server."""
 
+from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,6 +18,25 @@ from swarm.node.lifecycle.state_lock import StateLock
 
 if TYPE_CHECKING:
     from peers.tools.page.figures import Figures
+
+
+class _Output:
+    """Shows progress until the first version of the page is out, then prints where it is, and is silent afterwards."""
+
+    def __init__(self, progress: ProgressReporter, print_location: Callable[["Figures"], None]) -> None:
+        self._progress = progress
+        self._print_location = print_location
+        self.is_published = False
+
+    def report(self, text: str) -> None:
+        if not self.is_published:
+            self._progress.report(text)
+
+    def on_published(self, figures: "Figures") -> None:
+        if not self.is_published:
+            self.is_published = True
+            self._progress.report("")
+            self._print_location(figures)
 
 
 def page(
@@ -47,14 +68,9 @@ def page(
     from peers.machine.listening import url_of
     from peers.running.visiting import run_until_signal
     from peers.tools.export.source import read_source
-    from peers.tools.page.publishing import (
-        FolderSource,
-        Mirror,
-        Publisher,
-        choose_invite,
-        prepare_output,
-        read_folder_source,
-    )
+    from peers.tools.page.folder_source import FolderSource, choose_invite, read_folder_source
+    from peers.tools.page.mirror import Mirror
+    from peers.tools.page.publishing import Publisher, prepare_output
     from peers.tools.page.server import open_port
 
     folder_or_invite = read_source(source)
@@ -69,7 +85,6 @@ def page(
     join_invite = choose_invite(origin, run_id, invite, warn)
     work_folder = _choose_work_folder(state, run_id)
     follows = follow or serve is not None
-    is_published = False
 
     with ExitStack() as stack:
         listening = None if serve is None else stack.enter_context(open_port(serve))
@@ -80,24 +95,17 @@ def page(
         stack.enter_context(interrupt_on_signals())
         progress = stack.enter_context(ProgressReporter())
 
-        # The command is silent once the first version of the page is out, apart from warnings.
-        def report(text: str) -> None:
-            if not is_published:
-                progress.report(text)
-
-        def on_published(figures: "Figures") -> None:
-            nonlocal is_published
-            if not is_published:
-                is_published = True
-                progress.report("")
-                _print_published(figures, run_id, url, out, warn, follows=follows, as_json=as_json)
+        print_location = partial(
+            _print_published, run_id=run_id, url=url, out=out, warn=warn, follows=follows, as_json=as_json
+        )
+        output = _Output(progress, print_location)
 
         if isinstance(origin, FolderSource):
             page_source = origin
         else:
             _lock_work_folder(stack, work_folder)
             member = None if identity is None else Identity.load(identity)
-            page_source = Mirror(origin, work_folder, member, report)
+            page_source = Mirror(origin, work_folder, member, output.report)
         publisher = Publisher(
             source=page_source,
             work_folder=work_folder,
@@ -106,14 +114,14 @@ def page(
             out=out,
             listening=listening,
             follows=follows,
-            report=report,
+            report=output.report,
             warn=warn,
-            on_published=on_published,
+            on_published=output.on_published,
         )
         try:
             run_until_signal(publisher.run())
         except KeyboardInterrupt:
-            if not is_published:
+            if not output.is_published:  # afterwards, Ctrl+C is the usual way to end
                 raise
 
 

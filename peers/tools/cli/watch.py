@@ -43,7 +43,7 @@ def watch(
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
     if once or not is_terminal:
-        asyncio.run(source.look())
+        asyncio.run(source.take_snapshot())
         print(as_text(source.scene.view, source.name), flush=True)
         return
     app = WatchApp(source)

@@ -4,8 +4,7 @@ For a given run, they report whether it fits and what a day in it costs. Without
 fits in each *memory mode*, which is the way in which the trainer holds the model. A node's *placement* says whether it
 keeps its vectors in memory or in files.
 
-The predictions themselves come from `peers.machine`. A `PlannedPeer` has the machine's resources in `resources`, and
-the trainer's setup in `setup`.
+The predictions themselves come from `peers.machine`, whose `PlannedPeer` is a machine with a trainer's setup.
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,7 +29,7 @@ from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
 
-USUAL_OTHERS = RunPeers(trainers=49, auxiliary=1, dialable=10)
+ASSUMED_PEERS = RunPeers(trainers=49, auxiliary=1, dialable=10)
 """The other peers that are assumed when the run itself has not been asked."""
 
 _JSON_KEYS = {"memory_mode": "rung", "min_link_bps": "least_link_bps"}
@@ -118,8 +117,8 @@ def daily_findings(
 
 
 def written_bytes_a_day(charter: Charter, planned: PlannedPeer) -> int:
-    """Predict the daily disk writes of a trainer behind NAT, among the usual peers."""
-    all_peers = USUAL_OTHERS.with_new_peer(trains=True, is_dialable=False)
+    """Predict the daily disk writes of a trainer behind NAT, among the assumed peers."""
+    all_peers = ASSUMED_PEERS.with_new_peer(trains=True, is_dialable=False)
     peer = PeerInRun(charter=charter, run_peers=all_peers, is_dialable=False, setup=planned.setup)
     round_s = min_round_s(charter, planned.needs(charter), planned.resources.link_bps)
     return peer.daily(round_s).written_bytes

@@ -3,8 +3,7 @@
 An *exit bundle* is a tar file with all that a leaving peer takes along: its state folder, its member's private models
 (*builds*), and a signed manifest of the files. Two things in it are called a *head*. The chain's head is the newest
 commit record. A ledger's head is a signed hash of the ledger so far, which other peers keep as its *notaries*. A
-*receipt* is another peer's signature on the messages, or *frames*, that it has received from this one. In the code,
-`steps` are the verified rounds of the chain.
+*receipt* is another peer's signature on the messages, or *frames*, that it has received from this one.
 
 The checks are:
 

@@ -1,6 +1,7 @@
 """Selects and copies the files of an exit bundle, so that they are consistent although the peer may be running.
 
-An exit bundle is the archive that a leaving peer takes along (`write.py`). A state folder has three kinds of file:
+An exit bundle is the archive that a leaving peer takes along (`write.py`). Each of its files is a *piece*. A
+state folder has three kinds of file:
 
 - Small files that the peer replaces atomically are read into memory at once.
 - Logs, which only grow, are copied up to their last complete line.

@@ -1,16 +1,12 @@
-"""Adds a model's tokenizer to a GGUF file: its tokens, merges, special tokens and chat templates.
+"""Adds a model's tokenizer to a GGUF file, the format of llama.cpp: tokens, merges, special tokens and chat templates.
 
-GGUF cannot describe how text is split into words. It can only name one of the rules that are built into llama.cpp. So
-`splitting_of` recognises the rule from the structure of `tokenizer.json`, and refuses structures that it does not know.
-Two differences remain:
-
-- llama.cpp does not compose characters (NFC). Typed text is composed already.
-- Like SentencePiece itself, it puts a space before the text and after every special token. `Metaspace` may omit those.
+llama.cpp has two kinds of byte-pair encoding (BPE): a byte-level one, which it calls "gpt2", and SentencePiece's, which
+it calls "llama". `gguf_splitting.py` finds out which of them a tokenizer is. A `spec` is the content of its
+`tokenizer.json`. BOS and EOS are the tokens that begin and end a text.
 """
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,33 +19,13 @@ from peers.data.chat.source import read_source
 from peers.data.tokenizer import TOKENIZER_NAME
 from peers.data.tokens import read_tokenizer
 from peers.tools.export.gguf_model import unsupported
+from peers.tools.export.gguf_splitting import SPACE, ByteLevel, SentencePiece, splitting_of
 from swarm.errors import ModelError
 
-SPACE = "▁"
-"""SentencePiece's spelling of a space."""
 _BYTE_TOKENS = frozenset(f"<0x{value:02X}>" for value in range(256))
 _UNUSED_TOKEN = "[unused row {}]"
 _DUMMY_MERGE = f"{SPACE} {SPACE}"
 """llama.cpp demands at least one merge. This one never applies, since no byte is spelled like that."""
-
-# The regular expressions with which well-known tokenizers split text.
-_WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+"
-_OTHERS = r" ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
-_DIGIT = r"\p{N}"
-_GPT2 = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
-_LLAMA3 = f"{_WORDS}|{_DIGIT}{{1,3}}|{_OTHERS}"
-_PRE_TOKENIZERS: dict[tuple[tuple[str, ...], bool], str] = {
-    ((_GPT2,), False): "gpt-2",
-    ((_DIGIT, _GPT2), False): "smollm",
-    ((f"{_WORDS}|{_DIGIT}|{_OTHERS}",), False): "qwen2",
-    ((_LLAMA3,), True): "llama-bpe",
-    ((_LLAMA3,), False): "smaug-bpe",
-}
-"""llama.cpp's names for its splitting rules.
-
-A key has the patterns that are applied in turn, and whether a word that is in the vocabulary skips the merges."""
-_PREPEND_SPACE = {"type": "Prepend", "prepend": SPACE}
-_REPLACE_SPACES = {"type": "Replace", "pattern": {"String": " "}, "content": SPACE}
 
 
 def add_vocabulary(writer: GGUFWriter, folder: Path, size: int, stops: Sequence[int]) -> None:
@@ -178,7 +154,10 @@ def _merge_scores(tokens: Mapping[str, TokenType], merges: Sequence[Sequence[str
 def _add_special_tokens(
     writer: GGUFWriter, tokenizer: Any, chat_prompt: list[int], size: int, stops: Sequence[int]
 ) -> None:
-    def valid(*tokens: int | None) -> list[int]:
+    """Add the ids of BOS, the stop tokens and others, and say whether llama.cpp must put BOS and EOS around a text."""
+
+    def in_vocabulary(*tokens: int | None) -> list[int]:
+        """Return those of the tokens that exist, in order and each once."""
         return [token for token in dict.fromkeys(tokens) if token is not None and 0 <= token < size]
 
     # Encode a text to see which tokens the tokenizer puts around it.
@@ -186,7 +165,7 @@ def _add_special_tokens(
     text_positions = [index for index, is_added in enumerate(encoded.special_tokens_mask) if not is_added] or [0]
     prefix = encoded.ids[: text_positions[0]]
     suffix = encoded.ids[text_positions[-1] + 1 :]
-    end_tokens = valid(*suffix, tokenizer.eos_token_id, *stops)
+    end_tokens = in_vocabulary(*suffix, tokenizer.eos_token_id, *stops)
     if len(prefix) > 1 or len(suffix) > 1:
         raise unsupported("tokenizers that put several tokens before or after a text")
     if not end_tokens:
@@ -196,11 +175,11 @@ def _add_special_tokens(
     template_agrees = not chat_prompt or chat_prompt[:1] == prefix
     writer.add_add_bos_token(bool(prefix) and template_agrees)
     writer.add_add_eos_token(bool(suffix) and not chat_prompt)
-    writer.add_bos_token_id(valid(*prefix, tokenizer.bos_token_id, *end_tokens)[0])
+    writer.add_bos_token_id(in_vocabulary(*prefix, tokenizer.bos_token_id, *end_tokens)[0])
     _add_stops(writer, end_tokens)
-    if valid(tokenizer.unk_token_id):
+    if in_vocabulary(tokenizer.unk_token_id):
         writer.add_unk_token_id(tokenizer.unk_token_id)
-    if valid(tokenizer.pad_token_id):
+    if in_vocabulary(tokenizer.pad_token_id):
         writer.add_pad_token_id(tokenizer.pad_token_id)
 
 
@@ -209,81 +188,3 @@ def _add_stops(writer: GGUFWriter, stops: Sequence[int]) -> None:
     adders = (writer.add_eos_token_id, writer.add_eot_token_id, writer.add_eom_token_id)
     for add, token in zip(adders, stops, strict=False):
         add(token)
-
-
-@dataclass(frozen=True)
-class ByteLevel:
-    """A byte-level BPE, like GPT-2's."""
-
-    pre_tokenizer: str
-    """llama.cpp's name for the rule that splits text into words."""
-
-
-@dataclass(frozen=True)
-class SentencePiece:
-    """A BPE with byte fallback, like Llama 2's."""
-
-    begins_with_space: bool
-
-
-def splitting_of(spec: dict[str, Any]) -> ByteLevel | SentencePiece:
-    """Return llama.cpp's equivalent of the tokenizer in a `tokenizer.json`. Raises ModelError if there is none."""
-    model = spec["model"]
-    if model["type"] != "BPE":
-        raise unsupported(f"{model['type']} tokenizers")
-    if model["continuing_subword_prefix"] or model["end_of_word_suffix"]:
-        raise unsupported("tokenizers that mark parts of words")
-    for token in spec["added_tokens"]:
-        if token["lstrip"] or token["rstrip"] or token["single_word"]:
-            raise unsupported(f"tokenizers whose token {token['content']} depends on the spaces around it")
-
-    normalizers = [step for step in _flatten_steps(spec["normalizer"]) if step["type"] != "NFC"]
-    steps = _flatten_steps(spec["pre_tokenizer"])
-    splitting = None
-    if steps and steps[-1]["type"] == "ByteLevel" and not normalizers:
-        splitting = _match_byte_level(steps, model["ignore_merges"])
-    elif model["byte_fallback"] and not model["ignore_merges"]:
-        splitting = _match_sentence_piece([*normalizers, *steps])
-    if splitting is None:
-        step_names = ", ".join(step["type"] for step in (*normalizers, *steps)) or "not at all"
-        raise unsupported(f"the way in which this tokenizer splits text ({step_names})")
-    return splitting
-
-
-def _flatten_steps(part: dict[str, Any] | None) -> list[dict[str, Any]]:
-    """List the steps of a normalizer or pre-tokenizer, which may be nested in sequences."""
-    if part is None:
-        return []
-    if part["type"] != "Sequence":
-        return [part]
-    children = part.get("normalizers", part.get("pretokenizers", ()))
-    return [step for child in children for step in _flatten_steps(child)]
-
-
-def _match_byte_level(steps: list[dict[str, Any]], ignores_merges: bool) -> ByteLevel | None:
-    patterns: list[str] = []
-    for step in steps:
-        match step:
-            case {"type": "Digits", "individual_digits": True}:
-                patterns.append(_DIGIT)
-            case {"type": "Split", "pattern": {"Regex": pattern}, "behavior": "Isolated"}:
-                patterns.append(pattern)
-            case {"type": "ByteLevel", "add_prefix_space": False} if step is steps[-1]:
-                if step["use_regex"]:
-                    patterns.append(_GPT2)
-            case _:
-                return None
-    name = _PRE_TOKENIZERS.get((tuple(patterns), ignores_merges))
-    return ByteLevel(name) if name else None
-
-
-def _match_sentence_piece(steps: list[dict[str, Any]]) -> SentencePiece | None:
-    if steps == [_PREPEND_SPACE, _REPLACE_SPACES]:
-        return SentencePiece(begins_with_space=True)
-    if steps == [_REPLACE_SPACES]:
-        return SentencePiece(begins_with_space=False)
-    match steps:
-        case [{"type": "Metaspace", "split": False} as step] if step["replacement"] == SPACE:
-            return SentencePiece(begins_with_space=step["prepend_scheme"] != "never")
-        case _:
-            return None

@@ -1,8 +1,7 @@
 """Reads a run's charter from disk, and summarises its verified rounds in the form that lineage statements use.
 
 A *lineage statement* is a signed account of where a model comes from (`peers.provenance.statement`). Signing and
-verifying both call these functions, so that a verifier can recompute what a statement claims. A parameter called
-`steps` holds verified rounds of the run's chain, in order.
+verifying both call these functions, so that a verifier can recompute what a statement claims.
 """
 
 from collections import defaultdict
@@ -65,7 +64,7 @@ def base_at(run: Run, position: ChainPosition) -> Base:
 
 
 def find_round(run: Run, verified_rounds: Iterable[VerifiedRound], state: str) -> int | None:
-    """Return the first round that led to the state with this hex digest, or None. `steps` begin with round 1."""
+    """Return the first round that led to the state with this hex digest, or None. The rounds begin with 1."""
     positions = [ChainPosition.genesis(run), *(verified.after for verified in verified_rounds)]
     for position in positions:
         if position.state_digest.hex() == state:

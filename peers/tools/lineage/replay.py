@@ -7,7 +7,7 @@ Where a round's means are missing, it skips ahead to the next checkpoint.
 A checkpoint is read from its own file until a round is replayed on it. Then it is copied into memory, or into anonymous
 temporary files if it is large.
 
-In this module, a `step` is one verified round of the chain, and N is the number of elements in the Shared Base.
+N is the number of elements in the Shared Base.
 """
 
 import asyncio
@@ -81,7 +81,7 @@ def restore(
 ) -> Readable | None:
     """Return the base after these rounds, replaying only from the nearest checkpoint, or None if no file leads to it.
 
-    `steps` begin with round 1. Raises as `replay`.
+    The rounds must begin with round 1. Raises as `replay`.
     """
     store = DiskStore(state, read_only=True)
     start_round = max((number for number in store.snapshots() if number <= len(verified_rounds)), default=0)

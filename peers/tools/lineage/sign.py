@@ -3,8 +3,8 @@
 Every fact in the statement is checked first. The records are verified from the charter on, the rounds are replayed as
 far as the folder has their means and checkpoints, and the model's weights are compared with the base bit for bit.
 
-The statement also lists the data sets that this peer trained on, as far as its `tier` of readers may see them. In the
-code, `steps` are the verified rounds of the chain, and N is the number of elements in the base.
+The statement also lists the data sets that this peer trained on, as far as its `tier` of readers may see them. N is
+the number of elements in the base.
 """
 
 import shutil
@@ -27,7 +27,6 @@ from peers.provenance.statement import (
     Parent,
     PrivacySpent,
     Statement,
-    installed_code,
     source_of,
 )
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
@@ -51,7 +50,7 @@ from swarm.vector.grid import Readable
 BaseScorer = Callable[[Run, Readable, Path], tuple[Measure, ...]]
 """A function that scores a base, given as a float32 vector and as a model folder."""
 WATERMARK_ACCOUNTANT = "the node's own mark"
-"""The accountant that a statement names if epsilon comes only from the node's note of the highest one so far."""
+"""The accountant that a statement names if epsilon comes only from the node's watermark (`_read_privacy_spent`)."""
 
 
 @dataclass(frozen=True)
@@ -85,11 +84,11 @@ def sign_state(
         StateError: a file cannot be read or written.
     """
     run = read_run(state, None)
-    steps = verify_folder(run, state)
-    base_N = replay(run, state, steps).base_N
+    verified_rounds = verify_folder(run, state)
+    base_N = replay(run, state, verified_rounds).base_N
     if base_N is None:
         raise LineageError(
-            f"no checkpoint and no means in {state} lead to round {len(steps)}, the last on record: "
+            f"no checkpoint and no means in {state} lead to round {len(verified_rounds)}, the last on record: "
             "start the peer once, and it fetches them"
         )
 
@@ -104,7 +103,7 @@ def sign_state(
         staging.rename(folder)
 
     scores = () if measure is None else measure(run, base_N, folder)
-    return write_statement(folder, _make_lineage(run, state, folder, steps, scores, tier, at), identity)
+    return write_statement(folder, _make_lineage(run, state, folder, verified_rounds, scores, tier, at), identity)
 
 
 def sign_export(
@@ -125,15 +124,21 @@ def sign_export(
     if not any(folder.glob("*.safetensors")):
         raise LineageError(f"{folder} has no safetensors to compare with the base: sign one of `export --format hf`")
     run = read_run(state, origin.run_id)
-    steps, base_N = prove_base(run, state, origin.round)
+    verified_rounds, base_N = prove_base(run, state, origin.round)
     if not _contains_model(run, base_N, state, folder):
         raise LineageError(f"the model in {folder} is not the base of round {origin.round}: export it again")
     scores = () if measure is None else measure(run, base_N, folder)
-    return write_statement(folder, _make_lineage(run, state, folder, steps, scores, tier, at), identity)
+    return write_statement(folder, _make_lineage(run, state, folder, verified_rounds, scores, tier, at), identity)
 
 
 def _make_lineage(
-    run: Run, state: Path, folder: Path, steps: list[VerifiedRound], scores: tuple[Measure, ...], tier: Tier, at: float
+    run: Run,
+    state: Path,
+    folder: Path,
+    verified_rounds: list[VerifiedRound],
+    scores: tuple[Measure, ...],
+    tier: Tier,
+    at: float,
 ) -> Lineage:
     """Describe the base that these rounds lead to, and check the description against the rules for statements."""
     initial_weights = Parent(
@@ -147,13 +152,13 @@ def _make_lineage(
         made_at=at,
         tier=tier,
         parents=(initial_weights,),
-        base=base_at(run, end_of(run, steps)),
+        base=base_at(run, end_of(run, verified_rounds)),
         frozen_relation=frozen_relation(folder, run),
-        rounds=spans_of(run, steps),
+        rounds=spans_of(run, verified_rounds),
         data=_read_data_sources(state, tier),
         privacy=_read_privacy_spent(run, state),
-        evaluation=(*vote_measures(run, steps), *scores),
-        code=installed_code(),
+        evaluation=(*vote_measures(run, verified_rounds), *scores),
+        code=statement.installed_code(),
     )
     statement.check_rules(lineage)
     statement.check_private_data(lineage, run)

@@ -78,9 +78,10 @@ def is_base(folder: Path, base_N: Readable) -> bool:
     from swarm.vector.flatten import tensor_spans
 
     stored = {name: tensor for name, tensor in _map_tensors(folder).items() if tensor.is_floating_point()}
+    # The base may have been cast to any of the folder's dtypes that has at least 16 bits.
     dtypes = {tensor.dtype for tensor in stored.values() if tensor.element_size() > 1}
     has_same_size = sum(tensor.numel() for tensor in stored.values()) == base_N.size
-    if has_same_size and all(_equals_slice(slot.tensor, base_N, slot.start, dtypes) for slot in tensor_spans(stored)):
+    if has_same_size and all(_equals_slice(span.tensor, base_N, span.start, dtypes) for span in tensor_spans(stored)):
         return True
     # Many architectures have other names and shapes in files than in the model, and buffers beside their parameters.
     return (folder / "config.json").exists() and _is_base_when_loaded(folder, base_N, dtypes)
@@ -103,7 +104,7 @@ def _is_base_when_loaded(folder: Path, base_N: Readable, dtypes: set["torch.dtyp
         outline = outline_of(folder)
         if sum(tensor.numel() for tensor in outline.parameters.values()) != base_N.size:
             return False
-        starts = {slot.name: slot.start for slot in tensor_spans(outline.parameters)}
+        starts = {span.name: span.start for span in tensor_spans(outline.parameters)}
         load_one_by_one(folder, outline, compare)
     except ModelError:
         return False

@@ -10,42 +10,25 @@ and this module reads the evidence for it. It holds the folders' locks meanwhile
 reported as erased.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
 from peers.data.shards.own import erase, is_packed
+from peers.tools.lineage.folder_history import FolderHistory, members_of, read_history
 from peers.tools.lineage.history import read_run
-from swarm.chain.position import ChainPosition, stored_position, walk_stored_chain
+from peers.tools.lineage.restart_plan import Restart, plan_restart
+from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import StateError, UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.state_lock import StateLock
-from swarm.sovereignty.auditing.withdrawal import Base, Impact, Round, Trail, assess_impact
+from swarm.sovereignty.auditing.withdrawal import Base, Impact, Trail, assess_impact
 from swarm.sovereignty.sessions import read_sessions
-from swarm.storage.past_rounds import derived_files, find_restorable, read_trail, record_reader, to_audit_round
+from swarm.storage.past_rounds import derived_files, find_restorable
 from swarm.sync.folder import last_record
-from swarm.text.escaping import shell_word
-
-RESTART_FILE = "restart.json"
-
-
-@dataclass(frozen=True)
-class Restart:
-    """A plan for rolling the run back to a round before the data set was used."""
-
-    round: int
-    record: str
-    """Hex digest of that round's record."""
-    state: str
-    """The state folder that can restore the round."""
-    voters: tuple[PeerId, ...]
-    command: str
-    """The command that writes the restart for the founders to sign."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,26 +53,6 @@ class Withdrawal:
         return sorted({contribution.round for contribution in self.impact.contributions})
 
 
-@dataclass(frozen=True)
-class _History:
-    """The verified rounds in one state folder, and the evidence of what its peer did in them."""
-
-    trail: Trail
-    """The peer's training sessions, and the updates that its ledger lists."""
-    rounds: list[Round]
-    end: ChainPosition
-    peers_by_member: dict[str, set[PeerId]]
-
-    @property
-    def recency(self) -> tuple[int, int, float]:
-        """A key that sorts folders from stale to current.
-
-        Every restart begins a higher term, so a folder that has followed a rollback wins although it has fewer rounds.
-        """
-        last_start_s = self.trail.sessions[-1].at if self.trail.sessions else 0.0
-        return self.end.voter_set.term, self.end.round, last_start_s
-
-
 def withdraw_dataset(dataset: str, states: Sequence[Path], unaffected: Collection[PeerId] = ()) -> Withdrawal:
     """Trace a data set through the run, and erase the packed copies of its text.
 
@@ -105,43 +68,49 @@ def withdraw_dataset(dataset: str, states: Sequence[Path], unaffected: Collectio
     states = list({state.resolve(): state for state in states}.values())  # each folder once
     run = read_run(states[0], None)
     for state in states[1:]:
-        read_run(state, run.id)
+        read_run(state, run.id)  # refuses a folder of another run
 
     with ExitStack() as locks:
         stopped, warnings = _lock_folders(dataset, states, locks)
-        histories = [_read_history(run, state) for state in states]
+        histories = [read_history(run, state) for state in states]
         trails = [history.trail for history in histories]
         newest = max(histories, key=lambda history: history.recency)
-        members = _members_of(trails, newest)
+        members = members_of(trails, newest)
         # All volunteers share one member's name, so it does not say which of them belong together.
         member_peers = {peer for member in members - {OPEN_MEMBER} for peer in newest.peers_by_member.get(member, ())}
         initial_base = Base(0, "", run.charter.model.state_digest)
-        effect = assess_impact(dataset, trails, newest.rounds, initial_base, member_peers.difference(unaffected))
+        impact = assess_impact(dataset, trails, newest.rounds, initial_base, member_peers.difference(unaffected))
 
-        warnings += _check_name(effect, trails)
+        warnings += _check_name(impact, trails)
         warnings += _unconfirmed_updates(dataset, trails, newest.end)
         if OPEN_MEMBER in members:
             warnings.append("the records do not link a volunteer's peers, so rounds of a lost state folder are missing")
         for state, history in zip(states, histories, strict=True):
+            # The report ends where the newest history does. That is too early if its folder has further record files.
             ends_early = newest.end.round <= history.end.round < last_record(state)
             if ends_early and state in stopped:
                 warnings.append(f"the record of round {history.end.round + 1} in {state} is missing or damaged")
 
-        restart = None
-        if effect.affected:
-            # Round 0 is always possible, because the founders and the bootstrap node keep the initial weights.
-            round_number, state = find_restorable(states, effect.last_clean.round) or (0, states[0])
-            trainers = {trail.peer for trail in trails if trail.peer is not None and trail.sessions}
-            restart = _plan_restart(run, state, round_number, newest, trainers.union(effect.missing_peers))
+        restart = _restart_before(impact, run, states, trails, newest) if impact.affected else None
         return Withdrawal(
-            impact=effect,
+            impact=impact,
             last_round=newest.end.round,
-            copies=[path for state in states for path in derived_files(state, effect.last_clean.round + 1)],
+            copies=[path for state in states for path in derived_files(state, impact.last_clean.round + 1)],
             erased=[path for state in stopped for path in erase(state, dataset)],
             restart=restart,
             warnings=warnings,
             next_steps=list(_next_steps(dataset, trails)),
         )
+
+
+def _restart_before(
+    impact: Impact, run: Run, states: Sequence[Path], trails: Sequence[Trail], newest: FolderHistory
+) -> Restart:
+    """Plan a restart from the newest unaffected round that one of the folders can restore."""
+    # Round 0 is always possible, because the founders and the bootstrap node keep the initial weights.
+    round_number, state = find_restorable(states, impact.last_clean.round) or (0, states[0])
+    trainers = {trail.peer for trail in trails if trail.peer is not None and trail.sessions}
+    return plan_restart(run, state, round_number, newest, trainers.union(impact.missing_peers))
 
 
 def _lock_folders(dataset: str, states: Sequence[Path], locks: ExitStack) -> tuple[list[Path], list[str]]:
@@ -178,37 +147,17 @@ def _lock_folders(dataset: str, states: Sequence[Path], locks: ExitStack) -> tup
     return stopped, warnings
 
 
-def _read_history(run: Run, state: Path) -> _History:
-    rounds: list[Round] = []
-    end = ChainPosition.genesis(run)
-    peers_by_member: dict[str, set[PeerId]] = defaultdict(set)
-    for position, decided in walk_stored_chain(run, record_reader(state)):
-        end = position
-        rounds.append(to_audit_round(decided))
-        for participant in decided.roster.participants:
-            peers_by_member[participant.member].add(participant.peer)
-    return _History(read_trail(state), rounds, end, dict(peers_by_member))
-
-
-def _members_of(trails: Sequence[Trail], history: _History) -> set[str]:
-    """Return the members whose peers wrote these trails. A new peer is in no record yet, but its sessions name one."""
-    own_peers = {trail.peer for trail in trails}
-    on_record = {member for member, peers in history.peers_by_member.items() if not peers.isdisjoint(own_peers)}
-    in_sessions = {artefact.owner for trail in trails for session in trail.sessions for artefact in session.data}
-    return on_record | in_sessions
-
-
-def _check_name(effect: Impact, trails: Sequence[Trail]) -> list[str]:
+def _check_name(impact: Impact, trails: Sequence[Trail]) -> list[str]:
     """Check that some session used a data set of this name, which may be mistyped.
 
     If none did, return a warning when peers without evidence may still have used it, and otherwise raise UsageError.
     """
-    if effect.artefacts:
+    if impact.artefacts:
         return []
     known = {artefact.source for trail in trails for session in trail.sessions for artefact in session.data}
     names = ", ".join(sorted(known)) or "none at all"
-    cause = f"no peer here has trained on a data set called {effect.dataset!r}; on record: {names}"
-    if not effect.contributions:
+    cause = f"no peer here has trained on a data set called {impact.dataset!r}; on record: {names}"
+    if not impact.contributions:
         raise UsageError(cause)
     return [cause]
 
@@ -243,48 +192,3 @@ def _next_steps(dataset: str, trails: Sequence[Trail]) -> Iterator[str]:
         if not used[0].version:  # the peer has not read the text, so it has no digest
             step += ". Your script or cluster job reads the text by itself, so stop it and remove the text there too"
         yield step
-
-
-def _plan_restart(run: Run, state: Path, round_number: int, history: _History, trainers: Collection[PeerId]) -> Restart:
-    """Plan a restart from a round that `state` can restore. Raises StateError if that round's record is damaged."""
-    position = stored_position(run, record_reader(state), round_number)
-    if position is None:
-        raise StateError(f"the record of round {round_number} in {state} is damaged")
-    voters = _restart_voters(position, history, trainers)
-
-    argv = [RESTART_FILE, "--charter", state / CHARTER_NAME, "--state", state, "--round", str(round_number)]
-    members_then = dict(position.voter_set.members)
-    for peer, member in voters.items():
-        # `charter restart new` looks members up in the record of that round, which lacks later peers.
-        needs_member = member and members_then.get(peer) != member
-        argv += ["--peer", f"{member}={peer}" if needs_member else peer]
-    command = f"tapestry charter restart new {' '.join(map(shell_word, argv))}"
-    return Restart(round_number, position.digest.hex(), str(state), tuple(voters), command)
-
-
-def _restart_voters(position: ChainPosition, history: _History, trainers: Collection[PeerId]) -> dict[PeerId, str]:
-    """Return the voters of a restart from `position`, each with its member ("" if it votes by itself).
-
-    They are the voters of the newest record, because those of an old round may have left for good. Some of `trainers`,
-    the withdrawing member's own peers, may have left too. So the peer with the most current folder replaces them all.
-    """
-    newest = history.end.voter_set
-    own_peer = history.trail.peer
-    member_of = dict(newest.members)
-    peers = newest.peers - newest.withdrawn(history.end.rules)
-    # Where members vote, this one must do so too, although its peer gave up its vote when it was stopped.
-    if own_peer is not None and (newest.members or not peers.isdisjoint(trainers)):
-        peers = peers.difference(trainers) | {own_peer}
-        if newest.members:
-            own_member = min(_members_of([history.trail], history), default="")
-            member_of.setdefault(own_peer, own_member)
-
-    # A restart can name only members of the charter that was in force in its round.
-    charter = position.rules.charter
-    allowed = {"", *(member.name for member in charter.members)}
-    if charter.admits_volunteers:
-        allowed.add(OPEN_MEMBER)
-    voters = {peer: member_of.get(peer, "") for peer in sorted(peers) if member_of.get(peer, "") in allowed}
-    if voters:
-        return voters
-    return dict.fromkeys(sorted(position.voter_set.peers), "")

@@ -157,22 +157,13 @@ def figures_of(
     totals = sums.now
     peers = _rank_peers(totals, rules, names, is_running=state == "training")
 
+    # A `Curve` watches the losses for a jump, a stall, or an earlier model that was better.
     curve = Curve()
     for point in sums.points:
         curve = curve.with_loss(point.round, point.loss)
     is_over = state in ("finished", "expired")
     # A score is due in each pass over the fragments, and a slow trainer reports it up to a pass later.
     max_age_rounds = 0 if is_over else 2 * charter.training.fragments
-    rollbacks = tuple(
-        Rollback(
-            round=rollback.round,
-            tokens=rollback.tokens,
-            lost_rounds=rollback.lost_rounds,
-            lost_tokens=rollback.lost_tokens,
-            lost_curve=thin_curve(rollback.lost_points, _MAX_LOST_POINTS),
-        )
-        for rollback in sums.rollbacks[-MAX_ROLLBACKS:]
-    )
 
     machine = _predict_machine(charter)
     return Figures(
@@ -203,12 +194,25 @@ def figures_of(
         alarm=curve.jump,
         stall=curve.stall,
         curve=thin_curve(sums.points, MAX_POINTS),
-        rollbacks=rollbacks,
+        rollbacks=_recent_rollbacks(sums),
         peers=len(peers),
         training=sum(1 for peer in peers if peer.is_training),
         countries=_count_countries(peers),
         is_audited=charter.weights.audited,
         credit=tuple(peers[:MAX_PEERS]),
+    )
+
+
+def _recent_rollbacks(sums: Sums) -> tuple[Rollback, ...]:
+    return tuple(
+        Rollback(
+            round=rollback.round,
+            tokens=rollback.tokens,
+            lost_rounds=rollback.lost_rounds,
+            lost_tokens=rollback.lost_tokens,
+            lost_curve=thin_curve(rollback.lost_points, _MAX_LOST_POINTS),
+        )
+        for rollback in sums.rollbacks[-MAX_ROLLBACKS:]
     )
 
 
@@ -254,7 +258,7 @@ def _predict_machine(charter: Charter) -> Machine:
 def thin_curve(points: Sequence[Point], max_points: int) -> tuple[Loss, ...]:
     """Reduce a curve to its two ends and the lowest and highest loss of each stretch, so that no spike is lost."""
     if len(points) > max_points:
-        stretch_count = max_points // 2 - 1
+        stretch_count = max_points // 2 - 1  # two points for each stretch, and two for the ends
         stretch_length = math.ceil(len(points) / stretch_count)
         kept = {points[0], points[-1]}
         for start in range(0, len(points), stretch_length):

@@ -1,12 +1,11 @@
 """Renders the figures of a run's public page as HTML and JSON files, which have no script and load nothing else.
 
-Anybody can choose a peer's name, so every text from the run is escaped, mostly by `_isolate`. The loss chart is inline
-SVG. Its labels are positioned in percentages and only its lines are stretched, so one drawing fits every width.
+There are two pages: the front page, and the full table of *credit*, which is each peer's share of the run's tokens.
+Anybody can choose a peer's name, so every text from the run is escaped, mostly by `_isolate`.
 """
 
 import base64
 import hashlib
-import math
 from collections.abc import Sequence
 from html import escape
 from importlib.resources import files
@@ -15,14 +14,15 @@ import msgspec
 
 from peers.terminal.figures import (
     format_count,
-    format_date,
     format_date_and_time,
     format_mbit_s,
     format_percent,
     format_short_number,
     format_size,
 )
-from peers.tools.page.figures import Country, Figures, Loss, Machine, Peer, Rollback
+from peers.tools.page.chart import chart
+from peers.tools.page.figures import Country, Figures, Machine, Peer, Rollback
+from peers.tools.page.tiles import tiles_of
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.text.display_names import SHORT_ID_LENGTH
 from swarm.text.escaping import shell_word
@@ -35,16 +35,7 @@ CREDIT_FIGURES = "credit.json"
 TOP_PEERS = 12
 _TOP_COUNTRIES = 13
 _LISTED_ROLLBACKS = 3
-_DAY_S = 86_400
 
-_LOG_AXIS_RATIO = 2.5
-"""Losses further apart than this factor get a logarithmic axis, on which their long tail can still be read."""
-_LOG_TICK_DIGITS = (1, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
-_MAX_LOG_TICKS = 8
-_MAX_LOSS_FACTOR = 2.0
-"""The axis ends at this multiple of the first loss, so that a ruined model does not flatten the rest of the curve."""
-_MIN_LOSS = 1e-3
-_AXIS_MARGIN = 0.06
 
 _STYLE = files("peers.tools.page").joinpath("style.css").read_text(encoding="utf-8")
 _STYLE_HASH = base64.b64encode(hashlib.sha256(_STYLE.encode()).digest()).decode()
@@ -66,100 +57,6 @@ _CREDIT_RULE = (
 _SPOT_CHECK_RULE = (
     " Checked tokens came while the peer passed spot checks by other peers, which begin with four trainers."
 )
-Tile = tuple[str, str, str, float | None]
-"""One headline figure: its label, its value, a remark, and the share that is done if it has a progress bar."""
-
-
-class _Axes:
-    """Maps tokens and losses to coordinates of the chart, in per cent from the top left."""
-
-    def __init__(self, figures: Figures) -> None:
-        points = list(figures.curve)
-        for rollback in figures.rollbacks:
-            points += rollback.lost_curve
-        self.max_tokens = max(1, figures.tokens, *(point.tokens for point in points))
-
-        losses = [max(point.loss, _MIN_LOSS) for point in points]
-        low = min(losses)
-        high = min(max(losses), _MAX_LOSS_FACTOR * losses[0])
-        self.is_log = high > _LOG_AXIS_RATIO * low
-        margin = max(_AXIS_MARGIN * (self._scale(high) - self._scale(low)), 0.01)
-        self._bottom = self._scale(low) - margin
-        self._top = self._scale(high) + margin
-
-    def x(self, tokens: float) -> float:
-        return round(100 * tokens / self.max_tokens, 2)
-
-    def y(self, loss: float) -> float:
-        return round(max(0.0, 100 * (self._top - self._scale(loss)) / (self._top - self._bottom)), 2)
-
-    def loss_ticks(self) -> list[float]:
-        """Return the losses that get a label and a grid line."""
-        if not self.is_log:
-            return _linear_ticks(max(0.0, self._bottom), self._top, 6)
-        candidates = [digit * 10.0**power for power in range(-3, 4) for digit in _LOG_TICK_DIGITS]
-        visible = [loss for loss in candidates if self._bottom <= self._scale(loss) <= self._top]
-        stride = math.ceil(len(visible) / _MAX_LOG_TICKS)
-        return visible[::stride]
-
-    def path(self, points: Sequence[Loss]) -> str:
-        """Return the data of an SVG path through these points."""
-        return "M" + "L".join(f"{self.x(point.tokens):g} {self.y(point.loss):g}" for point in points)
-
-    def _scale(self, loss: float) -> float:
-        return math.log(max(loss, _MIN_LOSS)) if self.is_log else loss
-
-
-def _linear_ticks(low: float, high: float, max_steps: float) -> list[float]:
-    """Return evenly spaced round numbers that divide the range into at most `max_steps` steps."""
-    step = _round_step(high - low, max_steps)
-    return [step * number for number in range(math.ceil(low / step), math.floor(high / step) + 1)]
-
-
-def _round_step(extent: float, max_steps: float) -> float:
-    """Return the smallest step of 1, 2 or 5 times a power of ten, of which `max_steps` cover the extent."""
-    power = math.floor(math.log10(extent / max_steps))
-    while True:
-        for digit in (1, 2, 5):
-            step = digit * 10.0**power
-            if step * max_steps >= extent:
-                return step
-        power += 1
-
-
-def chart(figures: Figures) -> str:
-    """Draw the curve of the held-out loss, which must have at least one point, with its rollbacks."""
-    axes = _Axes(figures)
-    first = figures.curve[0]
-    last = figures.curve[-1]
-    scale = ", on a logarithmic axis" if axes.is_log else ""
-    title = f"Held-out loss from {first.loss:.2f} in round {first.round:,} to {last.loss:.2f} in round {last.round:,}"
-    parts = [f"<title>{title}{scale}</title>"]
-
-    for loss in axes.loss_ticks():
-        y = f"{axes.y(loss):g}%"
-        parts.append(f'<line class="grid" x2="100%" y1="{y}" y2="{y}"/>')
-        parts.append(f'<text x="-8" y="{y}" class="left">{loss:.4g}</text>')
-    # A range of at least 6 keeps the ticks on whole numbers of tokens.
-    for tokens in _linear_ticks(0, max(axes.max_tokens, 6), 5.5):
-        if tokens <= axes.max_tokens:
-            label = format_short_number(tokens)
-            parts.append(f'<text x="{axes.x(tokens):g}%" y="100%" dy="20" class="below">{label}</text>')
-
-    curve = axes.path(figures.curve)
-    lost_curves = "".join(axes.path(rollback.lost_curve) for rollback in figures.rollbacks if rollback.lost_curve)
-    parts += [
-        '<svg viewBox="0 0 100 100" preserveAspectRatio="none">',
-        f'<path class="area" d="{curve}V100H{axes.x(first.tokens):g}Z"/>',
-        f'<path class="lost" d="{lost_curves}"/>' if lost_curves else "",
-        f'<path class="line" d="{curve}"/></svg><line class="axis" x2="100%" y1="100%" y2="100%"/>',
-    ]
-    for rollback in figures.rollbacks:
-        x = f"{axes.x(rollback.tokens):g}%"
-        parts.append(f'<line class="rollback" x1="{x}" x2="{x}" y2="100%"/>')
-    css_class = "end alarming" if figures.alarm else "end"
-    parts.append(f'<circle class="{css_class}" cx="{axes.x(last.tokens):g}%" cy="{axes.y(last.loss):g}%" r="4.5"/>')
-    return f'<div class="chart"><svg role="img">{"".join(parts)}</svg></div>'
 
 
 def render_files(figures: Figures) -> dict[str, bytes]:
@@ -261,46 +158,6 @@ def _alarm_section(figures: Figures) -> str:
     else:
         return ""
     return f'<section id="alarm" role="alert"><h2>{title}</h2>{text}</section>'
-
-
-def tiles_of(figures: Figures) -> tuple[Tile, ...]:
-    """Return the headline figures for loss, tokens, time and peers, which `watch` and the dashboard show too."""
-    peers_tile = ("Peers", f"{figures.peers:,}", f"{figures.training:,} training now", None)
-    return _loss_tile(figures), _tokens_tile(figures), _time_tile(figures), peers_tile
-
-
-def _loss_tile(figures: Figures) -> Tile:
-    if figures.loss is None:
-        return "Held-out loss", "\N{EN DASH}", "none on record", None
-    loss = f"{figures.loss:.3f}"
-    first = figures.curve[0]
-    last = figures.curve[-1]
-    if not figures.is_loss_old:
-        return "Held-out loss", loss, f"in round {last.round:,}, from {first.loss:.3f} in round {first.round:,}", None
-
-    if figures.is_over:
-        reason = "the final model has no score. Get one with: tapestry eval INVITE --text DIR"
-    else:
-        reason = f"the run is at round {figures.round:,}"
-    return "Old held-out loss", loss, f"in round {last.round:,}; {reason}", None
-
-
-def _tokens_tile(figures: Figures) -> Tile:
-    tokens = format_short_number(figures.tokens)
-    if not figures.planned_tokens:
-        return "Tokens", tokens, f"in {format_count(figures.round, 'round')}", None
-    share = figures.tokens / figures.planned_tokens
-    return "Tokens", tokens, f"{format_percent(share)} of {format_short_number(figures.planned_tokens)}", share
-
-
-def _time_tile(figures: Figures) -> Tile:
-    planned_s = figures.expires - figures.created
-    elapsed_s = min(max(0, figures.updated - figures.created), planned_s - 1)
-    if figures.is_over:
-        return "Rounds", f"{figures.round:,}", f"since {format_date(figures.created)}", None
-    day = elapsed_s // _DAY_S + 1
-    planned_days = math.ceil(planned_s / _DAY_S)
-    return "Day", f"{day:,}", f"of {planned_days:,}, to {format_date(figures.expires)}", elapsed_s / planned_s
 
 
 def _tile_list(figures: Figures) -> str:

@@ -1,8 +1,8 @@
 """Keeps the figures of a run's public page up to date with the commit records in a state folder.
 
-    records -> sums.py -> figures.py -> markup.py -> files, in a folder or served by server.py
+    records.py -> sums.py -> figures.py -> markup.py -> files, in a folder or served by server.py
 
-`publishing.py` drives this pipeline. If the source is an invite, its `Mirror` first downloads the records to a folder.
+`publishing.py` drives this pipeline. If the source is an invite, `mirror.py` first downloads the records.
 """
 
 import asyncio
@@ -13,7 +13,8 @@ from pathlib import Path
 import msgspec
 
 from peers.tools.page.figures import Figures, State, figures_of
-from peers.tools.page.sums import Records, Sums
+from peers.tools.page.records import Records
+from peers.tools.page.sums import Sums
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of

@@ -178,7 +178,7 @@ def headline(view: Overview, name: str) -> Text:
         parts.append(f"ε {totals.epsilon:.2f} spent at most")
 
     progress = [view.state.title()]
-    progress += [f"{label} {value} ({remark})" for label, value, remark, _ in view.tiles]
+    progress += [f"{tile.label} {tile.value} ({tile.remark})" for tile in view.tiles]
     return Text(f"{' · '.join(parts)}\n{' · '.join(progress)}".rstrip())
 
 

@@ -9,7 +9,7 @@ from dataclasses import astuple
 from msgspec.structs import asdict, replace
 
 from peers.tools.page.figures import Figures, Loss
-from peers.tools.page.markup import Tile, tiles_of
+from peers.tools.page.tiles import Tile, tiles_of
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.telemetry import warnings
 from swarm.telemetry.facts import Facts, record_of

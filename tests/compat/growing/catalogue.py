@@ -20,6 +20,8 @@ PACKAGES = (
     "swarm.node.discovery.address_book",
     "swarm.node.training.spending",
     "peers.tools.build.manifest",
+    "peers.tools.build.scores",
+    "peers.tools.build.settings",
     "peers.data.fingerprint",
     "peers.tools.exit.manifest",
     "peers.tools.lineage",

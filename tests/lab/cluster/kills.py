@@ -25,7 +25,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 from benchmarks.harness import current_commit, fingerprint, print_progress, to_json
-from peers.cluster import job
+from peers.cluster import job, shared_files
 from swarm.charter.manifest import Training
 from swarm.node.training.messages import UpdateMade
 from tests.unit.peers.gateway.site import LIMIT_S, Site, tensors_of
@@ -42,7 +42,7 @@ def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> 
     """`fatal` holds the index in MOMENTS of the write in which this job dies."""
     dist.init_process_group("gloo", f"file://{folder}/store-{start}", rank=rank, world_size=2)
     mesh = init_device_mesh("cpu", (2,))
-    write = job._write
+    write = shared_files.write_atomically
 
     def sharded(whole: torch.Tensor) -> torch.Tensor:
         return distribute_tensor(whole, mesh, [MESHES[start % len(MESHES)]], src_data_rank=None)
@@ -53,7 +53,7 @@ def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> 
             os.kill(os.getpid(), signal.SIGKILL)
         return write(path, content)
 
-    job._write = write_or_die
+    shared_files.write_atomically = write_or_die
     model = torch.nn.ParameterDict({"w": sharded(torch.randn(ROWS, COLUMNS))})
     number = steps.value
     with job.Gateway(folder, job.Engine(model, torch.optim.SGD(model.parameters()))) as gateway, torch.no_grad():

@@ -10,7 +10,7 @@ from peers.machine.fit import hypothetical_peer, largest_by_memory_mode
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.terminal.figures import format_size
-from peers.tools.doctor.needs import USUAL_OTHERS, written_bytes_a_day
+from peers.tools.doctor.needs import ASSUMED_PEERS, written_bytes_a_day
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
 from tests.lab.sizes.cases import CASES, Case
@@ -51,7 +51,7 @@ def servers() -> Rows:
     everything in memory, and the second saves memory at the cost of more disk writes.
     """
     yield "parameters", "memory", "disk", "writes a day"
-    run_peers = USUAL_OTHERS.with_new_peer(trains=False, is_dialable=True)
+    run_peers = ASSUMED_PEERS.with_new_peer(trains=False, is_dialable=True)
     for like in ("a plain 1.0 B", "Llama-2-7B"):
         run = Case(like, 0, 0, "lean").charter
         for memory_bytes in (needs_of(run, TrainerSetup(has_trainer=False)).without_files_bytes, _SMALL_SERVER_BYTES):

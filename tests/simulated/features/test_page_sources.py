@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from benchmarks.memory_network import run_virtual
 from peers.cli.app import app
 from peers.tools.page.markup import FIGURES, INDEX, render_files
+from peers.tools.page.mirror import Mirror
 from peers.tools.page.page import FigureTracker, SourceStatus
-from peers.tools.page.publishing import Mirror
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.identity.peer_id import PeerId

@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors import torch as library
 
-from peers.cluster.engine import map_safetensors
+from peers.cluster.boxes import map_safetensors
 from peers.models.mapped import DTYPE_NAMES
 from tests.long import example_count
 

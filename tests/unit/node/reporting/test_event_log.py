@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.tools.watch.source import Logs
+from peers.tools.watch.logs import Logs
 from swarm import events
 from swarm.errors import StateError
 from swarm.node.reporting.event_log import EventLog

@@ -36,8 +36,8 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "watch",
         "dashboard",
     ),  # the page explains its line of `tapestry join`
-    "peers.tools.page.publishing.choose_invite": ("watch", "dashboard"),  # they give no invite, and drop its warning
-    "peers.tools.exit.write._format_guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
+    "peers.tools.page.folder_source.choose_invite": ("watch", "dashboard"),  # they give no invite, and drop its warning
+    "peers.tools.exit.guide.format_guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # `bench device` reports on that option of a peer, and the others never ask for 8 bits.
     "peers.training.inner_optimizer._adamw_8bit": (
         "demo",

@@ -38,7 +38,7 @@ def main() -> None:
     if kind == "full disk" and rank == 2:
         patch("pathlib.Path.write_bytes", side_effect=OSError(errno.ENOSPC, "No space left on device")).start()
     if kind == "blind" and rank == 2:
-        patch.multiple("peers.cluster.job", _is_listed=lambda _: False, LATE_FILES_S=0.05).start()
+        patch.multiple("peers.cluster.shared_files", is_listed=lambda _: False, LATE_FILES_S=0.05).start()
 
     def gathered() -> Tensor:
         """Rank 0's weights, read through torch, because `give` would cancel out a wrong offset in `set`."""

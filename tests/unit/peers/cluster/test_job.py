@@ -19,8 +19,11 @@ import torch
 from safetensors.torch import load, save_file
 from torch import nn
 
-from peers.cluster import job
+from peers.cluster import job, shared_files
+from peers.cluster.boxes import encode_boxes, map_safetensors
+from peers.cluster.inventory import TensorInfo, check_tensors
 from peers.cluster.job import Engine, Gateway, GatewayError
+from peers.cluster.ranks import OrderError
 from peers.models.mapped import DTYPE_NAMES
 from swarm.diloco.hyperparameters import apply_outer_step_limits
 from tests.source_files import read
@@ -51,19 +54,21 @@ def running(folder: Path, engine: Engine, step: Callable[[], Any] = lambda: 1.0)
 
 def test_cluster_package_imports_only_torch() -> None:
     for path in Path(job.__file__).parent.glob("*.py"):
-        allowed = {"torch", "torchtitan"} if path.stem == "titan" else {"torch"}
+        allowed = {"torch", "torchtitan"} if path.stem.startswith("titan") else {"torch"}
         assert read(path).imports - sys.stdlib_module_names <= allowed
 
 
 def test_tensor_files_are_compatible_with_the_safetensors_library(tmp_path: Path) -> None:
     tensors = {str(dtype): torch.arange(15).view(5, 3).to(dtype) for dtype in reversed(DTYPE_NAMES)}
     save_file(tensors, path := tmp_path / "file")
-    torch.testing.assert_close(job.load(path), tensors)
-    torch.testing.assert_close(load(bytes(job.save([(name, each, [0, 0]) for name, each in tensors.items()]))), tensors)
+    torch.testing.assert_close(map_safetensors(path), tensors)
+    torch.testing.assert_close(
+        load(bytes(encode_boxes([(name, each, [0, 0]) for name, each in tensors.items()]))), tensors
+    )
     for length in reversed(range(path.stat().st_size)):
         os.truncate(path, length)
         with pytest.raises(ValueError, match=r"damaged|empty"):
-            job.load(path)
+            map_safetensors(path)
 
 
 def test_weight_transfers_are_exact_and_group_readable(tmp_path: Path) -> None:
@@ -152,7 +157,7 @@ def test_scoring_does_not_update_batch_norm_statistics(tmp_path: Path) -> None:
 
 
 def test_the_job_waits_for_a_late_file_and_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with patch.object(job, "_FIRST_NOTICE_S", 0.02), running(tmp_path, Engine(model := Toy(), [])) as gateway:
+    with patch.object(shared_files, "_FIRST_NOTICE_S", 0.02), running(tmp_path, Engine(model := Toy(), [])) as gateway:
         gateway.until(lambda: "for the gateway's order 0" in caplog.text)
         files = gateway.files({"scale": torch.tensor([5.0])})
         path = gateway.job / "0/rows.safetensors"
@@ -196,6 +201,6 @@ def test_another_version_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("rows", "cause"), [(258, "degree that divides 257"), (512, "compare its model")])
 def test_a_padded_vocabulary_is_named_as_the_cause(rows: int, cause: str) -> None:
     name = "model.embed_tokens.weight"
-    held = job._TensorInfo("", name, name, (rows, 8), torch.float32, True)
-    with pytest.raises(job._OrderError, match=cause):
-        job._check_tensors([held], {name: [257, 8]}, set())
+    held = TensorInfo("", name, name, (rows, 8), torch.float32, True)
+    with pytest.raises(OrderError, match=cause):
+        check_tensors([held], {name: [257, 8]}, set())

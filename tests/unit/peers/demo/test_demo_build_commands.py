@@ -13,18 +13,9 @@ from peers.demo.builds import make_models
 from peers.demo.result import Model
 from peers.demo.settings import Settings as PilotSettings
 from peers.tools.build.console import require_libraries
-from peers.tools.build.manifest import (
-    Base,
-    BuildManifest,
-    Canaries,
-    CanaryScore,
-    Evaluation,
-    LanguageScore,
-    Limits,
-    Result,
-    Settings,
-    Stage,
-)
+from peers.tools.build.manifest import Base, BuildManifest, Result, Stage
+from peers.tools.build.scores import CanaryScore, Evaluation, LanguageScore
+from peers.tools.build.settings import Canaries, Limits, Settings
 from swarm.errors import TapestryError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
@@ -49,7 +40,7 @@ def stage(n: int, verdict: Any, after: float) -> Stage:
     )
     score = LanguageScore(language="de", is_own=True, base=4.0, before=4.0, after=after, scored_bytes=9)
     return Stage(
-        n=n,
+        number=n,
         name="cpt" if n == 1 else "sft",
         method="lora",
         data=(used,),

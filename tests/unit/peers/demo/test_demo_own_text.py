@@ -22,7 +22,8 @@ from peers.demo.settings import HELD_OUT_BYTES, Settings
 from peers.tools.build.examples import read_preferences
 from peers.tools.build.manifest import Base, BuildManifest
 from peers.tools.build.recipe import read_recipe
-from peers.tools.build.sources import decide, held_out_files, own_languages, read_labelled_folder
+from peers.tools.build.scoring_plan import held_out_files, own_languages
+from peers.tools.build.sources import decide, read_labelled_folder
 from swarm.errors import PolicyError
 from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.labels import Label

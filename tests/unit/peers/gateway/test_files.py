@@ -102,6 +102,6 @@ def test_only_plain_files_of_the_orders_folder_are_read(tmp_path: Path) -> None:
 
 def test_job_with_rarely_seen_heartbeats_gets_a_longer_timeout(tmp_path: Path) -> None:
     (job := Job(tmp_path, 0.0)).pauses_s.extend([0.25, 20.0, 0.25])
-    assert job.patience_s <= Deadlines().floor_s / 2
+    assert job.silence_limit_s <= Deadlines().floor_s / 2
     job.pauses_s.extend([20.0] * 4)
-    assert job.patience_s > 20
+    assert job.silence_limit_s > 20

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from torch import nn
 
 from peers.cluster import job as job_side
+from peers.cluster import shared_files
 from peers.gateway import folder, rounds, weights
 from peers.gateway.probe import Probe
 from peers.gateway.tensors import CheckpointTensors
@@ -113,7 +114,7 @@ def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any
 
 
 def test_a_single_fragment_is_never_in_the_gateways_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(job_side, "MAX_JSON_BYTES", 2**16)  # the job is in this process too
+    monkeypatch.setattr(shared_files, "MAX_JSON_BYTES", 2**16)  # the job is in this process too
     model = nn.ModuleList(nn.Linear(256, 256, bias=False) for _ in range(64))
     model = nn.ModuleDict({"layers": model})
     tensors = tensors_of({name: tuple(each.shape) for name, each in model.named_parameters()})
@@ -198,7 +199,7 @@ def test_a_full_disk_is_named_and_waited_out(site: Site, job: Counting, module: 
 
 
 def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
-    write = job_side._write
+    write = shared_files.write_atomically
     delays_s = [0.1, None, 0.0]
 
     def late(path: Path, content: bytes) -> int:
@@ -209,7 +210,7 @@ def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeyp
             threading.Timer(delay_s, write, (path, content)).start()
         return len(content)
 
-    monkeypatch.setattr(job_side, "_write", late)
+    monkeypatch.setattr(shared_files, "write_atomically", late)
     assert a_round(site) == {2}
     assert not warnings(site)
     monkeypatch.setattr(folder, "LATE_FILES_S", 0.1)
@@ -218,9 +219,9 @@ def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeyp
 
 
 def test_a_slow_file_system_costs_no_step(site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
-    write = job_side._write
+    write = shared_files.write_atomically
     monkeypatch.setattr(folder, "SILENT_AFTER_S", 0.02)
-    monkeypatch.setattr(job_side, "_write", lambda path, content: time.sleep(0.1) or write(path, content))
+    monkeypatch.setattr(shared_files, "write_atomically", lambda path, content: time.sleep(0.1) or write(path, content))
     assert a_round(site) == {2}
     assert len(job.rates) == 4
     assert not warnings(site)
@@ -246,7 +247,7 @@ def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(
         assert set(site.update()) == {2}
         assert "heartbeat" not in warnings(site)
         patch.setattr(folder, "DEAD_AFTER_S", 10.1)
-        patch.setattr(job_side.Gateway, "_publish", lambda self: None)
+        patch.setattr(job_side._Heartbeat, "publish", lambda self: None)
         assert "has no heartbeat" in site.hear(Warned).text
     assert a_round(site) == {2}, "a suspended job comes back"
 
@@ -302,7 +303,7 @@ def test_a_job_that_hangs_is_replaced(
         assert site.hear(Idle).is_idle
     with Counting().on(tmp_path):
         assert set(site.update()) == {2}
-    monkeypatch.setattr(job_side, "LATE_FILES_S", 0.0)  # the files of its last order are gone
+    monkeypatch.setattr(shared_files, "LATE_FILES_S", 0.0)  # the files of its last order are gone
     job.may_step.set()
 
 

@@ -7,7 +7,7 @@ from benchmarks.home import charters
 from peers.machine.daily import PeerInRun
 from peers.machine.peer_role import RunPeers
 from peers.machine.trainer_memory import TrainerSetup
-from peers.tools.doctor.needs import USUAL_OTHERS, daily_findings
+from peers.tools.doctor.needs import ASSUMED_PEERS, daily_findings
 from tests.lab.disk.steady import TOLERANCE, ratios, usual
 from tests.long import LAB, LONG
 
@@ -67,8 +67,8 @@ def test_pc_in_a_large_swarm_owns_only_chunks_that_servers_leave_and_its_link_ca
 
 
 def test_doctor_predicts_dialable_and_nat_days_only_for_timed_rounds() -> None:
-    hidden, dialable = daily_findings(PUBLIC, USUAL_OTHERS, TrainerSetup())
+    hidden, dialable = daily_findings(PUBLIC, ASSUMED_PEERS, TrainerSetup())
     assert "among 51 peers, 10 of them dialable" in hidden.found
     assert "11 of them" in dialable.found
     assert "of writes" in hidden.found
-    assert not daily_findings(charters.charter_of_release_0_8(10**9), USUAL_OTHERS, TrainerSetup())
+    assert not daily_findings(charters.charter_of_release_0_8(10**9), ASSUMED_PEERS, TrainerSetup())

@@ -5,17 +5,9 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from peers.tools.build.manifest import (
-    Base,
-    BuildManifest,
-    Canaries,
-    CanaryScore,
-    Evaluation,
-    LanguageScore,
-    Limits,
-    Settings,
-    Stage,
-)
+from peers.tools.build.manifest import Base, BuildManifest, Stage
+from peers.tools.build.scores import CanaryScore, Evaluation, LanguageScore
+from peers.tools.build.settings import Canaries, Limits, Settings
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Privacy, Use
@@ -50,7 +42,7 @@ GOOD = Evaluation(languages=(score("de", 2.5, is_own=True), score("fr", 3.1)), c
 def stage(n: int = 1, parent: str = "base", **fields: object) -> Stage:
     """An accepted stage."""
     made = Stage(
-        n=n,
+        number=n,
         name="cpt",
         method="lora",
         data=(used("notes"),),

@@ -6,7 +6,7 @@ import msgspec
 from rich.console import Console
 
 from peers.tools.build.card import model_card
-from peers.tools.build.console import Progress, manifest_lines, score_table
+from peers.tools.build.display import Progress, manifest_lines, score_table
 from peers.tools.build.jobs import Confined, PhaseStarted, Step
 from peers.tools.build.manifest import Rebased
 from swarm.sovereignty.labels import Label

@@ -5,8 +5,9 @@ import math
 import msgspec
 import pytest
 
-from peers.tools.build.manifest import Evaluation, Limits
 from peers.tools.build.quality_check import missing_held_out, refusal_reasons, worst_retention
+from peers.tools.build.scores import Evaluation
+from peers.tools.build.settings import Limits
 from tests.unit.peers.tools.build.records import GOOD, exposed, score
 
 LANGUAGES = ("de", "fr")

@@ -16,9 +16,10 @@ from peers.tools.build.folder import (
     recover_manifest,
     with_stage,
 )
-from peers.tools.build.manifest import BuildManifest, Canaries, Limits, Settings, read_manifest, write_manifest
+from peers.tools.build.manifest import BuildManifest, read_manifest, write_manifest
+from peers.tools.build.plan import begin_or_resume, plan_of
 from peers.tools.build.recipe import StageRequest
-from peers.tools.build.stages import begin_or_resume, plan_of
+from peers.tools.build.settings import Canaries, Limits, Settings
 from swarm.errors import StateError, UsageError
 from tests.unit.peers.tools.build.disk import Disk
 from tests.unit.peers.tools.build.records import record, stage, used, weights

@@ -10,19 +10,12 @@ from peers.data.digests import weights_digest
 from peers.privacy.extraction import new_canaries, write_canaries
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import WEIGHTS_FOLDER, Done, Rebase
-from peers.tools.build.manifest import (
-    Canaries,
-    Evaluation,
-    Limits,
-    Result,
-    Settings,
-    Stage,
-    read_manifest,
-    write_manifest,
-)
+from peers.tools.build.manifest import Result, Stage, read_manifest, write_manifest
 from peers.tools.build.rebase import rebase
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sandboxed import WorkerOutcome
+from peers.tools.build.scores import Evaluation
+from peers.tools.build.settings import Canaries, Limits, Settings
 from peers.tools.build.stages import run_stage
 from swarm.errors import PolicyError, UsageError
 from tests.unit.peers.tools.build.command_line import tapestry
@@ -130,7 +123,7 @@ def test_manifest_keeps_the_base_that_each_stage_was_trained_on(
     first = read_manifest(build)
     once = moved(build, state, monkeypatch, "once")
     ((place, stages),) = read_manifest(once).earlier_bases
-    assert (place.base, [each.n for each in stages]) == (first.base, [1])
+    assert (place.base, [each.number for each in stages]) == (first.base, [1])
     assert first.result is not None
     assert place.build == first.result.digest
     assert "Stage 1 was trained on the base of round 1" in (once / "model" / "README.md").read_text()
@@ -145,7 +138,7 @@ def test_manifest_keeps_the_base_that_each_stage_was_trained_on(
     added = adapter(once, 2, record.latest_digest)
     write_manifest(once, msgspec.structs.replace(record, stages=(*record.stages, added)))
     found = read_manifest(moved(once, state, monkeypatch, "later")).earlier_bases
-    assert [(place.base, [each.n for each in stages]) for place, stages in found] == [
+    assert [(place.base, [each.number for each in stages]) for place, stages in found] == [
         (first.base, [1]),
         (record.base, [2]),
     ]

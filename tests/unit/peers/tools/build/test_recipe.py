@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from peers.tools.build.manifest import Canaries, Limits, Settings
 from peers.tools.build.recipe import StageRequest, read_recipe
+from peers.tools.build.settings import Canaries, Limits, Settings
 from swarm.errors import DataError, UsageError
 
 WHOLE = """version = 1

@@ -7,12 +7,11 @@ import pytest
 
 from peers.data.fingerprint import data_used
 from peers.tools.build.manifest import BuildManifest
+from peers.tools.build.scoring_plan import held_out_files, own_languages
 from peers.tools.build.sources import (
     LabelledFolder,
     decide,
     denial_error,
-    held_out_files,
-    own_languages,
     read_labelled_folder,
     require_allowed,
     training_files,

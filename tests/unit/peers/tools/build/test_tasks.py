@@ -9,9 +9,11 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.tools.build.card import model_card
-from peers.tools.build.manifest import Evaluation, Limits, TaskLimits, TaskScore, read_manifest
+from peers.tools.build.manifest import read_manifest
 from peers.tools.build.quality_check import refusal_reasons
 from peers.tools.build.recipe import read_recipe
+from peers.tools.build.scores import Evaluation, TaskScore
+from peers.tools.build.settings import Limits, TaskLimits
 from swarm.errors import DataError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB
@@ -23,7 +25,7 @@ from tests.unit.peers.tools.export.ground import told
 from tests.unit.peers.tools.export.tasks import ROWS, described
 
 SCORE = TaskScore(
-    n=1,
+    number=1,
     name="exam",
     is_open=False,
     metric="acc",

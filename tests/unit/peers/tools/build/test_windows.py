@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from peers.privacy.extraction import new_canaries
-from peers.tools.build.training import Windows, place_canaries
+from peers.tools.build.windows import Windows, place_canaries
 from swarm.errors import DataError
 
 LENGTH = 64

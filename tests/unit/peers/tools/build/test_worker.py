@@ -31,8 +31,8 @@ from peers.tools.build.jobs import (
     Stopped,
     TrainStage,
 )
-from peers.tools.build.manifest import Settings
 from peers.tools.build.sandboxed import run_sandboxed
+from peers.tools.build.settings import Settings
 from peers.tools.build.training import on_one_device
 from peers.tools.build.worker import load, run_job
 from peers.tools.lineage.base import verify_base, write_base

@@ -13,22 +13,9 @@ from peers.data.digests import weights_digest
 from peers.provenance import dsse
 from peers.provenance import statement as statements
 from peers.provenance.statement import STATE_DIGEST
-from peers.tools.build.manifest import (
-    Base,
-    BuildManifest,
-    Canaries,
-    CanaryScore,
-    Evaluation,
-    LanguageScore,
-    Limits,
-    Rebased,
-    Result,
-    Settings,
-    Stage,
-    StageName,
-    read_manifest,
-    write_manifest,
-)
+from peers.tools.build.manifest import Base, BuildManifest, Rebased, Result, Stage, read_manifest, write_manifest
+from peers.tools.build.scores import CanaryScore, Evaluation, LanguageScore
+from peers.tools.build.settings import Canaries, Limits, Settings, StageName
 from peers.tools.build.sources import log_decision
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.verify import verify
@@ -83,7 +70,7 @@ def stage(build: Path, n: int, name: StageName, parent: str) -> Stage:
     folder = f"{n}-{name}"
     score = LanguageScore(language="de", is_own=True, base=3.0, before=3.0, after=2.5, scored_bytes=100)
     return Stage(
-        n=n,
+        number=n,
         name=name,
         method="lora",
         data=(data(),),

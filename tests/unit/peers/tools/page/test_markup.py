@@ -10,9 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from peers.terminal.figures import format_percent, format_short_number
+from peers.tools.page.chart import chart
 from peers.tools.page.figures import Loss, Machine, State, figures_of
-from peers.tools.page.markup import TOP_PEERS, chart, render_files
-from peers.tools.page.sums import Share, Sums
+from peers.tools.page.markup import TOP_PEERS, render_files
+from peers.tools.page.records import Share
+from peers.tools.page.sums import Sums
 from swarm.charter.epochs import Rules
 from tests.simulation import CREATED_S, make_charter
 from tests.unit.peers.tools.page.made_up import HOSTILE, Chain, figures, peer_id

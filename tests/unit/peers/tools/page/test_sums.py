@@ -5,7 +5,8 @@ from collections import Counter
 from pathlib import Path
 
 from peers.tools.page.figures import thin_curve
-from peers.tools.page.sums import Point, Share, Sums
+from peers.tools.page.records import Share
+from peers.tools.page.sums import Point, Sums
 from tests.unit.peers.tools.page.made_up import Chain, peer_id
 
 PEERS = [peer_id(number) for number in range(6)]

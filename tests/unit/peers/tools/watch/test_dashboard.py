@@ -19,7 +19,7 @@ HERE = f"127.0.0.1:{PORT}"
 def scene() -> Scene:
     made = Scene(lambda: BEGAN_AT + 72)
     for seen in story():
-        made.take(seen)
+        made.add(seen)
     return made
 
 
@@ -134,12 +134,12 @@ def test_a_stream_sends_the_view_again_when_something_has_changed() -> None:
         told = story()
         made = Scene(lambda: BEGAN_AT + 72)
         for seen in told[:-1]:
-            made.take(seen)
+            made.add(seen)
 
         async def later() -> None:
             async with asyncio.timeout(10):
                 while not asked.done():
-                    made.take(told[-1])
+                    made.add(told[-1])
                     await asyncio.sleep(0.05)
 
         asked = asyncio.ensure_future(ask("/events", {"host": HERE}, made, parts=2))

@@ -20,7 +20,7 @@ def scene_of(shown: Figures) -> Scene:
     words = {"region": "world", "member": "open", "phase": "training", "reach": "direct"}
     scene.figures = shown
     for each in shown.credit:
-        scene.take(Announced(peer=each.peer, at=1.0, round=shown.round, tokens_per_s=1.0, **words))
+        scene.add(Announced(peer=each.peer, at=1.0, round=shown.round, tokens_per_s=1.0, **words))
     return scene
 
 
@@ -38,7 +38,7 @@ def test_loss_is_labelled_with_its_round_and_age_as_on_the_page() -> None:
 
 def test_the_alarm_is_that_of_the_newest_records() -> None:
     scene = scene_of(figures(2, 900, is_damaged=True))
-    scene.take(Remark(subject="held-out loss", at=1.0, text="the observer's"))
+    scene.add(Remark(subject="held-out loss", at=1.0, text="the observer's"))
     (alarm,) = scene.view.remarks
     assert alarm.startswith("alarm: the held-out loss has jumped")
     assert "--before 889" in alarm
@@ -46,7 +46,7 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
     assert scene.view.remarks == ()
     scene.figures = replace(sound, state="finished", better=sound.curve[1])
     assert "round 4 was better" in as_text(scene.view, "run")
-    scene.take(RecordSeen(round=901, attempt=1, leader="", participants=(), votes=(), voters=1, state_digest=""))
+    scene.add(RecordSeen(round=901, attempt=1, leader="", participants=(), votes=(), voters=1, state_digest=""))
     assert scene.view.remarks == ("the observer's",)
 
 

@@ -10,7 +10,8 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.tools.watch.app import WatchApp, format_age, format_bytes
-from peers.tools.watch.source import OWN_KEY_WARNING, Logs, Source
+from peers.tools.watch.logs import Logs
+from peers.tools.watch.source import OWN_KEY_WARNING, Source
 from swarm import events
 from swarm.errors import NetworkError, UsageError
 from swarm.events.tail import LOG_NAME
@@ -193,7 +194,7 @@ def test_records_beside_a_log_are_verified_from_the_charter(tmp_path: Path) -> N
 def test_a_state_folder_gives_the_figures_of_the_page(tmp_path: Path) -> None:
     make_state(tmp_path / "peer", rounds=3, elements=600)
     source = _source(tmp_path)
-    asyncio.run(source.look())
+    asyncio.run(source.take_snapshot())
     assert source.scene.figures is not None
     assert source.scene.figures.round == 3
     assert source.scene.view.tiles[0][0] == "Tokens", "without shared text, there is no held-out loss to show"

@@ -1,0 +1,83 @@
+"""Decides when a cluster's job scores the Shared Base, and has it do so.
+
+There are two reasons for a score. The *probe* checks that the job computes the run's model, by comparing its losses on
+a fixed sequence with the gateway's own (`probe.py`). And if the job has held-out text, its loss on that is reported to
+the node. For both, the job must hold the Shared Base instead of its own weights.
+
+A round averages one *fragment* of the model, and a *pass* is one round for each fragment. N is the model's size.
+"""
+
+from peers.gateway.folder import Job
+from peers.gateway.probe import Probe, SharpenedBase
+from peers.gateway.reporter import Reporter, summarise_losses
+from peers.gateway.tensors import CheckpointTensors
+from peers.gateway.weights import JobWeights
+from swarm.node.training import messages
+from swarm.vector.grid import Readable
+
+SCORED_EVERY_PASSES = 3
+"""The base is scored once in this many passes over all fragments.
+
+A score sends the whole base to the job, which adds a sixth to the traffic.
+"""
+
+
+class BaseScorer:
+    """Keeps the schedule of probes and held-out scores, and carries them out."""
+
+    def __init__(
+        self, probe: Probe | None, tensors: CheckpointTensors, fragment_count: int, reporter: Reporter
+    ) -> None:
+        """Begin without any score. `probe` is None for a model that the gateway cannot compute."""
+        self._probe = probe
+        self._tensors = tensors
+        self._fragment_count = fragment_count
+        self._reporter = reporter
+        self._round = 0
+        self._scored_round = 0
+        self._probed_round = 0
+        self._probed_job: Job | None = None
+
+    def begin_round(self, round_number: int) -> None:
+        """Note the current round, which is lower than the last one after a rollback."""
+        self._round = round_number
+        self._scored_round = min(self._scored_round, round_number)
+        self._probed_round = min(self._probed_round, round_number)
+
+    def is_due(self, job: Job) -> bool:
+        """Return whether a job that is training should be interrupted for a score."""
+        if self._round < self._scored_round + SCORED_EVERY_PASSES * self._fragment_count:
+            return False
+        return job.status.has_held_out or self._is_probe_due(job)
+
+    def score(self, weights: JobWeights, base_N: Readable) -> None:
+        """Probe a job that holds `base_N` if that is due, and report its held-out loss. Raises as `JobWeights`."""
+        job = weights.job
+        self._scored_round = self._round
+        if self._probe is not None and self._is_probe_due(job):
+            self._run_probe(self._probe, weights, base_N)
+        if job.status.has_held_out:
+            loss = summarise_losses(0, weights.losses()).loss
+            # The current round's base is the result of the round before.
+            self._reporter.send(messages.HeldOut(self._round - 1, loss))
+
+    def _run_probe(self, probe: Probe, weights: JobWeights, base_N: Readable) -> None:
+        job = weights.job
+        probe.check(base_N, weights.losses(probe.tokens), job.status.precision)
+        # bfloat16 can hide a wrong attention, so a new job is also tested with weights that make attention matter.
+        if job is not self._probed_job and job.status.precision != "float32":
+            sharpened_N = SharpenedBase(base_N, self._tensors.shared)
+            weights.set_rows(sharpened_N, sharpened_N.changed)
+            probe.check(sharpened_N, weights.losses(probe.tokens), job.status.precision)
+            weights.set_rows(base_N, sharpened_N.changed)
+        self._probed_job = job
+        self._probed_round = self._round
+
+    def _is_probe_due(self, job: Job) -> bool:
+        """Return whether to probe a job: once when it is new, and again whenever the round number has doubled.
+
+        The probe is repeated because rounding can hide other differences in an untrained model.
+        """
+        if self._probe is None:
+            return False
+        return job is not self._probed_job or self._round >= 2 * self._probed_round
