@@ -19,10 +19,11 @@ import numpy as np
 
 from peers.models import hub, locate, resolver
 from peers.models.card import hub_repository
+from peers.models.initial_state import allocate_base_for, initial_state
 from peers.models.initial_state_file import create_initial_state_file
 from peers.models.lora.adapter_folder import load_adapted_base
 from peers.models.lora.frozen_sources import frozen_of, require_frozen
-from peers.models.model import allocate_base_for, initial_state, load_vector
+from peers.models.model import load_vector
 from peers.models.weights import (
     load_one_by_one,
     outline_of,
