@@ -45,7 +45,7 @@ class Duplicates:
             remarks: receives the number of duplicates in each file.
             held_out: the files for evaluation.
             path: a file that keeps the digests for a later command. By default they are temporary.
-            first: the number of the file at which packing resumes. Digests from that file onwards are forgotten.
+            first_file: the number of the file at which packing resumes. Digests from that file on are forgotten.
         """
         self._remarks = Remarks()  # remarks on the evaluation files are discarded
         self._counts = Counter[tuple[str, Remark]]()
@@ -82,22 +82,28 @@ class Duplicates:
         if read is None:
             read = partial(parts_of, file, remarks=self._remarks)
 
-        if file_format is None or file_format.kind is not FileKind.TEXT:
-            for document, ends_document in read():
-                if self._should_keep(file, blake3(document)):
-                    yield document, ends_document
+        if file_format is not None and file_format.kind is FileKind.TEXT:
+            yield from self._parts_of_plain_text(file, read)
             return
+        for document, ends_document in read():
+            if self._should_keep(file, blake3(document)):
+                yield document, ends_document
 
-        # A plain text file is one document, which may not fit into memory. If it may have to be dropped, it is
-        # therefore read twice: first for its digest, and then for its content.
+    def _parts_of_plain_text(self, file: DataFile, read: Callable[[], Parts]) -> Parts:
+        """Filter a plain text file, which is a single document and may not fit into memory.
+
+        If it may have to be dropped, it is read twice: first for its digest, and then for its content.
+        """
         hasher = blake3()
         may_drop = file.drop_duplicates or self._has_held_out
         for part, ends_document in read():
             hasher.update(part)
             if not may_drop:
                 yield part, ends_document
-            if ends_document and self._should_keep(file, hasher) and may_drop:
-                yield from read()
+            if ends_document:
+                should_keep = self._should_keep(file, hasher)  # this also counts a duplicate that is kept
+                if may_drop and should_keep:
+                    yield from read()
 
     def rows(self, file: DataFile, rows: Iterable[T]) -> Iterator[T]:
         """Yield conversations or preference pairs, without the duplicates that must be dropped.

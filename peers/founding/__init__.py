@@ -2,5 +2,5 @@
 
 `options.py` holds what the founder typed, and `charter.py` drafts and writes the charter. Once the model is known, a
 preset (`presets.py`) fills in everything that was left open, using `hyperparameters.py`, `pacing.py` and `clusters.py`.
-`summary.py` then explains those choices to the founder.
+Those rely on the predictions of `throughput.py`. `summary.py` then explains the choices to the founder.
 """

@@ -1,7 +1,7 @@
 """Reads a Hugging Face data set as text for `tapestry corpus pack`.
 
 `find_dataset` pins the data set to one commit, selects the files of its training split, and takes the licence and the
-language from its *card*, the data set's README. A card may list several *configs*, which are named subsets of files.
+language from its *card*, the data set's README. A card may list several *configs* (`hub_selection.py`).
 The files are not saved to disk: `HubFile` fetches byte ranges as they are read for tokenizing.
 """
 
@@ -182,7 +182,7 @@ class HubText:
             if has_conversations_in(io.BufferedReader(self._open(entry, progress)), file):
                 raise ConversationsError(file.name, partial(self._read_rows, entry, file)) from None
             raise DataError(
-                f"{error.problem}: name the one with the text, as in --field {shell_word(error.likely)}"
+                f"{error.problem}: name the one with the text, as in --field {shell_word(error.suggested_field)}"
             ) from None
         progress(remote.unreported_bytes)
 

@@ -48,6 +48,10 @@ MIN_ROUND_S = 1.0
 MIN_STEP_S = 0.05
 """The step of a tiny model takes this long on any device, because its overhead outweighs its arithmetic."""
 _INNER_STEPS = 30
+_SWARM_STEP_TOKENS = 2**21
+"""The tokens in one step of all peers together, at a billion parameters."""
+_SWARM_STEP_TOKENS_PRETRAINED = 2**19
+"""The same if PCs train a pretrained model."""
 _MAX_STEP_TOKENS = 2**16
 """With home links, a round then holds over seven steps of a gaming GPU at any model size. Slower machines make one."""
 _ADAPTER_STEP_TOKENS = 2**13
@@ -152,14 +156,14 @@ def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
 
 def _batch_size_for(model: Model, options: RunOptions, run_tokens: int, sequence_length: int) -> int:
     """Return the sequences in one peer's step: a power of two that grows with the root of the model's size."""
-    # At a billion parameters, the whole swarm takes 2**21 tokens in a step, or 2**19 if PCs train a pretrained model.
-    # Each of the reference peers takes its part of that. Only for clusters does it keep growing beyond that size.
+    # Each of the reference peers takes its part of the swarm's step. Only for clusters does that keep growing beyond
+    # the anchor's size.
     relative_size = model.all_parameters / _ANCHOR_PARAMETERS
     if is_for_clusters(model, options):
-        step_tokens = 2**21 / REFERENCE_PEERS * math.sqrt(relative_size)
+        step_tokens = _SWARM_STEP_TOKENS / REFERENCE_PEERS * math.sqrt(relative_size)
         max_step_tokens = min(_MAX_CLUSTER_STEP_TOKENS, _CLUSTER_STEP_S / peer_seconds(model, 1, options))
     else:
-        swarm_step_tokens = 2**19 if model.checkpoint_digest else 2**21
+        swarm_step_tokens = _SWARM_STEP_TOKENS_PRETRAINED if model.checkpoint_digest else _SWARM_STEP_TOKENS
         step_tokens = swarm_step_tokens / REFERENCE_PEERS * math.sqrt(min(1.0, relative_size))
         max_step_tokens = _ADAPTER_STEP_TOKENS if model.is_adapter else _MAX_STEP_TOKENS
 

@@ -36,7 +36,7 @@ from swarm.errors import UsageError
 from swarm.node.discovery.charters import apply_documents
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
-from swarm.node.lifecycle.preflight_process import PreflightProcess
+from swarm.node.lifecycle.preflight_process import Findings, PreflightProcess
 from swarm.storage.disk import replace_file
 from swarm.storage.store import DiskStore, snapshot_rounds
 
@@ -57,7 +57,7 @@ def ask_to_join(
     node: NodeConfig,
     preflight: PreflightProcess,
     device: Device,
-    plan: PlannedPeer,
+    planned: PlannedPeer,
     screen: Screen,
 ) -> NodeConfig:
     """Ask the user to take part, and return the node's settings with its jurisdiction or passport.
@@ -75,11 +75,9 @@ def ask_to_join(
     charter = asyncio.run(apply_documents(founded_run, (), DiskStore(state))).charter
     _check_options_suit_run(options, charter)
 
-    known_rates_bps = [rate for rate in (findings.up_bps, findings.down_bps, node.upload_bps) if rate]
-    if known_rates_bps:
-        plan = replace(plan, resources=replace(plan.resources, link_bps=min(known_rates_bps)))
-    plan = replace(plan, is_returning=(state / INVITE_NAME).exists() or bool(snapshot_rounds(state)))
-    screen.warn(check_fit(state / CHARTER_NAME, plan))
+    planned = _with_link_speed(planned, findings, node.upload_bps)
+    planned = replace(planned, is_returning=(state / INVITE_NAME).exists() or bool(snapshot_rounds(state)))
+    screen.warn(check_fit(state / CHARTER_NAME, planned))
     screen.warn(findings.notes)
     if findings.clock:
         screen.warn(text for text, _ in describe_event(findings.clock))
@@ -87,10 +85,10 @@ def ask_to_join(
     is_volunteer = options.passport is None and charter.admits_volunteers
     country = choose_jurisdiction(options, charter, screen) if is_volunteer else ""
 
-    for line in estimate_lines(options, charter, findings, device, plan):
+    for line in estimate_lines(options, charter, findings, device, planned):
         screen.detail(line)
-    consent.report_disk_wear(charter, plan, screen)
-    lines, is_useful = summarise_run(options, charter, findings, plan)
+    consent.report_disk_wear(charter, planned, screen)
+    lines, is_useful = summarise_run(options, charter, findings, planned)
     lines.append(consent.describe_public_data(options, findings.peer_id, country))
     if consent.agreement_file(options, screen).exists() and not (screen.is_detailed or options.name):
         lines = lines[:1]  # The user has read the rest before.
@@ -101,7 +99,7 @@ def ask_to_join(
         screen.reach = findings.reachable.how
         if findings.reachable.how == "direct":
             node = msgspec.structs.replace(node, seen_host=findings.reachable.host)
-    consent.ask_for_consent(options, charter, plan, screen, is_useful=is_useful)
+    consent.ask_for_consent(options, charter, planned, screen, is_useful=is_useful)
 
     replace_file(state / INVITE_NAME, [encode_invite(options).encode()])
     if country:
@@ -111,12 +109,26 @@ def ask_to_join(
         passport = obtain_passport(options, charter, findings.peer_id, preflight, screen)
         node = msgspec.structs.replace(node, jurisdiction=None, passport=str(passport.absolute()))
 
-    # Weights in the Hugging Face cache are the run's initial ones. They spare a download only in a young run, in which
-    # peers still keep the results of all rounds since.
-    is_young = findings.round <= Run(charter).kept_rounds
-    if charter.model.origin and options.adopt is None and is_young:
-        write_initial_state_from_weights(find_cached_snapshot(charter.model.origin), charter.model, state, screen.print)
+    if charter.model.origin and options.adopt is None:
+        _use_cached_weights(charter, findings.round, state, screen)
     return node
+
+
+def _with_link_speed(planned: PlannedPeer, findings: Findings, upload_limit_bps: int) -> PlannedPeer:
+    """Return the plan with the slowest of the measured speeds and the user's limit. Each is 0 if there is none."""
+    known_rates_bps = [rate for rate in (findings.up_bps, findings.down_bps, upload_limit_bps) if rate]
+    if not known_rates_bps:
+        return planned
+    return replace(planned, resources=replace(planned.resources, link_bps=min(known_rates_bps)))
+
+
+def _use_cached_weights(charter: Charter, current_round: int, state: Path, screen: Screen) -> None:
+    """Take the run's initial weights from this machine's Hugging Face cache, if they are there.
+
+    They spare a download only in a young run, in which peers still keep the results of all rounds since.
+    """
+    if current_round <= Run(charter).kept_rounds:
+        write_initial_state_from_weights(find_cached_snapshot(charter.model.origin), charter.model, state, screen.print)
 
 
 def _check_options_suit_run(options: PeerOptions, charter: Charter) -> None:

@@ -4,6 +4,7 @@
 `local_text.py` adds what the data policy demands, and `adapt_to_charter` what the run demands.
 """
 
+from collections.abc import Sequence
 from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,7 @@ from peers.machine.accelerator import Device, cpu, devices_to_use
 from peers.machine.discovery import find
 from peers.machine.fit import PlannedPeer
 from peers.machine.resources import measure_resources, spare_cores
-from peers.machine.sandbox_level import HIGHEST, AllowedLevels, choose_level
+from peers.machine.sandbox_level import HIGHEST, AllowedLevels, SandboxChoice, choose_level
 from peers.machine.trainer_memory import TrainerSetup
 from peers.machine.trainer_options import TrainerOptions
 from peers.models.locate import resolve
@@ -76,34 +77,21 @@ def trainer_config(
     command = parse_trainer_command(options.trainer)
     adopted = None if options.adopt is None else resolve(options.adopt, weights=False).folder.absolute()
 
-    # Trials of the sandbox must see the same file systems as the trainer will, because some allow no overlay.
-    visible: list[Path] = []
-    if options.data and not options.cluster:
-        visible.append(options.data)
-    if adopted:
-        visible.append(adopted)
-    visible += [options.folder, *map(Path, program_paths(command))]
-
+    visible = _paths_visible_to_trainer(options, adopted, command)
     device = find("cpu" if options.no_trainer or options.cluster else options.device, visible)
     # In the memory mode "streamed", which is for a model that does not fit on the GPU, the trainer uses one device.
     wanted_devices = 1 if options.memory_mode == "streamed" else options.devices
     ranks = devices_to_use(device, wanted_devices, is_own_script=bool(command))
-
-    has_dp = text is not None and text.dp is not None  # whether it trains with differential privacy
-    sandbox = HIGHEST
-    if not options.no_trainer:
-        allowed = text.allowed if text else AllowedLevels(is_open=True)
-        allowed = replace(allowed, user_level=parse_sandbox_level(options.sandbox))
-        sandbox = choose_level(device, 1 if has_dp else ranks, allowed, visible, needs_all=bool(options.devices))
-    if has_dp and ranks > 1:
-        sandbox = replace(sandbox, rank_warning=f"differential privacy trains on one device, not on {ranks}")
+    sandbox = _choose_sandbox(options, text, device, ranks, visible)
 
     resources = measure_resources(options.folder, device, memory_limit_bytes(options.memory_gb))
     threads = options.threads
     if not threads:
         threads = spare_cores() if options.is_shared and device.kind == "cpu" else 1
     resolved = replace(options, seed=own_seed(options.seed, peer_id), devices=sandbox.ranks, threads=threads)
+    dp = None if text is None else text.dp  # the settings of differential privacy
     setup = TrainerSetup(
+        # `TrainerSetup` extends `TrainerOptions`, so copy those from the options.
         **{field.name: getattr(resolved, field.name) for field in fields(TrainerOptions)},
         found_kind=device.kind,
         on_accelerator=device.kind != "cpu",
@@ -114,8 +102,8 @@ def trainer_config(
         own_trainer=bool(command),
         is_gateway=options.cluster is not None,
         is_shared=options.is_shared,
-        is_private=has_dp,
-        dp=None if text is None else text.dp,
+        is_private=dp is not None,
+        dp=dp,
     )
 
     training = TrainerLaunch(
@@ -135,6 +123,31 @@ def trainer_config(
         local_frozen_bytes=partial(estimate_local_bytes, options.folder, adopted),
     )
     return training, device, planned
+
+
+def _paths_visible_to_trainer(options: PeerOptions, adopted: Path | None, command: Sequence[str]) -> list[Path]:
+    """Return the paths for trials of the sandbox. They must be the trainer's, as some file systems allow no overlay."""
+    visible: list[Path] = []
+    if options.data and not options.cluster:
+        visible.append(options.data)
+    if adopted:
+        visible.append(adopted)
+    return [*visible, options.folder, *map(Path, program_paths(command))]
+
+
+def _choose_sandbox(
+    options: PeerOptions, text: OwnText | JobText | None, device: Device, ranks: int, visible: list[Path]
+) -> SandboxChoice:
+    """Return the sandbox for a trainer that wants `ranks` devices. The result says how many of them it gets."""
+    has_dp = text is not None and text.dp is not None
+    sandbox = HIGHEST
+    if not options.no_trainer:
+        allowed = text.allowed if text else AllowedLevels(is_open=True)
+        allowed = replace(allowed, user_level=parse_sandbox_level(options.sandbox))
+        sandbox = choose_level(device, 1 if has_dp else ranks, allowed, visible, needs_all=bool(options.devices))
+    if has_dp and ranks > 1:
+        sandbox = replace(sandbox, rank_warning=f"differential privacy trains on one device, not on {ranks}")
+    return sandbox
 
 
 def adapt_to_charter(

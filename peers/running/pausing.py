@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, time
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,8 +28,17 @@ _PAUSED_FILE = "paused"
 """This file exists while a volunteer needs the machine for something else."""
 IDLE_FILE = "rests"
 """This file exists while the peer has no trainer. The peer writes it, and `tapestry pause` reads it."""
-_LIMIT_FILE = "limit"
-"""The peer keeps its reason to idle other than a pause in this file, also while it is paused. See `read_idle_cause`."""
+_IDLE_CAUSE_FILE = "limit"
+"""The peer keeps its `IdleCause` in this file, also while it is paused."""
+
+
+class IdleCause(NamedTuple):
+    """A reason to idle that `tapestry resume` does not end: the peer's hours, its data cap, or a game."""
+
+    reason: str = ""
+    """A sentence for the user, or "" if there is no such reason."""
+    until: str = ""
+    """The time or the day at which it ends, or "" if that is unknown."""
 
 
 @dataclass(frozen=True)
@@ -124,18 +134,19 @@ def save_idle(state: Path, *, idle: bool) -> None:
         (state / IDLE_FILE).unlink(missing_ok=True)
 
 
-def read_idle_cause(state: Path) -> tuple[str, str]:
-    """Return why the peer would idle even without a pause, and until when. Either may be empty."""
+def read_idle_cause(state: Path) -> IdleCause:
+    """Return why the peer would idle even without a pause."""
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode((state / _LIMIT_FILE).read_bytes(), type=tuple[str, str])
-    return "", ""
+        reason, until = msgspec.json.decode((state / _IDLE_CAUSE_FILE).read_bytes(), type=tuple[str, str])
+        return IdleCause(reason, until)
+    return IdleCause()
 
 
-def save_idle_cause(state: Path, limit: tuple[str, str]) -> None:
+def save_idle_cause(state: Path, cause: IdleCause) -> None:
     """Save what `read_idle_cause` returns, if it has changed."""
-    if limit != read_idle_cause(state):
+    if cause != read_idle_cause(state):
         with suppress(StateError):  # A peer may idle with a full disk.
-            replace_file(state / _LIMIT_FILE, [msgspec.json.encode(limit)])
+            replace_file(state / _IDLE_CAUSE_FILE, [msgspec.json.encode(cause)])
 
 
 def reset_for_start(state: Path) -> None:

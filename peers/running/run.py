@@ -97,7 +97,7 @@ class _Session:
         lock = state_folders.lock(self._state) if self._options.invited else StateLock(self._state)
         with lock, ExitStack() as early_processes:
             pausing.reset_for_start(self._state)
-            pausing.save_idle_cause(self._state, schedule.limit())
+            pausing.save_idle_cause(self._state, schedule.idle_cause())
             status.save_idle_reason(self._state, "")
 
             first_peer: Peer | None = self._prepare_first_peer(lock, early_processes)
@@ -105,16 +105,20 @@ class _Session:
             if schedule.reason_to_idle():
                 early_processes.close()  # They hold memory that an idle machine should free.
                 first_peer = None
-            with self._screen, schedule.power.watching(), suppress(_SettingsOutdatedError):
-                return schedule.run(first_peer, self._new_peer)
 
-            # Only `_SettingsOutdatedError`, which the block above suppresses, leads here.
-            # The node has fetched a charter that needs other settings, so start again with those.
+            try:
+                return self._run_on_schedule(first_peer)
+            except _SettingsOutdatedError:
+                pass  # The node has fetched a charter that needs other settings, so start again with those.
+
             charter = files.read(self._charter_file).charter
             self._node, self._training = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
             consent.ask_for_consent(self._options, charter, self._planned, self._screen)
-            with self._screen, schedule.power.watching():
-                return schedule.run(None, self._new_peer)
+            return self._run_on_schedule(first_peer=None)
+
+    def _run_on_schedule(self, first_peer: Peer | None) -> Path | None:
+        with self._screen, self._schedule.power.watching():
+            return self._schedule.run(first_peer, self._new_peer)
 
     def _prepare_first_peer(self, lock: StateLock, early_processes: ExitStack) -> Peer:
         """Work out all settings, ask for consent, and return the peer that runs first.
@@ -134,6 +138,7 @@ class _Session:
         if options.is_shared:
             self._watch_for_contention()
 
+        # A peer with text of its own cannot start its trainer yet, because the list of its files comes after consent.
         early_peer = None
         if preflight is not None and self._text is None:
             early_peer = supervisor.Peer(self._node, self._training, self._on_event, preflight)

@@ -32,6 +32,8 @@ _MAX_MEASURABLE_BPS = 1e9
 _MIN_BPS = 8_000.0
 """The speed that is assumed for a link that carried nothing in the trial."""
 _DAYS_PER_MONTH = 30
+_RUN_LINE_COLUMNS = 76
+"""With two quotation marks and a full stop, the line stays below 80 columns."""
 
 
 def summarise_run(
@@ -41,32 +43,14 @@ def summarise_run(
 
     Its four lines each fit into 80 columns. They describe the run, this machine's role, its text and a month's cost.
     """
-    model = charter.model
     needs = planned.needs(charter)
     peer, round_s = _predict_peer(charter, findings, planned)
-    download_bytes = _frozen_download_bytes(model, planned)
-
-    verb = "adapts" if model.is_adapter else "trains"
-    activity = f" {verb} a model of {format_large_number(model.all_parameters)} parameters"
-    if download_bytes:
-        activity += f" from {'Hugging Face' if HubSource(model.origin).hub_id else 'other peers'}"
-    elif findings.peers:
-        activity += f", on {format_count(findings.peers, 'machine')}"
-    run_line = f'"{clip_to_width(charter.run.name, 76 - len(activity))}"{activity}.'
-
+    download_bytes = _frozen_download_bytes(charter.model, planned)
     verdict, is_fast_enough = _judge_speed(charter, findings, planned)
-    role = f"Your {'GPU' if planned.setup.on_accelerator else 'CPU'} {verdict}"
-    text_line = "Your text stays here. Updates leave, and can reveal something about it."
-    if options.takes_corpora:
-        text_line = "It trains on text that the run brings, and on none of yours."
-    elif options.no_trainer:
-        role = "This machine can help as an auxiliary peer"
-        text_line = "It averages, may vote and keeps the model."
-    elif options.cluster:
-        role = "This machine is your cluster's gateway"
-        if not options.data:
-            text_line = "Without --data, the job's text counts as open. Updates can reveal some of it."
-    role_line = f"{role}. It takes {format_size(needs.memory_bytes)} of memory."
+
+    run_line = _describe_run(charter, findings, downloads_frozen=download_bytes != 0)
+    role_line = f"{_describe_role(options, planned, verdict)}. It takes {format_size(needs.memory_bytes)} of memory."
+    text_line = _describe_text(options)
 
     text_bytes = 0
     if options.takes_corpora:
@@ -77,6 +61,36 @@ def summarise_run(
 
     is_useful = is_fast_enough or options.no_trainer or options.cluster is not None
     return [run_line, role_line, text_line, cost_line], is_useful
+
+
+def _describe_run(charter: Charter, findings: Findings, *, downloads_frozen: bool) -> str:
+    """Return a line with the run's name, which is shortened to fit, and its model."""
+    model = charter.model
+    verb = "adapts" if model.is_adapter else "trains"
+    activity = f" {verb} a model of {format_large_number(model.all_parameters)} parameters"
+    if downloads_frozen:
+        activity += f" from {'Hugging Face' if HubSource(model.origin).hub_id else 'other peers'}"
+    elif findings.peers:
+        activity += f", on {format_count(findings.peers, 'machine')}"
+    return f'"{clip_to_width(charter.run.name, _RUN_LINE_COLUMNS - len(activity))}"{activity}.'
+
+
+def _describe_role(options: PeerOptions, planned: PlannedPeer, speed_verdict: str) -> str:
+    if options.no_trainer:
+        return "This machine can help as an auxiliary peer"
+    if options.cluster:
+        return "This machine is your cluster's gateway"
+    return f"Your {'GPU' if planned.setup.on_accelerator else 'CPU'} {speed_verdict}"
+
+
+def _describe_text(options: PeerOptions) -> str:
+    if options.takes_corpora:
+        return "It trains on text that the run brings, and on none of yours."
+    if options.no_trainer:
+        return "It averages, may vote and keeps the model."
+    if options.cluster and not options.data:
+        return "Without --data, the job's text counts as open. Updates can reveal some of it."
+    return "Your text stays here. Updates leave, and can reveal something about it."
 
 
 def _format_monthly_cost(
@@ -113,15 +127,16 @@ def _judge_speed(charter: Charter, findings: Findings, planned: PlannedPeer) -> 
     # Training takes about six operations for each parameter and token.
     step_s = 6 * charter.model.all_parameters * step_tokens / (tflops * 1e12)
 
-    # Both comparisons with 0 skip runs whose rounds are counted in steps, which have a `round_seconds` of 0.
+    # The limits below apply only to rounds that begin after a fixed time, and not after a number of steps.
+    has_timed_rounds = training.round_seconds > 0
     max_step_s = (max_missed_rounds(Run(charter)) - 1) * training.round_seconds
-    if 0 < max_step_s < step_s:
+    if has_timed_rounds and 0 < max_step_s < step_s:
         return "is probably too slow for this run", False
     if setup.on_accelerator:
         return "can help", True
 
     # A CPU adds little if its steps for one round take over two rounds, or if the others are over ten times as fast.
-    misses_rounds = 0 < 2 * training.round_seconds < step_s * training.round_steps
+    misses_rounds = has_timed_rounds and 2 * training.round_seconds < step_s * training.round_steps
     is_much_slower_than_peers = step_s * findings.tokens_per_s > 10 * step_tokens
     verdict = "adds little" if misses_rounds or is_much_slower_than_peers else "can help"
     return f"{verdict}, at {format_percent(tflops / GPU_TFLOPS)} of a GPU's speed", True

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from peers.machine.contention import Contention
 from peers.running import pausing, status
-from peers.running.pausing import Hours
+from peers.running.pausing import Hours, IdleCause
 from peers.running.power.manager import PowerManager
 from peers.running.supervisor import Peer
 from peers.terminal.figures import format_size
@@ -36,31 +36,37 @@ _HARD_STOP_SHARE = 0.99
 class Schedule:
     """Runs a peer whenever this machine is free.
 
-    The peer leaves the run and the machine idles for a pause, a game or a suspend, outside `--hours`, and while the
-    data cap is used up. `run` blocks until the last round or until `stop`, which a signal handler may call.
+    `run` blocks until the last round or until `stop`, which a signal handler may call.
 
     Args:
         state: The peer's state folder.
         hours: The daily span of `--hours`, or None to work at any time.
-        show: Displays what the machine does while no peer runs.
-        resume: The command line that ends a pause of this peer.
+        show_idle: Displays what the machine does while no peer runs.
+        resume_command: The command line that ends a pause of this peer.
         cap: The traffic limit of `--monthly-gb`, if any.
     """
 
     def __init__(
-        self, state: Path, hours: Hours | None, show: Callable[[str], None], resume: str, cap: DataCap | None = None
+        self,
+        state: Path,
+        hours: Hours | None,
+        show_idle: Callable[[str], None],
+        resume_command: str,
+        cap: DataCap | None = None,
     ) -> None:
         self._state = state
         self._hours = hours
-        self._show = show
-        self._resume = resume
+        self._show_idle = show_idle
+        self._resume_command = resume_command
         self._cap = cap
         self.contention = Contention()
         """Reports when another program, such as a game, needs the machine. The caller may replace it and `power`."""
         self.power = PowerManager()
         self._peer: Peer | None = None
         self._is_stopped = False
+        """Whether the user has stopped the peer for good."""
         self._is_leaving_to_idle = False
+        """Whether the schedule has told the current peer to stop, and will start another one later."""
 
     def stop(self) -> None:
         """Stop the peer for good. A second call stops it at once."""
@@ -72,35 +78,35 @@ class Schedule:
 
     def reason_to_idle(self) -> str:
         """Return why this machine may not work now, or an empty string if it may."""
-        limit = self.limit()
-        pausing.save_idle_cause(self._state, limit)
+        cause = self.idle_cause()
+        pausing.save_idle_cause(self._state, cause)
         if pausing.is_paused(self._state):
-            return f"paused: this machine is free; `{self._resume}` resumes it"
-        limit_reason, _ = limit
-        return self.power.reason or limit_reason
+            return f"paused: this machine is free; `{self._resume_command}` resumes it"
+        return self.power.reason or cause.reason
 
-    def limit(self) -> tuple[str, str]:
-        """Return the reason to idle that the cap, the hours or a game gives, and when it ends. Either may be empty."""
-        return self._planned_limit() or (self.contention.reason, "")
+    def idle_cause(self) -> IdleCause:
+        """Return the reason to idle that the data cap, the hours or a game gives, which may be none."""
+        cause = self._cause_from_options()
+        return IdleCause(self.contention.reason) if cause is None else cause
 
     def is_off_duty(self) -> bool:
         """Return whether the peer idles whatever its GPU does: for a pause, a suspend, a shutdown, its hours or cap."""
-        return pausing.is_paused(self._state) or bool(self.power.reason) or self._planned_limit() is not None
+        return pausing.is_paused(self._state) or bool(self.power.reason) or self._cause_from_options() is not None
 
-    def _planned_limit(self) -> tuple[str, str] | None:
-        """Return the `limit` that the cap or the hours set now, if any."""
+    def _cause_from_options(self) -> IdleCause | None:
+        """Return the reason to idle that `--monthly-gb` or `--hours` gives now, if any."""
         if self._cap is not None:
             try:
                 day = self._cap.resume_date()
             except StateError as error:
-                return f"resting: {error}", ""
+                return IdleCause(f"resting: {error}")
             if day:
                 size = format_size(self._cap.monthly_bytes)
-                return f"resting until {day}: the {size} of --monthly-gb are used up", str(day)
+                return IdleCause(f"resting until {day}: the {size} of --monthly-gb are used up", until=str(day))
 
         if self._hours is not None and not self._hours.includes(datetime.fromtimestamp(unix_s())):
             start = f"{self._hours.begin:%H:%M}"
-            return f"resting until {start}: its hours are {self._hours}", start
+            return IdleCause(f"resting until {start}: its hours are {self._hours}", until=start)
         return None
 
     def run(self, first: Peer | None, new_peer: Callable[[], Peer]) -> Path | None:
@@ -123,11 +129,11 @@ class Schedule:
 
             reason = self.reason_to_idle()
             if reason:
-                self._show(reason)
+                self._show_idle(reason)
                 status.save_idle_reason(self._state, reason)
                 pause_s(_POLL_INTERVAL_S)
             else:
-                self._show("starting")
+                self._show_idle("starting")
                 status.save_idle_reason(self._state, "")
                 self._peer = new_peer()
         return exported
@@ -152,6 +158,7 @@ class Schedule:
             if has_ended.wait(_POLL_INTERVAL_S):
                 return
 
+        # A person or a game is waiting for the machine, so the trainer gets little time. Otherwise it ends its step.
         is_machine_wanted = pausing.is_paused(self._state) or self.contention.reason
         self._is_leaving_to_idle = True
         peer.stop(FREE_WITHIN_S if is_machine_wanted else None)

@@ -36,6 +36,57 @@ _MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, even
 """After these events, a brief screen without a terminal prints its status line."""
 
 
+class _Figures:
+    """The line of figures in the live display, and the alarm about the loss above it."""
+
+    def __init__(self, *, is_detailed: bool) -> None:
+        self._is_detailed = is_detailed
+        names = ("peers", "loss", "pace", "relayed", "refused", "held out", "traffic")
+        self.texts: dict[str, str] = dict.fromkeys(names, "")
+        """Each figure as it is shown, in order. It is empty while it is unknown."""
+        self.alarm = ""
+        self._held_out: events.HeldOutLoss | None = None
+        self._refused_frames = 0
+
+    @property
+    def line(self) -> str:
+        return " · ".join(text for text in self.texts.values() if text)
+
+    def update(self, event: events.AnyEvent) -> None:
+        texts = self.texts
+        match event:
+            case events.Note(holds_up="trainer" | "files"):
+                texts["pace"] = ""
+            case events.TrainingProgress() | events.UpdateReady():
+                texts["loss"] = f"loss {event.loss:.3f}" if isfinite(event.loss) else ""
+                if isinstance(event, events.TrainingProgress):
+                    texts["pace"] = f"{event.tokens_per_s:,.0f} tokens/s"
+            case events.Traffic():
+                per_day = format_size(event.bytes_per_day)
+                texts["traffic"] = f"traffic both ways: {format_size(event.bytes)}, {per_day} a day"
+            case events.HeldOutLoss():
+                self._held_out = event
+                texts["held out"] = f"held-out loss {event.loss:.3f} after round {event.round}"
+            case events.LossJumped() | events.LossStalled():
+                self.alarm, _ = describe_event(event)[0]
+            case events.LossRecovered():
+                self.alarm = ""
+            case events.BytesOut():
+                texts["peers"] = f"{event.peers} peers"
+                last = self._held_out
+                if last is not None and event.round - last.round > 1:
+                    age = event.round - last.round
+                    texts["held out"] = f"held-out loss {last.loss:.3f} after round {last.round}, {age} rounds ago"
+                relayed_bytes = event.by_kind.get("relayed")
+                if relayed_bytes:
+                    texts["relayed"] = f"{relayed_bytes / 1e6:.2f} MB relayed"
+            case events.FrameRefused() if self._is_detailed:
+                self._refused_frames += 1
+                texts["refused"] = f"{self._refused_frames} frames refused"
+            case _:
+                pass
+
+
 class Screen:
     """Shows a peer's events to its user. Use it as a context manager around the peer's work, after all questions.
 
@@ -65,8 +116,8 @@ class Screen:
         self._peers = 0
         self._voters = 0
         self._has_voter_events = False
-        self._last_failed_round = -1
-        self._download_tenth = -1
+        self._last_failed_round: int | None = None
+        self._download_tenth: int | None = None
         self._last_status_at = 0.0
 
         # The content of the live display.
@@ -74,9 +125,7 @@ class Screen:
         self._waits = WaitCauses()
         self._status_line = "starting"
         """The activity, or the cause of a wait in its place."""
-        self._figures: dict[str, str] = dict.fromkeys(("peers", "loss", "pace", "relayed", "refused", "held out"), "")
-        self._traffic = ""
-        self._alarm = ""
+        self._figures = _Figures(is_detailed=is_detailed)
         self._awaited: list[str] = []
         """Lines about what the run is waiting for from its members, such as signatures."""
         self._first_step: Progress | None = None
@@ -84,8 +133,6 @@ class Screen:
         self._hint = Text(self.how_to_stop, style="dim")
 
         self._started: events.NodeStarted | None = None
-        self._held_out: events.HeldOutLoss | None = None
-        self._refused_frames = 0
         self._live = Live(self._lines(), console=console, refresh_per_second=4, transient=True)
 
     def __enter__(self) -> Self:
@@ -139,7 +186,7 @@ class Screen:
         self._waits = WaitCauses()
         self._started = None
         self._first_step = None
-        self._figures.update(peers="", pace="")
+        self._figures.texts.update(peers="", pace="")
         self._set_status_line(text, should_log=True)
 
     def _set_status_line(self, text: str, *, should_log: bool) -> None:
@@ -155,7 +202,9 @@ class Screen:
         self._print_messages(event)
         should_log_status = self._should_log_status(event)
         self._report_changes(event)
-        self._update_figures(event)
+        self._figures.update(event)
+        if isinstance(event, events.Traffic) and not self.console.is_terminal:
+            self.print(self._figures.texts["traffic"])
 
         has_trainer = self._started is None or not self._started.is_auxiliary
         activity = activity_after(event, has_trainer=has_trainer, is_gateway=self.is_gateway)
@@ -223,43 +272,6 @@ class Screen:
             case _:
                 pass
 
-    def _update_figures(self, event: events.AnyEvent) -> None:
-        """Update the figures and the alarm of the live display."""
-        figures = self._figures
-        match event:
-            case events.Note(holds_up="trainer" | "files"):
-                figures["pace"] = ""
-            case events.TrainingProgress() | events.UpdateReady():
-                figures["loss"] = f"loss {event.loss:.3f}" if isfinite(event.loss) else ""
-                if isinstance(event, events.TrainingProgress):
-                    figures["pace"] = f"{event.tokens_per_s:,.0f} tokens/s"
-            case events.Traffic():
-                per_day = format_size(event.bytes_per_day)
-                self._traffic = f"traffic both ways: {format_size(event.bytes)}, {per_day} a day"
-                if not self.console.is_terminal:
-                    self.print(self._traffic)
-            case events.HeldOutLoss():
-                self._held_out = event
-                figures["held out"] = f"held-out loss {event.loss:.3f} after round {event.round}"
-            case events.LossJumped() | events.LossStalled():
-                self._alarm, _ = describe_event(event)[0]
-            case events.LossRecovered():
-                self._alarm = ""
-            case events.BytesOut():
-                figures["peers"] = f"{event.peers} peers"
-                last = self._held_out
-                if last is not None and event.round - last.round > 1:
-                    age = event.round - last.round
-                    figures["held out"] = f"held-out loss {last.loss:.3f} after round {last.round}, {age} rounds ago"
-                relayed_bytes = event.by_kind.get("relayed")
-                if relayed_bytes:
-                    figures["relayed"] = f"{relayed_bytes / 1e6:.2f} MB relayed"
-            case events.FrameRefused() if self.is_detailed:
-                self._refused_frames += 1
-                figures["refused"] = f"{self._refused_frames} frames refused"
-            case _:
-                pass
-
     def _follow_first_step(self, event: events.AnyEvent) -> None:
         """Create, advance or remove the bar that leads to the first step."""
         bar = self._first_step
@@ -278,7 +290,7 @@ class Screen:
     def _brief_log(self, event: events.AnyEvent, at: float) -> Iterator[str]:
         """Yield the lines that a brief screen prints in place of the live display when there is no terminal."""
         if isinstance(event, events.RoundCommitted):
-            loss = self._figures["loss"]
+            loss = self._figures.texts["loss"]
             for text, _ in describe_event(event):
                 yield f"{text}, {loss}" if loss else text
         elif isinstance(event, events.RoundAborted) and event.round != self._last_failed_round:
@@ -299,12 +311,11 @@ class Screen:
     def _lines(self) -> Group:
         """Return the live display."""
         lines: list[Text | Progress] = []
-        if self._alarm:
-            lines.append(Text(self._alarm, style="bold red"))
+        if self._figures.alarm:
+            lines.append(Text(self._figures.alarm, style="bold red"))
         lines += [Text(printable(line), "yellow") for line in self._awaited]
         lines.append(Text(printable(self._status_line), style="bold"))
         if self._first_step:
             lines.append(self._first_step)
 
-        figures = [figure for figure in (*self._figures.values(), self._traffic) if figure]
-        return Group(*lines, Text(" · ".join(figures)), Text(self._totals.contribution.sentence), self._hint)
+        return Group(*lines, Text(self._figures.line), Text(self._totals.contribution.sentence), self._hint)

@@ -13,32 +13,25 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
-
-from peers.data.handover import ReadProgress, clear, hand_over, take_remarks
+from peers.data.handover import ReadProgress, clear, take_remarks
 from peers.data.tokenizer import keep_tokenizer
 from peers.models.lora.frozen_search import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.stall_watch import StallWatch
 from peers.running.trainer_launch import TrainerLaunch
 from peers.terminal.figures import format_size
-from peers.training.config import TrainerConfig
-from peers.training.launcher import NODE_GONE, Launch
+from peers.training.launcher import NODE_GONE
 from peers.training.process_watch import ProgressMonitor, StderrTail, kill_sandboxed
 from peers.training.state.files import remove_saved_state
 from swarm import events
 from swarm.charter import files
 from swarm.charter.model import Model
 from swarm.clock import process_s, unix_s
-from swarm.corpora.frozen import FOLDER_NAME as FROZEN
-from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES
-from swarm.errors import StateError, TapestryError, UsageError
+from swarm.errors import TapestryError, UsageError
 from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S, NodeConfig
-from swarm.node.lifecycle.paths import CORPORA_NAME
 from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S, NodeProcess, describe_exit, read_cause
 from swarm.node.sinks.keys import KEY_VARIABLES
@@ -60,6 +53,8 @@ EXPORT_QUIET_ON_STOP_S = 3.0
 EXPORT_LIMIT_S = 3600.0
 """The limit for the whole export, even if it makes progress."""
 _TICK_S = 0.2
+_SHARED_MACHINE_NICE = 10
+"""The trainer's low priority on a machine that its owner also uses."""
 _WRONG_USAGE = 2
 """The exit code of a node that has refused an option."""
 OUTPUT = "output.log"
@@ -80,6 +75,14 @@ class Peer:
 
     `run` blocks until the peer has ended. `stop` only sets flags that `run` acts on, so a signal handler may call it.
     The caller holds the state folder's lock.
+
+    A stop takes these steps:
+
+    1. The node is asked to stop, which also happens if the trainer fails.
+    2. The node waits for the trainer's step, hands its vote over, and saves its checkpoint. It is killed if overdue.
+    3. The trainer exports the Shared Base. It is killed if it makes no progress.
+
+    A second call of `stop` makes the stop *hurried*, which cuts all of these waits short.
 
     Args:
         preflight: A process that has examined the run, and now becomes the node.
@@ -115,7 +118,7 @@ class Peer:
         self._scratch: Scratch | None = None
         self._output_fd: int | None = None
         self._stderr_tail: StderrTail | None = None
-        self._progress: ProgressMonitor | None = None
+        self._trainer_activity: ProgressMonitor | None = None
         self._frozen_search: FrozenSearch | None = None
 
         self.is_machine_free = False
@@ -218,7 +221,7 @@ class Peer:
 
     def _follow(self, node: NodeProcess, trainer: subprocess.Popen[bytes] | None) -> None:
         """Pass the node's events on, watch the trainer and carry out a stop, until the node has ended."""
-        packing = None if self._scratch is None else ReadProgress(self._scratch.path)
+        packing_progress = None if self._scratch is None else ReadProgress(self._scratch.path)
         stalls = StallWatch()
         while not node.ended:
             stamped = node.next_event(_TICK_S)
@@ -227,7 +230,7 @@ class Peer:
                 stalls.see(stamped.event)
                 self._on_event(stamped)
 
-            self._emit_own_notes(stalls, packing)
+            self._emit_own_notes(stalls, packing_progress)
             if self._output_fd is not None:
                 trim(self._output_fd, MAX_OUTPUT_BYTES)
             self._advance_stop(node, trainer)
@@ -242,14 +245,14 @@ class Peer:
             # A restart must not bring back the optimizer's state of lost rounds.
             remove_saved_state(self._scratch.path)
 
-    def _emit_own_notes(self, stalls: StallWatch, packing: ReadProgress | None) -> None:
+    def _emit_own_notes(self, stalls: StallWatch, packing_progress: ReadProgress | None) -> None:
         """Report what the node cannot know: a stalled trainer, its progress on the text, and the search for weights."""
         if self._training.is_built_in_on_gpu:
             warning = stalls.check(process_s())
             if warning is not None:
                 self._emit(warning)
 
-        packed_bytes = None if packing is None else packing.poll()
+        packed_bytes = None if packing_progress is None else packing_progress.poll()
         if packed_bytes is not None:
             text = f"the trainer has packed {format_size(packed_bytes)} of text so far"
             self._emit(events.Note(text=text, holds_up="trainer"))
@@ -277,7 +280,8 @@ class Peer:
         # A node that is saving its checkpoint may finish that, unless the user is in a hurry.
         if self._node_asked_s is None or (node.is_saving and not self._is_hurried):
             return
-        if self._is_node_overdue(process_s() - self._node_asked_s - node.hand_over_s):
+        since_asked_s = process_s() - self._node_asked_s - node.hand_over_s  # the hand-over does not count
+        if self._is_node_overdue(since_asked_s):
             node.kill()
 
     @property
@@ -291,7 +295,7 @@ class Peer:
         if self._training.cluster and not self.is_machine_free:
             return False  # a gateway is idle while its job ends a step on other hosts
         # `quiet_s` is the time since the trainer last showed any activity. While it is active, the node may wait.
-        quiet_s = since_asked_s if self._progress is None else self._progress.quiet_s(counts_work=True)
+        quiet_s = since_asked_s if self._trainer_activity is None else self._trainer_activity.quiet_s(counts_work=True)
         return min(quiet_s, since_asked_s) > NODE_STOP_LIMIT_S
 
     def _take_adopted(self, model: Model) -> None:
@@ -318,8 +322,8 @@ class Peer:
         training = self._training
         state = Path(self.settings.state)
         fds = {"control_fd": node.control.fileno(), "shared_fd": node.shared_fd, "file_fd": node.file_fd}
-        scratch = self._create_trainer_folders()
-        command = self._trainer_command(scratch, fds)
+        scratch = training.create_folders(state)
+        command = training.prepare_command(state, scratch, fds)
 
         with (scratch.path / OUTPUT).open("a+b") as output:
             output.truncate(0)
@@ -336,67 +340,16 @@ class Peer:
                 has_driver=training.sandbox.has_driver,
                 writable=tuple(filter(None, (training.packed, training.cluster))),
                 withheld=() if training.command else KEY_VARIABLES,
-                nice=10 if training.options.is_shared else 0,
+                nice=_SHARED_MACHINE_NICE if training.options.is_shared else 0,
             )
             self._output_fd = os.dup(output.fileno())
 
         assert trainer.stderr is not None
         self._stderr_tail = StderrTail(trainer.stderr)
-        self._progress = ProgressMonitor(trainer.pid, scratch.path, OUTPUT)
+        self._trainer_activity = ProgressMonitor(trainer.pid, scratch.path, OUTPUT)
         self._scratch = scratch
         self._is_trainer_killed = False
         return trainer
-
-    def _create_trainer_folders(self) -> Scratch:
-        """Create the trainer's folders, since one that is missing at its start stays hidden from it."""
-        training = self._training
-        state = Path(self.settings.state)
-        names = [MODEL_FILES, FROZEN]
-        if training.takes_corpora:
-            names.append(CORPORA_NAME)
-        try:
-            scratch = Scratch(state)
-            for name in names:
-                (state / name).mkdir(exist_ok=True)
-        except OSError as error:
-            raise StateError(f"cannot use the state folder {self.settings.state}: {error.strerror}") from None
-
-        if training.cluster is not None:
-            with disk_errors(training.cluster):
-                training.cluster.mkdir(mode=0o770, exist_ok=True)
-        shutil.rmtree(scratch.path / EXPORT, ignore_errors=True)
-        return scratch
-
-    def _trainer_command(self, scratch: Scratch, fds: dict[str, int]) -> list[str]:
-        """Return the command line of the user's script, the gateway or the built-in trainer.
-
-        Unless there is a script, this also writes the list of data files into the scratch folder.
-        """
-        training = self._training
-        scratch_folder = scratch.path.absolute()
-        if training.command:
-            command = list(training.command)
-        else:
-            config = TrainerConfig(
-                **fds,
-                data=str(hand_over(training.data_files, scratch_folder)),
-                packed=str(training.packed or ""),
-                provided=training.takes_corpora,
-                cluster=str(training.cluster or ""),
-                adopted=str(training.adopted or ""),
-                state=self.settings.state,
-                options=training.options,
-                scratch=str(scratch_folder),
-                export=str(scratch_folder / EXPORT),
-            )
-            module = "peers.gateway" if training.cluster else "peers.training.trainer"
-            command = [sys.executable, "-P", "-m", module, msgspec.json.encode(config).decode()]
-
-        if training.options.ranks > 1:  # A launcher then starts the command once for each device.
-            launch = Launch(ranks=training.options.ranks, threads=training.options.threads_of_rank, **fds)
-            launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
-            command = [*launcher, msgspec.json.encode(launch).decode(), *command]
-        return command
 
     def _end_trainer(self, trainer: subprocess.Popen[bytes], *, node_failed: bool) -> str:
         """Let the trainer write the Shared Base and end. Return the cause if it failed by itself, and otherwise ""."""
@@ -418,19 +371,19 @@ class Peer:
 
     def _await_export(self, trainer: subprocess.Popen[bytes]) -> None:
         """Wait until the trainer has ended, or must be killed because it is stuck or the user is in a hurry."""
-        assert self._progress is not None, "there was a trainer"
+        assert self._trainer_activity is not None, "there was a trainer"
         began_s = process_s()
         max_quiet_s = EXPORT_QUIET_ON_STOP_S if self._node_asked_s is not None else EXPORT_QUIET_S
         # A user's own script may compute for ever, so for a script only written files count as progress.
         is_built_in = not self._training.command
-        self._progress.quiet_s(counts_work=is_built_in)  # Earlier work is not part of the export.
+        self._trainer_activity.quiet_s(counts_work=is_built_in)  # Earlier work is not part of the export.
 
         while not (self._is_hurried or self._is_trainer_overdue) and process_s() - began_s < EXPORT_LIMIT_S:
             try:
                 trainer.wait(_TICK_S)
                 return
             except subprocess.TimeoutExpired:
-                quiet_s = min(self._progress.quiet_s(counts_work=is_built_in), process_s() - began_s)
+                quiet_s = min(self._trainer_activity.quiet_s(counts_work=is_built_in), process_s() - began_s)
                 if quiet_s > max_quiet_s:
                     return
 

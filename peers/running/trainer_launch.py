@@ -3,17 +3,27 @@
 The trainer is the built-in one, a user's own script, or the gateway to a cluster's job. `configs.py` fills this in.
 """
 
+import shutil
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from peers.data.handover import TrainerData
+import msgspec
+
+from peers.data.handover import TrainerData, hand_over
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.machine.trainer_memory import TrainerSetup
+from peers.training.config import TrainerConfig
+from peers.training.launcher import Launch
 from swarm.corpora.frozen import FOLDER_NAME as FROZEN
 from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES
+from swarm.errors import StateError
 from swarm.node.lifecycle.paths import CORPORA_NAME
 from swarm.sandbox.levels import NONE
+from swarm.sandbox.start import Scratch
+from swarm.storage.disk import disk_errors
+from swarm.storage.shared_base import EXPORT
 
 
 @dataclass(frozen=True)
@@ -63,3 +73,58 @@ class TrainerLaunch:
             # The files of a hub snapshot are links that lead out of its folder.
             paths += [path.resolve() for path in self.adopted.iterdir() if path.is_symlink() and path.is_file()]
         return tuple(paths)
+
+    def create_folders(self, state: Path) -> Scratch:
+        """Create the trainer's folders, since one that is missing at its start stays hidden from it.
+
+        Returns:
+            The *scratch* folder, in which the sandboxed trainer writes its files.
+        """
+        names = [MODEL_FILES, FROZEN]
+        if self.takes_corpora:
+            names.append(CORPORA_NAME)
+        try:
+            scratch = Scratch(state)
+            for name in names:
+                (state / name).mkdir(exist_ok=True)
+        except OSError as error:
+            raise StateError(f"cannot use the state folder {state}: {error.strerror}") from None
+
+        if self.cluster is not None:
+            with disk_errors(self.cluster):
+                self.cluster.mkdir(mode=0o770, exist_ok=True)
+        shutil.rmtree(scratch.path / EXPORT, ignore_errors=True)
+        return scratch
+
+    def prepare_command(self, state: Path, scratch: Scratch, fds: dict[str, int]) -> list[str]:
+        """Return the command line of the user's script, the gateway or the built-in trainer.
+
+        Unless there is a script, this also writes the list of data files into the scratch folder.
+
+        Args:
+            fds: The descriptors that connect the trainer to the node, by their names in `TrainerConfig`.
+        """
+        scratch_folder = scratch.path.absolute()
+        if self.command:
+            command = list(self.command)
+        else:
+            config = TrainerConfig(
+                **fds,
+                data=str(hand_over(self.data_files, scratch_folder)),
+                packed=str(self.packed or ""),
+                provided=self.takes_corpora,
+                cluster=str(self.cluster or ""),
+                adopted=str(self.adopted or ""),
+                state=str(state),
+                options=self.options,
+                scratch=str(scratch_folder),
+                export=str(scratch_folder / EXPORT),
+            )
+            module = "peers.gateway" if self.cluster else "peers.training.trainer"
+            command = [sys.executable, "-P", "-m", module, msgspec.json.encode(config).decode()]
+
+        if self.options.ranks > 1:  # A launcher then starts the command once for each device.
+            launch = Launch(ranks=self.options.ranks, threads=self.options.threads_of_rank, **fds)
+            launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
+            command = [*launcher, msgspec.json.encode(launch).decode(), *command]
+        return command

@@ -8,7 +8,7 @@ import asyncio
 import signal
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from peers.running import jurisdiction
 from swarm.chain.run import Run
@@ -35,6 +35,15 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 T = TypeVar("T")
 Sign = Callable[[Run], SignedPassport]
 """Signs a passport for a run under the rules in force."""
+
+
+class _Answer(NamedTuple):
+    """One node's answer to a passport."""
+
+    is_peer_waiting: bool
+    """Whether the passport's peer is waiting for it at this node."""
+    refusal: str | None = None
+    """The reason why the node has not taken the passport, if it has not."""
 
 
 def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
@@ -108,9 +117,9 @@ async def _sign_and_deliver(invite: Invite, sign: Sign, network: Network) -> Sig
         passport = sign(await ask_run(caller, entries, invite.run_id))
         answers = await asyncio.gather(*(_send_passport(caller, peer_of(entry), passport) for entry in entries))
 
-    if True in answers:
+    if any(answer.is_peer_waiting for answer in answers):
         return passport
-    refusals = [answer for answer in answers if isinstance(answer, str)]
+    refusals = [answer.refusal for answer in answers if answer.refusal is not None]
     if refusals:
         raise PassportError(f"the passport was not taken: {refusals[0]}")
     raise PassportError(
@@ -118,11 +127,10 @@ async def _sign_and_deliver(invite: Invite, sign: Sign, network: Network) -> Sig
     )
 
 
-async def _send_passport(caller: Caller, node: PeerId, passport: SignedPassport) -> bool | str:
-    """Return whether the passport's peer is waiting at this node, or the reason why the node refuses the passport."""
+async def _send_passport(caller: Caller, node: PeerId, passport: SignedPassport) -> _Answer:
     try:
         request = wire.GivePassport(passports.encode(passport))
         answer = await caller.ask(node, request, wire.PassportTaken, wire.MAX_REQUEST_BYTES, _ANSWER_LIMIT_S)
     except (StreamLostError, ProtocolError) as error:
-        return str(error)
-    return answer.waits
+        return _Answer(is_peer_waiting=False, refusal=str(error))
+    return _Answer(is_peer_waiting=answer.waits)

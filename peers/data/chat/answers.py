@@ -13,6 +13,8 @@ There are three methods, in order of preference:
 
 Some templates rewrite earlier answers, for example by dropping their reasoning. With the third method, each answer
 still appears as the model would write it.
+
+A tokenizer's *added* tokens are those that it matches whole, such as "<|im_end|>".
 """
 
 import re
@@ -23,8 +25,8 @@ from typing import Any
 
 from peers.data.chat.controls import Piece
 from peers.data.chat.conventions import Convention, Span, find_convention
+from peers.data.chat.conversation import Turn
 from peers.data.chat.rendering import RefusedError, Renderer
-from peers.data.chat.turns import Turn
 from swarm.errors import ModelError
 
 Tools = Sequence[Mapping[str, Any]]
@@ -43,6 +45,55 @@ class _Answer:
     text: str
     start: int
     end: int
+
+
+@dataclass(frozen=True)
+class _Ending:
+    """The way in which a template ends an answer. A field is "" if the template has no such text or token."""
+
+    closing: str
+    """All text after the content of an answer that is the last turn."""
+    token: str
+    """The token that ends such an answer."""
+    trailer: str
+    """The text after that token."""
+    earlier_token: str
+    """The token that ends an answer which is not the last turn."""
+    next_turn_token: str
+    """The token that begins a user's turn, if nothing else shows that an answer has ended. It is then `token` too."""
+
+
+def _find_ending(closing: str, following: str, added: re.Pattern[str], *, has_generation_prompt: bool) -> _Ending:
+    r"""Work out how a template ends an answer, from the text that it writes after the answer's content.
+
+    Args:
+        closing: that text if the answer is the last turn, such as "<|im_end|>\n".
+        following: that text if a question comes next, such as "<|im_end|>\n<|im_start|>user\na<|im_end|>\n".
+        added: matches the strings of the tokenizer's added tokens.
+        has_generation_prompt: whether asking for a generation prompt changes the text.
+    """
+    # Some templates end a turn with two tokens, so we take the last one that both cases share. That would be wrong
+    # for templates that always continue with the next answer's beginning, even without a generation prompt.
+    shared_ends: list[re.Match[str]] = []
+    if has_generation_prompt:
+        shared_ends = list(added.finditer(closing, 0, _common_length(closing, following)))
+    end = shared_ends[-1] if shared_ends else added.search(closing)
+    first_following = added.search(following)
+
+    token = ""
+    trailer = ""
+    next_turn_token = ""
+    if end:
+        token = end.group()
+        trailer = closing[end.end() :]
+    elif first_following and following[: first_following.start()] == closing:
+        next_turn_token = first_following.group()
+        token = next_turn_token
+
+    earlier_token = token
+    if token and first_following and not shared_ends:
+        earlier_token = first_following.group()
+    return _Ending(closing, token, trailer, earlier_token, next_turn_token)
 
 
 class AnswerFinder:
@@ -71,43 +122,17 @@ class AnswerFinder:
         self.renders_answers = _PLACEHOLDER in with_last_answer
         """Whether the content of an answer appears in the text at all."""
 
-        # Find what the template writes after an answer's content: `closing` if it is the last turn, and `following` if
-        # a question comes next. With ChatML, for example:
-        #     closing      <|im_end|>\n
-        #     following    <|im_end|>\n<|im_start|>user\na<|im_end|>\n
-        # The answer's end token is <|im_end|>, and the line end after it is the trailer.
         closing = with_last_answer.partition(_PLACEHOLDER)[2]
         following = with_earlier_answer.partition(_PLACEHOLDER)[2]
-        self._closing = closing
         prompt_tokens = added.findall(prompt, _common_length(question, prompt))
         self.turn_tokens = frozenset([*added.findall(following), *prompt_tokens[:1]])
         """The added tokens that begin and end turns."""
+        self._ending = _find_ending(closing, following, added, has_generation_prompt=question != prompt)
 
-        # Some templates end a turn with two tokens, so we take the last one that both cases share. That would be wrong
-        # for templates that always continue with the next answer's beginning, even without a generation prompt.
-        shared_ends: list[re.Match[str]] = []
-        if question != prompt:
-            shared_ends = list(added.finditer(closing, 0, _common_length(closing, following)))
-        end = shared_ends[-1] if shared_ends else added.search(closing)
-        first_following = added.search(following)
-
-        self._trailer = ""
-        """The text after the token that ends the last answer."""
-        self._next_turn_token = ""
-        """The token that begins a user's turn, if nothing else shows that an answer has ended."""
-        self.end_token = ""
+    @property
+    def end_token(self) -> str:
         """The token that ends an answer, or "" if the template ends answers with plain text."""
-        if end:
-            self._trailer = closing[end.end() :]
-            self.end_token = end.group()
-        elif first_following and following[: first_following.start()] == closing:
-            self._next_turn_token = first_following.group()
-            self.end_token = self._next_turn_token
-
-        self._earlier_end_token = self.end_token
-        """The token that ends an answer which is not the last turn."""
-        if self.end_token and first_following and not shared_ends:
-            self._earlier_end_token = first_following.group()
+        return self._ending.token
 
     def pieces(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterable[Piece]:
         """Render a conversation, and cut its text into pieces, each with the number of its answer or 0 outside one.
@@ -147,8 +172,8 @@ class AnswerFinder:
         if not last or not text.startswith(prompt):
             start = self._find_start(text, prompt, turns, tools)
 
-        if self._trailer and text.endswith(self._trailer):
-            end = len(text) - len(self._trailer)
+        if self._ending.trailer and text.endswith(self._ending.trailer):
+            end = len(text) - len(self._ending.trailer)
         elif self.end_token:
             end = len(text.rstrip())
         else:
@@ -176,13 +201,13 @@ class AnswerFinder:
     def _render_with_end(self, turns: Sequence[Turn], tools: Tools) -> str:
         """Render the turns, and append the token that ends the last one if the template leaves it to the next turn."""
         text = self.renderer.render(turns, tools).text
-        if not self._next_turn_token or "tool_calls" not in turns[-1]:
-            return text + self._next_turn_token
+        if not self._ending.next_turn_token or "tool_calls" not in turns[-1]:
+            return text + self._ending.next_turn_token
 
         # A tool call is followed by the tool's result, which may begin with another token than a user's turn.
         with_result = self.renderer.render([*turns, {"role": "tool", "content": ""}], tools).text
         result_token = self._added.search(with_result, _common_length(text, with_result))
-        return text + (result_token.group() if result_token else self._next_turn_token)
+        return text + (result_token.group() if result_token else self._ending.next_turn_token)
 
     def _pieces_by_prefixes(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterator[Piece]:
         """Yield each answer, and the text since the previous one, from the rendering in which it is the last turn."""
@@ -230,9 +255,9 @@ class AnswerFinder:
         if self.end_token:
             own_endings = self._added.findall(previous.text, previous.start, previous.end)[-1:]
         else:
-            own_endings = [self._closing]
+            own_endings = [self._ending.closing]
         ends: list[int] = []
-        for ending in (self._earlier_end_token, *own_endings):
+        for ending in (self._ending.earlier_token, *own_endings):
             offset = answer.text.rfind(ending, 0, limit)
             if ending and offset >= 0:
                 ends.append(offset + len(ending))

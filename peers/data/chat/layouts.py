@@ -1,4 +1,4 @@
-"""Reads the conversations in a file of rows, such as JSON lines, CSV or Parquet.
+"""Turns one row of a data file into a conversation, whichever of the usual layouts it has.
 
 A *row* is one object of a JSON file or one line of a table, and a *turn* is one message of a conversation. A row may
 have any of these layouts. If it has several, the first that is not null counts.
@@ -9,25 +9,20 @@ have any of these layouts. If it has several, the first that is not null counts.
     instruction, output           as in Alpaca, or a question and its answer under other usual names
 
 Further fields may hold a system prompt, context, history, tools, reasoning, and *loss flags* that say whether to learn
-the row. The `pop_first` functions remove each field from the row as they read it, so that the fields left over can be
+the row. The `pop` functions remove each field from the row as they read it, so that the fields left over can be
 reported to the data's owner as unread. They return `FlaggedTurns`: pairs of a turn and whether it is to be learnt.
-
-The first row decides whether a file holds conversations or text. A row with text under the policy's `field` is text,
-whatever else it holds.
 """
 
 import json
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import replace
-from typing import Any, BinaryIO
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
 
-from peers.data.chat.tally import Cause, ConversationTally
+from peers.data.chat.conversation import Conversation, Form
+from peers.data.chat.tally import Cause
 from peers.data.chat.turns import (
     LOSS_FLAG_KEYS,
     REASONING_KEYS,
-    Conversation,
     FlaggedTurns,
-    Form,
     are_turns,
     pop_first,
     pop_first_text,
@@ -52,116 +47,25 @@ from peers.data.formats.fields import (
     value_at,
     with_lower_case_names,
 )
-from peers.data.formats.missing_text import FieldError
-from peers.data.formats.remarks import Remark, Remarks
-from peers.data.formats.rows import TEXT_FIELD, rows
-from peers.data.formats.tables import NO_HEADER
+from peers.data.formats.remarks import Remark
 from swarm.errors import DataError
-from swarm.sovereignty.policy import Quoting
 
-MESSAGES = "messages"
-_MAY_BE_TURNS = ("contents", "chosen")
+MAY_BE_TURNS = ("contents", "chosen")
 """Fields that hold turns in some data sets, and text in others."""
-_PASSAGES = ("context", "contexts", "passage")
-_CONTEXTS = ("question", "input", *_PASSAGES)
-_SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
-_HISTORIES = ("history", "chat_history")
-_TOOLS = ("tools", "functions")
-_MEDIA = ("image", "images", "image_url", "image_path", "video", "videos", "audio", "audios")
-_MAIN = (*TURN_FIELDS, *_MAY_BE_TURNS, *QUESTION_FIELDS, *ANSWER_FIELDS)
-COLUMNS = frozenset((*_MAIN, *_CONTEXTS, *_SYSTEMS, *_HISTORIES, *_TOOLS, *REASONING_KEYS, *LOSS_FLAG_KEYS))
+_PASSAGE_FIELDS = ("context", "contexts", "passage")
+_CONTEXT_FIELDS = ("question", "input", *_PASSAGE_FIELDS)
+_SYSTEM_FIELDS = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
+_HISTORY_FIELDS = ("history", "chat_history")
+_TOOL_FIELDS = ("tools", "functions")
+_MEDIA_FIELDS = ("image", "images", "image_url", "image_path", "video", "videos", "audio", "audios")
+MAIN_FIELDS = (*TURN_FIELDS, *MAY_BE_TURNS, *QUESTION_FIELDS, *ANSWER_FIELDS)
+COLUMNS = frozenset(
+    (*MAIN_FIELDS, *_CONTEXT_FIELDS, *_SYSTEM_FIELDS, *_HISTORY_FIELDS, *_TOOL_FIELDS, *REASONING_KEYS, *LOSS_FLAG_KEYS)
+)
 """All fields that any layout reads."""
 _SKIPPING_FIELD = Remark("fields for which rows are skipped", "rename a field that means something else")
 _BASE64 = Remark("conversations with a `data:` address in base64, which is kept", "take pictures out of their turns")
 _TRAILING_TURNS = Remark("conversations whose turns behind the last answer to learn are left out")
-
-
-def holds_conversations(
-    file: BinaryIO, name: str, *, field: str = TEXT_FIELD, encoding: str = "", quoting: Quoting = "auto"
-) -> bool:
-    """Return whether a file's first row is a conversation. The file must be at its beginning, and is left there.
-
-    This never raises DataError, because reading the file afterwards reports any fault. The arguments are those of
-    `peers.data.formats.rows.documents`.
-    """
-
-    def read_first_row(wanted: Collection[str]) -> tuple[str, Row | None]:
-        """Return the first row with its location. It is None in an empty file, and {} if no column is wanted."""
-        try:
-            return next(rows(file, name, wanted, encoding=encoding, quoting=quoting), (name, None))
-        except DataError as error:
-            if NO_HEADER not in str(error):
-                raise
-            return name, {}
-        finally:
-            file.seek(0)
-
-    # First look at the field that the policy names, which often settles the question.
-    try:
-        where, row = read_first_row((field,))
-    except DataError:
-        return False
-    if row is None:
-        return False
-    value = value_at(row, field)
-    try:
-        if field == TEXT_FIELD and field in row:
-            return not isinstance(value, str) and are_turns(value, where)
-        if field not in (TEXT_FIELD, MESSAGES) or (isinstance(value, str) and not is_empty(value)):
-            return are_turns(value, where)
-    except DataError:
-        return True  # these are turns, which exceed a parsing limit
-
-    # The row has no text, so look for the columns of a layout.
-    try:
-        where, row = read_first_row(COLUMNS)
-        if row is None:
-            return True  # a table that has only its header
-        return has_chat_fields(row) or any(are_turns(row.get(key), where) for key in _MAY_BE_TURNS)
-    except DataError:
-        return True  # `conversations` reports the fault
-
-
-def conversations(
-    file: BinaryIO,
-    name: str,
-    *,
-    field: str = TEXT_FIELD,
-    encoding: str = "",
-    quoting: Quoting = "auto",
-    tally: ConversationTally | None = None,
-    remarks: Remarks | None = None,
-) -> Iterator[Conversation]:
-    """Yield the conversations in an open file, in order.
-
-    `tally` counts the rows that are skipped. The other arguments are those of `peers.data.formats.rows.documents`.
-
-    Raises:
-        DataError: the file cannot be read, or a row is malformed. The message names the location.
-    """
-    if remarks is None:
-        remarks = Remarks()
-    count_remarks = remarks.counter(name)
-    null_columns: dict[str, None] = {}
-    try:
-        for where, row in rows(file, name, COLUMNS | {field}, encoding=encoding, quoting=quoting, remarks=remarks):
-            # JSON may omit a field where a table would have null, so the first row's main fields are filled in.
-            if not null_columns:
-                null_columns = dict.fromkeys(key for key in row if key in _MAIN)
-            if null_columns.keys() & row:
-                row = {**null_columns, **row}
-
-            notes: list[Remark] = []
-            result = conversation_of(row, where, field, notes)
-            if isinstance(result, Cause):
-                count_remarks(notes)
-                if tally is not None:
-                    tally.add(result, where, name)
-            else:
-                count_remarks([*notes, *remarks.check(result)])
-                yield replace(result, file=name)
-    except FieldError as error:
-        raise DataError(f"{error.problem}: {REQUIRED_FIELDS_HINT}, so rename its columns") from None
 
 
 def conversation_of(row: Row, where: str, field: str = "", notes: list[Remark] | None = None) -> Conversation | Cause:
@@ -179,7 +83,7 @@ def conversation_of(row: Row, where: str, field: str = "", notes: list[Remark] |
         notes = []
     fields = {key: value for key, value in with_lower_case_names(row).items() if _has_value(value)}
 
-    media = [key for key in _MEDIA if not is_empty(fields.get(key))]
+    media = [key for key in _MEDIA_FIELDS if not is_empty(fields.get(key))]
     if media:
         notes += [_SKIPPING_FIELD._replace(field=key) for key in media]
         return Cause.MEDIA
@@ -193,10 +97,10 @@ def conversation_of(row: Row, where: str, field: str = "", notes: list[Remark] |
     if are_turns(field_value, where):
         turns_field = field
         fields[field.lower()] = field_value
-    elif not has_chat_fields(row) and not is_empty(field_value) and row.keys().isdisjoint(_MAY_BE_TURNS):
+    elif not has_chat_fields(row) and not is_empty(field_value) and row.keys().isdisjoint(MAY_BE_TURNS):
         raise DataError(f"{where}: {REQUIRED_FIELDS_HINT}, and this row has {format_names(row)}: rename its fields")
 
-    turns, form = _take_turns(fields, turns_field.lower(), where, notes)
+    turns, form = _pop_turns(fields, _find_layout(fields, turns_field.lower()), where, notes)
     contents = [turn["content"] for turn, _ in turns]
     _add_passages(turns, fields, where)
     result = _build_conversation(turns, form, fields, where, notes)
@@ -204,15 +108,18 @@ def conversation_of(row: Row, where: str, field: str = "", notes: list[Remark] |
         first_turn, _ = turns[0]
         contents.append(first_turn["content"])  # a system prompt may have been inserted
 
-    # Report the remaining fields under their original names. Many data sets repeat a turn in a field of its own,
-    # which is no loss.
-    original_names = {name.strip().lower(): name for name in row}
-    remaining: dict[str, Any] = {}
-    for key, value in fields.items():
-        if value not in contents:
-            remaining[key if key in row else original_names.get(key, key)] = value
-    notes += unread_field_remarks(remaining, turns_field)
+    notes += unread_field_remarks(_leftover_fields(fields, row, contents), turns_field)
     return result
+
+
+def _leftover_fields(fields: Row, row: Row, turn_contents: Sequence[str]) -> dict[str, Any]:
+    """Return the fields that nothing has read, under the names that they have in the original row."""
+    original_names = {name.strip().lower(): name for name in row}
+    leftover: dict[str, Any] = {}
+    for key, value in fields.items():
+        if value not in turn_contents:  # many data sets repeat a turn in a field of its own, which is no loss
+            leftover[key if key in row else original_names.get(key, key)] = value
+    return leftover
 
 
 def _has_value(value: object) -> bool:
@@ -227,22 +134,30 @@ def _first_present(fields: Row, keys: Sequence[str]) -> str:
     return ""
 
 
-def _find_layout(fields: Row, turns_key: str) -> tuple[str, str, str]:
-    """Return the keys of a row's turns, question and answer. Each is "" if the row has no such field."""
+class _Layout(NamedTuple):
+    """The names of a row's main fields. Each is "" if the row has no such field."""
+
+    turns_key: str
+    question_key: str
+    answer_key: str
+
+
+def _find_layout(fields: Row, turns_key: str) -> _Layout:
+    """Return the layout of a row. `turns_key` is the field with the turns, if the policy names one."""
     if "prompt" in fields and "completion" in fields:
-        return turns_key, "prompt", "completion"
+        return _Layout(turns_key, "prompt", "completion")
 
     question_key = _first_present(fields, QUESTION_FIELDS)
     answer_key = _first_present(fields, ANSWER_FIELDS)
     if not turns_key:
-        candidates = TURN_FIELDS if question_key else (*TURN_FIELDS, *_MAY_BE_TURNS)
+        candidates = TURN_FIELDS if question_key else (*TURN_FIELDS, *MAY_BE_TURNS)
         for key in candidates:
             if not is_empty(fields.get(key)):
-                return key, question_key, answer_key
-    return turns_key, question_key, answer_key
+                return _Layout(key, question_key, answer_key)
+    return _Layout(turns_key, question_key, answer_key)
 
 
-def _take_turns(fields: dict[str, Any], turns_key: str, where: str, notes: list[Remark]) -> tuple[FlaggedTurns, Form]:
+def _pop_turns(fields: dict[str, Any], layout: _Layout, where: str, notes: list[Remark]) -> tuple[FlaggedTurns, Form]:
     """Remove the main fields from a row, and return their turns with the conversation's form.
 
     The form says how the conversation is tokenized:
@@ -250,14 +165,39 @@ def _take_turns(fields: dict[str, Any], turns_key: str, where: str, notes: list[
     - "plain": two texts, `prompt` and `completion`, which are joined without a chat template.
     - "completion": a prompt and a single answer, of which at least one is given as turns. Only that answer is learnt.
     - "turns": anything else.
-
-    Args:
-        turns_key: the field with the turns, if the policy names one.
     """
-    turns_key, question_key, answer_key = _find_layout(fields, turns_key)
-    if not turns_key and not question_key:
-        return [], "turns"
-    prompt_is_list = bool(turns_key) or are_turns(fields[question_key], where)
+    if layout.turns_key:
+        return _pop_turn_list(fields, layout, where, notes), "turns"
+    if layout.question_key:
+        return _pop_question_and_answer(fields, layout, where, notes)
+    return [], "turns"
+
+
+def _pop_turn_list(fields: dict[str, Any], layout: _Layout, where: str, notes: list[Remark]) -> FlaggedTurns:
+    """Remove a row's list of turns. If it ends without an answer, append the answer from its own field."""
+    turns_key, _, answer_key = layout
+    replies = _as_turn_list(parse_structure(fields.get(answer_key), where), where)
+    raw_turns = fields.pop(turns_key)
+    turns = read_turns(raw_turns, turns_key, where, notes)
+
+    ends_with_answer = bool(turns) and turns[-1][0]["role"] == "assistant"
+    if answer_key == turns_key or ends_with_answer:
+        if replies and replies == parse_structure(raw_turns, where):
+            fields.pop(answer_key, None)  # it only repeats the turns
+        return turns
+    if not answer_key:
+        return turns
+
+    answer_turns = _pop_answer(fields, answer_key, replies, where, notes)
+    return answer_turns if _repeats_prompt(answer_turns, turns) else [*turns, *answer_turns]
+
+
+def _pop_question_and_answer(
+    fields: dict[str, Any], layout: _Layout, where: str, notes: list[Remark]
+) -> tuple[FlaggedTurns, Form]:
+    """Remove a row's question and its answer, each of which is either a text or a list of turns."""
+    _, question_key, answer_key = layout
+    prompt_is_list = are_turns(fields[question_key], where)
 
     # A table stores turns as text, but an answer may also be JSON that only looks like turns. So the answer is parsed
     # only if the layout suggests turns.
@@ -266,33 +206,28 @@ def _take_turns(fields: dict[str, Any], turns_key: str, where: str, notes: list[
         answer = parse_structure(answer, where)
     replies = _as_turn_list(answer, where)
 
-    # Read the prompt, which is the field of turns, a question that is itself a list of turns, or a question in text.
-    if turns_key:
-        raw_turns = fields.pop(turns_key)
-        prompt = read_turns(raw_turns, turns_key, where, notes)
-        ends_with_answer = bool(prompt) and prompt[-1][0]["role"] == "assistant"
-        if answer_key == turns_key or ends_with_answer:
-            if replies and replies == parse_structure(raw_turns, where):
-                fields.pop(answer_key, None)  # it only repeats the turns
-            return prompt, "turns"
-    elif prompt_is_list:
+    if prompt_is_list:
         prompt = [(turn, False) for turn, _ in read_turns(fields.pop(question_key), question_key, where, notes)]
     elif (question_key, answer_key) == ("prompt", "completion") and replies is None:
-        return _take_plain_pair(fields, where), "plain"
+        return _pop_plain_pair(fields, where), "plain"
     else:
-        prompt = _take_question(fields, question_key, where, notes)
+        prompt = _pop_question(fields, question_key, where, notes)
     if not answer_key:
         return prompt, "turns"
 
-    # Append the answer from its own field.
-    raw_answer = replies or [{"role": "assistant", "content": _pop_text(fields, answer_key, where)}]
-    answer_turns = read_turns(raw_answer, answer_key, where, notes)
-    fields.pop(answer_key, None)
+    answer_turns = _pop_answer(fields, answer_key, replies, where, notes)
     if _repeats_prompt(answer_turns, prompt):
         return answer_turns, "turns"
-    if not turns_key and (prompt_is_list or replies) and len(answer_turns) == 1:
-        return [*prompt, *answer_turns], "completion"
-    return [*prompt, *answer_turns], "turns"
+    is_completion = (prompt_is_list or replies) and len(answer_turns) == 1
+    return [*prompt, *answer_turns], "completion" if is_completion else "turns"
+
+
+def _pop_answer(fields: dict[str, Any], key: str, replies: object, where: str, notes: list[Remark]) -> FlaggedTurns:
+    """Remove the field with the answer. `replies` is its content as a list of turns, or None if it is a text."""
+    raw_turns = replies or [{"role": "assistant", "content": _pop_text(fields, key, where)}]
+    turns = read_turns(raw_turns, key, where, notes)
+    fields.pop(key, None)
+    return turns
 
 
 def _as_turn_list(value: object, where: str) -> object | None:
@@ -314,11 +249,11 @@ def _repeats_prompt(answer_turns: FlaggedTurns, prompt: FlaggedTurns) -> bool:
     return last_question in turns and turns[0]["role"] != "assistant"
 
 
-def _take_plain_pair(fields: dict[str, Any], where: str) -> FlaggedTurns:
+def _pop_plain_pair(fields: dict[str, Any], where: str) -> FlaggedTurns:
     """Remove the texts `prompt` and `completion` from a row, and return them as two turns."""
     prompt = _pop_text(fields, "prompt", where)
-    contexts = list(_take_contexts(fields, where))
-    system = pop_first_text(fields, *_SYSTEMS)
+    contexts = list(_pop_contexts(fields, where))
+    system = pop_first_text(fields, *_SYSTEM_FIELDS)
     # As in TRL, the completion continues where the prompt ends, so everything else has to go before the prompt.
     preamble = [text for text in (system, *contexts) if text.strip() not in prompt]
     question = {"role": "user", "content": "\n\n".join([*preamble, prompt])}
@@ -326,11 +261,11 @@ def _take_plain_pair(fields: dict[str, Any], where: str) -> FlaggedTurns:
     return [(question, False), (answer, True)]
 
 
-def _take_question(fields: dict[str, Any], key: str, where: str, notes: list[Remark]) -> FlaggedTurns:
+def _pop_question(fields: dict[str, Any], key: str, where: str, notes: list[Remark]) -> FlaggedTurns:
     """Remove a question in plain text from a row, and return it as a turn with its context, after any history."""
-    texts = [_pop_text(fields, key, where), *_take_contexts(fields, where)]
+    texts = [_pop_text(fields, key, where), *_pop_contexts(fields, where)]
     question = {"role": "user", "content": "\n\n".join(text for text in texts if text.strip())}
-    return [*_take_history(fields, where, notes), (question, False)]
+    return [*_pop_history(fields, where, notes), (question, False)]
 
 
 def _pop_text(fields: dict[str, Any], key: str, where: str) -> str:
@@ -341,7 +276,7 @@ def _pop_text(fields: dict[str, Any], key: str, where: str) -> str:
     return str(value)
 
 
-def _take_contexts(fields: dict[str, Any], where: str, keys: tuple[str, ...] = _CONTEXTS) -> Iterator[str]:
+def _pop_contexts(fields: dict[str, Any], where: str, keys: tuple[str, ...] = _CONTEXT_FIELDS) -> Iterator[str]:
     """Remove and yield the texts that accompany a question."""
     for key in keys:
         if key not in fields:
@@ -359,7 +294,7 @@ def _take_contexts(fields: dict[str, Any], where: str, keys: tuple[str, ...] = _
 
 def _add_passages(turns: FlaggedTurns, fields: dict[str, Any], where: str) -> None:
     """Append the context fields beside a list of turns to the first question, unless a prompt already quotes them."""
-    keys = tuple(key for key in _PASSAGES if key in fields and not are_turns(fields[key], where))
+    keys = tuple(key for key in _PASSAGE_FIELDS if key in fields and not are_turns(fields[key], where))
     if not keys:
         return
     questions = [index for index, (turn, _) in enumerate(turns) if turn["role"] == "user"]
@@ -367,15 +302,15 @@ def _add_passages(turns: FlaggedTurns, fields: dict[str, Any], where: str) -> No
         return
 
     prompts = "\n".join(turn["content"] for turn, _ in turns if turn["role"] != "assistant")
-    passages = "\n\n".join(text for text in _take_contexts(fields, where, keys) if text.strip() not in prompts)
+    passages = "\n\n".join(text for text in _pop_contexts(fields, where, keys) if text.strip() not in prompts)
     if passages:
         question, is_learnt = turns[questions[0]]
         turns[questions[0]] = ({**question, "content": f"{question['content']}\n\n{passages}"}, is_learnt)
 
 
-def _take_history(fields: dict[str, Any], where: str, notes: list[Remark]) -> FlaggedTurns:
+def _pop_history(fields: dict[str, Any], where: str, notes: list[Remark]) -> FlaggedTurns:
     """Remove and parse a row's history, which is a list of turns or of pairs of a question and its answer."""
-    key = _first_present(fields, _HISTORIES)
+    key = _first_present(fields, _HISTORY_FIELDS)
     if not key:
         return []
     history = parse_structure(fields[key], where)
@@ -397,7 +332,7 @@ def _add_system_prompt(turns: FlaggedTurns, fields: dict[str, Any], where: str, 
     """Move a system prompt from its own field to the front of the turns, unless they already have one."""
     if any(turn["role"] == "system" for turn, _ in turns):
         return
-    content = pop_first(fields, *_SYSTEMS)
+    content = pop_first(fields, *_SYSTEM_FIELDS)
     if content is None:
         return
 
@@ -411,8 +346,8 @@ def _add_system_prompt(turns: FlaggedTurns, fields: dict[str, Any], where: str, 
         turns[:0] = system_turns
 
 
-def _take_tools(fields: dict[str, Any], where: str) -> list[Row]:
-    for key in _TOOLS:
+def _pop_tools(fields: dict[str, Any], where: str) -> list[Row]:
+    for key in _TOOL_FIELDS:
         tools = read_tools(fields.get(key), where)
         if tools:
             del fields[key]
@@ -434,7 +369,7 @@ def _build_conversation(
     if last["role"] == "assistant" and "thinking" not in last:
         turns[-1] = ({**last, **reasoning_fields(pop_first_text(fields, *REASONING_KEYS))}, is_learnt)
     _add_system_prompt(turns, fields, where, notes)
-    tools = _take_tools(fields, where)
+    tools = _pop_tools(fields, where)
 
     answers = tuple(index for index, (_, is_learnt) in enumerate(turns) if is_learnt)
     if not answers:

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from peers.data.chat.controls import pattern_of
+from peers.data.chat.conversation import Conversation, Form, Turn
 from peers.data.chat.rendering import RefusedError
 from peers.data.chat.template import MAX_ANSWERS, ChatTemplate
-from peers.data.chat.turns import Conversation, Form, Turn, reasoning_fields
+from peers.data.chat.turns import reasoning_fields
 from peers.data.formats.remarks import Remark
 from peers.data.shards.vocabulary import read_vocabulary
 from swarm.errors import ModelError

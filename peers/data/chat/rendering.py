@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass
 from typing import Any
 
-from peers.data.chat.turns import Turn
+from peers.data.chat.conversation import Turn
 from swarm.errors import ModelError
 
 MAX_ADDED_CHARACTERS = 2**20

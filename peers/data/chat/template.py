@@ -20,10 +20,10 @@ from pathlib import Path
 from peers.data.byte_tokens import CHAT_TEMPLATE, END, byte_tokenizer, byte_vocabulary
 from peers.data.chat.answers import AnswerFinder
 from peers.data.chat.controls import ControlTokenizer, Piece, escape_controls, pattern_of
+from peers.data.chat.conversation import Conversation, Tokens, Turn
 from peers.data.chat.rendering import RefusedError, Renderer
 from peers.data.chat.source import TemplateSource, read_source
 from peers.data.chat.tally import Cause, ConversationTally
-from peers.data.chat.turns import Conversation, Tokens, Turn
 from peers.data.shards.vocabulary import read_vocabulary
 from peers.data.tokens import TextTokenizer
 from swarm.errors import ModelError
@@ -132,7 +132,7 @@ class ChatTemplate:
         """Return a conversation's tokens, or None if it is skipped. Several threads may call this at once.
 
         Args:
-            longest: the maximum number of tokens.
+            max_tokens: the maximum number of tokens.
             tally: counts the conversation if it is skipped or cut.
 
         Raises:

@@ -1,4 +1,4 @@
-"""Defines `Conversation`, and parses its turns from the spellings of OpenAI, Anthropic, Gemini and ShareGPT.
+"""Parses the turns of a conversation from the spellings of OpenAI, Anthropic, Gemini and ShareGPT.
 
 A *turn* is one message. Its content is a text, or a list of *parts* such as text, reasoning, tool calls and results.
 
@@ -9,20 +9,17 @@ notices for the data's owner (`Remark`) are appended to a list, `notes`. An erro
 
 import json
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, cast
+from typing import Any, cast
 
+from peers.data.chat.conversation import Turn
 from peers.data.formats.cells import parse_structure
 from peers.data.formats.fields import Row, format_names, is_null, unread_field_remarks, with_lower_case_names
 from peers.data.formats.remarks import Remark
 from swarm.errors import DataError
 
-Turn = Mapping[str, Any]
-"""A message as chat templates take it: `role`, `content` as one text, and perhaps `tool_calls` or reasoning."""
 FlaggedTurns = list[tuple[Turn, bool]]
 """Turns, each with whether the model learns it."""
-Form = Literal["turns", "completion", "plain"]
 _ROLES = {
     **dict.fromkeys(("user", "human", "prompter"), "user"),
     **dict.fromkeys(("assistant", "gpt", "chatgpt", "bing", "bard", "bot", "chatbot", "model", "ai"), "assistant"),
@@ -70,35 +67,6 @@ _PARTLY_EXCLUDED = Remark("answers that are not learnt at all, since a part has 
 _NULL_ARGUMENTS = Remark(
     "conversations whose calls lose null arguments, which Arrow adds", "arguments in a JSON text keep them"
 )
-
-
-@dataclass(frozen=True)
-class Conversation:
-    """A sequence of turns, of which the last is an answer to be learnt."""
-
-    turns: tuple[Turn, ...] = field(repr=False)
-    answers: tuple[int, ...]
-    """The indices of the assistant's turns that the model learns, in order."""
-    form: Form = "turns"
-    """`completion` is a prompt of turns with one answer. `plain` is two texts, which are joined without a template."""
-    tools: tuple[Mapping[str, Any], ...] = field(default=(), repr=False)
-    where: str = field(default="", compare=False)
-    """The location of the row, for messages."""
-    file: str = field(default="", compare=False)
-
-    @property
-    def text_bytes(self) -> int:
-        """The size of the turns' text in UTF-8."""
-        return sum(len(turn["content"].encode("utf-8", "replace")) for turn in self.turns)
-
-
-@dataclass(frozen=True)
-class Tokens:
-    """A whole conversation as a model reads it. It needs no further token before or after it."""
-
-    ids: list[int]
-    is_target: list[bool]
-    """For each token, whether its prediction counts in the loss. The first token is never a target."""
 
 
 @dataclass
@@ -204,7 +172,8 @@ def read_turn(value: object, where: str, notes: list[Remark]) -> FlaggedTurns:
 
 
 def _read_general_turn(fields: dict[str, Any], where: str, notes: list[Remark]) -> FlaggedTurns:
-    role, fields = _take_role(fields, where)
+    """Parse a turn in any spelling, as `read_turn` does."""
+    role, fields = _pop_role(fields, where)
     raw_content = pop_first(fields, *_CONTENT_KEYS, "refusal")
     if role == "call":  # ShareGPT gives a tool call a role of its own
         role = "assistant"
@@ -214,21 +183,9 @@ def _read_general_turn(fields: dict[str, Any], where: str, notes: list[Remark]) 
         raw_content = json.dumps(_without_nulls(raw_content), ensure_ascii=False)
 
     is_answer = role == "assistant"
-    is_learnt = not pop_loss_flags(fields) and is_answer
-    content = _Content(reasoning="", calls=[])
-    if is_answer:
-        content.reasoning = pop_first_text(fields, *REASONING_KEYS)
-        raw_calls = pop_first(fields, *(key for key in _CALL_KEYS if fields.get(key)))
-        for call in _as_list(parse_structure(raw_calls, where)):
-            content.calls.append(_read_call(fields_of(call, where), where, notes))
-    for detail in _as_list(pop_first(fields, "train_detail")):  # axolotl's flags on ranges of characters
-        if pop_loss_flags(fields_of(detail, where)):
-            content.excluding_flags.append("train_detail")
-    for part in _as_list(raw_content):
-        if isinstance(part, str | int | float):
-            content.text += str(part)
-        else:
-            _read_part(fields_of(part, where), content, where, notes, is_answer=is_answer)
+    forbidding_flags = pop_loss_flags(fields)
+    is_learnt = is_answer and not forbidding_flags
+    content = _read_content(raw_content, fields, where, notes, is_answer=is_answer)
 
     turn: dict[str, Any] = {"role": role, "content": content.text}
     for key in ("name", "tool_call_id"):
@@ -239,7 +196,7 @@ def _read_general_turn(fields: dict[str, Any], where: str, notes: list[Remark]) 
         turn["tool_calls"] = content.calls
     turn |= reasoning_fields(content.reasoning)
 
-    notes += unread_field_remarks(fields, remark=_UNREAD)
+    notes += unread_field_remarks(fields, template=_UNREAD)
     if is_learnt:
         notes += [_PARTLY_EXCLUDED._replace(field=key) for key in content.excluding_flags]
 
@@ -249,7 +206,30 @@ def _read_general_turn(fields: dict[str, Any], where: str, notes: list[Remark]) 
     return [*content.results, (turn, is_learnt and has_content and not content.excluding_flags)]
 
 
-def _take_role(fields: dict[str, Any], where: str) -> tuple[str, dict[str, Any]]:
+def _read_content(
+    raw_content: object, fields: dict[str, Any], where: str, notes: list[Remark], *, is_answer: bool
+) -> _Content:
+    """Collect a turn's content from its text or parts, and from the `fields` beside them. Raises DataError."""
+    content = _Content(reasoning="", calls=[])
+    if is_answer:
+        content.reasoning = pop_first_text(fields, *REASONING_KEYS)
+        raw_calls = pop_first(fields, *(key for key in _CALL_KEYS if fields.get(key)))
+        for call in _as_list(parse_structure(raw_calls, where)):
+            content.calls.append(_read_call(fields_of(call, where), where, notes))
+
+    for detail in _as_list(pop_first(fields, "train_detail")):  # axolotl's flags on ranges of characters
+        if pop_loss_flags(fields_of(detail, where)):
+            content.excluding_flags.append("train_detail")
+
+    for part in _as_list(raw_content):
+        if isinstance(part, str | int | float):
+            content.text += str(part)
+        else:
+            _read_part(fields_of(part, where), content, where, notes, is_answer=is_answer)
+    return content
+
+
+def _pop_role(fields: dict[str, Any], where: str) -> tuple[str, dict[str, Any]]:
     """Return a turn's role, as a value of `_ROLES`, and its other fields. Raises DataError if it is no turn."""
     if not fields:
         raise DataError(f"{where}: a turn is an object with role and content, or with from and value")
@@ -297,7 +277,7 @@ def _read_part(part: dict[str, Any], content: _Content, where: str, notes: list[
         typed = f" of the type {part_type!r}" if _PRINTABLE_TYPE.fullmatch(part_type) else ""
         hint = ", but perhaps an image" if re.search("image|data|file", part_type) else ""
         raise DataError(f"{where}: a part{typed} is no text of this role{hint}: leave such rows out")
-    notes += unread_field_remarks(part, remark=_UNREAD)
+    notes += unread_field_remarks(part, template=_UNREAD)
 
 
 def reasoning_fields(text: str) -> Turn:
@@ -350,7 +330,7 @@ def _read_call(call: dict[str, Any], where: str, notes: list[Remark]) -> Row:
         raise DataError(f"{where}: a tool call is an object with a name, and with an object as its arguments")
 
     call_id = pop_first_text(call, "call_id", "id", "tooluseid")
-    notes += unread_field_remarks(call, "type", _UNREAD)
+    notes += unread_field_remarks(call, used_field="type", template=_UNREAD)
     if cleaned_arguments != raw_arguments:
         notes.append(_NULL_ARGUMENTS)
     id_field = {"id": call_id} if call_id else {}

@@ -15,6 +15,7 @@ from peers.data.formats.remarks import Remark
 
 Row = Mapping[str, Any]
 ABSENT = object()
+"""What `value_at` returns for a field that a row lacks. None means that the field is there, and null."""
 _MAX_LISTED_NAMES = 12
 MAX_NAME_LENGTH = 40
 """A longer name may really be content, and is not shown."""
@@ -61,29 +62,27 @@ def has_chat_fields(row: Row) -> bool:
     return bool(names & QUESTION_FIELDS and names & ANSWER_FIELDS)
 
 
-def unread_field_remarks(fields: Row, read: str = "", remark: Remark = UNREAD) -> Iterator[Remark]:
+def unread_field_remarks(fields: Row, used_field: str = "", template: Remark = UNREAD) -> Iterator[Remark]:
     """Yield a notice for each field that has content but is not used, so that the data's owner can be warned.
 
     Args:
         fields: a row, or the part of it that is left to check.
-        read: the name or dotted path of the one field that is used, or "" if none is.
-        remark: the wording of the notices. Each one is a copy of it with a field's name filled in.
+        used_field: the name or dotted path of the one field that is used, or "" if none is.
+        template: the wording of the notices. Each one is a copy of it with a field's name filled in.
     """
     for name, value in fields.items():
-        if name == read or name.lower() in _ID_FIELDS or is_empty(value):
+        if name == used_field or name.lower() in _ID_FIELDS or is_empty(value):
             continue
-        if isinstance(value, dict) and read.startswith(f"{name}."):
+        if isinstance(value, dict) and used_field.startswith(f"{name}."):
+            # Only a part of this object is used, such as "translation.de", so report its other parts.
             nested = {f"{name}.{key}": item for key, item in cast(Row, value).items()}
-            yield from unread_field_remarks(nested, read, remark)
+            yield from unread_field_remarks(nested, used_field, template)
         else:
-            yield Remark(remark.what, remark.remedy, name if len(name) <= MAX_NAME_LENGTH else "...")
+            yield Remark(template.what, template.remedy, field=_name_for_message(name))
 
 
 def value_at(row: Row, field: str) -> object:
-    """Return the value of a field, or of a path such as "translation.de".
-
-    A missing field gives a sentinel, which is neither a string nor None.
-    """
+    """Return the value of a field, or of a path such as "translation.de". A missing field gives `ABSENT`."""
     if field in row:
         return row[field]
     value = cast(object, row)
@@ -98,7 +97,11 @@ def value_at(row: Row, field: str) -> object:
 
 def format_names(fields: Collection[str]) -> str:
     """Return the first few names of fields as a list for a message."""
-    names = [name if len(name) <= MAX_NAME_LENGTH else "..." for name in islice(fields, _MAX_LISTED_NAMES)]
+    names = [_name_for_message(name) for name in islice(fields, _MAX_LISTED_NAMES)]
     listed = ", ".join(names) or "none at all"
     omitted = len(fields) - len(names)
     return f"{listed} and {omitted:,} more" if omitted else listed
+
+
+def _name_for_message(name: str) -> str:
+    return name if len(name) <= MAX_NAME_LENGTH else "..."

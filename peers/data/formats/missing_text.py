@@ -26,19 +26,19 @@ _TURN_KEYS = ({"role", "content"}, {"from", "value"})
 class FieldError(DataError):
     """The text is in another field than the one that was asked for."""
 
-    def __init__(self, problem: str, likely: str) -> None:
+    def __init__(self, problem: str, suggested_field: str) -> None:
         self.problem = problem
         """The location and the cause, without a remedy."""
-        self.likely = likely
+        self.suggested_field = suggested_field
         """The field that holds the most text."""
-        setting = f"field = {json.dumps(likely, ensure_ascii=False)}"
+        setting = f"field = {json.dumps(suggested_field, ensure_ascii=False)}"
         super().__init__(
             f"{problem}: for conversations, rename the questions to instruction and the answers to output; "
             f"else name the one with the text in the policy's [[dataset]], such as {setting}"
         )
 
     def __reduce__(self) -> tuple[type, tuple[str, str]]:
-        return type(self), (self.problem, self.likely)
+        return type(self), (self.problem, self.suggested_field)
 
 
 def missing_text_error(row: Row, field: str, where: str, *, is_first: bool = True) -> DataError:
@@ -49,40 +49,54 @@ def missing_text_error(row: Row, field: str, where: str, *, is_first: bool = Tru
         where: the row's location, with which the message begins.
         is_first: whether this is the file's first row. If not, the row is at fault, and not the policy's `field`.
     """
-    # First describe the problem. The rest of the function tries the possible causes in turn, each with its remedy.
     value = value_at(row, field)
-    if value is ABSENT:
-        problem = f"{where}: no field {field!r}, but {format_names(row)}"
-    elif _is_chat(value):
-        problem = f"{where}: {field!r} is a conversation, not text"
-    else:
-        problem = f"{where}: {field!r} is {_TYPE_NAMES.get(type(value), 'a value of another type')}, not text"
+    problem = f"{where}: {_describe_problem(row, field, value)}"
     if not is_first:
         return DataError(f"{problem}: earlier rows have text there, so mend this row, or make its {field!r} null")
 
-    # The rows are conversations, but the caller reads plain text.
+    # The rows may be conversations, while the caller reads plain text.
     chat_field = _find_chat_field(row, field)
     if chat_field:
-        setting = ""
-        if chat_field not in (field, *TURN_FIELDS):
-            # `format_names` hides a name that is too long to show, and `json.dumps` adds the quotes that TOML needs.
-            setting = f" with field = {json.dumps(format_names([chat_field]))} in the policy"
-        return DataError(
-            f"{problem}: these are chat rows, which a peer and the stage sft of a build read{setting}; for other "
-            f"uses, write each conversation as one text"
-        )
+        return DataError(f"{problem}: {_remedy_for_chat_rows(chat_field, field)}")
 
-    # This "row" is really a wrapper around the rows, as in {"data": [row, row, ...]}.
+    # This "row" may really be a wrapper around the rows, as in {"data": [row, row, ...]}.
     if value is ABSENT and isinstance(row.get("data"), list):
         return DataError(f"{problem}: if 'data' holds the rows, give each such object a file whose name ends in .json")
 
-    # The policy names the wrong field. Suggest the longest text, preferably one inside the field that it names.
-    sizes = dict(_text_sizes(row, "", _MAX_SEARCH_DEPTH))
+    # The policy may name the wrong field.
+    suggested_field = _find_longest_text(row, field)
+    if isinstance(value, list) or suggested_field is None:
+        return DataError(f"{problem}: write each document as one text, in a row of its own")
+    return FieldError(problem, suggested_field)
+
+
+def _describe_problem(row: Row, field: str, value: object) -> str:
+    """Return what the row has in place of text. `value` is that of the field."""
+    if value is ABSENT:
+        return f"no field {field!r}, but {format_names(row)}"
+    if _is_chat(value):
+        return f"{field!r} is a conversation, not text"
+    return f"{field!r} is {_TYPE_NAMES.get(type(value), 'a value of another type')}, not text"
+
+
+def _remedy_for_chat_rows(chat_field: str, policy_field: str) -> str:
+    """Name the commands that read conversations, and the setting that they need if the field's name is unusual."""
+    setting = ""
+    if chat_field not in (policy_field, *TURN_FIELDS):
+        toml_string = json.dumps(format_names([chat_field]))  # `format_names` hides a name that is too long to show
+        setting = f" with field = {toml_string} in the policy"
+    return (
+        f"these are chat rows, which a peer and the stage sft of a build read{setting}; for other "
+        "uses, write each conversation as one text"
+    )
+
+
+def _find_longest_text(row: Row, field: str) -> str | None:
+    """Return the dotted path of a row's longest text, preferably of one inside `field`. Return None if it has none."""
+    sizes = dict(_text_sizes(row, prefix="", depth=_MAX_SEARCH_DEPTH))
     sizes_inside = {path: size for path, size in sizes.items() if path.startswith(f"{field}.")}
     candidates = sizes_inside or sizes
-    if isinstance(value, list) or not candidates:
-        return DataError(f"{problem}: write each document as one text, in a row of its own")
-    return FieldError(problem, max(candidates, key=candidates.__getitem__))
+    return max(candidates, key=candidates.__getitem__, default=None)
 
 
 def _find_chat_field(row: Row, field: str) -> str:

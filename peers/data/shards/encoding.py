@@ -85,7 +85,7 @@ class TokenizerEncoding:
         return self.tokenizer.size
 
     @property
-    def kind(self) -> TokenType:
+    def dtype(self) -> TokenType:
         """The type in which shards store the tokens."""
         return token_type(self.size)
 
@@ -122,7 +122,7 @@ class ByteEncoding:
     boundary: int = LINE_END
     bos: None = None
     separator: str = ""
-    kind: TokenType = "uint8"
+    dtype: TokenType = "uint8"
 
     def encode(self, pieces: Sequence[DocumentPart]) -> Encoded:
         """Return the bytes of the pieces as tokens."""

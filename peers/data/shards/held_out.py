@@ -68,11 +68,11 @@ def find_duplicated(paths: Sequence[Path], full_tokens: int) -> Iterator[NDArray
     for shard in map(Shard, paths):
         candidates = _candidates(shard)
         slots = np.searchsorted(hashes_K, _hash_documents(shard, candidates))
-        has_copy = counts_K[slots] > 1
+        has_duplicate = counts_K[slots] > 1
         if continues_duplicate:
-            has_copy |= candidates == 0
-        continues_duplicate = len(shard.tokens_T) >= full_tokens and bool(has_copy[-1:].any())
-        yield candidates[has_copy]
+            has_duplicate |= candidates == 0
+        continues_duplicate = len(shard.tokens_T) >= full_tokens and bool(has_duplicate[-1:].any())
+        yield candidates[has_duplicate]
 
 
 def _candidates(shard: Shard) -> NDArray[np.int64]:

@@ -20,9 +20,8 @@ from pathlib import Path
 
 import blake3
 import msgspec
-import numpy as np
 
-from peers.data.shards.layout import can_resume, files_of, mark_duplicated
+from peers.data.shards.layout import can_resume, files_of, unmark_duplicated
 from peers.data.shards.manifest import TOKENIZER_FOLDER, shard_digest
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.position import PackPosition
@@ -37,7 +36,7 @@ _FORMAT_VERSION = 2
 """Raise this whenever the same text gives other pieces or tokens, so that older journals are not resumed."""
 
 
-class _Kept(msgspec.Struct, frozen=True):
+class _Entry(msgspec.Struct, frozen=True):
     """An entry of the journal."""
 
     position: PackPosition = msgspec.field(name="mark")
@@ -50,8 +49,8 @@ class _Content(msgspec.Struct, frozen=True):
 
     tokenizer: str
     """The digest of the corpus's tokenizer."""
-    kept: tuple[_Kept, ...]
-    """The newest entry, then the last one in an earlier file, which stays valid if the user repairs the newer file."""
+    entries: tuple[_Entry, ...] = msgspec.field(name="kept")
+    """The newest entry, then the last one in an earlier file."""
 
 
 class Journal:
@@ -81,10 +80,10 @@ class Journal:
             content = _Content("", ())
 
         if tokenizer_digest_of(self.corpus / TOKENIZER_FOLDER) == content.tokenizer:
-            for index, entry in enumerate(content.kept):
+            for index, entry in enumerate(content.entries):
                 position = entry.position
-                if entry.input_digest == self._input_digest(position) and self._has_intact_shards(position):
-                    self._write(_Content(content.tokenizer, content.kept[index:]))
+                if entry.input_digest == self._input_digest(position) and self._restore_shards(position):
+                    self._write(_Content(content.tokenizer, content.entries[index:]))
                     self._remove_later_files(position)
                     return position
 
@@ -95,8 +94,8 @@ class Journal:
     def keep(self, position: PackPosition) -> None:
         """Store a position. The tokenizer and all tokens before the position must already be on the disk."""
         tokenizer = self._content.tokenizer or tokenizer_digest_of(self.corpus / TOKENIZER_FOLDER)
-        newest = _Kept(position, self._input_digest(position))
-        in_earlier_files = [entry for entry in self._content.kept if entry.position.file < position.file]
+        newest = _Entry(position, self._input_digest(position))
+        in_earlier_files = [entry for entry in self._content.entries if entry.position.file < position.file]
         self._write(_Content(tokenizer, (newest, *in_earlier_files[:1])))
 
     def discard(self) -> None:
@@ -108,23 +107,30 @@ class Journal:
         self._content = content
 
     def _input_digest(self, position: PackPosition) -> str:
-        files_begun = position.file + 1 if position.pieces else position.file
+        """Return the digest of the settings and of all files of which anything is packed at this position."""
+        has_begun_file = position.pieces > 0
+        files_begun = position.file + 1 if has_begun_file else position.file
+        # A stored position may be beyond the last file, if files have been removed since.
         return self._input_digests[min(files_begun, len(self._input_digests) - 1)]
 
-    def _has_intact_shards(self, position: PackPosition) -> bool:
-        """Return whether the disk has all tokens before a position. This removes any marks of duplicates."""
+    def _restore_shards(self, position: PackPosition) -> bool:
+        """Undo later changes to a position's finished shards, and return whether all of its tokens are on the disk."""
         try:
-            # Duplicates are marked last, which changes the digests, and the interruption may have come during that.
+            # The last step of packing marks duplicates in the shards' indices, which changes their digests. The
+            # interruption may have come during that step.
             for shard in position.shards:
-                mark_duplicated(self.corpus / shard.name, shard.documents, np.empty(0, np.int64))
-            if any(shard_digest(self.corpus, shard.name) != shard.digest for shard in position.shards):
-                return False
-            if not position.open_tokens:
-                return True
-            path = self.corpus / open_shard_name(position)
-            return can_resume(path, position.tokens_are, position.open_tokens, position.open_documents)
+                unmark_duplicated(self.corpus / shard.name, shard.documents)
+            return self._has_intact_shards(position)
         except FileNotFoundError:
             return False
+
+    def _has_intact_shards(self, position: PackPosition) -> bool:
+        if any(shard_digest(self.corpus, shard.name) != shard.digest for shard in position.shards):
+            return False
+        if not position.open_tokens:
+            return True
+        open_shard = self.corpus / open_shard_name(position)
+        return can_resume(open_shard, position.open_dtype, position.open_tokens, position.open_documents)
 
     def _remove_later_files(self, position: PackPosition) -> None:
         names = [shard.name for shard in position.shards]

@@ -14,8 +14,8 @@ A *shard* is one part of a tokenized corpus. Its index is little-endian:
 We write each document as one sequence, so three documents have the document index [0, 1, 2, 3].
 
 The format has no place for flags, but we need one. A document that is held out for evaluation must not be scored if the
-corpus has a copy of it, which may be trained on (`held_out.py`). Such a document is *marked* by listing it twice, so
-[0, 1, 1, 2, 3] marks document 1. Other programs just see an extra, empty document.
+corpus has a duplicate of it, which may be trained on (`held_out.py`). Such a document is *marked* by listing it twice,
+so [0, 1, 1, 2, 3] marks document 1. Other programs just see an extra, empty document.
 
 A shard of conversations has tokens of a type that Megatron lacks: uint32, whose top bit is set if the model should not
 learn to predict the token (`peers.data.masks`). Programs that know nothing of these masks therefore refuse the shard,
@@ -28,6 +28,7 @@ import os
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
@@ -43,7 +44,7 @@ TokenType = Literal["uint8", "uint16", "int32", "uint32"]
 CHAT_TOKEN_TYPE: Final = "uint32"
 """The type of tokens in a shard of conversations."""
 _TYPE_CODES: dict[TokenType, int] = {"uint8": 1, "uint16": 8, "int32": 4, CHAT_TOKEN_TYPE: 32}
-_TYPES_BY_CODE: dict[int, TokenType] = {code: kind for kind, code in _TYPE_CODES.items()}
+_TYPES_BY_CODE: dict[int, TokenType] = {code: dtype for dtype, code in _TYPE_CODES.items()}
 INDEX_SUFFIX = ".tokens.idx"
 _MAGIC = b"MMIDIDX\x00\x00"
 _HEADER = struct.Struct("<9sQBQQ")
@@ -66,38 +67,45 @@ def token_type(vocabulary: int) -> TokenType:
     return "uint16" if vocabulary <= 2**16 else "int32"
 
 
-def can_resume(path: Path, kind: TokenType, tokens: int, documents: int) -> bool:
+def can_resume(path: Path, dtype: TokenType, tokens: int, documents: int) -> bool:
     """Return whether an unfinished shard has at least this many tokens and documents on the disk. Raises OSError."""
-    sizes = zip(files_of(path), _unfinished_sizes(kind, tokens, documents), strict=True)
+    sizes = zip(files_of(path), _unfinished_sizes(dtype, tokens, documents), strict=True)
     return all(file.stat().st_size >= size for file, size in sizes)
 
 
-def _unfinished_sizes(kind: TokenType, tokens: int, documents: int) -> tuple[int, int]:
+def _unfinished_sizes(dtype: TokenType, tokens: int, documents: int) -> tuple[int, int]:
     """Return the bytes in an unfinished shard's file of tokens and in its index, given these two counts.
 
     Until `ShardWriter.close`, the index consists of a blank header followed by the documents' lengths.
     """
-    return tokens * np.dtype(kind).itemsize, _HEADER.size + _LENGTH_BYTES * documents
+    return tokens * np.dtype(dtype).itemsize, _HEADER.size + _LENGTH_BYTES * documents
 
 
 def _document_index_offset(sequences: int) -> int:
     return _HEADER.size + (_LENGTH_BYTES + _OFFSET_BYTES) * sequences
 
 
+def _byte_offsets(lengths_S: NDArray[np.int32], dtype: TokenType) -> NDArray[np.int64]:
+    """Return where sequences of these lengths begin in the file of tokens, if they follow each other without gaps."""
+    starts_S = np.cumsum(lengths_S, dtype=np.int64) - lengths_S
+    return starts_S * np.dtype(dtype).itemsize
+
+
 class ShardWriter:
     """Writes the two files of one shard, which are valid only after `close`. All methods may raise OSError."""
 
-    def __init__(self, path: Path, kind: TokenType, tokens: int = 0, documents: int = 0) -> None:
+    def __init__(self, path: Path, dtype: TokenType, tokens: int = 0, documents: int = 0) -> None:
         """Open the shard at `path`, which has no suffix.
 
         To resume an unfinished shard, pass the numbers of `tokens` and `documents` to keep. The rest is cut off.
         """
-        for file, size in zip(files_of(path), _unfinished_sizes(kind, tokens, documents), strict=True):
+        for file, size in zip(files_of(path), _unfinished_sizes(dtype, tokens, documents), strict=True):
             file.touch()
             os.truncate(file, size)
         tokens_path, self._index_path = files_of(path)
-        self._kind: TokenType = kind
+        self._dtype: TokenType = dtype
         self._last_document_end = int(self._read_lengths(documents).sum())
+        """The offset, in tokens, at which the open document begins."""
         self._tokens_file = tokens_path.open("ab")
         self._index_file = self._index_path.open("ab")
         self.tokens = tokens
@@ -109,11 +117,11 @@ class ShardWriter:
 
     def extend(self, tokens: NDArray[np.integer], ends_D: NDArray[np.int64]) -> None:
         """Append tokens, within which documents end at the offsets `ends_D`. Empty documents are dropped."""
-        # `ends_D` counts from the first new token, so shift it to count from the start of the shard. The first
-        # document may have begun in an earlier call, and tokens after the last end belong to one that is still open.
-        lengths_D = np.diff(ends_D + self.tokens, prepend=self._last_document_end)
+        # The first document may have begun in an earlier call. Tokens after the last end stay in an open document.
+        ends_in_shard_D = self.tokens + ends_D
+        lengths_D = np.diff(ends_in_shard_D, prepend=self._last_document_end)
         lengths_D = lengths_D[lengths_D > 0]
-        self._tokens_file.write(tokens.astype(self._kind).tobytes())
+        self._tokens_file.write(tokens.astype(self._dtype).tobytes())
         self._index_file.write(lengths_D.astype(np.int32).tobytes())
         self._last_document_end += int(lengths_D.sum())
         self.tokens += len(tokens)
@@ -131,11 +139,11 @@ class ShardWriter:
         self._index_file.flush()
 
         lengths_D = self._read_lengths(self.documents)
-        offsets_D = (np.cumsum(lengths_D, dtype=np.int64) - lengths_D) * np.dtype(self._kind).itemsize
-        self._index_file.write(offsets_D.data)
-        self._index_file.write(np.arange(self.documents + 1, dtype=np.int64).data)
+        document_index_E = np.arange(self.documents + 1, dtype=np.int64)
+        self._index_file.write(_byte_offsets(lengths_D, self._dtype).data)
+        self._index_file.write(document_index_E.data)
         with self._index_path.open("r+b") as file:
-            file.write(_HEADER.pack(_MAGIC, _VERSION, _TYPE_CODES[self._kind], self.documents, self.documents + 1))
+            file.write(_HEADER.pack(_MAGIC, _VERSION, _TYPE_CODES[self._dtype], self.documents, len(document_index_E)))
         self.sync()
         self.release()
 
@@ -149,22 +157,27 @@ class ShardWriter:
         return np.fromfile(self._index_path, np.int32, documents, offset=_HEADER.size)
 
 
-def mark_duplicated(path: Path, sequences: int, documents: NDArray[np.int64]) -> None:
-    """Rewrite a finished shard's document index so that it marks the documents that have a copy. Raises OSError.
+def mark_duplicated(path: Path, sequences: int, indices: NDArray[np.int64]) -> None:
+    """Rewrite a finished shard's document index so that it marks the documents that have a duplicate. Raises OSError.
 
     Args:
         sequences: the number of sequences in the shard, which is also its number of documents.
-        documents: the indices of the documents to mark. Earlier marks are removed.
+        indices: the documents to mark. Earlier marks are removed.
     """
     _, index_path = files_of(path)
     # Insert each marked index next to itself: [0, 1, 2, 3] with document 1 becomes [0, 1, 1, 2, 3].
-    entries = np.insert(np.arange(sequences + 1, dtype=np.int64), documents, documents)
+    entries = np.insert(np.arange(sequences + 1, dtype=np.int64), indices, indices)
     with index_path.open("r+b") as file:
         file.seek(_document_index_offset(sequences))
         file.write(entries.data)
         file.truncate()
         file.seek(_HEADER.size - _ENTRY_COUNT.size)
         file.write(_ENTRY_COUNT.pack(len(entries)))
+
+
+def unmark_duplicated(path: Path, sequences: int) -> None:
+    """Remove all marks from a finished shard, which leaves it as `ShardWriter` wrote it. Raises OSError."""
+    mark_duplicated(path, sequences, indices=np.empty(0, np.int64))
 
 
 class Shard:
@@ -180,7 +193,12 @@ class Shard:
         """Open the shard at `path`, which has no suffix. Raises DataError if a file is missing or invalid."""
         self._tokens_path, index_path = files_of(path)
         try:
-            self.tokens_T, self.ends_D, self.has_duplicate_D = _open_shard(index_path, self._tokens_path)
+            index_bytes = index_path.stat().st_size
+            tokens_bytes = self._tokens_path.stat().st_size
+            index = _read_index(index_path, index_bytes)
+            _check_index(index, index_path, self._tokens_path, tokens_bytes)
+            self.ends_D, self.has_duplicate_D = _find_documents(index)
+            self.tokens_T = _map_tokens(self._tokens_path, index.dtype, tokens_bytes)
         except OSError as error:
             raise DataError(f"{error.filename or index_path} cannot be read: {error.strerror}") from None
 
@@ -208,43 +226,69 @@ class Shard:
         return sum(int(np.count_nonzero(is_target(block))) for block in self.blocks())
 
 
-def _open_shard(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[np.int64], NDArray[np.bool_]]:
-    """Check an index against its file of tokens, and return the three attributes of `Shard`."""
-    index_bytes = index.stat().st_size
-    data_bytes = data.stat().st_size
-    with index.open("rb") as file:
+@dataclass(frozen=True)
+class _Index:
+    """The content of an index file, as this module's docstring lays it out."""
+
+    dtype: TokenType
+    lengths_S: NDArray[np.int32]
+    offsets_S: NDArray[np.int64]
+    document_index_E: NDArray[np.int64]
+
+
+def _read_index(path: Path, size_bytes: int) -> _Index:
+    """Parse an index file of this size. Raises OSError, or DataError if its header does not describe it."""
+    with path.open("rb") as file:
         header = file.read(_HEADER.size)
         if len(header) < _HEADER.size or not header.startswith(_MAGIC):
-            raise DataError(f"{index} is no index of token shards")
+            raise DataError(f"{path} is no index of token shards")
         _, version, code, sequences, entries = _HEADER.unpack(header)
-        kind = _TYPES_BY_CODE.get(code)
-        if version != _VERSION or kind is None:
-            raise DataError(f"{index} holds tokens of a type that is not read here (version {version}, type {code})")
-        if index_bytes != _document_index_offset(sequences) + _ENTRY_BYTES * entries:
-            raise DataError(f"{index} is torn: {index_bytes:,} bytes are not what {sequences:,} documents take")
-        lengths_S = np.frombuffer(file.read(_LENGTH_BYTES * sequences), np.int32)
-        offsets_S = np.frombuffer(file.read(_OFFSET_BYTES * sequences), np.int64)
-        first_sequences_E = np.frombuffer(file.read(_ENTRY_BYTES * entries), np.int64)
+        dtype = _TYPES_BY_CODE.get(code)
+        if version != _VERSION or dtype is None:
+            raise DataError(f"{path} holds tokens of a type that is not read here (version {version}, type {code})")
+        if size_bytes != _document_index_offset(sequences) + _ENTRY_BYTES * entries:
+            raise DataError(f"{path} is torn: {size_bytes:,} bytes are not what {sequences:,} documents take")
 
-    token_bytes = np.dtype(kind).itemsize
-    ends_S = np.cumsum(lengths_S, dtype=np.int64)
-    tokens = int(ends_S[-1]) if sequences else 0
-    if (lengths_S < 0).any() or tokens * token_bytes != data_bytes:
-        raise DataError(f"{data} is torn: it has {data_bytes:,} bytes, and its index says {tokens * token_bytes:,}")
-    if not np.array_equal(offsets_S, (ends_S - lengths_S) * token_bytes):
-        raise DataError(f"{index}: the documents do not follow each other")
-    is_out_of_range = (first_sequences_E < 0).any() or (first_sequences_E > sequences).any()
-    if is_out_of_range or (np.diff(first_sequences_E) < 0).any():
-        raise DataError(f"{index}: the documents' places make no sense")
+        return _Index(
+            dtype=dtype,
+            lengths_S=np.frombuffer(file.read(_LENGTH_BYTES * sequences), np.int32),
+            offsets_S=np.frombuffer(file.read(_OFFSET_BYTES * sequences), np.int64),
+            document_index_E=np.frombuffer(file.read(_ENTRY_BYTES * entries), np.int64),
+        )
 
-    # Turn the document index into *borders*, the token offsets between documents. This also works for files of other
-    # programs, which may have several sequences in a document. With lengths [5, 3, 4] and the index [0, 1, 1, 2, 3]:
-    #     borders               [0, 5, 8, 12]
-    #     times_listed          [1, 2, 1, 1]     the marked document begins at 5,
-    #     ends_marked_document  [F, F, T, F]     so it ends at the next border, 8
-    sequence_borders = np.concatenate([[0], ends_S])
-    borders, times_listed = np.unique(sequence_borders[first_sequences_E], return_counts=True)
-    ends_marked_document = np.roll(times_listed > 1, 1)
+
+def _check_index(index: _Index, index_path: Path, tokens_path: Path, tokens_bytes: int) -> None:
+    """Raise DataError unless the sequences exactly fill the file of tokens, and the documents are in order."""
+    expected_bytes = int(index.lengths_S.sum(dtype=np.int64)) * np.dtype(index.dtype).itemsize
+    if (index.lengths_S < 0).any() or expected_bytes != tokens_bytes:
+        raise DataError(f"{tokens_path} is torn: it has {tokens_bytes:,} bytes, and its index says {expected_bytes:,}")
+    if not np.array_equal(index.offsets_S, _byte_offsets(index.lengths_S, index.dtype)):
+        raise DataError(f"{index_path}: the documents do not follow each other")
+
+    entries_E = index.document_index_E
+    is_out_of_range = (entries_E < 0).any() or (entries_E > len(index.lengths_S)).any()
+    if is_out_of_range or (np.diff(entries_E) < 0).any():
+        raise DataError(f"{index_path}: the documents' places make no sense")
+
+
+def _find_documents(index: _Index) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
+    """Return the offset in tokens at which each document ends, and whether the document is marked.
+
+    This also works for files of other programs, which may have several sequences in a document.
+    """
+    # The comments follow an example with the lengths [5, 3, 4] and the document index [0, 1, 1, 2, 3].
+    sequence_borders = np.concatenate([[0], np.cumsum(index.lengths_S, dtype=np.int64)])  # [0, 5, 8, 12]
+    listed_borders_E = sequence_borders[index.document_index_E]  # [0, 5, 5, 8, 12]
+    borders, times_listed = np.unique(listed_borders_E, return_counts=True)  # [0, 5, 8, 12] and [1, 2, 1, 1]
+
+    # A marked document begins at a border that is listed twice, and ends at the next border.
+    begins_marked = times_listed > 1  # [F, T, F, F]
+    ends_marked = np.roll(begins_marked, 1)  # [F, F, T, F]
     is_end = borders > 0  # every border but the shard's start ends a document
-    tokens_T = np.memmap(data, kind, "r") if tokens else np.zeros(0, kind)
-    return tokens_T, borders[is_end], ends_marked_document[is_end]
+    return borders[is_end], ends_marked[is_end]
+
+
+def _map_tokens(path: Path, dtype: TokenType, size_bytes: int) -> NDArray[np.integer]:
+    if not size_bytes:
+        return np.zeros(0, dtype)  # an empty file cannot be mapped
+    return np.memmap(path, dtype, "r")

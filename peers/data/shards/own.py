@@ -13,13 +13,14 @@ from pathlib import Path
 import blake3
 
 from peers.data.handover import TrainerData
+from peers.data.shards.batching import Packing
 from peers.data.shards.chat_files import local_file
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import Corpus, read_manifest
 from peers.data.shards.pieces import OnProgress
 from peers.data.shards.position import PackPosition
-from peers.data.shards.writing import Packing, sort_by_dataset, write_manifest_and_policy, write_shards
+from peers.data.shards.writing import sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.machine.scratch import empty_folder, hidden_beside
 from peers.terminal.figures import format_size
 from swarm.errors import DataError, StateError, UsageError

@@ -8,7 +8,8 @@ The readers of the files collect *remarks*, which are notices for the user such 
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -18,6 +19,7 @@ import msgspec
 from peers.data.choice import DataSelection
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
+from peers.data.shards.batching import Packing
 from peers.data.shards.chat_files import ChatFile, ConversationsError, local_file
 from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.shards.journal import Journal, file_identity, journal_beside
@@ -25,7 +27,7 @@ from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.position import PackPosition, PackTally
 from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_vocabulary, train_vocabulary
-from peers.data.shards.writing import Packing, sort_by_dataset, write_manifest_and_policy, write_shards
+from peers.data.shards.writing import no_text_error, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.terminal.figures import format_count, format_size
 from swarm.errors import DataError, StateError, UsageError
@@ -55,9 +57,11 @@ class PackResult:
 
     corpus: Corpus
     tally: PackTally
+    """The counts of what the tokenizer has lost or changed."""
     notes: list[str]
-    """A sentence for each way in which the corpus differs from the files."""
+    """A sentence for each way in which the corpus differs from the files, including those of `tally`."""
     remarks: Remarks
+    """The rows and fields that the files' readers have skipped."""
     resumed_tokens: int
     """The number of tokens that an interrupted command had already packed."""
 
@@ -100,17 +104,27 @@ def pack(
 
     with journal_beside(out, files, _journal_settings(files, options)) as journal:
         try:
-            try:
+            with _explain_write_errors(out):
                 result = _pack(files, rules, journal, options, reporter)
                 journal.corpus.rename(out)
-            except (OSError, StateError) as error:
-                cause = error.strerror if isinstance(error, OSError) else str(error).rpartition(": ")[2]
-                raise DataError(f"the corpus cannot be written to {out.parent}: {cause}") from None
         except BaseException:
             if journal.has_work:
                 reporter.notify(f"the same command resumes from here; the work so far is in {journal.corpus.parent}")
             raise
     return result
+
+
+@contextmanager
+def _explain_write_errors(out: Path) -> Generator[None]:
+    """Turn a disk's error into a DataError that names the destination's folder, and not a file in the hidden one."""
+    problem = f"the corpus cannot be written to {out.parent}"
+    try:
+        yield
+    except OSError as error:
+        raise DataError(f"{problem}: {error.strerror}") from None
+    except StateError as error:
+        cause = str(error).rpartition(": ")[2]  # the message ends with the operating system's own, after the path
+        raise DataError(f"{problem}: {cause}") from None
 
 
 def _journal_settings(files: Sequence[TextFile], options: PackOptions) -> object:
@@ -139,24 +153,38 @@ def _pack(
         digests=journal.corpus.with_name("digests"),
     )
 
-    tracker = _ProgressTracker(packing, start, reporter, journal.keep)
+    display = _ProgressDisplay(packing, start, reporter)
+    resumable_remarks = _ResumableRemarks(packing, start)
+
+    def on_position(position: PackPosition) -> None:
+        journal.keep(resumable_remarks.add_to(position))
+        display.on_packed(position.tokens)
+
     limit = f"up to {options.max_tokens:,} tokens of " if options.max_tokens else ""
-    reporter.notify(f"packing {limit}{format_size(tracker.total_bytes)}, with a vocabulary of {tokenizer.size:,}")
-    tracker.on_read(0)
-    end = write_shards(journal.corpus, packing, start, tracker.on_read, tracker.on_position)
+    reporter.notify(f"packing {limit}{format_size(display.total_bytes)}, with a vocabulary of {tokenizer.size:,}")
+    display.refresh()
+    end = write_shards(journal.corpus, packing, start, display.on_read, on_position)
     if not end.shards:
-        journal.discard()  # there is nothing to resume, and writing the manifest raises the error
+        journal.discard()  # there is nothing to resume
+        raise no_text_error(packing)
+
     digest = tokenizer_digest_of(tokenizer_folder)
     corpus = write_manifest_and_policy(journal.corpus, packing, end, rules, name=options.name, tokenizer=digest)
+    return PackResult(corpus, end.tally, _describe_differences(packing, end), packing.remarks, start.tokens)
 
+
+def _describe_differences(packing: Packing, end: PackPosition) -> list[str]:
+    """Return a sentence for each way in which the finished corpus differs from its files."""
+    files = packing.files
     notes = [*packing.chat_tally.lines, *end.tally.warnings(packing.encoding.separator)]
-    if end.file < len(files):
+    has_reached_limit = end.file < len(files)
+    if has_reached_limit:
         later_files = len(files) - end.file - 1
         omitted = f", and leaves out {format_count(later_files, 'later file')}" if later_files else ""
         notes.append(f"--tokens ends the corpus in {files[end.file].file.name}{omitted}")
-    elif options.max_tokens:
-        notes.append(f"all the text gives fewer tokens than the {options.max_tokens:,} of --tokens")
-    return PackResult(corpus, end.tally, notes, packing.remarks, start.tokens)
+    elif packing.max_tokens:
+        notes.append(f"all the text gives fewer tokens than the {packing.max_tokens:,} of --tokens")
+    return notes
 
 
 def _resume_or_begin(
@@ -190,58 +218,69 @@ def _resume_or_begin(
     return PackPosition()
 
 
-class _ProgressTracker:
-    """Shows the progress of packing, and stores each position together with the notices about finished files.
+class _ProgressDisplay:
+    """Shows how much text has been read, and how many tokens have been packed."""
 
-    These *remarks*, such as the number of skipped rows, must survive an interruption to appear in the final report.
-    """
-
-    def __init__(
-        self, packing: Packing, start: PackPosition, reporter: PackReporter, store: Callable[[PackPosition], None]
-    ) -> None:
+    def __init__(self, packing: Packing, start: PackPosition, reporter: PackReporter) -> None:
         self.total_bytes = sum(text.size_bytes for text in packing.files)
         self._read_bytes = sum(text.size_bytes for text in packing.files[: start.file])
-        self._packing = packing
-        self._position = start
+        self._max_tokens = packing.max_tokens or math.inf
         self._tokens = start.tokens
         self._reporter = reporter
-        self._store = store
 
-        # The files before `start` are not read again, so restore the remarks on them.
-        for index, rows in start.skipped:
-            packing.remarks.note_skipped(packing.files[index].file.name, rows)
-        for remark, counts in start.remarks:
-            for index, count in counts.items():
-                packing.remarks.count(packing.files[index].file.name, remark, count)
+    def on_read(self, new_bytes: int) -> None:
+        self._read_bytes += new_bytes
+        self.refresh()
 
-    def on_read(self, count: int) -> None:
-        """Show that `count` more bytes have been read."""
-        self._read_bytes += count
+    def on_packed(self, total_tokens: int) -> None:
+        self._tokens = total_tokens
+        self.refresh()
+
+    def refresh(self) -> None:
+        # Packing ends with the text or at the limit on tokens, whichever comes first.
         share_of_text = self._read_bytes / max(1, self.total_bytes)
-        share_of_limit = self._tokens / (self._packing.max_tokens or math.inf)
+        share_of_limit = self._tokens / self._max_tokens
         share = min(1.0, max(share_of_text, share_of_limit))
         read = f"{format_size(self._read_bytes)} of {format_size(self.total_bytes)} read"
         self._reporter.show_activity(f"packing: {read}, {format_count(self._tokens, 'token')}", share)
 
-    def on_position(self, position: PackPosition) -> None:
-        """Store a new position, after adding the remarks on the files that were finished since the previous one."""
-        remarks = self._packing.remarks
-        finished = {index: self._packing.files[index].file.name for index in range(self._position.file, position.file)}
 
-        skipped_rows = list(self._position.skipped)
-        for index, name in finished.items():
-            rows = remarks.skipped_in(name)
+class _ResumableRemarks:
+    """Carries the remarks on finished files across an interruption, because those files are not read again.
+
+    `Remarks` counts by a file's name, but a position stores the counts by the file's index in `packing.files`.
+    """
+
+    def __init__(self, packing: Packing, start: PackPosition) -> None:
+        """Restore the remarks that `start` has stored."""
+        self._remarks = packing.remarks
+        self._file_names = [text.file.name for text in packing.files]
+        self._previous = start
+
+        for index, rows in start.skipped:
+            self._remarks.note_skipped(self._file_names[index], rows)
+        for remark, counts_by_index in start.remarks:
+            for index, count in counts_by_index.items():
+                self._remarks.count(self._file_names[index], remark, count)
+
+    def add_to(self, position: PackPosition) -> PackPosition:
+        """Return the next position, with the remarks on all files before it."""
+        newly_finished = {index: self._file_names[index] for index in range(self._previous.file, position.file)}
+
+        skipped_rows = list(self._previous.skipped)
+        for index, name in newly_finished.items():
+            rows = self._remarks.skipped_in(name)
             if rows:
                 skipped_rows.append((index, rows))
 
-        stored_remarks = dict(self._position.remarks)
-        for remark, counts in list(remarks.counts.items()):
-            new_counts = {index: counts[name] for index, name in finished.items() if name in counts}
-            stored_remarks.setdefault(remark, {}).update(new_counts)
+        stored_remarks = dict(self._previous.remarks)
+        for remark, counts_by_name in list(self._remarks.counts.items()):
+            counts_by_index = stored_remarks.setdefault(remark, {})
+            for index, name in newly_finished.items():
+                if name in counts_by_name:
+                    counts_by_index[index] = counts_by_name[name]
 
-        self._position = msgspec.structs.replace(
+        self._previous = msgspec.structs.replace(
             position, skipped=tuple(skipped_rows), remarks=tuple(stored_remarks.items())
         )
-        self._store(self._position)
-        self._tokens = position.tokens
-        self.on_read(0)
+        return self._previous

@@ -64,7 +64,7 @@ class DocumentPart(NamedTuple):
     """Whether a document ends with this piece."""
     separators: int = 0
     """The number of separators that were removed from the file before or after this piece."""
-    idle_ends: int = 0
+    ignored_ends: int = 0
     """How often `END` appears in this piece of a plain text file, if the separator is another string."""
 
 
@@ -84,7 +84,7 @@ def pieces_of(
     file_format = format_of(text.file.name)
     if separator and file_format is not None and file_format.kind is FileKind.TEXT:
         for piece in _split_at_separators(text.parts(progress, remarks), separator.encode()):
-            yield piece._replace(idle_ends=piece.text.count(END.encode()))
+            yield piece._replace(ignored_ends=piece.text.count(END.encode()))
         return
 
     buffer = b""

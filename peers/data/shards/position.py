@@ -24,7 +24,7 @@ class PackTally(msgspec.Struct, frozen=True, kw_only=True):
     unknown_tokens: int = 0
     separators: int = 0
     """How often the tokenizer's separator has ended a document in a plain text file."""
-    idle_ends: int = 0
+    ignored_ends: int = msgspec.field(default=0, name="idle_ends")
     """How often the usual end-of-text string `END` has stayed plain text, because this tokenizer uses another one."""
     conversations: dict[str, int] = msgspec.field(default_factory=dict[str, int])
     """The conversations that were skipped or cut, by `peers.data.chat.Cause`."""
@@ -37,7 +37,7 @@ class PackTally(msgspec.Struct, frozen=True, kw_only=True):
             lost_bytes=self.lost_bytes + other.lost_bytes,
             unknown_tokens=self.unknown_tokens + other.unknown_tokens,
             separators=self.separators + other.separators,
-            idle_ends=self.idle_ends + other.idle_ends,
+            ignored_ends=self.ignored_ends + other.ignored_ends,
             conversations=dict(Counter(self.conversations) + Counter(other.conversations)),
         )
 
@@ -59,9 +59,9 @@ class PackTally(msgspec.Struct, frozen=True, kw_only=True):
                 f"{separator} occurs {format_count(self.separators, 'time')} in plain text files, and ends a document "
                 "there; in rows it stays text"
             )
-        if self.idle_ends:
+        if self.ignored_ends:
             warnings.append(
-                f"{END} occurs {format_count(self.idle_ends, 'time')} in plain text files, and stays text: to end "
+                f"{END} occurs {format_count(self.ignored_ends, 'time')} in plain text files, and stays text: to end "
                 f"documents there, replace it with this tokenizer's {separator}"
             )
         if self.lost_bytes or self.unknown_tokens:
@@ -93,7 +93,7 @@ class PackPosition(msgspec.Struct, frozen=True, kw_only=True):
     """The finished shards."""
     source: int = 0
     """The data set of the open shard, as in `ShardEntry.source`."""
-    tokens_are: TokenType = "uint16"
+    open_dtype: TokenType = msgspec.field(default="uint16", name="tokens_are")
     """The type of the open shard's tokens."""
     open_tokens: int = 0
     """The number of tokens in the open shard."""

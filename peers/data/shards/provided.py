@@ -65,7 +65,7 @@ class ProvidedText:
         self._scratch = scratch
         self._training = training
         self._seed = seed
-        self._trained = mailbox.read_progress(scratch)
+        self._progress = mailbox.read_progress(scratch)
         self._current: tuple[CorpusPosition, PackedSampler] | None = None
         """The sampler in use and the file for its position, or None while old shards are repeated."""
         self._position_lock = Lock()
@@ -103,7 +103,7 @@ class ProvidedText:
         """
         turns: Sequence[Turn] = ()
         short_in_a_row = 0
-        detail = ""
+        too_short_cause = ""
         while True:
             new_turns = self._next_turns()
             is_repeat = not new_turns
@@ -119,9 +119,10 @@ class ProvidedText:
                     short_in_a_row = 0
                     continue
             except TooShortError as error:
-                detail = f": {error}"
+                too_short_cause = f": {error}"
             except DataError:
-                if set(turns) <= set(mailbox.read_offer(self._scratch).turns):
+                is_still_offered = set(turns) <= set(mailbox.read_offer(self._scratch).turns)
+                if is_still_offered:
                     raise
                 turns = ()  # the run has withdrawn these shards
                 continue
@@ -130,7 +131,7 @@ class ProvidedText:
             short_in_a_row += 1
             if short_in_a_row > _MAX_SHORT_IN_A_ROW:
                 length = self._training.sequence_length
-                raise DataError(f"the run's shards are too short for sequences of {length:,}{detail}")
+                raise DataError(f"the run's shards are too short for sequences of {length:,}{too_short_cause}")
             self._note_finished(turns)
             Event().wait(_POLL_INTERVAL_S)  # give the node time to see the note
 
@@ -176,7 +177,7 @@ class ProvidedText:
         If `current_portion` is still offered, it takes precedence.
         """
         offer = mailbox.read_offer(self._scratch)
-        unread = [turn for turn in offer.turns if not self._trained.has_read(turn)]
+        unread = [turn for turn in offer.turns if not self._progress.has_read(turn)]
         if current_portion:
             of_current_portion = [turn for turn in unread if turn.portion == current_portion]
             if of_current_portion:
@@ -192,51 +193,53 @@ class ProvidedText:
         self, turns: Sequence[Turn], paths: Sequence[Path], *, is_repeat: bool
     ) -> Iterator[NDArray[np.int64]]:
         """Yield the batches of a portion, or of one pass over other shards. Stop early if better text is offered."""
-        self._publish(replace(self._trained, now=tuple(turn.shard for turn in turns)))
+        self._publish(replace(self._progress, now=tuple(turn.shard for turn in turns)))
         portion = None if is_repeat else turns[0].portion
         seed = self._seed_for(turns[0].epoch, portion, is_repeat=is_repeat)
         sampler = PackedSampler(paths, self._training.batch_size, self._training.sequence_length, seed)
         if not self.warnings:
             self.warnings = [f"in shards of the run's text: {sentence}" for sentence in sampler.warnings]
 
-        # A portion is the range from `start` to `stop` out of the shards' `tokens`, which is scaled here to a range of
-        # the shuffled sequences. Other shards are read completely.
-        text_id = " ".join(f"{turn.epoch} {turn.shard[0]} {turn.shard[1]}" for turn in turns)
-        start = 0
-        stop = sampler.count
-        position_file = POSITION_FILE
-        if portion:
-            start = sampler.count * portion.start // portion.tokens
-            stop = sampler.count * portion.stop // portion.tokens
-            text_id += f" from {start}"
-            position_file = _PORTION_POSITION_FILE
-
+        sequences = _sequences_to_read(sampler.count, portion)
         if is_repeat:
             self._current = None
         else:
-            position = CorpusPosition(self._scratch, self._training, seed, text_id, position_file)
-            sampler.drawn = max(start, position.load())
+            position = self._position_of(turns, seed, sequences.start)
+            sampler.drawn = max(sequences.start, position.load())
             self._current = (position, sampler)
 
         batches = sampler.batches()
         shard_ids = {files_of(path)[0]: turn.shard for path, turn in zip(paths, turns, strict=True)}
-        while sampler.drawn < stop:
-            sequences_left = stop - sampler.drawn
+        while sampler.drawn < sequences.stop:
+            sequences_left = sequences.stop - sampler.drawn
             batch_BL = next(batches)
             if portion:
                 batch_BL = batch_BL[:sequences_left]
             self._note_starts(sampler, len(batch_BL), shard_ids)
             yield batch_BL
 
-            new_turns = self._next_turns(portion) if sampler.drawn < stop else ()
-            if new_turns and (is_repeat or new_turns[0].portion != portion):
+            if sampler.drawn < sequences.stop and self._is_better_text_offered(portion, is_repeat=is_repeat):
                 with suppress(StateError):
                     self.keep(sampler.drawn)
                 return
         if not is_repeat:
             self._note_finished(turns)
 
+    def _position_of(self, turns: Sequence[Turn], seed: int, first_sequence: int) -> CorpusPosition:
+        """Return the stored position in these turns. A portion and spare shards each have a file of their own."""
+        text_id = " ".join(f"{turn.epoch} {turn.shard[0]} {turn.shard[1]}" for turn in turns)
+        if turns[0].portion:
+            portion_id = f"{text_id} from {first_sequence}"
+            return CorpusPosition(self._scratch, self._training, seed, portion_id, _PORTION_POSITION_FILE)
+        return CorpusPosition(self._scratch, self._training, seed, text_id, POSITION_FILE)
+
+    def _is_better_text_offered(self, current_portion: Portion | None, *, is_repeat: bool) -> bool:
+        """Return whether to switch: from a repeat to any new shards, or otherwise if the portion has changed."""
+        new_turns = self._next_turns(current_portion)
+        return bool(new_turns) and (is_repeat or new_turns[0].portion != current_portion)
+
     def _seed_for(self, epoch: int, portion: Portion | None, *, is_repeat: bool) -> int:
+        """Return the seed that shuffles some shards. The offsets give portions, spares and repeats different orders."""
         if portion:
             # All peers shuffle these shards alike, so that their portions do not overlap.
             return portion.epoch + _PORTION_SEED_OFFSET
@@ -251,26 +254,33 @@ class ProvidedText:
             if start is None:
                 self._starts.append(None)
             else:
-                path, token_bytes, offset = start
-                self._starts.append((shard_ids[path], token_bytes, offset))
+                self._starts.append((shard_ids[start.file], start.token_bytes, start.offset))
 
     def _note_finished(self, turns: Sequence[Turn]) -> None:
         """Tell the node that these turns, which are all of one portion or epoch, have been read."""
         # In the progress, `portions` lists the finished shards of portions, `done` has the finished spare shards of
         # `epoch`, and `now` has the shards that are in use.
-        trained = self._trained
+        old = self._progress
         shards = tuple(turn.shard for turn in turns)
         epoch = turns[0].epoch
         portion = turns[0].portion
         if portion:
-            finished = (*trained.portions, *((portion, shard) for shard in shards))
-            self._publish(replace(trained, portions=finished[-_MAX_REMEMBERED_SHARDS:], now=shards))
+            finished = (*old.portions, *((portion, shard) for shard in shards))
+            self._publish(replace(old, portions=finished[-_MAX_REMEMBERED_SHARDS:], now=shards))
         else:
-            done_earlier = trained.done if trained.epoch == epoch else ()
+            done_earlier = old.done if old.epoch == epoch else ()
             done = tuple(dict.fromkeys((*done_earlier, *shards)))
-            self._publish(replace(trained, epoch=epoch, done=done, now=shards))
+            self._publish(replace(old, epoch=epoch, done=done, now=shards))
 
-    def _publish(self, trained: TrainerProgress) -> None:
-        self._trained = trained
+    def _publish(self, progress: TrainerProgress) -> None:
+        self._progress = progress
         with suppress(StateError):  # if the disk is full, a restart repeats some text
-            mailbox.write_progress(self._scratch, trained)
+            mailbox.write_progress(self._scratch, progress)
+
+
+def _sequences_to_read(count: int, portion: Portion | None) -> range:
+    """Return which of the `count` shuffled sequences of some shards to read: a portion's share, or else all."""
+    if not portion:
+        return range(count)
+    # A portion is given in tokens, as the range from `start` to `stop` out of the shards' `tokens`.
+    return range(count * portion.start // portion.tokens, count * portion.stop // portion.tokens)

@@ -15,7 +15,7 @@ from swarm.storage.disk import read_file, replace_file
 POSITION_FILE = "drawn.json"
 
 
-class _Drawn(msgspec.Struct, frozen=True, kw_only=True):
+class _StoredPosition(msgspec.Struct, frozen=True, kw_only=True):
     """The content of a position file: a number of sequences, and the settings for which it is valid."""
 
     corpus: str
@@ -30,12 +30,12 @@ class CorpusPosition:
     def __init__(self, folder: Path, training: Training, seed: int, corpus: str, name: str = POSITION_FILE) -> None:
         """Use the file `name` in `folder`. `corpus` identifies the text, for example by its digest."""
         self._path = folder / name
-        self._start = _Drawn(corpus=corpus, seed=seed, sequence_length=training.sequence_length, sequences=0)
+        self._start = _StoredPosition(corpus=corpus, seed=seed, sequence_length=training.sequence_length, sequences=0)
 
     def load(self) -> int:
         """Return the stored number of sequences, or 0 if it was stored for another text, seed or sequence length."""
         try:
-            stored = msgspec.json.decode(read_file(self._path) or b"{}", type=_Drawn)
+            stored = msgspec.json.decode(read_file(self._path) or b"{}", type=_StoredPosition)
         except (StateError, msgspec.DecodeError):
             return 0
         has_same_settings = replace(stored, sequences=0) == self._start

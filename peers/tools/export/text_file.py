@@ -51,7 +51,7 @@ class TextFile:
         try:
             yield from documents_in(file, self.source, self.remarks)
         except FieldError as error:
-            raise DataError(f"{error.problem} (--field names another, such as {error.likely!r})") from None
+            raise DataError(f"{error.problem} (--field names another, such as {error.suggested_field!r})") from None
 
 
 def _join_up_to(parts: Iterator[str], max_characters: int) -> str:

@@ -37,7 +37,7 @@ def folder(tmp_path: Path) -> Path:
 
 def test_packing_preserves_every_document(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 100)  # so that documents are cut, and characters are not
-    monkeypatch.setattr(packing, "_BATCH_BYTES", 1000)
+    monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 1000)
     out = tmp_path / "corpus"
     report = json.loads(corpus("pack", folder, "--out", out, "--json"))
     assert (report["documents"], report["shards"]) == (4, 2)

@@ -102,8 +102,8 @@ def test_many_files_give_few_lines(tmp_path: Path) -> None:
     many = Accounting(tmp_path, 1, [LeftOut(tmp_path / f"{n}.pdf", "why", 1) for n in range(2000)])
     assert many.lines[0] == "leaves out 2,000 files (0.pdf, 1.pdf, 2.pdf, ...): why"
     assert len(many.lines) == 2
-    assert len(many.document["left_out"]) == 100
-    assert many.document["left_out_counts"] == {"why": 2000}
+    assert len(many.json_fields["left_out"]) == 100
+    assert many.json_fields["left_out_counts"] == {"why": 2000}
     fill(tmp_path, {f"{n}.png": b"" for n in range(50)} | {"a.txt": b"text"}, "*")
     said, _ = run("data", "show", tmp_path)
     assert said.count(".png") == 20

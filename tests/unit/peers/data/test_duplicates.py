@@ -121,7 +121,7 @@ def test_no_scored_document_is_trained_on_in_any_shard(
 def test_interrupted_packing_remembers_earlier_documents(
     option: tuple[str, ...], text: Path, tokenizer: tuple[str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writing, "_BATCH_BYTES", 300)
+    monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 300)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 100)
     draw = random.Random(1)
     given = (*tokenizer, *option)

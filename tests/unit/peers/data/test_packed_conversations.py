@@ -177,7 +177,7 @@ def test_interrupted_packing_gives_the_same_corpus_and_counts(
     tmp_path: Path, tokenizer: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = write(tmp_path / "data/a.jsonl", [row for each in numbered(30) for row in (each, turns("no answer"))])
-    monkeypatch.setattr(writing, "_BATCH_BYTES", 400)
+    monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 400)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 500)
     argv = ("--tokenizer", tokenizer, "--name", "same", *OPEN)
     keep = Journal.keep

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from peers.data.gather import DataFile
-from peers.data.shards import pieces, vocabulary, writing
+from peers.data.shards import pieces, vocabulary
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.pieces import TextFile
 from peers.data.tokens import read_tokenizer
@@ -106,7 +106,7 @@ def test_loss_at_the_end_of_much_text_is_found(tmp_path: Path) -> None:
 def test_tokens_option_limits_how_much_is_packed(
     limit: int, found: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writing, "_BATCH_BYTES", 1)
+    monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 1)
     write_rows(tmp_path / "text/a.jsonl", ["one", "two"])
     write_rows(tmp_path / "text/b.jsonl", ["six"])
     report = pack(tmp_path / "text", tmp_path / "out", *OPEN, "--vocabulary", 257, "--tokens", limit)

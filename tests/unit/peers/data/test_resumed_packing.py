@@ -33,8 +33,8 @@ POLICY = "version = 2\n" + "".join(
 _KILLED = """
 import os, sys
 from peers.cli import main
-from peers.data.shards import journal, pieces, writing
-pieces.PIECE_BYTES, writing._BATCH_BYTES, writing.SHARD_TOKENS, keep = 100, 500, 1000, journal.Journal.keep
+from peers.data.shards import batching, journal, pieces, writing
+pieces.PIECE_BYTES, batching._BATCH_BYTES, writing.SHARD_TOKENS, keep = 100, 500, 1000, journal.Journal.keep
 def keep_or_die(self, mark):
     if mark.tokens > 1500 and (number := int(os.environ["END_BY"])):
         os.kill(os.getpid(), number)
@@ -47,7 +47,7 @@ main()
 @pytest.fixture
 def text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 100)
-    monkeypatch.setattr(writing, "_BATCH_BYTES", 500)
+    monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 500)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 1000)
     draw = random.Random(1)
     folder = tmp_path / "text"

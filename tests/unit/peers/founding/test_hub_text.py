@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from peers.data.shards import writing
 from peers.founding import hub_text
 from tests.unit.peers.data.packing import contents, given_tokenizer, pack, rows, run, texts
 from tests.unit.peers.models.chat import chat_tokenizer
@@ -105,7 +104,7 @@ def test_conversations_are_packed_in_a_given_tokenizers_template(hub: Hub, tmp_p
 
 
 def test_interrupted_download_resumes(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writing, "_BATCH_BYTES", 4000)
+    monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 4000)
     hub.files = {f"{number}.jsonl": rows(many(number, 10)) for number in range(4)}
     given = ("--tokenizer", given_tokenizer("bytes", tmp_path))
     hub.most_bytes = 30_000

@@ -115,7 +115,7 @@ def test_resume_does_not_start_a_peer_at_its_data_cap(state: Path) -> None:
             assert said in in_process("resume").stdout
 
 
-@pytest.mark.parametrize(("sign", "said"), [("_is_on_battery", "on battery"), ("_until_s", "uses the GPU")])
+@pytest.mark.parametrize(("sign", "said"), [("_is_on_battery", "on battery"), ("_paused_until_s", "uses the GPU")])
 def test_resume_reports_that_a_game_or_the_battery_still_pauses_the_peer(state: Path, sign: str, said: str) -> None:
     with state_folders.lock(state):
         pausing.pause(state)

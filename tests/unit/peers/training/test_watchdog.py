@@ -89,7 +89,7 @@ def test_export_is_ended_when_it_stops_making_progress(
         TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path, command=["script"]),
         lambda _: None,
     )
-    peer._progress = ProgressMonitor(0, tmp_path, OUTPUT)
+    peer._trainer_activity = ProgressMonitor(0, tmp_path, OUTPUT)
     trainer = Exporting(clock, tmp_path / name, pieces)
     peer._await_export(cast("subprocess.Popen[bytes]", trainer))
     assert trainer.waited_s == waited_s
