@@ -65,7 +65,7 @@ class Daemon:
         Args:
             identity: The peer's key file.
             listen: The addresses on which the daemon listens.
-            say: Receives a message for the user before each retry.
+            notify: Receives a message for the user before each retry.
             announce: The addresses that the daemon gives to other daemons. The default is `listen`.
 
         Raises:
