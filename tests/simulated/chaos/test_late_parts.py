@@ -44,7 +44,7 @@ def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypat
     async def compare_and_add(self: Residual, *what: Any) -> None:
         nonlocal compared
         if self in carried:
-            assert carried.pop(self) == self._kept
+            assert carried.pop(self) == self._by_fragment
             compared += 1
         await adding(self, *what)
 
