@@ -13,9 +13,9 @@ Apart from that, the pilot only watches the peers' events. It has no part in wha
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from functools import cached_property
 
-from peers.demo.commands import Command, Commands, format_options
+from peers.demo.commands import Commands, format_options
 from peers.demo.consortium import Consortium
 from peers.demo.members import PilotMember
 from peers.demo.peer import PilotPeer
@@ -49,7 +49,7 @@ class SharedRounds:
         self._consortium = consortium
         self._commands = commands
         self._screen = screen
-        self._bootstrap: Command | None = None
+        self._bootstrap_address = ""
         self._rate_change: RateChange | None = None
 
         self.peers: list[PilotPeer] = []
@@ -126,7 +126,7 @@ class SharedRounds:
             )
             name = f"{member.name}-fresh"
             passport = self._consortium.issue_passport(member, name)
-            self.joined = self._start_peer(member, name, self._read_invite(), {"--passport": passport})
+            self.joined = self._start_peer(member, name, self._invite, {"--passport": passport})
 
         if self._rate_change is None and round_number >= self._settings.steer_after_round:
             self._lower_learning_rate(round_number)
@@ -139,7 +139,7 @@ class SharedRounds:
 
     def _lower_learning_rate(self, round_number: int) -> None:
         rate = round(_STEERED_LR_FACTOR * self._settings.setup.inner_lr, 6)
-        self._rate_change = RateChange(rate, self._read_invite(), self._consortium, self._commands, self._screen.log)
+        self._rate_change = RateChange(rate, self._invite, self._consortium, self._commands, self._screen.log)
         self._screen.log(f"round {round_number}: a member types `{self._rate_change.shown_command}`")
 
     def _kill_first_peer(self, member: PilotMember, round_number: int, *, has_replacement: bool) -> None:
@@ -173,27 +173,23 @@ class SharedRounds:
             "--state": self._settings.out / "bootstrap",
             "--listen": _LOOPBACK,
         }
-        self._bootstrap = self._commands.start("bootstrap", *format_options(options))
-        invitations = self._wait_for_bootstrap_field("invitations")
-        self._screen.log("the bootstrap node is up, and each member types `tapestry join INVITATION` to sign and train")
-        return invitations
+        node = self._commands.start("bootstrap", *format_options(options))
 
-    def _read_invite(self) -> str:
-        """Return the run's invite, which the bootstrap node prints once all members have signed."""
-        return self._wait_for_bootstrap_field("invite")
-
-    def _wait_for_bootstrap_field(self, name: str) -> Any:
-        """Wait until the bootstrap node has printed a JSON document with this field, and return the field's value."""
-        node = self._bootstrap
-        assert node is not None, "the node is started first"
         deadline_s = process_s() + _BOOTSTRAP_TIMEOUT_S
-        while node.is_running and process_s() < deadline_s:
-            *complete_lines, _ = node.output.split("\n")
-            for document in map(json.loads, complete_lines):
-                if name in document:
-                    return document[name]
+        while "\n" not in node.output:
+            if not node.is_running or process_s() > deadline_s:
+                raise PilotError(f"the bootstrap node did not come up: {node.cause}")
             pause_s(_POLL_INTERVAL_S)
-        raise PilotError(f"the bootstrap node did not come up: {node.cause}")
+        document = json.loads(node.output)
+        self._bootstrap_address = document["join"]
+        self._screen.log("the bootstrap node is up, and each member types `tapestry join INVITATION` to sign and train")
+        return document["invitations"]
+
+    @cached_property
+    def _invite(self) -> str:
+        """The run's invite, which exists only once all members have signed."""
+        options = {"--charter": self._consortium.charter_path, "--address": self._bootstrap_address}
+        return self._commands.run("invite", *format_options(options))["invite"]
 
     def _start_peer(self, member: PilotMember, name: str, invite: str, credentials: Mapping[str, object]) -> PilotPeer:
         """Start a peer of `member` with the key of this name, and add it to `peers`.

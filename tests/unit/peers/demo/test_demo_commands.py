@@ -2,7 +2,7 @@
 
 import io
 from pathlib import Path
-from unittest.mock import Mock, PropertyMock, patch
+from unittest.mock import MagicMock, Mock, PropertyMock, patch
 
 import numpy as np
 import pytest
@@ -19,8 +19,7 @@ from peers.demo.training import PilotError, SharedRounds
 from peers.models.model import build
 from peers.models.reading import read_as
 from swarm import events
-from swarm.charter import files, manifest
-from swarm.charter.signing import verify_charter
+from swarm.charter import manifest
 from swarm.errors import TapestryError
 from tests.long import LONG
 from tests.unit.peers.demo.peers import peer_of
@@ -51,7 +50,7 @@ def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path:
     ):
         pilot_data = prepare_data(settings, lambda _: None)
         consortium = Consortium(settings, pilot_data, commands)
-    charter = verify_charter(files.read(consortium.charter_path))
+    charter = consortium.charter
     assert isinstance(charter.aggregation, manifest.SecureSum)
     assert charter.aggregation.across_regions
     assert not charter.reduce.single_update_may_cross
@@ -71,12 +70,12 @@ def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path:
 @pytest.mark.parametrize(("counted_from", "killed_after"), [(9, 9), (20, 16)])
 def test_kill_waits_for_the_second_peer_but_not_forever(counted_from: int, killed_after: int, tmp_path: Path) -> None:
     members = [peer_of(name, name, tmp_path).member for name in ("eu", "asia", "sea")]
-    consortium = Mock(members=members, peer_id=str, key=Path)
+    consortium = Mock(members=members, peer_id=str, key=Path, member_key=lambda member: Path(f"member-{member.name}"))
     shown = io.StringIO()
-    commands = Mock(start=Mock(side_effect=lambda *_: Mock()))
+    commands = MagicMock(start=Mock(side_effect=lambda *_, **__: Mock()))
     run = SharedRounds(Settings(rounds=25, out=tmp_path, seed=0), consortium, commands, Screen(Console(file=shown), 25))
     for member in members:
-        run._start_peer(member, member.name)
+        run._start_peer(member, member.name, "INVITATION", {})
     for number in range(1, 25):
         counted = ("sea-fresh",) if number >= counted_from else ()
         commit = events.RoundCommitted(
@@ -86,11 +85,11 @@ def test_kill_waits_for_the_second_peer_but_not_forever(counted_from: int, kille
         run._intervene(number)
     joined, steered, killed = shown.getvalue().splitlines()
     assert joined.startswith("round 3: sea starts a second peer")
-    assert steered == "round 8: a founder types `tapestry run set INVITE --identity member-eu --inner-lr 0.003`"
+    assert steered == "round 8: a member types `tapestry run set INVITE --identity member-eu --inner-lr 0.003`"
     assert killed.startswith(f"round {killed_after}: SIGKILL")
     assert ("needs three members" in killed) == (killed_after < counted_from)
     assert [peer.id for peer in run.peers if peer.command.process.kill.called] == ["sea"]
-    assert [call.args[0] for call in commands.start.call_args_list] == ["peer"] * 4 + ["run"]
+    assert [call.args[0] for call in commands.start.call_args_list] == ["join"] * 4 + ["run"]
 
 
 def test_spent_privacy_budgets_end_the_demo_once_too_few_members_train(tmp_path: Path) -> None:
