@@ -52,7 +52,7 @@ class OuterStep(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The factor for the trainers' learning rate from this record on."""
     weight_decay_share: float = 1.0
     """The factor for the trainers' weight decay from this record on."""
-    max_inner_lag: float | None = None
+    max_inner_lag: float | None = msgspec.field(default=None, name="most_inner_lag")
     """The maximum number of steps by which the trainers' own momentum may delay a gradient."""
     level: float = 1.0
     """The gain from which the next round's may rise. It is below 1 for a while after a rejected round."""
