@@ -1,7 +1,7 @@
 """Keeps a stored chain of commit records up to date, verifying every record that it adds.
 
-Peers, the bootstrap node, observers and the readers of state folders all use this client. `take` and `follow` read from
-one source of records. `sync` uses many peers at once, in three steps:
+Peers, the bootstrap node, observers and the readers of state folders all use this client. `append_from` and `follow`
+read from one source of records. `sync` uses many peers at once, in three steps:
 
 1. Old records come in batches from all of them, and only their links and votes are checked (`old_records.py`).
 2. The newest records come from one peer at a time, and are verified in full (`records.py`).
@@ -95,7 +95,7 @@ class ChainClient:
             if may_fork_above_floor and await self.switch(peer_record_source(caller, peer), status.head, floor):
                 await self._extend(caller, peers)
 
-    async def take(self, source: RecordSource) -> str:
+    async def append_from(self, source: RecordSource) -> str:
         """Append the records that a source has after the stored ones. Return the fault that ended them, or ""."""
         try:
             async with aclosing(verify_records(self.stored.run, source, self.stored.position)) as records:
@@ -108,16 +108,16 @@ class ChainClient:
 
     async def fetch(self, caller: Caller, peer: PeerId) -> None:
         """Append one peer's new records, and report it if they are faulty."""
-        fault = await self.take(peer_record_source(caller, peer))
+        fault = await self.append_from(peer_record_source(caller, peer))
         if fault:
             self._blame(peer, fault)
 
     async def follow(self, source: RecordSource) -> str:
-        """Like `take`, but if the source turns out to be on a different chain, keep the better of the two.
+        """Like `append_from`, but if the source turns out to be on a different chain, keep the better of the two.
 
         A fault is returned only if the source's records do not continue from any stored one.
         """
-        fault = await self.take(source)
+        fault = await self.append_from(source)
         if not fault:
             return ""
 

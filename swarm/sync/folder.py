@@ -82,7 +82,7 @@ def verify_folder(
     # need no event loop, and may also be inside one.
     client = ChainClient(_CollectingChain(run, rounds))
     try:
-        client.take(folder_source(state, until, on_progress)).send(None)
+        client.append_from(folder_source(state, until, on_progress)).send(None)
     except StopIteration as finished:
         fault = finished.value
     else:
