@@ -18,7 +18,8 @@ _PEERS = ("join", "peer", "bootstrap")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.founding.charter._draft_model": ("found",),  # `found` shares exactly the corpora that it is given
     "peers.founding.charter._draft_corpora": ("found",),
-    "peers.data.shards.chat_files.ConversationsError": ("join", "peer", "demo"),  # caught, or plain text only
+    # It is caught, or these commands pack only plain text, or nothing.
+    "peers.data.shards.chat_files.ConversationsError": ("join", "peer", "demo", "service install"),
     "peers.data.shards.own.packed_text": ("demo",),  # it leaves the remedy out
     "peers.founding.charter._refuse_contradictions": ("found",),  # it has no secure sums
     "peers.machine.accelerator.devices_to_use": ("build evaluate", "build rebase"),  # they ask for one rank
