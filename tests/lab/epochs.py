@@ -26,7 +26,7 @@ from swarm.corpora.supply import NodeView, ShardSupply
 from swarm.storage.tokens import Claims
 from swarm.sync.upload import unlimited_upload
 from tests.simulation import peer_identity
-from tests.unit.corpora.town import Town
+from tests.unit.corpora.town import CorpusSwarm
 
 _LENGTH = 4
 _SHARD_TOKENS = 256
@@ -71,7 +71,7 @@ def _corpus(folder: Path, shards: int) -> CorpusFolder:
 async def reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
     """How often each token was read, as [shards, tokens]. A PC that comes back starts its trainer anew."""
     source = _corpus(folder / "source", shards)
-    town = Town(source)
+    town = CorpusSwarm(source)
     records = list[Claims]()
     reads_T = np.zeros(shards * _SHARD_TOKENS, int)
     corpus = replace(town.run.charter.data.corpora[0], tokens=len(reads_T))

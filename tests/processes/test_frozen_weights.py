@@ -19,7 +19,7 @@ from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, wait_for
-from tests.unit.corpora.weights import flip
+from tests.unit.corpora.weights import flip_first_bit
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 Start = Callable[..., Peer]
@@ -75,7 +75,7 @@ def test_adopted_weights_are_linked_and_never_used_as_initial_weights(start: Sta
 
 @LAB
 def test_wrong_adopted_weights_stop_the_peer_and_the_bootstrap_node(start: Start, tmp_path: Path) -> None:
-    flip(changed := min(shutil.copytree(tmp_path / "model", tmp_path / "other").glob("*.safetensors")))
+    flip_first_bit(changed := min(shutil.copytree(tmp_path / "model", tmp_path / "other").glob("*.safetensors")))
     expected = f"{changed} has other content than the charter's"
     peer = start((), ("--adopt", changed.parent))
     assert peer.end() == 1

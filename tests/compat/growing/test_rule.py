@@ -22,7 +22,7 @@ from swarm.sovereignty.signed import TreeHead
 from swarm.versioning import serialization
 from tests.unit.chain.samples import make_chain, small_charter
 from tests.unit.charter import samples
-from tests.unit.charter.restarts import GOOD as RESTART
+from tests.unit.charter.restarts import VALID_RESTART as RESTART
 
 MADE = make_chain(Run(small_charter()), 1)[0]
 VALUE = wire.decode(MADE.encoded, Value)

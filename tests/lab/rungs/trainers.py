@@ -18,7 +18,7 @@ from swarm.chain.run import outer_rule
 from swarm.node.training.messages import Base
 from swarm.vector.grid import Vector
 from tests.lab.rungs.cases import Case
-from tests.unit.diloco.fake_node import FakeNode, Script, rounds
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, play_rounds
 
 CONTROL = "plain bf16"
 """The float32 mode's code with bfloat16 matrices: no correction, and torch's own optimizer."""
@@ -40,7 +40,7 @@ def bases_of(case: Case, way: Way) -> list[Vector]:
         rule.step(bases[-1], state_VN, update_N, round_number)
         return bases[-1]
 
-    _train(case, way, lambda node: rounds(node, case.start.base_N, case.rounds, outer_step))
+    _train(case, way, lambda node: play_rounds(node, case.start.base_N, case.rounds, outer_step))
     return bases
 
 
@@ -86,7 +86,7 @@ def _train(case: Case, way: Way, play: Callable[[FakeNode], object]) -> None:
             node.die()
 
     # Whichever side fails closes its socket, so that the other one ends too.
-    with Script(script), closing(node._trainer_socket):
+    with BackgroundScript(script), closing(node._trainer_socket):
         optimizer = node.wrap(step.model, step.inner, case.training)
         while not optimizer.is_finished:
             share = share_at(case.training, usual_decay(case.rounds), optimizer.round, optimizer.steps)

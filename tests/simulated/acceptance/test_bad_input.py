@@ -20,7 +20,7 @@ from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.privacy import Receipt, Spent, budget_of
 from swarm.vector.grid import Grid
 from tests.simulated.acceptance.papers import NEAR, table, write_data
-from tests.unit.sovereignty.ledgers import ADA, BO, Machine, forge
+from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger, forge_ledger
 
 JOIN = f"/ip4/127.0.0.1/tcp/1/p2p/{NEAR}"
 DP = "[dp]\nepsilon = 2.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
@@ -70,7 +70,7 @@ LEDGERS: dict[str, tuple[Callable[[list[bytes]], list[bytes]], str]] = {
 @pytest.mark.parametrize("name", LEDGERS)
 def test_tampered_ledger_is_refuted_with_its_code(name: str, tmp_path: Path) -> None:
     """The fault is found offline, from the file and the heads that its owner signed."""
-    ada = Machine(tmp_path / "ada", ADA)
+    ada = PeerWithLedger(tmp_path / "ada", ADA)
     ada.send(BO.peer_id, 8)
     ada.sign()
     assert tapestry("audit", "verify", ada.path)[0] == 0
@@ -85,12 +85,12 @@ def test_tampered_ledger_is_refuted_with_its_code(name: str, tmp_path: Path) -> 
 
 def test_rewritten_and_resigned_ledger_is_exposed_by_a_notary(tmp_path: Path) -> None:
     """The new ledger is consistent, but it contradicts the head that an honest peer was shown."""
-    ada = Machine(tmp_path / "ada", ADA)
-    bo = Machine(tmp_path / "bo", BO)
+    ada = PeerWithLedger(tmp_path / "ada", ADA)
+    bo = PeerWithLedger(tmp_path / "bo", BO)
     ada.send(BO.peer_id, 8)
     bo.witness(ada.sign())
     (ada.folder / "heads.jsonl").unlink()
-    forge(ada, 8, changed=2)
+    forge_ledger(ada, 8, changed=2)
     ada.sign()
     exit_code, out, _ = tapestry("audit", "verify", ada.path)
     assert exit_code == 0

@@ -5,12 +5,12 @@ from swarm.charter.signing import run_id
 from tests.unit.charter import samples
 
 CHARTER = samples.charter()
-GOOD = Restart(
+VALID_RESTART = Restart(
     run_id=run_id(CHARTER), term=1, round=7, record="c" * 64, peers=tuple(peer.peer_id for peer in samples.PEERS[:2])
 )
 
 
-def signed(payload: Restart = GOOD, signers: int = 2) -> SignedRestart:
+def signed_restart(payload: Restart = VALID_RESTART, signers: int = 2) -> SignedRestart:
     made = SignedRestart(restart=payload)
     for founder in samples.FOUNDERS[:signers]:
         made = sign_restart(made, CHARTER, founder)

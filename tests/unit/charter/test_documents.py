@@ -13,7 +13,7 @@ from swarm.charter.signing import SignedCharter
 from swarm.errors import CharterError
 from tests.governing import amendment, revocation
 from tests.unit.charter import samples
-from tests.unit.charter.restarts import signed as signed_restart
+from tests.unit.charter.restarts import signed_restart as signed_restart
 
 CHARTER = samples.charter()
 RULES = Rules.genesis(CHARTER)

@@ -14,28 +14,32 @@ from swarm.charter.restart import (
 )
 from swarm.errors import CharterError
 from tests.unit.charter import samples
-from tests.unit.charter.restarts import CHARTER, GOOD, signed
+from tests.unit.charter.restarts import CHARTER, VALID_RESTART, signed_restart
 
 
 def test_enough_founders_make_it_valid_and_signing_twice_counts_once() -> None:
-    twice = sign_restart(signed(signers=1), CHARTER, samples.FOUNDERS[0])
+    twice = sign_restart(signed_restart(signers=1), CHARTER, samples.FOUNDERS[0])
     assert len(twice.signatures) == 1
-    assert verify_restart(decode(encode(signed())), CHARTER) == GOOD
+    assert verify_restart(decode(encode(signed_restart())), CHARTER) == VALID_RESTART
     with pytest.raises(CharterError, match="2 of 3 founders and has 1"):
         verify_restart(twice, CHARTER)
 
 
 def test_nobody_else_can_sign() -> None:
     with pytest.raises(CharterError, match="not one of the charter's founders"):
-        sign_restart(signed(), CHARTER, samples.ADA)
-    entry = msgspec.structs.replace(signed().signatures[0], key=samples.ADA.peer_id)
+        sign_restart(signed_restart(), CHARTER, samples.ADA)
+    entry = msgspec.structs.replace(signed_restart().signatures[0], key=samples.ADA.peer_id)
     with pytest.raises(CharterError, match="not one of the charter's founders"):
-        verify_restart(SignedRestart(restart=GOOD, signatures=(*signed().signatures, entry)), CHARTER)
+        verify_restart(SignedRestart(restart=VALID_RESTART, signatures=(*signed_restart().signatures, entry)), CHARTER)
 
 
-@pytest.mark.parametrize("change", [{"term": 2}, {"round": 8}, {"record": "d" * 64}, {"peers": GOOD.peers[:1]}])
+@pytest.mark.parametrize(
+    "change", [{"term": 2}, {"round": 8}, {"record": "d" * 64}, {"peers": VALID_RESTART.peers[:1]}]
+)
 def test_signatures_cover_every_field(change: dict[str, object]) -> None:
-    bent = SignedRestart(restart=msgspec.structs.replace(GOOD, **change), signatures=signed().signatures)
+    bent = SignedRestart(
+        restart=msgspec.structs.replace(VALID_RESTART, **change), signatures=signed_restart().signatures
+    )
     with pytest.raises(CharterError, match="has 0"):
         verify_restart(bent, CHARTER)
 
@@ -52,8 +56,8 @@ def test_signatures_cover_every_field(change: dict[str, object]) -> None:
         ({"record": ""}, "64 lowercase"),
         ({"round": 0}, "empty for round 0"),
         ({"peers": ()}, "1 to"),
-        ({"peers": (GOOD.peers[0], GOOD.peers[0])}, "twice"),
-        ({"witnesses": (GOOD.peers[0],)}, "twice"),
+        ({"peers": (VALID_RESTART.peers[0], VALID_RESTART.peers[0])}, "twice"),
+        ({"witnesses": (VALID_RESTART.peers[0],)}, "twice"),
         ({"peers": ("nobody",)}, "voter set"),
         ({"members": ("ada",)}, "1 members for 2 peers"),
         ({"members": ("ada", "x" * 65)}, "1 to 64 characters"),
@@ -62,17 +66,17 @@ def test_signatures_cover_every_field(change: dict[str, object]) -> None:
 )
 def test_inconsistent_restart_is_refused(change: dict[str, object], cause: str) -> None:
     with pytest.raises(CharterError, match=cause):
-        signed(msgspec.structs.replace(GOOD, **change))
+        signed_restart(msgspec.structs.replace(VALID_RESTART, **change))
 
 
 def test_a_member_that_an_amendment_has_added_may_be_named() -> None:
-    payload = msgspec.structs.replace(GOOD, members=("ada", "joined since"))
-    assert verify_restart(decode(encode(signed(payload))), CHARTER) == payload
+    payload = msgspec.structs.replace(VALID_RESTART, members=("ada", "joined since"))
+    assert verify_restart(decode(encode(signed_restart(payload))), CHARTER) == payload
 
 
 @pytest.mark.parametrize(
     "data",
-    [b"", b"{}", b"\xff", b"[" * 10_000, encode(signed()) + b" ", bytes(MAX_RESTART_BYTES + 1)],
+    [b"", b"{}", b"\xff", b"[" * 10_000, encode(signed_restart()) + b" ", bytes(MAX_RESTART_BYTES + 1)],
 )
 def test_other_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(CharterError, match="restart"):

@@ -22,8 +22,15 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.model_downloads import Downloads
-from tests.unit.corpora.town import Town
-from tests.unit.corpora.weights import FIRST, SECOND, files_in, flip, make_state, make_weights
+from tests.unit.corpora.town import CorpusSwarm
+from tests.unit.corpora.weights import (
+    LARGE_FILE,
+    SMALL_FILE,
+    flip_first_bit,
+    make_state_without_weights,
+    make_weights,
+    read_weight_files,
+)
 
 
 class Download:
@@ -32,8 +39,8 @@ class Download:
     def __init__(self, place: Path, first_bytes: int = 4 * PIECE_BYTES) -> None:
         self.weights = make_weights(place / "weights", first_bytes)
         self.state = place / "state"
-        self.model, self.folder = make_state(self.state, self.weights)
-        self.town = Town(self.folder)
+        self.model, self.folder = make_state_without_weights(self.state, self.weights)
+        self.town = CorpusSwarm(self.folder)
         self.notes: list[events.Note] = []
 
     def copy(self, name: str) -> CorpusFolder:
@@ -54,7 +61,7 @@ class Download:
         supervisor = asyncio.create_task(leave_turns())
         await Downloads(config, cast(Engine, engine), source_peers, self.notes.append).frozen_weights()
         supervisor.cancel()
-        assert files_in(self.folder.path) == files_in(self.weights)
+        assert read_weight_files(self.folder.path) == read_weight_files(self.weights)
         assert mailbox.has_frozen(self.state / "trainer")
 
     @property
@@ -66,10 +73,10 @@ def test_several_sources_together_complete_a_partial_download(tmp_path: Path) ->
     download = Download(tmp_path)
     one = download.copy("one")
     two = download.copy("two")
-    (one.path / FIRST).unlink()
-    (two.path / SECOND).unlink()
-    begun = (download.weights / FIRST).read_bytes()[: 3 * PIECE_BYTES]
-    (download.folder.path / f"{FIRST}.part").write_bytes(bytes(PIECE_BYTES) + begun[PIECE_BYTES:])
+    (one.path / LARGE_FILE).unlink()
+    (two.path / SMALL_FILE).unlink()
+    begun = (download.weights / LARGE_FILE).read_bytes()[: 3 * PIECE_BYTES]
+    (download.folder.path / f"{LARGE_FILE}.part").write_bytes(bytes(PIECE_BYTES) + begun[PIECE_BYTES:])
     read: list[tuple[int, int]] = []
     two.read = lambda number, index: (read.append((number, index)), CorpusFolder.read(two, number, index))[1]
 
@@ -77,7 +84,7 @@ def test_several_sources_together_complete_a_partial_download(tmp_path: Path) ->
         await download.run([await download.town.add(1, one), await download.town.add(2, two)])
 
     run_virtual(scenario())
-    assert sorted(index for number, index in read if two.files[number].name == FIRST) == [0, 3]
+    assert sorted(index for number, index in read if two.files[number].name == LARGE_FILE) == [0, 3]
     assert "come from other peers" in download.notes[0].text
     assert not download.warnings
 
@@ -87,7 +94,7 @@ def test_lying_source_is_reported_and_the_peer_waits_for_another(tmp_path: Path)
     lying = download.copy("lying")
     changed = download.copy("changed")
     lying.read = lambda number, index: b"other"
-    flip(changed.path / FIRST)
+    flip_first_bit(changed.path / LARGE_FILE)
 
     async def scenario() -> PeerId:
         source_peers = [await download.town.add(1, lying), await download.town.add(2, changed)]
@@ -101,9 +108,9 @@ def test_lying_source_is_reported_and_the_peer_waits_for_another(tmp_path: Path)
     liar = run_virtual(scenario())
     lie, wait = download.warnings
     assert f"{liar} gives other frozen weights than the charter's (dropped as a source of config.json" in lie
-    assert f"nobody gives {FIRST}" in wait
+    assert f"nobody gives {LARGE_FILE}" in wait
     assert "--adopt FOLDER" in wait
-    assert f"{changed.path / FIRST} was changed" in download.town.said[0]
+    assert f"{changed.path / LARGE_FILE} was changed" in download.town.said[0]
 
 
 def test_source_that_hashes_a_large_file_for_minutes_reads_it_once(
@@ -129,7 +136,7 @@ def test_source_that_hashes_a_large_file_for_minutes_reads_it_once(
 
 def test_a_resumed_file_is_not_read_into_memory(tmp_path: Path) -> None:
     download = Download(tmp_path, 32 * PIECE_BYTES)
-    shutil.copyfile(download.weights / FIRST, download.folder.path / f"{FIRST}.part")
+    shutil.copyfile(download.weights / LARGE_FILE, download.folder.path / f"{LARGE_FILE}.part")
 
     async def scenario() -> int:
         source_peers = [await download.town.add(1, download.copy("source_peer"))]
@@ -148,13 +155,13 @@ def test_a_resumed_file_is_not_read_into_memory(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["modeling.py", "pytorch_model.bin", "adapter_config.json"])
 def test_only_config_safetensors_and_index_travel(tmp_path: Path, name: str) -> None:
     (make_weights(tmp_path / "weights", 1) / name).touch()
-    model, _ = make_state(tmp_path / "state", tmp_path / "weights")
+    model, _ = make_state_without_weights(tmp_path / "state", tmp_path / "weights")
     with pytest.raises(ModelError, match=f"{name} is no config, safetensors file or index"):
         frozen.folder_in(tmp_path / "state", model.adapter)
 
 
 def test_weights_larger_than_the_charter_states_are_refused(tmp_path: Path) -> None:
-    model, _ = make_state(tmp_path / "state", make_weights(tmp_path / "weights", 1))
+    model, _ = make_state_without_weights(tmp_path / "state", make_weights(tmp_path / "weights", 1))
     with pytest.raises(ModelError, match="and the charter says 5"):
         frozen.folder_in(tmp_path / "state", replace(model.adapter, frozen_bytes=5))
 
@@ -172,8 +179,8 @@ def test_source_rehashes_a_file_once_after_each_change(tmp_path: Path) -> None:
     given = download.copy("source_peer")
 
     def change(at_s: int) -> None:
-        flip(given.path / FIRST)
-        os.utime(given.path / FIRST, (at_s, at_s))  # virtual time passes within one tick of the disk's clock
+        flip_first_bit(given.path / LARGE_FILE)
+        os.utime(given.path / LARGE_FILE, (at_s, at_s))  # virtual time passes within one tick of the disk's clock
 
     async def scenario() -> None:
         source_peers = [await download.town.add(1, given)]
@@ -181,7 +188,7 @@ def test_source_rehashes_a_file_once_after_each_change(tmp_path: Path) -> None:
             frozen.fetch, download.town.caller(), source_peers, download.folder, bad_sources, download.town.report, id
         )
         assert await fetch()
-        (download.folder.path / FIRST).unlink()
+        (download.folder.path / LARGE_FILE).unlink()
         change(1)
         assert not await fetch()
         assert not await fetch()

@@ -12,7 +12,7 @@ from swarm.corpora import model_files
 from swarm.errors import ModelError
 from swarm.sovereignty.permit import Kind
 from tests.state0 import write_state0
-from tests.unit.corpora.town import Town, make_folder
+from tests.unit.corpora.town import CorpusSwarm, make_random_corpus
 
 FILES = {"tokenizer.json": b"t" * 1_500_000, "LICENSE": b"Keep it.", "NOTICE": b"", "more/tools.jinja": b"{{ x }}"}
 DIGEST = model_files.digest_over(FILES)
@@ -28,7 +28,7 @@ def test_model_files_are_transferred_and_damaged_ones_are_fetched_again(
     assert source is not None
 
     async def scenario() -> None:
-        town = Town(make_folder(tmp_path / "corpus", 10))
+        town = CorpusSwarm(make_random_corpus(tmp_path / "corpus", 10))
         charter = replace(town.run.charter, model=replace(town.run.charter.model, files_digest=DIGEST))
         town.run = Run(charter)
         source_peers = [await town.add(1), await town.add(2, source)]

@@ -19,7 +19,7 @@ from swarm.errors import DataError
 from swarm.identity.peer_id import PeerId
 from swarm.storage.tokens import Claims
 from swarm.sync.upload import unlimited_upload
-from tests.unit.corpora.town import ME, Town, make_folder
+from tests.unit.corpora.town import DOWNLOADER, CorpusSwarm, make_random_corpus
 
 SHARD_BYTES = 10_000
 SHARDS = 12
@@ -27,7 +27,7 @@ SHARDS = 12
 
 @pytest.fixture
 def source(tmp_path: Path) -> CorpusFolder:
-    return make_folder(tmp_path / "source", *[SHARD_BYTES] * SHARDS)
+    return make_random_corpus(tmp_path / "source", *[SHARD_BYTES] * SHARDS)
 
 
 class Home:
@@ -35,7 +35,7 @@ class Home:
 
     def __init__(
         self,
-        town: Town,
+        town: CorpusSwarm,
         place: Path,
         source_peers: Sequence[PeerId],
         *,
@@ -49,7 +49,7 @@ class Home:
         self.seen: list[events.AnyEvent] = []
         self.corpora = list(town.run.charter.data.corpora)
         self.head = 0, b""
-        first = Claims({ME.peer_id: 40, PeerId("other"): 40}, b"first", b"")
+        first = Claims({DOWNLOADER.peer_id: 40, PeerId("other"): 40}, b"first", b"")
         self.supply = ShardSupply(
             run_id=town.run.id,
             caller=town.caller(),
@@ -85,14 +85,14 @@ class Home:
 
 def test_a_peer_gets_spare_shards_and_then_its_portion_as_a_whole(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         home = Home(town, tmp_path / "home", [await town.add(1, source)])
         home.corpora[0] = replace(home.corpora[0], tokens=1000 * SHARDS)
         await home.steps()
         assert len(home.offered()) == len([event for event in home.seen if isinstance(event, events.ShardReady)]) == 8
         queue = ShardQueue(town.run.id, dict.fromkeys(_ids(source, range(SHARDS)), 1000))
-        queue.deal({ME.peer_id: 40, PeerId("other"): 40})
-        (portion,), home.head = queue.portions(ME.peer_id), (1, b"first")
+        queue.deal({DOWNLOADER.peer_id: 40, PeerId("other"): 40})
+        (portion,), home.head = queue.portions(DOWNLOADER.peer_id), (1, b"first")
         assert {number for _, number in portion.shards} - home.held(source)
         while await home.supply.step() == 0:
             assert not any(turn.portion for turn in mailbox.read_offer(home.scratch).turns)
@@ -108,7 +108,7 @@ def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(
     source: CorpusFolder, tmp_path: Path, room: int
 ) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         home = Home(town, tmp_path / "home", [await town.add(1, source)], room=room, scored=source.digest)
         trained: list[int] = []
         while len(trained) < SHARDS:
@@ -126,7 +126,7 @@ def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(
 
 def test_trained_shards_are_deleted_to_make_space_for_the_next(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         source_peer = await town.add(1, source)
         home = Home(town, tmp_path / "home", [source_peer], room=4)
         await home.steps()
@@ -153,7 +153,7 @@ def _ids(source: CorpusFolder, numbers: Sequence[int]) -> tuple[tuple[str, int],
 
 def test_unavailable_shards_are_reported_after_a_minute_and_retried(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         home = Home(town, tmp_path / "home", source_peers := list[PeerId]())
         running = asyncio.create_task(home.supply.run())
         await asyncio.sleep(PATIENCE_S - 1)
@@ -175,7 +175,7 @@ def test_peer_reports_that_it_repeats_text_until_a_server_is_back(
     source: CorpusFolder, tmp_path: Path, room: int
 ) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         home = Home(town, tmp_path / "home", source_peers := [await town.add(1, source)], room=room)
 
         async def causes_after(trained: TrainerProgress) -> list[str]:
@@ -206,11 +206,11 @@ def test_peer_reports_that_it_repeats_text_until_a_server_is_back(
 
 def test_shards_that_are_gone_do_not_keep_others_from_coming(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         source_peer = await town.add(1, source)
         home = Home(town, tmp_path / "home", [source_peer])
         shards = [(source.digest, number) for number in range(SHARDS)]
-        first = [number for _, number in shuffled(shards, f"{ME.peer_id} 0")][:8]
+        first = [number for _, number in shuffled(shards, f"{DOWNLOADER.peer_id} 0")][:8]
         for number in first:
             source.drop_shard(number)
         running = asyncio.create_task(home.supply.run())
@@ -223,7 +223,7 @@ def test_shards_that_are_gone_do_not_keep_others_from_coming(source: CorpusFolde
 
 def test_a_corpus_that_nobody_has_does_not_hold_up_another(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         home = Home(town, tmp_path / "home", [await town.add(1, source)])
         home.corpora.insert(0, replace(home.corpora[0], name="lost", digest="0" * 64))
         await home.steps()
@@ -236,7 +236,7 @@ def test_full_disk_is_reported_and_training_continues(
     source: CorpusFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         home = Home(town, tmp_path / "home", [await town.add(1, source)])
         assert await home.supply.step() == 0.0
         put = CorpusFolder.put
@@ -261,7 +261,7 @@ def test_full_disk_is_reported_and_training_continues(
 
 def test_a_corpus_that_members_withdraw_is_deleted(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         home = Home(town, tmp_path / "home", [await town.add(1, source)])
         await home.steps()
         assert (home.folder / source.digest).exists()
@@ -276,7 +276,7 @@ def test_a_corpus_that_members_withdraw_is_deleted(source: CorpusFolder, tmp_pat
 
 def test_space_for_fewer_than_two_shards_raises_a_data_error(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         home = Home(town, tmp_path / "home", [await town.add(1, source)], room=1)
         with pytest.raises(DataError, match="--data-disk allows"):
             await home.supply.run()
@@ -286,9 +286,9 @@ def test_space_for_fewer_than_two_shards_raises_a_data_error(source: CorpusFolde
 
 def test_restarted_peer_offers_its_stored_shards_without_downloading(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         await Home(town, tmp_path / "home", [await town.add(1, source)]).steps()
-        again = Home(Town(source), tmp_path / "home", [])
+        again = Home(CorpusSwarm(source), tmp_path / "home", [])
         await again.steps()
         assert len(again.offered()) == 8
 

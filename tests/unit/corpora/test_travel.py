@@ -15,7 +15,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.permit import Kind, Permit
-from tests.unit.corpora.town import Answer, Town, make_folder
+from tests.unit.corpora.town import Answer, CorpusSwarm, make_random_corpus
 
 SIZE = 5 * PIECE_BYTES + 17
 BIG = 2
@@ -24,10 +24,10 @@ BIG = 2
 
 @pytest.fixture
 def source(tmp_path: Path) -> CorpusFolder:
-    return make_folder(tmp_path / "source", SIZE, 100)
+    return make_random_corpus(tmp_path / "source", SIZE, 100)
 
 
-async def begun(town: Town, source_peers: list[PeerId], source: CorpusFolder, path: Path) -> CorpusFolder:
+async def begun(town: CorpusSwarm, source_peers: list[PeerId], source: CorpusFolder, path: Path) -> CorpusFolder:
     folder = await fetch_contents(town.caller(), source_peers, source.digest, path, town.report)
     assert folder is not None
     return folder
@@ -40,7 +40,7 @@ def is_same(one: CorpusFolder, other: CorpusFolder, number: int) -> bool:
 
 def test_a_corpus_travels_from_one_peer_to_the_next(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         first = await town.add(1, source)
         folder = await begun(town, [first], source, tmp_path / "mine")
         for number in range(len(source.files)):
@@ -67,7 +67,7 @@ def test_a_corpus_travels_from_one_peer_to_the_next(source: CorpusFolder, tmp_pa
 Bend = Callable[[AuditedStream, Permit], Awaitable[None]]
 
 
-def showing_digests(town: Town, source: CorpusFolder, bend: Bend) -> Answer:
+def showing_digests(town: CorpusSwarm, source: CorpusFolder, bend: Bend) -> Answer:
     """Answers with the right digests, and leaves other requests to `bend`."""
 
     async def answer(stream: AuditedStream, request: wire.Request) -> bool:
@@ -99,7 +99,7 @@ def test_other_sources_take_over_after_a_damaged_piece_or_a_silent_source(
     source: CorpusFolder, tmp_path: Path, bend: Bend, cause: str
 ) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         bad = await town.add(1, source, answer=showing_digests(town, source, bend))
         good = await town.add(2, source)
         folder = await begun(town, [good], source, tmp_path / "mine")
@@ -114,7 +114,7 @@ def test_other_sources_take_over_after_a_damaged_piece_or_a_silent_source(
 
 
 def test_the_contents_of_another_corpus_are_refused(source: CorpusFolder, tmp_path: Path) -> None:
-    other = make_folder(tmp_path / "another", 10, seed=2)
+    other = make_random_corpus(tmp_path / "another", 10, seed=2)
 
     async def lie(stream: AuditedStream, request: wire.Request) -> bool:
         await stream.send(wire.CorpusIs(other.encoded), town.permit(source.digest, stream.remote))
@@ -126,15 +126,15 @@ def test_the_contents_of_another_corpus_are_refused(source: CorpusFolder, tmp_pa
         assert "it sent the contents of another corpus" in town.reports[bad]
         assert not (tmp_path / "mine").exists()
 
-    town = Town(source)
+    town = CorpusSwarm(source)
     run_virtual(scenario())
 
 
 def test_corpus_that_the_charter_does_not_name_is_not_served(source: CorpusFolder, tmp_path: Path) -> None:
-    other = make_folder(tmp_path / "another", 10, seed=2)
+    other = make_random_corpus(tmp_path / "another", 10, seed=2)
 
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         source_peer = await town.add(1, source, other)
         assert await fetch_contents(town.caller(), [source_peer], other.digest, tmp_path / "mine", town.report) is None
         assert "this run's charter names no such corpus" in town.reports[source_peer]
@@ -145,7 +145,7 @@ def test_corpus_that_the_charter_does_not_name_is_not_served(source: CorpusFolde
 
 def test_a_file_that_was_changed_since_it_was_packed_is_given_to_nobody(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         source_peer = await town.add(1, source)
         folder = await begun(town, [source_peer], source, tmp_path / "mine")
         (source.path / source.files[BIG].name).write_bytes(bytes(SIZE))
@@ -159,7 +159,7 @@ def test_a_file_that_was_changed_since_it_was_packed_is_given_to_nobody(source: 
 
 def test_restart_resumes_from_the_valid_pieces(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         source_peer = await town.add(1, source)
         folder = await begun(town, [source_peer], source, tmp_path / "mine")
         for index in (0, 1, 3):
@@ -178,7 +178,7 @@ def test_restart_resumes_from_the_valid_pieces(source: CorpusFolder, tmp_path: P
 
 def test_a_file_is_whole_only_when_the_disk_has_its_last_piece(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This is also true if another source ends its stream while the last piece is being written."""
-    source = make_folder(tmp_path / "source", 100)
+    source = make_random_corpus(tmp_path / "source", 100)
 
     async def slow_disk(work: Callable[..., object], *given: object) -> object:
         if work == folder.put:
@@ -199,7 +199,7 @@ def test_a_file_is_whole_only_when_the_disk_has_its_last_piece(tmp_path: Path, m
         assert await FileFetch(town.caller(), folder, BIG, set(), town.report).run([good, other])
         assert is_same(source, folder, BIG)
 
-    town = Town(source)
+    town = CorpusSwarm(source)
     folder = source
     run_virtual(scenario())
 
@@ -208,7 +208,7 @@ def test_a_full_disk_ends_the_fetch_with_its_cause(
     source: CorpusFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        town = Town(source)
+        town = CorpusSwarm(source)
         source_peer = await town.add(1, source)
         folder = await begun(town, [source_peer], source, tmp_path / "mine")
 

@@ -21,15 +21,15 @@ from swarm.net.audited import AuditedStream
 from swarm.sync.upload import unlimited_upload
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS, peer_identity
-from tests.unit.corpora.town import Town, make_folder
+from tests.unit.corpora.town import CorpusSwarm, make_random_corpus
 
 
 class Host:
     """An auxiliary peer of a run that names one corpus, and a second corpus on a member's machine."""
 
     def __init__(self, tmp_path: Path) -> None:
-        self.town = Town(make_folder(tmp_path / "old", 10))
-        self.new = make_folder(tmp_path / "new", 2_500_000, 300, seed=2)
+        self.town = CorpusSwarm(make_random_corpus(tmp_path / "old", 10))
+        self.new = make_random_corpus(tmp_path / "new", 2_500_000, 300, seed=2)
         self.rules, self.kept = self.town.run.rules, tmp_path / "hosted" / self.new.digest
         (old,) = self.rules.charter.data.corpora
         self.data = Data(corpora=(old, replace(old, name="new", digest=self.new.digest, bytes=self.new.contents.bytes)))
@@ -71,7 +71,7 @@ def test_one_signature_allows_an_upload_and_a_retry_sends_only_missing_files(tmp
 
 def test_a_file_that_nobody_has_is_named_and_holds_up_no_other_copy(tmp_path: Path) -> None:
     async def scenario() -> None:
-        town = Town(source := make_folder(tmp_path / "source", 10, 20, 30))
+        town = CorpusSwarm(source := make_random_corpus(tmp_path / "source", 10, 20, 30))
         corpus_server, (entry,) = (
             CorpusServer(town.gate(), unlimited_upload(), town.said.append),
             town.run.charter.data.corpora,

@@ -30,13 +30,13 @@ from swarm.versioning import serialization
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 NOW_S = CREATED_S + 1000.0
-ME = peer_identity(40)
+DOWNLOADER = peer_identity(40)
 
 Answer = Callable[[AuditedStream, wire.Request], Awaitable[bool]]
 """A faulty source's handler. It returns True if it has answered, and False to leave the request to the real code."""
 
 
-def make_folder(path: Path, *sizes: int, seed: int = 1) -> CorpusFolder:
+def make_random_corpus(path: Path, *sizes: int, seed: int = 1) -> CorpusFolder:
     """A corpus of random bytes: a manifest, a tokenizer, and a shard of each size with its index."""
     random = np.random.default_rng(seed)
     (path / "tokenizer").mkdir(parents=True)
@@ -50,7 +50,7 @@ def make_folder(path: Path, *sizes: int, seed: int = 1) -> CorpusFolder:
     return CorpusFolder.begin(path, encoded)
 
 
-class Town:
+class CorpusSwarm:
     """A swarm on the in-memory network, whose run's charter names `corpus`."""
 
     def __init__(self, corpus: CorpusFolder, *, link: Link | None = None) -> None:
@@ -108,7 +108,7 @@ class Town:
         await transport.serve(server.handle)
         return identity.peer_id
 
-    def caller(self, identity: Identity = ME) -> Caller:
+    def caller(self, identity: Identity = DOWNLOADER) -> Caller:
         passport = issue(MEMBER_KEYS[4], self.run.charter, identity.peer_id, "DE", NOW_S + 10**6, CREATED_S)
         return Caller(self.audited(identity, self.gate()), wire.Hello(self.run.id, passports.encode(passport)))
 

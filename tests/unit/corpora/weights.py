@@ -10,21 +10,21 @@ from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
 from tests.unit.peers.models.stand_in_hub import COMMIT, REPO
 
-FIRST = "model-1.safetensors"
-SECOND = "model-2.safetensors"
-FIRST_BYTES = 4 * PIECE_BYTES + 7
+LARGE_FILE = "model-1.safetensors"
+SMALL_FILE = "model-2.safetensors"
+LARGE_FILE_BYTES = 4 * PIECE_BYTES + 7
 
 
-def make_weights(folder: Path, first_bytes: int = FIRST_BYTES) -> Path:
+def make_weights(folder: Path, first_bytes: int = LARGE_FILE_BYTES) -> Path:
     folder.mkdir(parents=True)
     (folder / "config.json").write_text("{}")
-    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"a": FIRST, "b": SECOND}}))
-    (folder / FIRST).write_bytes(random.Random(1).randbytes(first_bytes))
-    (folder / SECOND).write_bytes(random.Random(2).randbytes(1000))
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"a": LARGE_FILE, "b": SMALL_FILE}}))
+    (folder / LARGE_FILE).write_bytes(random.Random(1).randbytes(first_bytes))
+    (folder / SMALL_FILE).write_bytes(random.Random(2).randbytes(1000))
     return folder
 
 
-def make_state(state: Path, weights: Path) -> tuple[Model, CorpusFolder]:
+def make_state_without_weights(state: Path, weights: Path) -> tuple[Model, CorpusFolder]:
     """The run's model, which is the stand-in hub's, and the peer's empty folder."""
     encoded = contents.encode(contents.contents_of(weights, (), [sorted(path.name for path in weights.iterdir())]))
     adapter = Adapter(rank=4, frozen_digest=contents.digest_of(encoded), frozen_bytes=contents.decode(encoded).bytes)
@@ -36,7 +36,7 @@ def make_state(state: Path, weights: Path) -> tuple[Model, CorpusFolder]:
     return model, CorpusFolder.begin(state / frozen.FOLDER_NAME, encoded)
 
 
-def flip(path: Path) -> None:
+def flip_first_bit(path: Path) -> None:
     """Changes one bit in place."""
     with path.open("r+b") as file:
         first = file.read(1)[0]
@@ -44,5 +44,5 @@ def flip(path: Path) -> None:
         file.write(bytes([first ^ 1]))
 
 
-def files_in(folder: Path) -> dict[str, bytes]:
+def read_weight_files(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir() if path.name != contents.CONTENTS_NAME}

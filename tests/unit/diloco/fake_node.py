@@ -42,7 +42,7 @@ _CHUNK_ELEMENTS = 1000
 _PLAIN = Mean()
 
 
-def vector_of(model: nn.Module) -> np.ndarray:
+def flatten_weights(model: nn.Module) -> np.ndarray:
     """A model's flat float32 [N] vector."""
     named = named_parameters(model)
     vector_N = np.empty(elements(schema(named.items())), np.float32)
@@ -136,13 +136,13 @@ class FakeNode:
 
 
 @dataclass
-class Script:
+class BackgroundScript:
     """A node's part of a conversation, run beside the test; `join` raises the script's error."""
 
     work: Callable[[], object]
     _error: list[BaseException] = field(default_factory=list)
 
-    def __enter__(self) -> "Script":
+    def __enter__(self) -> "BackgroundScript":
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
         return self
@@ -160,7 +160,7 @@ class Script:
             self._error.append(error)
 
 
-def rounds(
+def play_rounds(
     node: FakeNode, base_N: np.ndarray, count: int, step: Callable[[np.ndarray, np.ndarray, int], np.ndarray]
 ) -> list[np.ndarray]:
     """Play a swarm of one for `count` rounds, then send Stop and return the updates.

@@ -17,7 +17,7 @@ from swarm.charter.manifest import RateDecay, Recipe, SecureSum, Training
 from swarm.diloco.token_counter import TokenCounter
 from swarm.errors import UsageError
 from swarm.node.training.messages import Base, UpdateMade
-from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
 
 STEPS = 3
 BATCH = 2
@@ -39,7 +39,7 @@ def model():
 
 @pytest.fixture
 def node(model) -> Iterator[FakeNode]:
-    node = FakeNode(vector_of(model).size)
+    node = FakeNode(flatten_weights(model).size)
     yield node
     node.close()
 
@@ -62,11 +62,13 @@ def train(model, run: Swarm, folder: Path, *others: TrainerCallback, rows=(EXAMP
 
 
 def test_a_callback_takes_a_trainer_through_rounds(model, node: FakeNode, run: Swarm, tmp_path: Path) -> None:
-    base_N = vector_of(model)
+    base_N = flatten_weights(model)
     updates = []
     callback = TapestryCallback(run)
     trainer = Trainer(model=model, args=arguments(tmp_path), train_dataset=[EXAMPLE] * 64, callbacks=[callback])
-    with Script(lambda: updates.extend(rounds(node, base_N, ROUNDS, lambda base, update, _: base - update / 2))):
+    with BackgroundScript(
+        lambda: updates.extend(play_rounds(node, base_N, ROUNDS, lambda base, update, _: base - update / 2))
+    ):
         trainer.train()
     assert trainer.state.global_step == ROUNDS * STEPS, "it stops when the peer is done"
     assert len(updates) == ROUNDS
@@ -74,7 +76,7 @@ def test_a_callback_takes_a_trainer_through_rounds(model, node: FakeNode, run: S
     expected = base_N.copy()
     for update in updates:
         expected -= update / 2
-    np.testing.assert_allclose(vector_of(model), expected, atol=1e-6)
+    np.testing.assert_allclose(flatten_weights(model), expected, atol=1e-6)
     assert callback.final_round == ROUNDS and node._trainer_socket.fileno() == -1, "it has left the run"
     made = [message for message in node.heard if isinstance(message, UpdateMade)]
     assert {message.tokens for message in made} == {STEPS * BATCH * WINDOW}
@@ -89,11 +91,13 @@ def test_callback_refuses_a_run_in_gradient_mode(model, node: FakeNode, tmp_path
 
 
 def test_an_accelerate_loop_takes_part_in_rounds(model, node: FakeNode, run: Swarm) -> None:
-    base_N = vector_of(model)
+    base_N = flatten_weights(model)
     updates = []
     accelerator = Accelerator(cpu=True)
     prepared = accelerator.prepare(model)
-    with Script(lambda: updates.extend(rounds(node, base_N, ROUNDS, lambda base, update, _: base - update))):
+    with BackgroundScript(
+        lambda: updates.extend(play_rounds(node, base_N, ROUNDS, lambda base, update, _: base - update))
+    ):
         swarm_optimizer = run.wrap(prepared, torch.optim.AdamW(prepared.parameters(), lr=1e-3))
         optimizer, loader = accelerator.prepare(swarm_optimizer, DataLoader([EXAMPLE] * 100, batch_size=BATCH))
         steps = 0
@@ -129,21 +133,21 @@ def test_a_trainer_that_ends_first_shares_its_last_step_and_holds_the_base(
     model, node: FakeNode, run: Swarm, tmp_path: Path, caplog: pytest.LogCaptureFixture, options: dict
 ) -> None:
     bases = []
-    first_N = vector_of(model)
-    with Script(lambda: bases.extend(node.serve(first_N))):
+    first_N = flatten_weights(model)
+    with BackgroundScript(lambda: bases.extend(node.serve(first_N))):
         train(model, run, tmp_path, StopsEarly(), rows=[EXAMPLE] * 2 * BATCH, **options)
     assert node.tokens == [STEPS * BATCH * WINDOW, BATCH * WINDOW]
-    np.testing.assert_array_equal(vector_of(model), bases[2])
+    np.testing.assert_array_equal(flatten_weights(model), bases[2])
     assert run.round == 2
     assert "lacks" not in caplog.text
     assert ("load_best_model_at_end is overruled" in caplog.text) == (options is BEST)
 
 
 def test_a_trainer_that_starts_after_the_end_keeps_the_base(model, node: FakeNode, run: Swarm, tmp_path: Path) -> None:
-    final_N = vector_of(model) / 2
+    final_N = flatten_weights(model) / 2
     node.stop(final_N, 7)
     train(model, run, tmp_path)
-    np.testing.assert_array_equal(vector_of(model), final_N)
+    np.testing.assert_array_equal(flatten_weights(model), final_N)
 
 
 def test_a_trainer_recovers_from_a_nan(model, node: FakeNode, run: Swarm, tmp_path: Path) -> None:
@@ -160,8 +164,8 @@ def test_a_trainer_recovers_from_a_nan(model, node: FakeNode, run: Swarm, tmp_pa
         node.stop(np.zeros(node.elements), 1)
 
     updates: list[np.ndarray] = []
-    node.put(vector_of(model))
-    with Script(script):
+    node.put(flatten_weights(model))
+    with BackgroundScript(script):
         train(model, run, tmp_path, BadBatch())
     assert np.isnan(updates[0]).any()
     assert np.isfinite(updates[1]).all()
@@ -184,8 +188,8 @@ def test_a_trainers_rate_follows_warm_up_amendment_and_decay(model, node: FakeNo
             node.hear_update()
         node.stop(np.zeros(node.elements), 3)
 
-    node.put(vector_of(model))
-    with Script(script):
+    node.put(flatten_weights(model))
+    with BackgroundScript(script):
         run = node.join(training, tmp_path)
         trainer = train(model, run, tmp_path, Watch(), learning_rate=0.002, lr_scheduler_type="constant")
     assert used == pytest.approx([0.001, 0.002, 0.001, 0.001, 0.0005, 0.00025])
@@ -195,7 +199,7 @@ def test_a_trainers_rate_follows_warm_up_amendment_and_decay(model, node: FakeNo
 @pytest.mark.parametrize("order", ["random", "sequential"])
 def test_a_restart_repeats_no_batch_under_secure_aggregation(model, tmp_path: Path, order: str) -> None:
     rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(64, (512, WINDOW))]
-    first_N = vector_of(model)
+    first_N = flatten_weights(model)
     seen = []
     trained = []
     model.register_forward_pre_hook(lambda _, args, kwargs: seen.append(kwargs["input_ids"]), with_kwargs=True)
@@ -207,7 +211,7 @@ def test_a_restart_repeats_no_batch_under_secure_aggregation(model, tmp_path: Pa
 
     for _ in range(2):
         node = FakeNode(first_N.size)
-        with Script(partial(rounds, node, first_N, 1, lambda base, *_: base)):
+        with BackgroundScript(partial(play_rounds, node, first_N, 1, lambda base, *_: base)):
             run = node.join(TRAINING, tmp_path, SecureSum())
             train(model, run, tmp_path, Watch(), rows=rows, train_sampling_strategy=order)
         node.close()

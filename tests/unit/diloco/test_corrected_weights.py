@@ -17,7 +17,7 @@ from swarm.vector import corrected
 from swarm.vector.flatten import named_parameters, tensor_spans
 from swarm.vector.grid import Fragments, Grid, Vector
 from swarm.vector.stored import StoredVector
-from tests.unit.diloco.fake_node import FakeNode, vector_of
+from tests.unit.diloco.fake_node import FakeNode, flatten_weights
 
 ELEMENTS = 60 * 50 + 50
 GRID = Grid(ELEMENTS, 256)
@@ -88,11 +88,11 @@ def test_steps_far_below_the_spacing_of_bfloat16_are_counted_once(count: int, wa
 def test_scoring_a_base_leaves_the_weights_unchanged(has_gradients: bool) -> None:
     model = correct(nn.Linear(60, 50))
     model.weight.grad = torch.ones_like(model.weight) if has_gradients else None
-    before_N = vector_of(model)
+    before_N = flatten_weights(model)
     with temporarily_load(model, tensor_spans(named_parameters(model)), np.full(ELEMENTS, 0.5, np.float32)):
         assert (model.weight == 0.5).all()
         assert (model.bias == 0.5).all()
-    assert np.array_equal(vector_of(model), before_N)
+    assert np.array_equal(flatten_weights(model), before_N)
 
 
 class OneAfterTheOther(Ranks):
@@ -125,7 +125,7 @@ def test_replicas_keep_equal_corrections_when_a_new_base_arrives_mid_round() -> 
         node.put(second_N)
         node.send(Base(2, keeps_steps=True))
         optimizer.count_step()
-        held.append(vector_of(model))
+        held.append(flatten_weights(model))
         node.close()
     assert np.allclose(held[0], second_N - RATE, rtol=0, atol=RATE / 10)
     assert np.array_equal(held[0], held[1])

@@ -7,7 +7,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, Trainer, TrainingArguments
 
 from swarm.charter.manifest import Training
-from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
 
 
 @pytest.mark.filterwarnings("default")  # warnings of Trainer itself
@@ -17,10 +17,10 @@ def test_a_trainer_takes_part_in_rounds(tmp_path: Path) -> None:
     )
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(config)
-    base_N = vector_of(model)
+    base_N = flatten_weights(model)
     node = FakeNode(base_N.size)
     updates = []
-    with Script(lambda: updates.extend(rounds(node, base_N, 4, lambda base, update, _: base - update))):
+    with BackgroundScript(lambda: updates.extend(play_rounds(node, base_N, 4, lambda base, update, _: base - update))):
         inner = torch.optim.AdamW(model.parameters(), lr=1e-3)
         optimizer = node.wrap(model, inner, Training(inner_steps=2))
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer)

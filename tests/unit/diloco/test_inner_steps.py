@@ -10,7 +10,7 @@ from torch import nn
 from swarm.charter.manifest import Training
 from swarm.errors import ModelError
 from swarm.node.training.messages import UpdateMade
-from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
 
 DILOCO = Training(mode="diloco", inner_steps=2)
 GRADIENT = Training(mode="gradient", inner_steps=2)
@@ -24,7 +24,7 @@ def model() -> nn.Module:
 
 @pytest.fixture
 def node(model: nn.Module):
-    node = FakeNode(vector_of(model).size)
+    node = FakeNode(flatten_weights(model).size)
     yield node
     node.close()
 
@@ -49,7 +49,7 @@ def test_checkpoint_loaded_after_wrap_is_refused_before_any_update_is_sent(
         node.hear()
         node.give_base(1, np.full(node.elements, 0.1, np.float32))
 
-    with Script(script):
+    with BackgroundScript(script):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), training)
     model.load_state_dict(old)
     with pytest.raises(ModelError, match=r"0\.bias first.*after run\.wrap.*Load no weights after run\.wrap"):
@@ -62,7 +62,7 @@ def test_the_optimizers_own_state_may_be_loaded_after_wrap(model: nn.Module, nod
     base_N = np.full(node.elements, 0.1, np.float32)
     before = torch.optim.AdamW(model.parameters(), lr=0.05)
     one_step(model, before)
-    with Script(lambda: rounds(node, base_N, 1, keep)):
+    with BackgroundScript(lambda: play_rounds(node, base_N, 1, keep)):
         optimizer = node.wrap(model, torch.optim.AdamW(model.parameters(), lr=0.05), DILOCO)
         optimizer.load_state_dict(before.state_dict())
         while not optimizer.is_finished:
@@ -74,7 +74,7 @@ def test_steps_that_change_nothing_are_an_update_of_zeros(model: nn.Module, node
     base_N = np.random.default_rng(0).normal(size=node.elements).astype(np.float32)
     model.to(dtype)
     updates: list[np.ndarray] = []
-    with Script(lambda: updates.extend(rounds(node, base_N, 2, keep))):
+    with BackgroundScript(lambda: updates.extend(play_rounds(node, base_N, 2, keep))):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), DILOCO)
         while not optimizer.is_finished:
             one_step(model, optimizer)
@@ -87,7 +87,7 @@ def test_bfloat16_update_contains_the_steps_but_no_rounding_error(model: nn.Modu
     base_N = np.full(node.elements, 1.003, np.float32)  # 1.0 in bfloat16
     model.to(torch.bfloat16)
     updates: list[np.ndarray] = []
-    with Script(lambda: updates.extend(rounds(node, base_N, 1, keep))):
+    with BackgroundScript(lambda: updates.extend(play_rounds(node, base_N, 1, keep))):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.25), DILOCO)
         while not optimizer.is_finished:
             for parameter in model.parameters():

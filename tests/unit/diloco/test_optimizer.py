@@ -29,7 +29,7 @@ from swarm.sovereignty.privacy import Receipt, Spent
 from swarm.vector.flatten import named_parameters, scatter, schema, schema_digest
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.outer import AdamWRule
-from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
 
 SPENT = Spent("sequence", 1.0, 1e-6, 1.0, 1.0, 3, "made up")
 DILOCO = Training(mode="diloco", inner_steps=3)
@@ -44,7 +44,7 @@ def model() -> nn.Module:
 
 @pytest.fixture
 def node(model: nn.Module):
-    node = FakeNode(vector_of(model).size)
+    node = FakeNode(flatten_weights(model).size)
     yield node
     node.close()
 
@@ -75,9 +75,9 @@ def test_diloco_sends_base_minus_weights_and_continues_from_the_new_base(model: 
     alone = copy.deepcopy(model)
     base_N = np.full(node.elements, 0.1, np.float32)
     updates: list[np.ndarray] = []
-    with Script(lambda: updates.extend(rounds(node, base_N, 2, halve))):
+    with BackgroundScript(lambda: updates.extend(play_rounds(node, base_N, 2, halve))):
         optimizer = node.wrap(model, adamw(model), DILOCO)
-        np.testing.assert_array_equal(vector_of(model), base_N)
+        np.testing.assert_array_equal(flatten_weights(model), base_N)
         assert optimizer.round == 1
         train(model, optimizer, 6)
     assert optimizer.is_finished
@@ -90,10 +90,10 @@ def test_diloco_sends_base_minus_weights_and_continues_from_the_new_base(model: 
             loss_of(alone, 3 * number + step).backward()
             oracle.step()
             oracle.zero_grad()
-        expected_N = base_N - vector_of(alone)
+        expected_N = base_N - flatten_weights(alone)
         np.testing.assert_array_equal(updates[number], expected_N)
         base_N = halve(base_N, expected_N, number)
-    np.testing.assert_array_equal(vector_of(model), base_N)
+    np.testing.assert_array_equal(flatten_weights(model), base_N)
     hello, first, _ = node.heard
     assert isinstance(hello, TrainerHello)
     assert hello.schema_digest == schema_digest(schema(named_parameters(model).items()))
@@ -104,7 +104,7 @@ def test_diloco_sends_base_minus_weights_and_continues_from_the_new_base(model: 
 def test_gradient_mode_with_outer_adamw_is_adamw_on_mean_gradients(model: nn.Module, node: FakeNode) -> None:
     outer = AdamW(lr=0.02, weight_decay=0.1)
     rule = AdamWRule(lr=outer.lr, beta1=outer.beta1, beta2=outer.beta2, eps=outer.eps, weight_decay=outer.weight_decay)
-    base_N = vector_of(model)
+    base_N = flatten_weights(model)
     moments = (np.zeros_like(base_N), np.zeros_like(base_N))
 
     def step(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:
@@ -113,7 +113,7 @@ def test_gradient_mode_with_outer_adamw_is_adamw_on_mean_gradients(model: nn.Mod
         return moved_N
 
     alone = copy.deepcopy(model)
-    with Script(lambda: rounds(node, base_N, 4, step)):
+    with BackgroundScript(lambda: play_rounds(node, base_N, 4, step)):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=123.0), GRADIENT)
         train(model, optimizer, 12)
 
@@ -128,7 +128,7 @@ def test_gradient_mode_with_outer_adamw_is_adamw_on_mean_gradients(model: nn.Mod
         torch.stack([loss_of(alone, 3 * number + step) for step in range(3)]).mean().backward()
         oracle.step()
         oracle.zero_grad()
-    np.testing.assert_allclose(vector_of(model), vector_of(alone), rtol=2e-5, atol=1e-6)
+    np.testing.assert_allclose(flatten_weights(model), flatten_weights(alone), rtol=2e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("keeps_steps", [False, True])
@@ -159,7 +159,7 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
         updates.append(node.hear_update())
         node.stop(new_N, 2)
 
-    with Script(script):
+    with BackgroundScript(script):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=1.0), training)
         step = 0
         while not optimizer.is_finished:
@@ -178,7 +178,7 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
     for update_N, steps in zip(updates, given, strict=True):
         total = sum(steps) / (len(steps) if training is GRADIENT else 1)
         np.testing.assert_allclose(update_N, np.full_like(update_N, total), rtol=1e-6)
-    np.testing.assert_array_equal(vector_of(model), new_N)
+    np.testing.assert_array_equal(flatten_weights(model), new_N)
 
 
 @pytest.mark.parametrize("waits", [True, False])
@@ -204,7 +204,7 @@ def test_every_fragment_is_averaged_in_its_turn(model: nn.Module, node: FakeNode
                 node.send(Base(number + 1, keeps_steps=True))
         node.stop(base_N, 9)
 
-    with Script(script):
+    with BackgroundScript(script):
         training = Training(inner_steps=6, fragments=3, waits=waits)
         inner = torch.optim.SGD(model.parameters(), lr=1.0)
         optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, training, 4)
@@ -218,7 +218,7 @@ def test_every_fragment_is_averaged_in_its_turn(model: nn.Module, node: FakeNode
         np.testing.assert_allclose(update_F, np.full_like(update_F, made[fragment] * 2.0**-5), atol=1e-6)
         made[fragment] = 0
     assert all(steps >= 2 for _, steps, _ in updates)
-    np.testing.assert_array_equal(vector_of(model), base_N)
+    np.testing.assert_array_equal(flatten_weights(model), base_N)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -243,19 +243,19 @@ def test_non_waiting_trainer_puts_every_step_in_exactly_one_update(
 
     go_on = threading.Semaphore(0)
     model.to(dtype)
-    with Script(script):
+    with BackgroundScript(script):
         training = Training(inner_steps=2, waits=False)
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=1.0), training)
         number = 0
         while not optimizer.is_finished:
             for parameter in model.parameters():
                 parameter.grad = torch.full_like(parameter, 2.0**-5)
-            before = float(vector_of(model)[0])
+            before = float(flatten_weights(model)[0])
             round_number = optimizer.round
             optimizer.step()
             number += 1
             if optimizer.round == round_number and not optimizer.is_finished:
-                beside.append(before - float(vector_of(model)[0]))
+                beside.append(before - float(flatten_weights(model)[0]))
             if number % 3 == 0:
                 go_on.release()
     assert len(beside) > 4 and set(beside) == {2.0**-5}, "no step waits, and none is undone"
@@ -277,7 +277,7 @@ def test_a_fragment_that_is_asked_for_again_has_only_new_steps(model: nn.Module,
             moved.append(node.hear_update()[0])
         node.stop(np.zeros(node.elements, np.float32), 2)
 
-    with Script(script):
+    with BackgroundScript(script):
         inner = torch.optim.SGD(model.parameters(), lr=1.0)
         training = Training(inner_steps=2, fragments=2)
         optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, training, 4)
@@ -298,12 +298,12 @@ def test_a_stop_between_steps_leaves_the_shared_base(model: nn.Module, node: Fak
         assert node.hear() == Released()
         node.stop(final_N, 4)
 
-    with Script(script):
+    with BackgroundScript(script):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         while not optimizer.is_finished:
             train(model, optimizer, 1)
     assert (optimizer.is_finished, optimizer.final_round) == (True, 4)
-    np.testing.assert_array_equal(vector_of(model), final_N)
+    np.testing.assert_array_equal(flatten_weights(model), final_N)
 
 
 @pytest.mark.parametrize("moment", ["handshake", "step", "update"])
@@ -316,7 +316,7 @@ def test_dead_node_raises_a_clear_network_error(model: nn.Module, node: FakeNode
             node.hear()
         node.die()
 
-    with pytest.raises(NetworkError, match="the node process has ended"), Script(script):
+    with pytest.raises(NetworkError, match="the node process has ended"), BackgroundScript(script):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         train(model, optimizer, 1000)
 
@@ -332,11 +332,11 @@ def test_a_node_that_stops_and_ends_during_a_long_step_leaves_its_last_base(
     node.die()
     train(model, optimizer, 1)
     assert (optimizer.is_finished, optimizer.final_round) == (True, 4)
-    np.testing.assert_array_equal(vector_of(model), final_N)
+    np.testing.assert_array_equal(flatten_weights(model), final_N)
 
 
 def test_a_scheduler_changes_the_inner_rate(model: nn.Module, node: FakeNode) -> None:
-    with Script(lambda: rounds(node, vector_of(model), 2, halve)):
+    with BackgroundScript(lambda: play_rounds(node, flatten_weights(model), 2, halve)):
         inner = adamw(model)
         optimizer = node.wrap(model, inner, DILOCO)
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.5)
@@ -352,7 +352,7 @@ def test_a_scheduler_changes_the_inner_rate(model: nn.Module, node: FakeNode) ->
 def test_a_grad_scaler_unscales_and_skips_overflowing_steps(model: nn.Module, node: FakeNode) -> None:
     alone = copy.deepcopy(model)
     updates: list[np.ndarray] = []
-    with Script(lambda: updates.extend(rounds(node, vector_of(model), 1, halve))):
+    with BackgroundScript(lambda: updates.extend(play_rounds(node, flatten_weights(model), 1, halve))):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
         for step in (0, 1, 1, 2):
@@ -363,13 +363,13 @@ def test_a_grad_scaler_unscales_and_skips_overflowing_steps(model: nn.Module, no
             scaler.update()
             optimizer.zero_grad()
     assert scaler.get_scale() == 512.0
-    base_N = vector_of(alone)
+    base_N = flatten_weights(alone)
     train(alone, adamw(alone), 3)
-    np.testing.assert_allclose(updates[0], base_N - vector_of(alone), rtol=1e-4, atol=1e-6)
+    np.testing.assert_allclose(updates[0], base_N - flatten_weights(alone), rtol=1e-4, atol=1e-6)
 
 
 def test_state_dict_round_trips(model: nn.Module, node: FakeNode) -> None:
-    with Script(lambda: rounds(node, vector_of(model), 1, halve)):
+    with BackgroundScript(lambda: play_rounds(node, flatten_weights(model), 1, halve)):
         inner = adamw(model)
         optimizer = node.wrap(model, inner, DILOCO)
         train(model, optimizer, 2)
@@ -388,7 +388,7 @@ def test_state_dict_round_trips(model: nn.Module, node: FakeNode) -> None:
 @pytest.mark.parametrize("training", [DILOCO, GRADIENT], ids=["diloco", "gradient"])
 def test_a_closure_is_called_and_its_loss_returned(model: nn.Module, node: FakeNode, training: Training) -> None:
     updates: list[np.ndarray] = []
-    with Script(lambda: updates.extend(rounds(node, vector_of(model), 1, halve))):
+    with BackgroundScript(lambda: updates.extend(play_rounds(node, flatten_weights(model), 1, halve))):
         optimizer = node.wrap(model, adamw(model), training)
 
         def closure() -> float:
@@ -405,7 +405,7 @@ def test_a_closure_is_called_and_its_loss_returned(model: nn.Module, node: FakeN
 
 def test_parameters_without_a_gradient_have_a_zero_update(model: nn.Module, node: FakeNode) -> None:
     updates: list[np.ndarray] = []
-    with Script(lambda: updates.extend(rounds(node, vector_of(model), 1, halve))):
+    with BackgroundScript(lambda: updates.extend(play_rounds(node, flatten_weights(model), 1, halve))):
         optimizer = node.wrap(model, adamw(model), GRADIENT)
         for step in range(3):
             loss_of(model, step).backward()
@@ -420,7 +420,7 @@ def test_parameters_without_a_gradient_have_a_zero_update(model: nn.Module, node
 
 
 def test_update_carries_the_reported_tokens_and_loss(model: nn.Module, node: FakeNode) -> None:
-    with Script(lambda: rounds(node, vector_of(model), 1, halve)):
+    with BackgroundScript(lambda: play_rounds(node, flatten_weights(model), 1, halve)):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         for step in range(3):
             loss = loss_of(model, step)
@@ -440,7 +440,7 @@ def test_wrong_sizes_are_noticed_before_anything_is_shared(node: FakeNode) -> No
         node.hear()
         node.give_base(1, np.zeros(node.elements, np.float32))
 
-    with pytest.raises(ValueError, match="elements"), Script(script):
+    with pytest.raises(ValueError, match="elements"), BackgroundScript(script):
         node.wrap(other, adamw(other), DILOCO)
 
 
@@ -466,7 +466,7 @@ def timed_rounds(node: FakeNode, seconds: list[float]) -> None:
 def test_a_planned_round_ends_when_no_other_step_fits_whatever_the_charters_inner_steps(
     model: nn.Module, node: FakeNode, clock: list[float], training: Training, step_s: float, steps: int
 ) -> None:
-    with Script(lambda: timed_rounds(node, [10.0])):
+    with BackgroundScript(lambda: timed_rounds(node, [10.0])):
         optimizer = node.wrap(model, adamw(model), training)
         while not optimizer.is_finished:
             loss_of(model, 0).backward()
@@ -489,7 +489,7 @@ def test_a_loop_that_cuts_its_last_step_to_what_is_left_wastes_less_than_its_sma
     Sequences have 10 tokens, and batches 4 sequences. A token takes 0.1 s, and a round 10 s.
     """
     made: list[int] = []
-    with Script(lambda: timed_rounds(node, [10.0, 10.0])):
+    with BackgroundScript(lambda: timed_rounds(node, [10.0, 10.0])):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         optimizer.least_tokens = 10
         while not optimizer.is_finished:
@@ -515,7 +515,7 @@ def test_trainer_sends_its_steps_so_far_when_the_node_asks(model: nn.Module, nod
         node.send(Finish(1))  # crosses the update on its way
         node.stop(np.zeros(node.elements, np.float32), 1)
 
-    with Script(script):
+    with BackgroundScript(script):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         while not optimizer.is_finished:
             train(model, optimizer, 1)
@@ -539,7 +539,7 @@ def test_a_private_loop_makes_a_step_even_if_it_gets_no_time(
             node.hear()
         node.stop(np.zeros(node.elements, np.float32), 2)
 
-    with Script(script):
+    with BackgroundScript(script):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         if is_private:
             optimizer.receipt = partial(Receipt, Spent("sequence", 0.5, 1e-6, 1.0, 1.0, 9, "made up"))
@@ -572,10 +572,10 @@ def test_a_waiting_trainer_scores_a_base_and_keeps_its_own_weights(model: nn.Mod
     seen: list[float] = []
 
     def score(model: nn.Module) -> float:
-        seen.append(float(vector_of(model).mean()))
+        seen.append(float(flatten_weights(model).mean()))
         return (0.25, float("nan"), 0.5)[len(seen) - 1]
 
-    with Script(script):
+    with BackgroundScript(script):
         still = DILOCO.__class__(mode="diloco", inner_steps=1, inner_lr=1e-9)
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), still)
         optimizer.score_with = score
@@ -613,10 +613,10 @@ def test_trainer_told_to_continue_trains_for_the_next_round_and_scores_between_s
         updates.append(node.hear_update())
         node.stop(base_N, 1)
 
-    with Script(script):
+    with BackgroundScript(script):
         inner = torch.optim.SGD(model.parameters(), lr=0.5)
         stepped: list[np.ndarray] = []
-        inner.register_step_post_hook(lambda *_: stepped.append(vector_of(model)))
+        inner.register_step_post_hook(lambda *_: stepped.append(flatten_weights(model)))
         optimizer = node.wrap(model, inner, training)
         optimizer.score_with = lambda model: 0.25
         train(model, optimizer, 3 * training.inner_steps + 1)
@@ -651,7 +651,7 @@ def test_sitting_out_trainer_waits_for_the_next_base_after_its_update(model: nn.
         assert isinstance(node.hear(), UpdateMade)
         node.stop(base_N, 1)
 
-    with Script(script):
+    with BackgroundScript(script):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         while not optimizer.is_finished:
             optimizer.sit_out()
@@ -686,7 +686,7 @@ def test_scoring_keeps_its_copy_of_the_weights_on_the_cpu(
         monkeypatch.undo()
         node.stop(base_N, 1)
 
-    with Script(script):
+    with BackgroundScript(script):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), DILOCO)
         optimizer.score_with = score
         train(model, optimizer, 3)
@@ -705,13 +705,13 @@ def test_a_trainer_without_held_out_data_says_so(model: nn.Module, node: FakeNod
         assert node.hear() == Scored(7, None)
         node.stop(base_N, 1)
 
-    with Script(script):
+    with BackgroundScript(script):
         train(model, node.wrap(model, adamw(model), DILOCO), 3)
 
 
 def test_sitting_out_trainer_makes_no_step_but_follows_the_bases(model: nn.Module, node: FakeNode) -> None:
     base_N = np.full(node.elements, 0.1, np.float32)
-    with Script(lambda: rounds(node, base_N, 2, lambda base_N, update_N, _: base_N + 1)):
+    with BackgroundScript(lambda: play_rounds(node, base_N, 2, lambda base_N, update_N, _: base_N + 1)):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         optimizer.receipt = lambda steps: Receipt(SPENT, steps)
         train(model, optimizer, 3)
@@ -723,7 +723,7 @@ def test_sitting_out_trainer_makes_no_step_but_follows_the_bases(model: nn.Modul
     assert (first.steps, first.receipt) == (3, Receipt(SPENT, 3))
     assert isinstance(second, UpdateMade)
     assert (second.steps, second.receipt) == (0, Receipt(SPENT, 0))
-    np.testing.assert_array_equal(vector_of(model), base_N + 2)
+    np.testing.assert_array_equal(flatten_weights(model), base_N + 2)
 
 
 @pytest.mark.parametrize("late", [Finish(1), Release()])
@@ -740,7 +740,7 @@ def test_sitting_out_trainer_still_answers_finish_and_release(
         assert isinstance(node.hear(), UpdateMade if isinstance(late, Finish) else Released)
         node.stop(base_N, 1)
 
-    with Script(script):
+    with BackgroundScript(script):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         while not optimizer.is_finished:
             optimizer.sit_out()  # not for the hour that was planned
@@ -799,9 +799,9 @@ def test_timed_round_has_less_time_left_if_its_base_arrived_mid_step(
 
 def test_no_update_leaves_before_the_loop_has_saved_its_position(model: nn.Module, node: FakeNode) -> None:
     order: list[str] = []
-    base_N = vector_of(model)
+    base_N = flatten_weights(model)
     send = node.trainer.send
-    with Script(lambda: rounds(node, base_N, 2, halve)):
+    with BackgroundScript(lambda: play_rounds(node, base_N, 2, halve)):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         optimizer.before_update = lambda: order.append("saved")
         node.trainer.send = lambda message: (order.append(type(message).__name__), send(message))
@@ -816,7 +816,7 @@ def test_a_slow_trainer_scores_each_pass_and_the_final_model(
     """Every update is due as its base arrives, and some bases never come."""
 
     def score() -> None:
-        if (weights_N := optimizer.evaluate_base(vector_of)) is not None:
+        if (weights_N := optimizer.evaluate_base(flatten_weights)) is not None:
             assert (weights_N == optimizer.round).all(), "the base alone, without the steps on top"
             scored.append(optimizer.round)
 

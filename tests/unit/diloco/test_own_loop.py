@@ -15,7 +15,7 @@ from swarm.charter.manifest import SecureSum, Training
 from swarm.errors import ModelError, UsageError
 from swarm.node.training.messages import Account, Base, Idle, Release, Released
 from swarm.vector.outer import OuterStep
-from tests.unit.diloco.fake_node import FakeNode, Script, vector_of
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights
 
 TRAINING = Training(inner_steps=5, inner_lr=0.01)
 INPUTS = torch.linspace(-1, 1, 32).view(4, 8)
@@ -42,8 +42,8 @@ def model() -> nn.Sequential:
 
 @pytest.fixture
 def node(model: nn.Module) -> Iterator[FakeNode]:
-    node = FakeNode(vector_of(model).size)
-    node.put(vector_of(model))
+    node = FakeNode(flatten_weights(model).size)
+    node.put(flatten_weights(model))
     yield node
     node.close()
 
@@ -76,16 +76,16 @@ def test_a_loop_that_ends_shares_every_step_once_and_holds_the_base(
     model: nn.Module, node: FakeNode, tmp_path: Path, caplog: Log, steps: int, waits: bool
 ) -> None:
     bases = []
-    first_N = vector_of(model)
+    first_N = flatten_weights(model)
     with (
-        Script(lambda: bases.extend(node.serve(first_N))),
+        BackgroundScript(lambda: bases.extend(node.serve(first_N))),
         node.join(Training(inner_steps=5, waits=waits), tmp_path) as run,
     ):
         optimizer = run.wrap(model, BareDescent(model))
         train(model, optimizer, steps)
     assert sum(node.tokens) == steps
     assert all(node.tokens)
-    np.testing.assert_array_equal(vector_of(model), bases[-1])
+    np.testing.assert_array_equal(flatten_weights(model), bases[-1])
     assert optimizer.final_round == len(node.tokens)
     assert not caplog.text
 
@@ -98,7 +98,7 @@ def test_each_fragment_gets_its_last_update(model: nn.Module, node: FakeNode, tm
             if node.hear() != Idle(is_idle=True):
                 assert node.shared.update_F[:].any()
 
-    with Script(script), node.join(Training(inner_steps=20, fragments=2), tmp_path, chunk_elements=8) as run:
+    with BackgroundScript(script), node.join(Training(inner_steps=20, fragments=2), tmp_path, chunk_elements=8) as run:
         train(model, run.wrap(model, BareDescent(model)), 6)
     assert node.tokens == [3, 3]
     assert not caplog.text
@@ -119,7 +119,7 @@ def test_a_late_last_update_goes_into_the_next_round_or_is_reported(
             assert not node.hear_update().any(), "the node adds what it carries"
             node.send(Base(3, keeps_steps=True, account=Account(2, 0, 30.0)))
 
-    with Script(script), run:
+    with BackgroundScript(script), run:
         train(model, run.wrap(model, BareDescent(model)), 2)
     assert run.round == (2 if carried else 1)
     assert ("lacks this loop's last steps" in caplog.text) == (not carried)
@@ -129,7 +129,7 @@ def test_a_late_last_update_goes_into_the_next_round_or_is_reported(
 def test_a_round_that_never_comes_leaves_the_last_base_and_a_warning(
     model: nn.Module, node: FakeNode, tmp_path: Path, caplog: Log, cause: str
 ) -> None:
-    base_N = vector_of(model)
+    base_N = flatten_weights(model)
     run = node.join(Training(round_seconds=600.0), tmp_path)
     node.send(Base(4, 600.0, account=Account(0, 0, 0.0 if "within" in cause else 600.0)))
     with run:
@@ -139,14 +139,14 @@ def test_a_round_that_never_comes_leaves_the_last_base_and_a_warning(
             optimizer.handed_over = lambda: setattr(optimizer, "is_interrupted", True)
         elif "node" in cause:
             optimizer.handed_over = node.die
-    np.testing.assert_array_equal(vector_of(model), base_N)
+    np.testing.assert_array_equal(flatten_weights(model), base_N)
     assert "Shared Base of round 3, which lacks this loop's last steps" in caplog.text
     assert cause in caplog.text
 
 
 def test_running_out_of_batches_is_an_ordinary_end(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
-    first_N = vector_of(model)
-    with Script(lambda: node.serve(first_N)):
+    first_N = flatten_weights(model)
+    with BackgroundScript(lambda: node.serve(first_N)):
         train(model, run.wrap(model, BareDescent(model)), 2)
         try:
             next(iter([]))
@@ -159,18 +159,18 @@ def test_nothing_is_handed_over_after_an_exception(model: nn.Module, node: FakeN
     node.send(Base(1))
     with pytest.raises(ZeroDivisionError), run:
         train(model, run.wrap(model, BareDescent(model)), 2)
-        trained_N = vector_of(model)
+        trained_N = flatten_weights(model)
         raise ZeroDivisionError
     assert b"UpdateMade" not in node._reader.read()
-    np.testing.assert_array_equal(vector_of(model), trained_N)
+    np.testing.assert_array_equal(flatten_weights(model), trained_N)
 
 
 @pytest.mark.parametrize(("steps", "tokens"), [(6, [5]), (7, [5, 2])])
 def test_a_very_short_update_stays_out_of_a_secure_sum(
     model: nn.Module, node: FakeNode, tmp_path: Path, caplog: Log, steps: int, tokens: list[int]
 ) -> None:
-    first_N = vector_of(model)
-    with Script(lambda: node.serve(first_N)), node.join(TRAINING, tmp_path, SecureSum()) as run:
+    first_N = flatten_weights(model)
+    with BackgroundScript(lambda: node.serve(first_N)), node.join(TRAINING, tmp_path, SecureSum()) as run:
         train(model, run.wrap(model, BareDescent(model)), steps)
     assert node.tokens == tokens
     assert ("too few to hide" in caplog.text) == (steps == 6)
@@ -179,14 +179,14 @@ def test_a_very_short_update_stays_out_of_a_secure_sum(
 def test_steps_after_the_finish_warn_once_and_are_undone(
     model: nn.Module, node: FakeNode, run: swarm.Swarm, caplog: Log
 ) -> None:
-    final_N = vector_of(model) / 2
+    final_N = flatten_weights(model) / 2
     node.stop(final_N, 3)
     with run:
         optimizer = run.wrap(model, BareDescent(model))
         train(model, optimizer, 3)
-    np.testing.assert_array_equal(vector_of(model), final_N)
+    np.testing.assert_array_equal(flatten_weights(model), final_N)
     train(model, optimizer, 1)
-    assert (vector_of(model) != final_N).any(), "a loop that has left may train on alone"
+    assert (flatten_weights(model) != final_N).any(), "a loop that has left may train on alone"
     assert caplog.text.count("further steps are not shared") == 1
 
 
@@ -212,8 +212,8 @@ def test_a_checkpoint_is_refused_at_any_moment_and_never_sent(
     model: nn.Module, node: FakeNode, run: swarm.Swarm, caplog: Log, load: Callable, steps: int
 ) -> None:
     checkpoint = {name: torch.randn_like(each) for name, each in model.state_dict().items()}
-    first_N = vector_of(model)
-    with Script(lambda: node.serve(first_N)), run:
+    first_N = flatten_weights(model)
+    with BackgroundScript(lambda: node.serve(first_N)), run:
         optimizer = run.wrap(model, BareDescent(model))
         train(model, optimizer, steps)
         load(model, checkpoint)
@@ -226,20 +226,20 @@ def test_a_checkpoint_is_refused_at_any_moment_and_never_sent(
 def test_a_checkpoint_loaded_after_the_last_step_is_not_sent(
     model: nn.Module, node: FakeNode, run: swarm.Swarm, caplog: Log
 ) -> None:
-    first_N = vector_of(model)
-    with Script(lambda: node.serve(first_N)), run:
+    first_N = flatten_weights(model)
+    with BackgroundScript(lambda: node.serve(first_N)), run:
         train(model, run.wrap(model, BareDescent(model)), 2)
         model.load_state_dict({name: each + 1 for name, each in model.state_dict().items()})
     assert node.tokens == []
     assert "weights were replaced" in caplog.text
-    np.testing.assert_array_equal(vector_of(model), first_N)
+    np.testing.assert_array_equal(flatten_weights(model), first_N)
 
 
 def test_weight_clipping_and_a_moving_average_count_as_training(
     model: nn.Module, node: FakeNode, run: swarm.Swarm
 ) -> None:
-    first_N = vector_of(model)
-    with Script(lambda: node.serve(first_N)), run:
+    first_N = flatten_weights(model)
+    with BackgroundScript(lambda: node.serve(first_N)), run:
         optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=0.05))
         average = pickle.loads(pickle.dumps(model))
         for _ in range(12):
@@ -256,8 +256,8 @@ def test_weight_clipping_and_a_moving_average_count_as_training(
 def test_small_weight_change_after_the_first_step_counts_as_training(
     model: nn.Module, node: FakeNode, run: swarm.Swarm
 ) -> None:
-    first_N = vector_of(model)
-    with Script(lambda: node.serve(first_N)), run:
+    first_N = flatten_weights(model)
+    with BackgroundScript(lambda: node.serve(first_N)), run:
         optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=0.05))
         for _ in range(7):
             train(model, optimizer, 1)
@@ -280,8 +280,8 @@ def test_copied_weights_are_refused_after_a_skipped_first_step(
 
 
 def test_a_loop_may_train_without_calling_step(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
-    first_N = vector_of(model)
-    with Script(lambda: node.serve(first_N)), run:
+    first_N = flatten_weights(model)
+    with BackgroundScript(lambda: node.serve(first_N)), run:
         optimizer = run.wrap(model, BareDescent(model))
         for _ in range(12):
             model(INPUTS).square().mean().backward()
@@ -298,10 +298,10 @@ def test_a_hook_may_clip_all_weights(model: nn.Module, node: FakeNode, run: swar
         for parameter in model.parameters():
             parameter.data.clamp_(-0.01, 0.01)
 
-    first_N = vector_of(model)
+    first_N = flatten_weights(model)
     inner = BareDescent(model)
     inner.register_step_post_hook(clip)
-    with Script(lambda: node.serve(first_N)), run:
+    with BackgroundScript(lambda: node.serve(first_N)), run:
         optimizer = run.wrap(model, inner)
         for _ in range(7):
             if how == "wrapped":
@@ -322,11 +322,11 @@ def test_two_optimizers_make_one_update(model: nn.Sequential, node: FakeNode, ru
         net(INPUTS).square().mean().backward()
 
     alone = copy.deepcopy(model)
-    first_N = vector_of(model)
+    first_N = flatten_weights(model)
     bases = []
     parts = two_optimizers(model)
     parts_alone = two_optimizers(alone)
-    with Script(lambda: bases.extend(node.serve(first_N))), run:
+    with BackgroundScript(lambda: bases.extend(node.serve(first_N))), run:
         optimizer = run.wrap(model, parts)
         for _ in range(3):
             backward(alone)
@@ -338,7 +338,7 @@ def test_two_optimizers_make_one_update(model: nn.Sequential, node: FakeNode, ru
             else:
                 optimizer.step(backward if how == "closure" else None)
     assert node.tokens == [3]
-    np.testing.assert_allclose(2 * (first_N - bases[1]), first_N - vector_of(alone), atol=1e-7)
+    np.testing.assert_allclose(2 * (first_N - bases[1]), first_N - flatten_weights(alone), atol=1e-7)
 
 
 def test_a_fresh_base_clears_all_states_also_after_loading_them(

@@ -20,10 +20,10 @@ from swarm.vector.grid import Fragments, Grid
 from tests.long import LONG, lab_after
 from tests.simulation import make_charter
 from tests.unit.charter import samples
-from tests.unit.diloco.fake_node import FakeNode, vector_of
+from tests.unit.diloco.fake_node import FakeNode, flatten_weights
 from tests.unit.diloco.rank_loop import ROWS, make_model
 
-ELEMENTS = vector_of(make_model()).size
+ELEMENTS = flatten_weights(make_model()).size
 CHUNK_ELEMENTS = 4
 ROUNDS = 4
 

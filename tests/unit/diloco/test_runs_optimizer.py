@@ -9,7 +9,7 @@ from torch import nn
 
 from peers.training.inner_optimizer import inner_optimizer
 from swarm.charter.manifest import Recipe, Training
-from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
 
 TRAINING = Training(inner_steps=3, inner_lr=0.01, recipe=Recipe(optimizer="muon", muon_momentum=0.8))
 TOKENS = torch.arange(12)
@@ -32,10 +32,10 @@ def test_muon_steps_reloads_and_follows_a_scheduler_as_it_does_unwrapped() -> No
     torch.manual_seed(0)
     model = nn.Sequential(nn.Embedding(12, 8), nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 12))
     alone = copy.deepcopy(model)
-    first_N = vector_of(model)
+    first_N = flatten_weights(model)
     with (
         closing(FakeNode(first_N.size)) as node,
-        Script(lambda: rounds(node, first_N, 2, lambda base_N, update_N, _: base_N - update_N)),
+        BackgroundScript(lambda: play_rounds(node, first_N, 2, lambda base_N, update_N, _: base_N - update_N)),
     ):
         optimizer = node.wrap(model, inner_optimizer(model, TRAINING), TRAINING)
         train(model, optimizer, reloads=True)
@@ -45,5 +45,5 @@ def test_muon_steps_reloads_and_follows_a_scheduler_as_it_does_unwrapped() -> No
     assert {group["lr"] for group in optimizer.param_groups} == {0.01 * 0.5**6}
 
     train(alone, inner_optimizer(alone, TRAINING), reloads=False)
-    np.testing.assert_allclose(vector_of(model), vector_of(alone), atol=1e-5)
-    assert np.abs(vector_of(model) - first_N).max() > 0.01
+    np.testing.assert_allclose(flatten_weights(model), flatten_weights(alone), atol=1e-5)
+    assert np.abs(flatten_weights(model) - first_N).max() > 0.01

@@ -11,7 +11,7 @@ from swarm.net.wire import ChunkResult
 from swarm.reduce.attempt import ChunkResults, check_requested
 from swarm.vector.chunk_store import ChunkStore
 from tests.unit.round.crew import RUN, roster_of
-from tests.unit.vector.full_store import full_store
+from tests.unit.vector.full_store import make_full_store
 
 ROSTER = roster_of((1, 1, 1))
 LAST = RUN.grid.chunks - 1
@@ -66,7 +66,7 @@ def test_a_result_that_is_still_being_sent_outlasts_its_attempt_and_then_frees_i
 
 
 def test_a_full_disk_loses_no_result() -> None:
-    results, _ = gathered(full_store(RUN.encoded_bytes(0)))
+    results, _ = gathered(make_full_store(RUN.encoded_bytes(0)))
     results.adopt(result(0))
     assert results[0].data == result(0).data
 

@@ -17,7 +17,7 @@ ADA, BO, CY = (Identity.from_seed(bytes([150 + n]) + bytes(31)) for n in range(3
 KINDS = (Kind.CONTROL, Kind.UPDATE, Kind.RESULT)
 
 
-class Machine:
+class PeerWithLedger:
     """One peer's state folder, with its ledger."""
 
     def __init__(self, folder: Path, identity: Identity) -> None:
@@ -67,7 +67,7 @@ class Machine:
         self.path.write_bytes(b"".join(lines))
 
 
-def forge(machine: Machine, entries: int, changed: int) -> None:
+def forge_ledger(machine: PeerWithLedger, entries: int, changed: int) -> None:
     """Another history of the same length, consistent with itself, as the owner of the key can write one."""
     machine.path.unlink()
     machine.path.with_suffix(".tree").unlink(missing_ok=True)

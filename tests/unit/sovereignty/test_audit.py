@@ -19,26 +19,26 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
 from tests.long import example_count
-from tests.unit.sovereignty.ledgers import ADA, BO, CY, RUN_ID, Machine, forge
+from tests.unit.sovereignty.ledgers import ADA, BO, CY, RUN_ID, PeerWithLedger, forge_ledger
 
 ENTRIES = 12
 
 
 @pytest.fixture
-def ada(tmp_path: Path) -> Machine:
-    machine = Machine(tmp_path / "ada", ADA)
+def ada(tmp_path: Path) -> PeerWithLedger:
+    machine = PeerWithLedger(tmp_path / "ada", ADA)
     machine.send(BO.peer_id, 7)
     machine.sign(1)
     machine.send("directory", 5)
     return machine
 
 
-def alone(machine: Machine, *notaries: Path) -> tuple[str, str]:
+def alone(machine: PeerWithLedger, *notaries: Path) -> tuple[str, str]:
     found = audit(machine.path, notaries, None)
     return found.verdict, "; ".join(found.faults)
 
 
-def test_the_event_in_a_leaf_is_canonical_json(ada: Machine) -> None:
+def test_the_event_in_a_leaf_is_canonical_json(ada: PeerWithLedger) -> None:
     for line in ada.lines:
         event = event_of(decode_line(line))
         assert msgspec.json.encode(event) == rfc8785.dumps(msgspec.to_builtins(event))
@@ -58,7 +58,7 @@ def test_encoding_is_canonical_for_any_values(at: int, size: int, peer: str, per
     assert commitment(salt, ForConsortium(**fields)) == hashlib.sha256(salt + rfc8785.dumps(fields)).hexdigest()
 
 
-def test_a_whole_ledger_is_self_consistent_and_unwitnessed(ada: Machine) -> None:
+def test_a_whole_ledger_is_self_consistent_and_unwitnessed(ada: PeerWithLedger) -> None:
     found = audit(ada.path, (), None)
     assert (found.verdict, found.faults, found.entries) == ("self-consistent, unwitnessed", (), ENTRIES)
     assert (found.peer, found.own_heads, found.unwitnessed_entries) == (ADA.peer_id, 1, ENTRIES)
@@ -80,7 +80,7 @@ EDITS = {
 
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("number", [0, 3, 6, 8, ENTRIES - 1])
-def test_an_edit_is_found_at_its_line(ada: Machine, edit: str, number: int) -> None:
+def test_an_edit_is_found_at_its_line(ada: PeerWithLedger, edit: str, number: int) -> None:
     lines = ada.lines
     lines[number] = EDITS[edit](lines[number])
     ada.rewrite(lines)
@@ -90,7 +90,7 @@ def test_an_edit_is_found_at_its_line(ada: Machine, edit: str, number: int) -> N
 
 
 @pytest.mark.parametrize("has_heads", [True, False])
-def test_deleted_inserted_or_reordered_entries_are_found(ada: Machine, has_heads: bool) -> None:
+def test_deleted_inserted_or_reordered_entries_are_found(ada: PeerWithLedger, has_heads: bool) -> None:
     if not has_heads:
         (ada.folder / "heads.jsonl").unlink()
     whole = ada.lines
@@ -114,7 +114,7 @@ def test_no_byte_can_be_changed_unnoticed(tmp_path: Path, data: st.DataObject) -
     """Torn lines are the only possible addition: they claim nothing."""
     folder = tmp_path / "ada"
     if not folder.exists():
-        machine = Machine(folder, ADA)
+        machine = PeerWithLedger(folder, ADA)
         machine.send(BO.peer_id, 4)
         machine.sign()
         (folder / "whole").write_bytes(machine.path.read_bytes())
@@ -127,17 +127,17 @@ def test_no_byte_can_be_changed_unnoticed(tmp_path: Path, data: st.DataObject) -
     assert is_last_newline or audit(path, (), None).verdict == "refuted"
 
 
-def test_truncation_below_its_own_head_is_found_without_notaries(ada: Machine) -> None:
+def test_truncation_below_its_own_head_is_found_without_notaries(ada: PeerWithLedger) -> None:
     ada.rewrite(ada.lines[:6])
     assert "truncated" in alone(ada)[1]
 
 
-def test_truncation_after_the_last_signed_head_is_not_detectable(ada: Machine) -> None:
+def test_truncation_after_the_last_signed_head_is_not_detectable(ada: PeerWithLedger) -> None:
     ada.rewrite(ada.lines[:9])
     assert alone(ada) == ("self-consistent, unwitnessed", "")
 
 
-def test_a_torn_line_is_named_and_is_no_fault(ada: Machine) -> None:
+def test_a_torn_line_is_named_and_is_no_fault(ada: PeerWithLedger) -> None:
     lines = ada.lines
     lines.insert(8, lines[8][:40] + b"\n")
     ada.rewrite(lines)
@@ -145,11 +145,11 @@ def test_a_torn_line_is_named_and_is_no_fault(ada: Machine) -> None:
     assert (found.torn_lines, found.faults, found.entries) == (1, (), ENTRIES)
 
 
-def test_consistent_rewrite_is_found_by_its_own_head_or_by_a_notary(ada: Machine, tmp_path: Path) -> None:
-    bo = Machine(tmp_path / "bo", BO)
+def test_consistent_rewrite_is_found_by_its_own_head_or_by_a_notary(ada: PeerWithLedger, tmp_path: Path) -> None:
+    bo = PeerWithLedger(tmp_path / "bo", BO)
     for signed in statements.read(ada.folder / "heads.jsonl"):
         bo.witness(signed)
-    forge(ada, ENTRIES, changed=2)
+    forge_ledger(ada, ENTRIES, changed=2)
     assert "its own head" in alone(ada)[1]
     assert "rewritten" in alone(ada)[1]
     (ada.folder / "heads.jsonl").unlink()
@@ -161,9 +161,9 @@ def test_consistent_rewrite_is_found_by_its_own_head_or_by_a_notary(ada: Machine
     assert "the first 7 entries: rewritten" in cause
 
 
-def test_audit_reports_the_tail_that_no_notary_has_seen(ada: Machine, tmp_path: Path) -> None:
-    bo = Machine(tmp_path / "bo", BO)
-    cy = Machine(tmp_path / "cy", CY)
+def test_audit_reports_the_tail_that_no_notary_has_seen(ada: PeerWithLedger, tmp_path: Path) -> None:
+    bo = PeerWithLedger(tmp_path / "bo", BO)
+    cy = PeerWithLedger(tmp_path / "cy", CY)
     (early,) = statements.read(ada.folder / "heads.jsonl")
     bo.witness(early)
     ada.send(CY.peer_id, 3)
@@ -177,8 +177,8 @@ def test_audit_reports_the_tail_that_no_notary_has_seen(ada: Machine, tmp_path: 
     assert "unwitnessed tail: 2 entries" in found.text
 
 
-def test_ledger_shorter_than_a_notarised_head_is_reported_as_truncated(ada: Machine, tmp_path: Path) -> None:
-    bo = Machine(tmp_path / "bo", BO)
+def test_ledger_shorter_than_a_notarised_head_is_reported_as_truncated(ada: PeerWithLedger, tmp_path: Path) -> None:
+    bo = PeerWithLedger(tmp_path / "bo", BO)
     bo.witness(ada.sign(2))
     (ada.folder / "heads.jsonl").unlink()
     ada.rewrite(ada.lines[:8])
@@ -187,11 +187,11 @@ def test_ledger_shorter_than_a_notarised_head_is_reported_as_truncated(ada: Mach
     assert "over 12 entries, the ledger has 8: truncated" in found.faults[0]
 
 
-def test_two_heads_of_one_length_are_a_fork_whatever_the_ledger_says(ada: Machine, tmp_path: Path) -> None:
-    bo = Machine(tmp_path / "bo", BO)
-    cy = Machine(tmp_path / "cy", CY)
+def test_two_heads_of_one_length_are_a_fork_whatever_the_ledger_says(ada: PeerWithLedger, tmp_path: Path) -> None:
+    bo = PeerWithLedger(tmp_path / "bo", BO)
+    cy = PeerWithLedger(tmp_path / "cy", CY)
     bo.witness(ada.sign(2))
-    twin = Machine(tmp_path / "twin", ADA)
+    twin = PeerWithLedger(tmp_path / "twin", ADA)
     forge_from = twin.send(CY.peer_id, ENTRIES)
     assert len(forge_from) == ENTRIES
     cy.witness(twin.sign(2))
@@ -199,7 +199,7 @@ def test_two_heads_of_one_length_are_a_fork_whatever_the_ledger_says(ada: Machin
     assert any(fault.startswith("forked:") for fault in found.faults)
 
 
-def test_a_head_by_somebody_else_is_a_wrong_signer(ada: Machine) -> None:
+def test_a_head_by_somebody_else_is_a_wrong_signer(ada: PeerWithLedger) -> None:
     (good,) = statements.read(ada.folder / "heads.jsonl")
     head = TreeHead.read(good)
     statements.replace(ada.folder / "heads.jsonl", [head.sign(CY), good])
@@ -207,7 +207,7 @@ def test_a_head_by_somebody_else_is_a_wrong_signer(ada: Machine) -> None:
     assert "wrong signer" in "".join(audit(ada.path, (), BO.peer_id).faults)
 
 
-def test_heads_without_their_authors_signature_count_for_nothing(ada: Machine, tmp_path: Path) -> None:
+def test_heads_without_their_authors_signature_count_for_nothing(ada: PeerWithLedger, tmp_path: Path) -> None:
     (good,) = statements.read(ada.folder / "heads.jsonl")
     lie = TreeHead(RUN_ID, 7, bytes(32), 1, 0.0)
     forged = Signed(ADA.peer_id, lie.sign(CY).payload, lie.sign(CY).signature)
@@ -221,8 +221,8 @@ def test_heads_without_their_authors_signature_count_for_nothing(ada: Machine, t
     assert audit(ada.path, [file], None).verdict == "witnessed"
 
 
-def test_ledger_owner_comes_from_its_heads_its_folder_or_the_user(ada: Machine, tmp_path: Path) -> None:
-    bo = Machine(tmp_path / "bo", BO)
+def test_ledger_owner_comes_from_its_heads_its_folder_or_the_user(ada: PeerWithLedger, tmp_path: Path) -> None:
+    bo = PeerWithLedger(tmp_path / "bo", BO)
     (head,) = statements.read(ada.folder / "heads.jsonl")
     bo.witness(head)
     copy = tmp_path / "copy.jsonl"
@@ -237,8 +237,8 @@ def test_ledger_owner_comes_from_its_heads_its_folder_or_the_user(ada: Machine, 
     assert audit(named, [bo.folder], None).witnessed_entries == 7
 
 
-def test_a_ledger_that_is_not_the_signed_one_is_never_signed_again(ada: Machine) -> None:
-    forge(ada, ENTRIES, changed=2)
+def test_a_ledger_that_is_not_the_signed_one_is_never_signed_again(ada: PeerWithLedger) -> None:
+    forge_ledger(ada, ENTRIES, changed=2)
     with Ledger(ada.path, lambda: 0.0) as ledger, pytest.raises(StateError, match="is not the one whose first 7"):
         OwnHeads(ada.folder, ADA, RUN_ID, ledger)
 

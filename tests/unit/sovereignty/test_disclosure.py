@@ -7,16 +7,16 @@ import pytest
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from tests.unit.peers.cli.command_line import tapestry
-from tests.unit.sovereignty.ledgers import ADA, BO, Machine
+from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger
 
 NONE_LEFT = "None of this machine's text has left"
 UNSURE = "cannot rule it out"
 SANDBOXED = "policy/a sandbox/confined update/1"
 
 
-def machine(folder: Path, permits: str) -> Machine:
+def machine(folder: Path, permits: str) -> PeerWithLedger:
     """A peer with one entry for each permit. A frame has 1,000 bytes."""
-    made = Machine(folder, ADA)
+    made = PeerWithLedger(folder, ADA)
     with Ledger(made.path, lambda: 1.0) as ledger:
         for permit in permits.split():
             if (word := permit.partition("/")[0]) in tuple(Kind):
@@ -53,7 +53,7 @@ def test_the_first_line_says_whether_text_has_left(tmp_path: Path, permits: str,
 
 def test_first_line_states_how_much_is_proven(tmp_path: Path) -> None:
     ada = machine(tmp_path / "ada", SANDBOXED)
-    bo = Machine(tmp_path / "bo", BO)
+    bo = PeerWithLedger(tmp_path / "bo", BO)
     bo.witness(ada.sign())
     assert "could have rewritten it. It cannot prove that other programs sent nothing" in first_line(ada.folder)
     assert "prove all its 3 entries" in first_line(ada.folder, "--notary", bo.folder)

@@ -13,15 +13,15 @@ from swarm.sovereignty.auditing.export import check_export, is_export, write_exp
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.permit import Kind
 from tests.long import example_count
-from tests.unit.sovereignty.ledgers import ADA, BO, CY, Machine, forge
+from tests.unit.sovereignty.ledgers import ADA, BO, CY, PeerWithLedger, forge_ledger
 
 SIGNED = 10
 ALL: frozenset[Kind] = frozenset()
 
 
 @pytest.fixture
-def ada(tmp_path: Path) -> Machine:
-    machine = Machine(tmp_path / "ada", ADA)
+def ada(tmp_path: Path) -> PeerWithLedger:
+    machine = PeerWithLedger(tmp_path / "ada", ADA)
     machine.send(BO.peer_id, SIGNED)
     machine.sign()
     machine.send(CY.peer_id, 3)
@@ -31,7 +31,7 @@ def ada(tmp_path: Path) -> Machine:
 @pytest.mark.parametrize("tier", Tier)
 @pytest.mark.parametrize("kinds", [ALL, frozenset({Kind.UPDATE})])
 def test_an_export_reveals_its_tier_and_verifies_against_the_head(
-    ada: Machine, tmp_path: Path, tier: Tier, kinds: frozenset[Kind]
+    ada: PeerWithLedger, tmp_path: Path, tier: Tier, kinds: frozenset[Kind]
 ) -> None:
     before = ada.path.read_bytes()
     out = tmp_path / "out.jsonl"
@@ -56,7 +56,7 @@ def test_an_export_reveals_its_tier_and_verifies_against_the_head(
 def test_no_number_or_name_in_an_export_can_be_changed(tmp_path: Path, data: st.DataObject) -> None:
     out = tmp_path / "out.jsonl"
     if not out.exists():
-        machine = Machine(tmp_path / "ada", ADA)
+        machine = PeerWithLedger(tmp_path / "ada", ADA)
         machine.send(BO.peer_id, SIGNED)
         machine.sign()
         write_export(machine.path, out, Tier.PRIVATE, ALL)
@@ -77,7 +77,7 @@ def test_no_number_or_name_in_an_export_can_be_changed(tmp_path: Path, data: st.
     assert check_export(bent, None).verdict == "refuted"
 
 
-def test_entries_cannot_be_left_out_of_a_whole_export(ada: Machine, tmp_path: Path) -> None:
+def test_entries_cannot_be_left_out_of_a_whole_export(ada: PeerWithLedger, tmp_path: Path) -> None:
     out = tmp_path / "out.jsonl"
     write_export(ada.path, out, Tier.PUBLIC, ALL)
     lines = out.read_text().splitlines(keepends=True)
@@ -85,7 +85,7 @@ def test_entries_cannot_be_left_out_of_a_whole_export(ada: Machine, tmp_path: Pa
     assert "not the ones the head was signed over" in check_export(out, None).faults[0]
 
 
-def test_partial_export_is_verified_by_its_inclusion_proofs(ada: Machine, tmp_path: Path) -> None:
+def test_partial_export_is_verified_by_its_inclusion_proofs(ada: PeerWithLedger, tmp_path: Path) -> None:
     out = tmp_path / "out.jsonl"
     write_export(ada.path, out, Tier.PUBLIC, frozenset({Kind.UPDATE}))
     lines = [json.loads(line) for line in out.read_text().splitlines()]
@@ -94,10 +94,10 @@ def test_partial_export_is_verified_by_its_inclusion_proofs(ada: Machine, tmp_pa
     assert check_export(out, None).faults == ("entry 1 is not under the head",)
 
 
-def test_another_history_a_missing_head_and_a_wrong_signer_are_refused(ada: Machine, tmp_path: Path) -> None:
+def test_another_history_a_missing_head_and_a_wrong_signer_are_refused(ada: PeerWithLedger, tmp_path: Path) -> None:
     write_export(ada.path, tmp_path / "good.jsonl", Tier.PUBLIC, ALL)
     assert "wrong signer" in check_export(tmp_path / "good.jsonl", BO.peer_id).faults[0]
-    forge(ada, SIGNED, changed=2)
+    forge_ledger(ada, SIGNED, changed=2)
     with pytest.raises(StateError, match="not the one its newest head was signed over"):
         write_export(ada.path, tmp_path / "a.jsonl", Tier.PUBLIC, ALL)
     (ada.folder / "heads.jsonl").unlink()

@@ -16,18 +16,18 @@ from swarm.sovereignty.receipts import (
 )
 from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES, FrameReceipt
 from tests.simulation import peer_identity
-from tests.unit.sovereignty.ledgers import ADA, BO, CY, RUN_ID, Machine
+from tests.unit.sovereignty.ledgers import ADA, BO, CY, RUN_ID, PeerWithLedger
 
 
 @pytest.fixture
-def pair(tmp_path: Path) -> tuple[Machine, Machine]:
-    ada = Machine(tmp_path / "ada", ADA)
-    bo = Machine(tmp_path / "bo", BO)
+def pair(tmp_path: Path) -> tuple[PeerWithLedger, PeerWithLedger]:
+    ada = PeerWithLedger(tmp_path / "ada", ADA)
+    bo = PeerWithLedger(tmp_path / "bo", BO)
     ada.send("directory", 2)
     return ada, bo
 
 
-def test_ledgers_agree_whatever_the_order_of_arrival(pair: tuple[Machine, Machine]) -> None:
+def test_ledgers_agree_whatever_the_order_of_arrival(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     ada, bo = pair
     there = ada.send(BO.peer_id, 6)
     back = bo.send(ADA.peer_id, 3)
@@ -45,7 +45,7 @@ def test_ledgers_agree_whatever_the_order_of_arrival(pair: tuple[Machine, Machin
     assert other.agreed_frames == 3
 
 
-def test_lost_frames_are_reported_as_a_difference_and_not_a_fault(pair: tuple[Machine, Machine]) -> None:
+def test_lost_frames_are_reported_as_a_difference_and_not_a_fault(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     ada, bo = pair
     sent = ada.send(BO.peer_id, 6)
     bo.countersign(ADA.peer_id, sent[:2] + sent[3:5])
@@ -63,7 +63,7 @@ def test_lost_frames_are_reported_as_a_difference_and_not_a_fault(pair: tuple[Ma
     assert "entries 4, 7" in found.text
 
 
-def test_a_frame_that_the_senders_ledger_hides_is_a_contradiction(pair: tuple[Machine, Machine]) -> None:
+def test_a_frame_that_the_senders_ledger_hides_is_a_contradiction(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     ada, bo = pair
     sent = ada.send(BO.peer_id, 3)
     bo.countersign(ADA.peer_id, [*sent, b"off the record"])
@@ -77,7 +77,7 @@ def test_a_frame_that_the_senders_ledger_hides_is_a_contradiction(pair: tuple[Ma
     assert reconcile(bo.path, ada.path).faults == found.faults
 
 
-def test_one_copy_of_a_receipt_is_enough_and_two_must_be_the_same(pair: tuple[Machine, Machine]) -> None:
+def test_one_copy_of_a_receipt_is_enough_and_two_must_be_the_same(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     ada, bo = pair
     sent = ada.send(BO.peer_id, 3)
     (receipt,) = bo.countersign(ADA.peer_id, sent)
@@ -93,7 +93,7 @@ def test_one_copy_of_a_receipt_is_enough_and_two_must_be_the_same(pair: tuple[Ma
     assert "two different receipts with number 1" in reconcile(ada.path, bo.path).faults[0]
 
 
-def test_receipts_that_lie_about_bytes_or_signer_are_faults(pair: tuple[Machine, Machine]) -> None:
+def test_receipts_that_lie_about_bytes_or_signer_are_faults(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     ada, bo = pair
     sent = ada.send(BO.peer_id, 2)
     (receipt,) = bo.countersign(ADA.peer_id, sent)
@@ -111,7 +111,7 @@ def test_receipts_that_lie_about_bytes_or_signer_are_faults(pair: tuple[Machine,
     assert "not its author's" in reconcile(ada.path, bo.path).faults[0]
 
 
-def test_reconciling_needs_two_different_identifiable_peers(pair: tuple[Machine, Machine]) -> None:
+def test_reconciling_needs_two_different_identifiable_peers(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     ada, bo = pair
     ada.sign()
     with pytest.raises(StateError, match="same peer"):
@@ -121,7 +121,7 @@ def test_reconciling_needs_two_different_identifiable_peers(pair: tuple[Machine,
         reconcile(ada.path, bo.path)
 
 
-def test_a_receipt_is_kept_once_and_never_for_more_than_was_sent(pair: tuple[Machine, Machine]) -> None:
+def test_a_receipt_is_kept_once_and_never_for_more_than_was_sent(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     ada, bo = pair
     sent = ada.send(BO.peer_id, 3)
     (first,) = bo.countersign(ADA.peer_id, sent[:2])
@@ -136,10 +136,10 @@ def test_a_receipt_is_kept_once_and_never_for_more_than_was_sent(pair: tuple[Mac
         fresh.keep(third, 5)
     with pytest.raises(ProtocolError, match="another peer"):
         Receipts(ada.folder, CY, RUN_ID).keep(third, 100)
-    assert FrameReceipt.read(Machine(bo.folder, BO).countersign(ADA.peer_id, sent)[0]).number == 4
+    assert FrameReceipt.read(PeerWithLedger(bo.folder, BO).countersign(ADA.peer_id, sent)[0]).number == 4
 
 
-def test_receipts_wait_until_they_are_taken_and_are_bounded(pair: tuple[Machine, Machine]) -> None:
+def test_receipts_wait_until_they_are_taken_and_are_bounded(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     _, bo = pair
     inbox = FrameInbox()
     for number in range(MAX_RECEIPT_FRAMES + 1):

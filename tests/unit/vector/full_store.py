@@ -7,7 +7,7 @@ from pathlib import Path
 from swarm.vector.chunk_store import Backing, ChunkStore
 
 
-def full_store(size_bytes: int) -> ChunkStore:
+def make_full_store(size_bytes: int) -> ChunkStore:
     """A store whose file takes no write."""
     with tempfile.NamedTemporaryFile() as file:
         descriptor = os.open(file.name, os.O_RDONLY)

@@ -7,13 +7,13 @@ from swarm.errors import ProtocolError, StateError
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Grid
 from swarm.vector.stored import Int8Chunks, int8_slot_bytes
-from tests.unit.vector.full_store import full_store
+from tests.unit.vector.full_store import make_full_store
 
 GRID = Grid(700, 256)
 
 
 def test_a_chunk_that_the_disk_refuses_is_zeros() -> None:
-    kept = Int8Chunks.zeros(GRID, store := full_store(int8_slot_bytes(GRID)))
+    kept = Int8Chunks.zeros(GRID, store := make_full_store(int8_slot_bytes(GRID)))
     with pytest.raises(StateError):
         kept.put(0, np.ones(256, np.float32))
     assert 0 not in kept

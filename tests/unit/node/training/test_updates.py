@@ -45,7 +45,7 @@ from swarm.storage.residual import Residual
 from swarm.vector.stored import int8_slot_bytes
 from tests.simulation import make_charter, peer_identity
 from tests.unit.chain.samples import zero_head
-from tests.unit.vector.full_store import full_store
+from tests.unit.vector.full_store import make_full_store
 
 ME = peer_identity(0).peer_id
 N = 600
@@ -242,7 +242,7 @@ def test_an_update_outside_of_the_roster_is_whole_in_the_next_one() -> None:
 def test_update_that_a_full_disk_cannot_store_is_dropped_and_reported() -> None:
     async def scene() -> None:
         stage = Stage()
-        stage.residual._store = full_store(int8_slot_bytes(stage.run.grid))
+        stage.residual._store = make_full_store(int8_slot_bytes(stage.run.grid))
         await stage.miss(1, await stage.offer(0, 4))
         assert stage.said == [(1, 40, False, DISK_FULL)]
         assert stage.work.carried_tokens == 0

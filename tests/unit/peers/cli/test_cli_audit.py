@@ -11,13 +11,13 @@ from tests.governing import changed
 from tests.simulation import CREATED_S, make_charter
 from tests.unit.peers.cli.command_line import tapestry
 from tests.unit.peers.tools.lineage.folders import make_state
-from tests.unit.sovereignty.ledgers import ADA, BO, Machine
+from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger
 
 
 @pytest.fixture
-def pair(tmp_path: Path) -> tuple[Machine, Machine]:
-    ada = Machine(tmp_path / "ada", ADA)
-    bo = Machine(tmp_path / "bo", BO)
+def pair(tmp_path: Path) -> tuple[PeerWithLedger, PeerWithLedger]:
+    ada = PeerWithLedger(tmp_path / "ada", ADA)
+    bo = PeerWithLedger(tmp_path / "bo", BO)
     sent = ada.send(BO.peer_id, 5)
     bo.countersign(ADA.peer_id, sent[:4])
     bo.send("directory", 1)
@@ -27,7 +27,7 @@ def pair(tmp_path: Path) -> tuple[Machine, Machine]:
     return ada, bo
 
 
-def test_verify_works_with_and_without_notaries(pair: tuple[Machine, Machine]) -> None:
+def test_verify_works_with_and_without_notaries(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     ada, bo = pair
     for path in (ada.path, ada.folder):
         assert "self-consistent, unwitnessed: 7 entries" in tapestry("verify", path)[0]
@@ -43,7 +43,7 @@ def test_verify_works_with_and_without_notaries(pair: tuple[Machine, Machine]) -
     assert document["witnesses"] == [str(file)]
 
 
-def test_verify_says_what_is_wrong_in_one_line_and_exits_1(pair: tuple[Machine, Machine]) -> None:
+def test_verify_says_what_is_wrong_in_one_line_and_exits_1(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
     ada, _ = pair
     lines = ada.lines
     ada.rewrite([*lines[:2], *lines[3:]])
@@ -55,7 +55,9 @@ def test_verify_says_what_is_wrong_in_one_line_and_exits_1(pair: tuple[Machine, 
     assert document["faults"]
 
 
-def test_reconcile_names_the_difference_and_refuses_a_contradiction(pair: tuple[Machine, Machine]) -> None:
+def test_reconcile_names_the_difference_and_refuses_a_contradiction(
+    pair: tuple[PeerWithLedger, PeerWithLedger],
+) -> None:
     ada, bo = pair
     text = tapestry("reconcile", ada.folder, bo.folder)[0]
     assert "4 frames" in text
@@ -71,7 +73,7 @@ def test_reconcile_names_the_difference_and_refuses_a_contradiction(pair: tuple[
 
 @pytest.mark.parametrize("tier", ["public", "consortium", "private"])
 def test_ledger_export_verifies_without_any_other_file(
-    pair: tuple[Machine, Machine], tmp_path: Path, tier: str
+    pair: tuple[PeerWithLedger, PeerWithLedger], tmp_path: Path, tier: str
 ) -> None:
     ada, _ = pair
     out = tmp_path / "elsewhere" / "export.jsonl"
@@ -83,7 +85,7 @@ def test_ledger_export_verifies_without_any_other_file(
     assert "not the ones the head was signed over" in tapestry("verify", out, code=1)[1]
 
 
-def test_usage_errors_exit_2(pair: tuple[Machine, Machine], tmp_path: Path) -> None:
+def test_usage_errors_exit_2(pair: tuple[PeerWithLedger, PeerWithLedger], tmp_path: Path) -> None:
     ada, bo = pair
     export = tmp_path / "export.jsonl"
     tapestry("export", ada.path, "--out", export)
@@ -110,7 +112,7 @@ def test_help_names_every_command() -> None:
     assert all(word in text for word in ("verify", "reconcile", "export"))
 
 
-def test_unusable_notary_file_is_reported(pair: tuple[Machine, Machine], tmp_path: Path) -> None:
+def test_unusable_notary_file_is_reported(pair: tuple[PeerWithLedger, PeerWithLedger], tmp_path: Path) -> None:
     ada, _ = pair
     (tmp_path / "folder.jsonl").mkdir()
     tapestry("verify", ada.path, "--notary", tmp_path / "folder.jsonl")

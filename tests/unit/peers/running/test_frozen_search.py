@@ -20,7 +20,15 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, StateError
 from swarm.node.lifecycle.data_cap import DataCap
 from tests.long import LONG
-from tests.unit.corpora.weights import FIRST, FIRST_BYTES, SECOND, files_in, flip, make_state, make_weights
+from tests.unit.corpora.weights import (
+    LARGE_FILE,
+    LARGE_FILE_BYTES,
+    SMALL_FILE,
+    flip_first_bit,
+    make_state_without_weights,
+    make_weights,
+    read_weight_files,
+)
 from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
 
 
@@ -30,10 +38,10 @@ class Machine:
         self.state = place / "state"
         self.weights = make_weights(place / "weights")
         self.snapshot = place / "hub" / f"models--{REPO.replace('/', '--')}" / "snapshots" / COMMIT
-        self.model, self.folder = make_state(self.state, self.weights)
+        self.model, self.folder = make_state_without_weights(self.state, self.weights)
         self.turn = self.state / frozen.SEARCHED_NAME
         self.searches: list[FrozenSearch] = []
-        hub.files = files_in(self.weights)
+        hub.files = read_weight_files(self.weights)
         mailbox.offer_model_files(self.state / "trainer", are_whole=True)
 
     def start(self, adopted: Path | None = None, *, trains: bool = True) -> str:
@@ -63,7 +71,7 @@ class Machine:
 
     @property
     def is_whole(self) -> bool:
-        return not self.folder.lacking() and files_in(self.folder.path) == files_in(self.weights)
+        return not self.folder.lacking() and read_weight_files(self.folder.path) == read_weight_files(self.weights)
 
 
 @pytest.fixture
@@ -82,7 +90,7 @@ def _refuse(*_: object) -> None:
 @pytest.mark.parametrize("trains", [True, False])
 def test_an_adopted_folder_is_linked(machine: Machine, trains: bool) -> None:
     assert not machine.start(machine.weights, trains=trains)
-    assert (machine.folder.path / FIRST).samefile(machine.weights / FIRST)
+    assert (machine.folder.path / LARGE_FILE).samefile(machine.weights / LARGE_FILE)
     assert machine.is_whole
     assert not machine.hub.requests
 
@@ -95,11 +103,17 @@ def test_a_folder_on_another_disk_is_copied(machine: Machine, monkeypatch: pytes
 
 @pytest.mark.parametrize(
     ("change", "said"),
-    [(flip, "has other content"), (Path.unlink, "is missing"), (lambda path: path.write_bytes(b"x"), "has 1 bytes")],
+    [
+        (flip_first_bit, "has other content"),
+        (Path.unlink, "is missing"),
+        (lambda path: path.write_bytes(b"x"), "has 1 bytes"),
+    ],
 )
 def test_other_adopted_weights_are_refused(machine: Machine, change: Callable[[Path], object], said: str) -> None:
-    change(machine.weights / SECOND)
-    with pytest.raises(ModelError, match=f"{machine.weights / SECOND} {said}.*{REPO}@{COMMIT}, or leave --adopt out"):
+    change(machine.weights / SMALL_FILE)
+    with pytest.raises(
+        ModelError, match=f"{machine.weights / SMALL_FILE} {said}.*{REPO}@{COMMIT}, or leave --adopt out"
+    ):
         machine.start(machine.weights)
 
 
@@ -108,36 +122,36 @@ def test_a_changed_file_is_replaced_and_the_cache_is_never_written(machine: Mach
     assert frozen_of(machine.state, machine.model) == machine.snapshot
     assert not machine.start()
     assert not machine.hub.requests
-    assert (machine.folder.path / FIRST).samefile(machine.snapshot / FIRST)
-    flip(machine.snapshot / FIRST)
-    cached = files_in(machine.snapshot)
-    with pytest.raises(ModelError, match=f"{machine.folder.path / FIRST} has other content.*Delete that file"):
+    assert (machine.folder.path / LARGE_FILE).samefile(machine.snapshot / LARGE_FILE)
+    flip_first_bit(machine.snapshot / LARGE_FILE)
+    cached = read_weight_files(machine.snapshot)
+    with pytest.raises(ModelError, match=f"{machine.folder.path / LARGE_FILE} has other content.*Delete that file"):
         frozen_of(machine.state, machine.model)
     (machine.folder.path / "model.safetensors").touch()
     own, of_cache = machine.start().splitlines()
-    assert str(machine.folder.path / FIRST) in own
-    assert f"{machine.snapshot / FIRST} has other content" in of_cache
+    assert str(machine.folder.path / LARGE_FILE) in own
+    assert f"{machine.snapshot / LARGE_FILE} has other content" in of_cache
     assert machine.is_whole
-    assert machine.hub.downloaded == [FIRST]
-    assert files_in(machine.snapshot) == cached
+    assert machine.hub.downloaded == [LARGE_FILE]
+    assert read_weight_files(machine.snapshot) == cached
 
 
 def test_an_index_cannot_name_other_files(machine: Machine, tmp_path: Path) -> None:
-    (machine.weights / SECOND).unlink()
-    model, folder = make_state(tmp_path / "other", machine.weights)
+    (machine.weights / SMALL_FILE).unlink()
+    model, folder = make_state_without_weights(tmp_path / "other", machine.weights)
     resolver.from_folder(machine.weights, id, folder)
-    with pytest.raises(ModelError, match=f"{SECOND} would be loaded"):
+    with pytest.raises(ModelError, match=f"{SMALL_FILE} would be loaded"):
         frozen_of(tmp_path / "other", model)
 
 
 @pytest.mark.parametrize(("is_right", "fault"), [(True, ""), (False, ""), (True, "whole")])
 def test_hub_download_resumes_an_unfinished_file(machine: Machine, is_right: bool, fault: str) -> None:
-    begun = machine.hub.files[FIRST][: 3 * PIECE_BYTES]
-    (machine.folder.path / f"{FIRST}.part").write_bytes(begun if is_right else begun[::-1])
+    begun = machine.hub.files[LARGE_FILE][: 3 * PIECE_BYTES]
+    (machine.folder.path / f"{LARGE_FILE}.part").write_bytes(begun if is_right else begun[::-1])
     machine.hub.fault = fault
     assert not machine.start()
     assert machine.is_whole
-    assert fault or (machine.hub.sent_bytes < FIRST_BYTES - 2 * PIECE_BYTES) == is_right
+    assert fault or (machine.hub.sent_bytes < LARGE_FILE_BYTES - 2 * PIECE_BYTES) == is_right
 
 
 @pytest.mark.parametrize(
@@ -146,8 +160,8 @@ def test_hub_download_resumes_an_unfinished_file(machine: Machine, is_right: boo
         ("gated", "accept its terms there, then log in"),
         ("busy", "it answers 503"),
         ("portal", "config.json is larger than the charter's"),
-        ("cut", f"{FIRST} broke off"),
-        ("damaged", f"{FIRST} has other content than the charter's"),
+        ("cut", f"{LARGE_FILE} broke off"),
+        ("damaged", f"{LARGE_FILE} has other content than the charter's"),
     ],
 )
 def test_peers_are_asked_when_the_hub_fails(machine: Machine, fault: str, said: str) -> None:
@@ -155,13 +169,13 @@ def test_peers_are_asked_when_the_hub_fails(machine: Machine, fault: str, said: 
     warning = machine.start()
     assert said in warning
     assert warning.endswith("this peer asks other peers")
-    assert not (machine.folder.path / FIRST).exists()
+    assert not (machine.folder.path / LARGE_FILE).exists()
 
 
 def test_the_hub_cannot_send_more_than_the_charter_names(machine: Machine) -> None:
-    machine.hub.files[FIRST] *= 2
-    assert f"its {FIRST} is larger than the charter's" in machine.start()
-    assert (machine.folder.path / f"{FIRST}.part").stat().st_size <= FIRST_BYTES
+    machine.hub.files[LARGE_FILE] *= 2
+    assert f"its {LARGE_FILE} is larger than the charter's" in machine.start()
+    assert (machine.folder.path / f"{LARGE_FILE}.part").stat().st_size <= LARGE_FILE_BYTES
     asked = machine.hub.requests
     machine.turn.unlink()
     machine.until(machine.turn.exists)
@@ -170,10 +184,10 @@ def test_the_hub_cannot_send_more_than_the_charter_names(machine: Machine) -> No
 
 def test_only_the_bytes_that_the_hub_sends_count_against_a_data_cap(machine: Machine) -> None:
     machine.fill_cache()
-    (machine.snapshot / FIRST).unlink()
+    (machine.snapshot / LARGE_FILE).unlink()
     assert not machine.start()
     assert machine.is_whole
-    assert DataCap(machine.state, 1).used_bytes() == round(1.1 * FIRST_BYTES)
+    assert DataCap(machine.state, 1).used_bytes() == round(1.1 * LARGE_FILE_BYTES)
 
 
 def test_unresponsive_hub_is_abandoned(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -250,7 +264,7 @@ def test_model_folder_linked_in_place_of_the_peers_own_is_not_modified(machine: 
     machine.folder.path.symlink_to(machine.snapshot)
     with pytest.raises(StateError, match=r"holds tokenizer.json.*--adopt"):
         machine.start()
-    assert files_in(machine.snapshot) == files_in(machine.weights)
+    assert read_weight_files(machine.snapshot) == read_weight_files(machine.weights)
 
 
 def test_bootstrap_node_replaces_an_earlier_folder_with_the_given_one(
@@ -262,10 +276,10 @@ def test_bootstrap_node_replaces_an_earlier_folder_with_the_given_one(
     monkeypatch.setattr(model_files, "open_verified", lambda *_: True)
     earlier = shutil.copytree(machine.weights, tmp_path / "earlier")
     assert start(earlier)
-    flip(earlier / FIRST)
+    flip_first_bit(earlier / LARGE_FILE)
     assert start(machine.weights)
     assert machine.is_whole
-    with pytest.raises(ModelError, match=f"{earlier / FIRST} has other content"):
+    with pytest.raises(ModelError, match=f"{earlier / LARGE_FILE} has other content"):
         start(earlier)
     assert start(None)
     assert machine.is_whole

@@ -19,7 +19,7 @@ from swarm.charter.manifest import RateDecay, Recipe, Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.training.messages import Base, FromTrainer, Skipped
 from swarm.vector.outer import OuterStep
-from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
 
 CONFIG = json.dumps(
     {
@@ -81,12 +81,12 @@ def trained(
 ) -> tuple[list[np.ndarray], list[str]]:
     """The updates of the built-in trainer, and its reports."""
     model = build(CONFIG, seed=2)
-    node = Node(vector_of(model).size)
+    node = Node(flatten_weights(model).size)
     node.said, node.decay = [], RateDecay() if training == OLD else DECAY
     node.is_adaptive = is_adaptive
     updates: list[np.ndarray] = []
-    base_N = vector_of(model)
-    with Script(lambda: updates.extend(rounds(node, base_N, ROUNDS, halve))):
+    base_N = flatten_weights(model)
+    with BackgroundScript(lambda: updates.extend(play_rounds(node, base_N, ROUNDS, halve))):
         try:
             step = InnerStep(model, training, CPU, on_change=lambda _, reason: node.said.append(reason))
             kept = InnerState(folder, model, step.inner, "these")

@@ -29,7 +29,7 @@ from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 from tests.long import LAB, LONG, lab_after
 from tests.simulation import make_charter
 from tests.unit.charter import samples
-from tests.unit.diloco.fake_node import FakeNode, rounds, vector_of
+from tests.unit.diloco.fake_node import FakeNode, flatten_weights, play_rounds
 from tests.unit.peers.data.own_text import POLICY, given
 from tests.unit.peers.training.small_trainer import CONFIG as UNTIED
 
@@ -78,7 +78,7 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
         each.mkdir(exist_ok=True)
     (data / "policy.toml").write_text(POLICY)
     (data / "a.txt").write_bytes(bytes(np.random.default_rng(1).integers(97, 123, 9_000, dtype=np.uint8)))
-    base_N = vector_of(build(CONFIG, 3))
+    base_N = flatten_weights(build(CONFIG, 3))
     node = Node(base_N.size)
     node.said = []
     node.send(Begin(charter_text()))
@@ -101,7 +101,7 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
     process = subprocess.Popen(command, env=environment, pass_fds=(control_fd, shared_fd))
     node._trainer_socket.close()  # otherwise the trainer's end would go unnoticed
     try:
-        updates = rounds(node, base_N, count, lambda base_N, update_N, number: base_N - update_N)
+        updates = play_rounds(node, base_N, count, lambda base_N, update_N, number: base_N - update_N)
         assert process.wait(240) == 0
     finally:
         process.kill()

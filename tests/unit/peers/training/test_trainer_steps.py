@@ -15,7 +15,7 @@ from peers.training.inner_loop import SkippedSteps
 from swarm import events
 from swarm.node.training.messages import Busy
 from swarm.vector.flatten import named_parameters, scatter
-from tests.unit.diloco.fake_node import vector_of
+from tests.unit.diloco.fake_node import flatten_weights
 from tests.unit.peers.training.small_trainer import CONFIG, NEW, OLD, ROUNDS, halve, sampler_of, trained
 
 
@@ -32,14 +32,14 @@ def test_only_the_first_step_reports_its_share(shard: Path, tmp_path: Path, monk
 def by_hand(shard: Path, step: Callable[[nn.Module, Tensor, int], None]) -> list[np.ndarray]:
     """The updates of a bare loop, in which `step` makes the inner steps."""
     model = build(CONFIG, seed=2)
-    base_N = vector_of(model)
+    base_N = flatten_weights(model)
     updates = list[np.ndarray]()
     batches = sampler_of(shard).batches()
     for number in range(1, ROUNDS + 1):
         scatter(base_N, named_parameters(model))
         for made in range(OLD.inner_steps):
             step(model, torch.from_numpy(next(batches)), (number - 1) * OLD.inner_steps + made)
-        updates.append(base_N - vector_of(model))
+        updates.append(base_N - flatten_weights(model))
         base_N = halve(base_N, updates[-1], number)
     return updates
 

@@ -25,7 +25,7 @@ from swarm.charter.manifest import Recipe, Training
 from swarm.charter.model import Adapter
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.vector.flatten import named_parameters, scatter
-from tests.unit.diloco.fake_node import vector_of
+from tests.unit.diloco.fake_node import flatten_weights
 
 MODEL = {
     "model_type": "llama",
@@ -53,7 +53,7 @@ def step_on(
     told = [] if said is None else said
     made = model_for(config, is_sharded=options.is_sharded)
     step = InnerStep(made, training, device, options, lambda size, reason: told.append(f"{size}: {reason}"))
-    scatter(vector_of(build(config)), named_parameters(step.model))
+    scatter(flatten_weights(build(config)), named_parameters(step.model))
     return step
 
 

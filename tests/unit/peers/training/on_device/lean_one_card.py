@@ -21,7 +21,7 @@ from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.diloco.scoring import temporarily_load
 from swarm.vector.flatten import named_parameters, tensor_spans
-from tests.unit.diloco.fake_node import vector_of
+from tests.unit.diloco.fake_node import flatten_weights
 from tests.unit.peers.training.lean.common import (
     LLAMA,
     distance,
@@ -121,7 +121,7 @@ def test_full_card_falls_back_to_lean_and_then_to_host_memory() -> None:
 def test_a_trainer_that_waits_on_a_full_card_follows_the_run() -> None:
     model = lean_step(CARD, "adamw", "bf16").model
     weights = tensor_spans(named_parameters(model))
-    before_N = vector_of(model)
+    before_N = flatten_weights(model)
     steps = InnerSteps(weights, before_N)
     update_N = np.ones_like(before_N)
     leave(0)
@@ -130,4 +130,4 @@ def test_a_trainer_that_waits_on_a_full_card_follows_the_run() -> None:
     with temporarily_load(model, weights, before_N):
         pass
     assert not update_N.any()
-    assert np.array_equal(vector_of(model), 2 * before_N)
+    assert np.array_equal(flatten_weights(model), 2 * before_N)

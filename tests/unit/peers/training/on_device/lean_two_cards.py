@@ -16,7 +16,7 @@ from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.training.messages import Base
 from swarm.vector import corrected
-from tests.unit.diloco.fake_node import FakeNode, vector_of
+from tests.unit.diloco.fake_node import FakeNode, flatten_weights
 from tests.unit.peers.training.lean.common import distance, first_moments_of, training_with, weights_of
 from tests.unit.peers.training.on_device.common import MODEL, TRAINING, failing, flat, step_on
 from tests.unit.peers.training.on_device.two_cards import CARDS, OURS_BL, PARTS, RANKS, on_second
@@ -71,19 +71,19 @@ def test_replicas_load_a_new_base_in_the_middle_of_a_mode_fallback() -> None:
     """After a mode fallback has run out of memory, the ranks have converted different numbers of weights."""
     training = training_with("adamw", batch_size=4, inner_steps=4)
     step = lean_step(training)
-    base_N = vector_of(step.model)
+    base_N = flatten_weights(step.model)
     weight = step.model.lm_head.weight
     with closing(FakeNode(base_N.size)) as node:  # each rank hears the same
         node.give_base(1, base_N)
         optimizer = SwarmOptimizer(step.model, step.inner, node.trainer, node.shared, training, ranks=RANKS)
         step(OURS_BL)
         optimizer.count_step()
-        stepped_N = vector_of(step.model)
+        stepped_N = flatten_weights(step.model)
         if not RANKS.is_first:
             weight.data = corrected.values(weight).view(weight.shape).to(weight.device)
             corrected.attach(weight, None)
         node.put(1.1 * base_N)
         node.send(Base(2, keeps_steps=True))
         optimizer.idle(1.0)
-    assert vector_of(step.model) == pytest.approx(stepped_N + 0.1 * base_N, abs=1e-5)
-    assert len(set(RANKS.gather(vector_of(step.model).tobytes()))) == 1
+    assert flatten_weights(step.model) == pytest.approx(stepped_N + 0.1 * base_N, abs=1e-5)
+    assert len(set(RANKS.gather(flatten_weights(step.model).tobytes()))) == 1

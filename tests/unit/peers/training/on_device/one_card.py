@@ -38,7 +38,7 @@ from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
 from swarm.node.training.messages import Release, Released, Score, Scored, TrainerHello, Warned
 from swarm.sovereignty.privacy import Budget
-from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
 from tests.unit.peers.training.on_device.common import (
     MODEL,
     TOKENS_BL,
@@ -55,7 +55,7 @@ from tests.unit.peers.training.on_device.common import (
 
 CARD = probe()
 EXACT = StepOptions(precision="fp32")
-BASE_N = vector_of(build(json.dumps(MODEL)))
+BASE_N = flatten_weights(build(json.dumps(MODEL)))
 TEXT = bytes(range(256)) * 8
 
 
@@ -90,7 +90,7 @@ def train(step: InnerStep, folder: Path, script: Callable[[FakeNode], object], s
             node.die()
             raise
 
-    with Script(play):
+    with BackgroundScript(play):
         try:
             kept = InnerState(folder, step.model, step.inner, "")
             optimizer = SwarmOptimizer(step.model, step.inner, node.trainer, node.shared, step.training)
@@ -108,7 +108,11 @@ def test_updates_are_those_of_the_cpu(changes: dict[str, Any], tmp_path_factory:
     for device in (cpu(), CARD):
         step = step_on(device, EXACT, training)
         folder = tmp_path_factory.mktemp("state")
-        train(step, folder, lambda node: updates.extend(rounds(node, BASE_N, 2, lambda base, update, _: base - update)))
+        train(
+            step,
+            folder,
+            lambda node: updates.extend(play_rounds(node, BASE_N, 2, lambda base, update, _: base - update)),
+        )
     for ours, right in zip(updates[2:], updates[:2], strict=True):
         assert distance(torch.from_numpy(ours), torch.from_numpy(right)) < 1e-4
 
@@ -180,7 +184,7 @@ def test_a_trainer_waits_while_a_game_fills_the_card_and_follows_its_node(tmp_pa
         node.stop(2 * BASE_N, 3)
 
     train(step, tmp_path, script)
-    np.testing.assert_array_equal(vector_of(step.model), 2 * BASE_N, "a base is loaded without any free memory")
+    np.testing.assert_array_equal(flatten_weights(step.model), 2 * BASE_N, "a base is loaded without any free memory")
 
 
 def test_step_that_does_not_fit_an_idle_card_is_refused() -> None:

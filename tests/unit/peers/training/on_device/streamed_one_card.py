@@ -30,7 +30,7 @@ from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
 from swarm.node.training.messages import TrainerHello
-from tests.unit.diloco.fake_node import FakeNode, Script, vector_of
+from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights
 from tests.unit.peers.training.on_device.common import (
     MODEL,
     TOKENS_BL,
@@ -184,7 +184,7 @@ def squeeze(step: InnerStep, free_bytes: int | None) -> None:
 
 
 def test_two_mode_fallbacks_in_one_round_keep_its_steps_and_the_optimizer_state(tmp_path: Path) -> None:
-    base_N = vector_of(build(json.dumps(MODEL | HEAVY)))
+    base_N = flatten_weights(build(json.dumps(MODEL | HEAVY)))
     updates = list[np.ndarray]()
 
     def script(node: FakeNode) -> None:
@@ -198,7 +198,7 @@ def test_two_mode_fallbacks_in_one_round_keep_its_steps_and_the_optimizer_state(
         node = FakeNode(base_N.size)
         used = list[str]()
         step = step_on(CARD, StepOptions(mode_selector=mode_selector), SHORT, **HEAVY)
-        with Script(lambda: script(node)), closing(node._trainer_socket):
+        with BackgroundScript(lambda: script(node)), closing(node._trainer_socket):
             kept = InnerState(tmp_path, step.model, step.inner, "")
             optimizer = SwarmOptimizer(step.model, step.inner, node.trainer, node.shared, SHORT)
             for number, each in enumerate(spare_bytes):
