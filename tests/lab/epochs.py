@@ -26,7 +26,7 @@ from swarm.corpora.supply import NodeView, ShardSupply
 from swarm.storage.tokens import Claims
 from swarm.sync.upload import unlimited_upload
 from tests.simulation import peer_identity
-from tests.unit.corpora.town import CorpusSwarm
+from tests.unit.corpora.corpus_swarm import CorpusSwarm
 
 _LENGTH = 4
 _SHARD_TOKENS = 256

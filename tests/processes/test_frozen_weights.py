@@ -19,7 +19,7 @@ from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
 from tests.processes.processes import Peer, Running, wait_for
-from tests.unit.corpora.weights import flip_first_bit
+from tests.unit.corpora.frozen_weights import flip_first_bit
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 Start = Callable[..., Peer]

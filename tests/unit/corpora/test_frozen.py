@@ -22,8 +22,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.model_downloads import Downloads
-from tests.unit.corpora.town import CorpusSwarm
-from tests.unit.corpora.weights import (
+from tests.unit.corpora.corpus_swarm import CorpusSwarm
+from tests.unit.corpora.frozen_weights import (
     LARGE_FILE,
     SMALL_FILE,
     flip_first_bit,

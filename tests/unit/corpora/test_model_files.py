@@ -12,7 +12,7 @@ from swarm.corpora import model_files
 from swarm.errors import ModelError
 from swarm.sovereignty.permit import Kind
 from tests.state0 import write_state0
-from tests.unit.corpora.town import CorpusSwarm, make_random_corpus
+from tests.unit.corpora.corpus_swarm import CorpusSwarm, make_random_corpus
 
 FILES = {"tokenizer.json": b"t" * 1_500_000, "LICENSE": b"Keep it.", "NOTICE": b"", "more/tools.jinja": b"{{ x }}"}
 DIGEST = model_files.digest_over(FILES)

@@ -19,7 +19,7 @@ from swarm.errors import DataError
 from swarm.identity.peer_id import PeerId
 from swarm.storage.tokens import Claims
 from swarm.sync.upload import unlimited_upload
-from tests.unit.corpora.town import DOWNLOADER, CorpusSwarm, make_random_corpus
+from tests.unit.corpora.corpus_swarm import DOWNLOADER, CorpusSwarm, make_random_corpus
 
 SHARD_BYTES = 10_000
 SHARDS = 12

@@ -21,7 +21,7 @@ from swarm.net.audited import AuditedStream
 from swarm.sync.upload import unlimited_upload
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS, peer_identity
-from tests.unit.corpora.town import CorpusSwarm, make_random_corpus
+from tests.unit.corpora.corpus_swarm import CorpusSwarm, make_random_corpus
 
 
 class Host:

@@ -20,7 +20,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, StateError
 from swarm.node.lifecycle.data_cap import DataCap
 from tests.long import LONG
-from tests.unit.corpora.weights import (
+from tests.unit.corpora.frozen_weights import (
     LARGE_FILE,
     LARGE_FILE_BYTES,
     SMALL_FILE,

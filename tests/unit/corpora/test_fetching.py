@@ -15,7 +15,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.permit import Kind, Permit
-from tests.unit.corpora.town import Answer, CorpusSwarm, make_random_corpus
+from tests.unit.corpora.corpus_swarm import Answer, CorpusSwarm, make_random_corpus
 
 SIZE = 5 * PIECE_BYTES + 17
 BIG = 2
