@@ -20,7 +20,7 @@ _LOOPBACK = Gateway("127.0.0.1", 0, ("127.0.0.1", 0))
 SWITCHED_OFF = struct.pack("!BBHI4x", 0, 128, 2, 1)
 
 
-class Router:
+class StandInRouter:
     """Serves as a context manager. NAT-PMP gives the port after the inner one."""
 
     def __init__(self, outer_host: str, at: Gateway = _LOOPBACK) -> None:

@@ -20,7 +20,7 @@ from swarm import events
 from swarm.net.router.gateway import Gateway
 from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import COMMAND, STAND_IN, Peer, digests_of, done, entrance_of, wait_for
-from tests.stand_in_router import Router
+from tests.stand_in_router import StandInRouter
 
 SERVER, ADA, BO, IPV6_ONLY = range(4)
 TOPOLOGY = Topology(
@@ -124,7 +124,7 @@ def forwarded(world: World, ada: Peer) -> None:
         run_in(nat, "nft", _FORWARDS + "".join(rules))
 
     with ThreadPoolExecutor(1, initializer=namespace.enter_path, initargs=(nat,)) as thread:
-        router = thread.submit(Router, str(host_outer(BO)), Gateway(str(NAT_NETWORK[1]))).result()
+        router = thread.submit(StandInRouter, str(host_outer(BO)), Gateway(str(NAT_NETWORK[1]))).result()
     router.changed = forward
     with router:
         for name, answer in (("NAT-PMP", None), ("UPnP", b"")):

@@ -13,14 +13,14 @@ from pathlib import Path
 import pyte
 
 from tests.processes.processes import LIMIT_S
-from tests.unit.telemetry.story import spent, story, write_logs
+from tests.unit.telemetry.story import make_privacy_spent_event, make_run_events, write_logs
 
 COLUMNS = 150
 LINES = 45
 
 
 def test_watch_draws_in_a_terminal_and_q_quits(tmp_path: Path) -> None:
-    folder = write_logs(tmp_path, [*story(), spent()])
+    folder = write_logs(tmp_path, [*make_run_events(), make_privacy_spent_event()])
     controller, terminal = pty.openpty()
     ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", LINES, COLUMNS, 0, 0))
     watching = subprocess.Popen(

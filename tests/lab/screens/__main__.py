@@ -18,7 +18,7 @@ from swarm.clock import unix_s
 from swarm.sandbox import levels
 from tests.lab.screens import checks, chromium, page, strangers
 from tests.lab.screens.swarm import Dashboard, ObserverCredentials, observer_credentials, small_swarm
-from tests.unit.telemetry.story import PEERS, spent, story, write_logs
+from tests.unit.telemetry.story import SAMPLE_PEERS, make_privacy_spent_event, make_run_events, write_logs
 
 ROUNDS = 24
 """Seen before the pictures are taken."""
@@ -119,11 +119,13 @@ def _keep(picture: bytes, path: Path) -> None:
 
 def _known_figures(browser: chromium.Browser, logs: Path) -> None:
     """Checks epsilon, isolation and refused frames with logs whose figures are known."""
-    ada, bob, cyn = (peer[-6:] for peer in PEERS)
-    shown = Dashboard("--events", write_logs(logs, [*story(), spent()]))
+    ada, bob, cyn = (peer[-6:] for peer in SAMPLE_PEERS)
+    shown = Dashboard("--events", write_logs(logs, [*make_run_events(), make_privacy_spent_event()]))
     try:
         browser.open(shown.url, *SHOTS[0][1:3])
-        browser.wait_for(f"{checks.PEERS}.length === {len(PEERS)} && {checks.TILES}['ε spent, at most'] === '0.50'")
+        browser.wait_for(
+            f"{checks.PEERS}.length === {len(SAMPLE_PEERS)} && {checks.TILES}['ε spent, at most'] === '0.50'"
+        )
         found = {row["Peer"]: (row["Isolation"], row["Refused"], row["ε"]) for row in browser.read(checks.PEERS)}
         expected = {ada: ("confined", "0", "0.50"), bob: ("confined", "0", UNKNOWN), cyn: ("confined", "1", UNKNOWN)}
         assert found == expected, found

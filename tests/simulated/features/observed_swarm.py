@@ -21,7 +21,7 @@ from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import View, view
 from tests.simulation import CREATED_S, Simulation
-from tests.unit.telemetry.story import story
+from tests.unit.telemetry.story import make_run_events
 
 NOW_S = CREATED_S + 1000.0
 OBSERVER = Identity.from_seed(bytes([7] * 32))
@@ -39,7 +39,7 @@ class Watched:
         self.refused: list[events.AnyEvent] = []
         gate = Gate(region="eu", label=label, min_contributors=1)
         portrait = self.portrait = PeerStatus(self.run, HOST)
-        for seen in story():
+        for seen in make_run_events():
             if not isinstance(seen.event, events.RoundCommitted):  # of other rounds than the records'
                 portrait.see(seen.at, seen.event)
         observer_service = ObserverService(

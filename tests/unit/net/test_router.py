@@ -10,22 +10,22 @@ from swarm.net.router import forwarding
 from swarm.net.router.forwarding import LEASE_S, Forwarding
 from swarm.net.router.gateway import PortMapping, RouterError, default_router
 from swarm.net.router.upnp import MAX_ANSWER_BYTES
-from tests.stand_in_router import SWITCHED_OFF, Router
+from tests.stand_in_router import SWITCHED_OFF, StandInRouter
 
 OUTER = "203.0.113.7"
 PORT = 24_000
 
 
 @pytest.fixture
-def router() -> Iterator[Router]:
-    with Router(OUTER) as running:
+def router() -> Iterator[StandInRouter]:
+    with StandInRouter(OUTER) as running:
         yield running
 
 
 @pytest.mark.parametrize(
     ("name", "upnp_error", "outer"), [("NAT-PMP", 0, PORT + 1), ("UPnP", 0, PORT), ("UPnP", 725, PORT)]
 )
-def test_a_mapping_lasts_as_long_as_the_node(router: Router, name: str, upnp_error: int, outer: int) -> None:
+def test_a_mapping_lasts_as_long_as_the_node(router: StandInRouter, name: str, upnp_error: int, outer: int) -> None:
     async def scenario() -> None:
         async with Forwarding(PORT, lambda: router.gateway, reported.append) as kept:
             assert kept.mapping == PortMapping(OUTER, outer, LEASE_S)
@@ -38,7 +38,7 @@ def test_a_mapping_lasts_as_long_as_the_node(router: Router, name: str, upnp_err
     assert name in reported[-1]
 
 
-def test_a_router_that_has_forgotten_is_asked_again(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_router_that_has_forgotten_is_asked_again(router: StandInRouter, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with Forwarding(PORT, lambda: router.gateway, lambda text: None), asyncio.timeout(20):
             router.mappings.clear()
@@ -62,7 +62,9 @@ def test_a_router_that_has_forgotten_is_asked_again(router: Router, monkeypatch:
         ("outer_host", "", "no connection to the internet"),
     ],
 )
-def test_refusal_or_bad_answer_of_the_router_is_reported(router: Router, field: str, value: object, cause: str) -> None:
+def test_refusal_or_bad_answer_of_the_router_is_reported(
+    router: StandInRouter, field: str, value: object, cause: str
+) -> None:
     router.nat_pmp_answer, router.upnp_error = SWITCHED_OFF, 606
     setattr(router, field, value)
     reported = asyncio.run(_refused(router))
@@ -70,7 +72,7 @@ def test_refusal_or_bad_answer_of_the_router_is_reported(router: Router, field: 
     assert f"forward TCP port {PORT}" in reported
 
 
-def test_requests_go_to_the_routers_address_only(router: Router) -> None:
+def test_requests_go_to_the_routers_address_only(router: StandInRouter) -> None:
     router.nat_pmp_answer, router.location = SWITCHED_OFF, router.location.replace("127.0.0.1", "localhost")
     assert "not the router's" in asyncio.run(_refused(router))
 
@@ -97,7 +99,7 @@ def test_a_mac_asks_its_route_command(tmp_path: Path, monkeypatch: pytest.Monkey
         default_router(tmp_path / "none")
 
 
-async def _refused(router: Router) -> str:
+async def _refused(router: StandInRouter) -> str:
     reported: list[str] = []
     async with Forwarding(PORT, lambda: router.gateway, reported.append) as kept:
         assert kept.mapping is None

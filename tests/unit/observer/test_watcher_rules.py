@@ -21,7 +21,7 @@ from swarm.telemetry.view import SILENT_AFTER_S, View, view
 from tests.governing import amendment, changed, revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import make_round, small_charter, zero_head
-from tests.unit.node.discovery.bootstrap_stand_in import NOW_S, Door, caller, wall_clock
+from tests.unit.node.discovery.bootstrap_stand_in import NOW_S, BootstrapStandIn, make_request_only_caller, wall_clock
 
 RUN = Run(small_charter())
 FLEET = [peer_identity(number) for number in range(3)]
@@ -80,7 +80,7 @@ class Watch:
         self._numbers = count(0, DOCUMENTS_EVERY) if asks_documents else count(1, DOCUMENTS_EVERY)
         self.watcher = Watcher(
             run=run,
-            caller=caller(network, OBSERVER, wire.Hello(run.id, shown)),
+            caller=make_request_only_caller(network, OBSERVER, wire.Hello(run.id, shown)),
             dht=self.dht.of(OBSERVER.peer_id),
             entries=[HOST.peer_id],
             on_observation=self.told.append,
@@ -102,8 +102,8 @@ def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(way: str) ->
 
     async def main() -> None:
         network = MemoryNetwork(0)
-        door = Door(network, HOST, RUN.charter)
-        newcomer = Door(network, NEWCOMER, RUN.charter)
+        door = BootstrapStandIn(network, HOST, RUN.charter)
+        newcomer = BootstrapStandIn(network, NEWCOMER, RUN.charter)
         await door.open()
         await newcomer.open()
         signed = issue(MEMBER_KEYS[0], RUN.charter, OBSERVER.peer_id, "DE", FAR_S, CREATED_S, "observer")
@@ -146,7 +146,7 @@ def test_a_run_is_watched_past_its_first_expiry_and_is_over_by_the_charter_in_fo
     async def main() -> None:
         run = Run(changed(small_charter(), run={"expires": int(NOW_S) - 1}))
         network = MemoryNetwork(0)
-        door = Door(network, HOST, run.charter)
+        door = BootstrapStandIn(network, HOST, run.charter)
         await door.open()
         watch = Watch(network, run, b"", asks_documents=True)
         assert any("the run is over" in remark for remark in (await watch.look(1)).remarks)

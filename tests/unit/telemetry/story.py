@@ -6,22 +6,22 @@ from swarm import events
 from swarm.telemetry.seen import LoggedEvent
 
 BEGAN_AT = 1_790_000_000.0
-PEERS = {"12D3KooWada": ("eu", "ada"), "12D3KooWbob": ("eu", "bo"), "12D3KooWcyn": ("asia", "cy")}
-ROUNDS = 4
+SAMPLE_PEERS = {"12D3KooWada": ("eu", "ada"), "12D3KooWbob": ("eu", "bo"), "12D3KooWcyn": ("asia", "cy")}
+SAMPLE_ROUNDS = 4
 
 
-def story(rounds: int = ROUNDS) -> list[LoggedEvent]:
+def make_run_events(rounds: int = SAMPLE_ROUNDS) -> list[LoggedEvent]:
     """All three logs, in the order of their events."""
     observed: list[LoggedEvent] = []
 
     def tell(peer: str, at: float, event: events.AnyEvent) -> None:
         observed.append(LoggedEvent(peer=peer, at=BEGAN_AT + at, event=event))
 
-    for peer, (region, member) in PEERS.items():
+    for peer, (region, member) in SAMPLE_PEERS.items():
         tell(peer, 0.0, _started(peer, region, member))
         tell(peer, 1.0, events.TrainerReady(isolation="confined", detail=""))
     for number in range(1, rounds + 1):
-        for place, (peer, (region, _)) in enumerate(PEERS.items()):
+        for place, (peer, (region, _)) in enumerate(SAMPLE_PEERS.items()):
             at = 10.0 * number + place / 10
             loss = 4.0 - number / 2 + place / 4
             tell(peer, at, events.TrainingProgress(round=number, step=9, loss=loss, tokens=90, tokens_per_s=100.0))
@@ -34,7 +34,7 @@ def story(rounds: int = ROUNDS) -> list[LoggedEvent]:
     return observed
 
 
-def spent() -> LoggedEvent:
+def make_privacy_spent_event() -> LoggedEvent:
     """The first peer's log entry about its privacy budget. Nothing in the story itself is private."""
     event = events.PrivacySpent(
         round=4,
@@ -78,8 +78,8 @@ def _committed(number: int) -> events.RoundCommitted:
     return events.RoundCommitted(
         round=number,
         attempt=1,
-        peers=tuple(PEERS),
-        contributors=tuple(PEERS),
+        peers=tuple(SAMPLE_PEERS),
+        contributors=tuple(SAMPLE_PEERS),
         voters=3,
         state_digest=f"{number:064x}",
         seconds=0.5,
@@ -87,7 +87,7 @@ def _committed(number: int) -> events.RoundCommitted:
 
 
 def _sent(number: int, peer: str, region: str) -> events.BytesOut:
-    others = [(other, at) for other, (at, _) in PEERS.items() if other != peer]
+    others = [(other, at) for other, (at, _) in SAMPLE_PEERS.items() if other != peer]
     sent_to = tuple(events.SentTo(peer=other, region=at, bytes=1000 * number) for other, at in others)
     return events.BytesOut(
         round=number,

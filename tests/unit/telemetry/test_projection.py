@@ -24,9 +24,9 @@ from swarm.telemetry.seen import (
 )
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
 from tests.long import example_count
-from tests.unit.telemetry.story import BEGAN_AT, PEERS, ROUNDS, spent, story
+from tests.unit.telemetry.story import BEGAN_AT, SAMPLE_PEERS, SAMPLE_ROUNDS, make_privacy_spent_event, make_run_events
 
-ADA, BOB, CYN = PEERS
+ADA, BOB, CYN = SAMPLE_PEERS
 NOW_S = BEGAN_AT + 72.0
 
 
@@ -37,7 +37,7 @@ def _view(told: list[Seen], now_s: float = NOW_S) -> View:
 def _decided(number: int, digest: str = "") -> RecordSeen:
     participants = tuple(
         Participant(peer=peer, region=region, member=member, tokens=50, weight=1, counted=peer != CYN)
-        for peer, (region, member) in PEERS.items()
+        for peer, (region, member) in SAMPLE_PEERS.items()
     )
     return RecordSeen(
         round=number,
@@ -90,7 +90,7 @@ def _charter(at: float, *regions: str) -> RunSeen:
 
 
 EVERYTHING: list[Seen] = [
-    *story(),
+    *make_run_events(),
     _charter(BEGAN_AT, "eu", "asia"),
     _charter(BEGAN_AT + 20, "eu", "asia", "africa"),
     _charter(BEGAN_AT + 20, "eu", "asia", "oceania"),
@@ -108,8 +108,8 @@ EVERYTHING: list[Seen] = [
 
 
 def test_view_has_the_expected_figures_for_a_whole_run() -> None:
-    seen = _view([*story()])
-    assert (seen.head, seen.state_digest) == (ROUNDS, f"{ROUNDS:064x}")
+    seen = _view([*make_run_events()])
+    assert (seen.head, seen.state_digest) == (SAMPLE_ROUNDS, f"{SAMPLE_ROUNDS:064x}")
     assert [(row.name, row.peers, row.live) for row in seen.regions] == [("asia", 1, 1), ("eu", 2, 2)]
     assert (seen.totals.refused, seen.totals.live, seen.totals.tokens_per_s) == (1, 3, 300.0)
     last = seen.rounds[-1]
@@ -125,10 +125,10 @@ def test_view_has_the_expected_figures_for_a_whole_run() -> None:
     assert last.loss == {"asia": pytest.approx(2.5), "eu": pytest.approx((2.0 * 100 + 2.25 * 200) / 300)}
     # Two links inside eu, four across; totals grow by 1,000 bytes a round and link.
     assert all((row.inside_bytes, row.across_bytes) == (2000, 4000) for row in seen.rounds)
-    assert (seen.totals.inside_bytes, seen.totals.across_bytes) == (2000 * ROUNDS, 4000 * ROUNDS)
+    assert (seen.totals.inside_bytes, seen.totals.across_bytes) == (2000 * SAMPLE_ROUNDS, 4000 * SAMPLE_ROUNDS)
     assert [row.isolation for row in seen.peers] == ["confined"] * 3
     assert seen.links.bytes == tuple(
-        tuple(0 if source == target else 1000 * ROUNDS for target in range(3)) for source in range(3)
+        tuple(0 if source == target else 1000 * SAMPLE_ROUNDS for target in range(3)) for source in range(3)
     )
 
 
@@ -136,7 +136,10 @@ def test_lost_peers_are_counted_for_the_peer_that_waited() -> None:
     """A loss counts for the peer that waited, by its log or its figures. It does not count against the missing peer."""
     silent = events.PeerLost(round=2, peer=CYN, role="sender", reason="its part did not come within 2.0 s")
     own = events.PeerLost(round=2, peer=ADA, role="member", reason="every peer that could own a chunk has failed")
-    observed = [*story(), *(LoggedEvent(peer=ADA, at=BEGAN_AT + 20, event=event) for event in (silent, silent, own))]
+    observed = [
+        *make_run_events(),
+        *(LoggedEvent(peer=ADA, at=BEGAN_AT + 20, event=event) for event in (silent, silent, own)),
+    ]
     assert {row.peer: row.lost for row in _view(observed).peers} == {ADA: 2, BOB: 0, CYN: 0}
     seen = _view([*observed, _told(BEGAN_AT + 50)])
     assert {row.peer: row.lost for row in seen.peers} == {ADA: 2, BOB: 3, CYN: 0}
@@ -144,7 +147,7 @@ def test_lost_peers_are_counted_for_the_peer_that_waited() -> None:
 
 
 def test_verified_record_overrides_the_logs() -> None:
-    (row,) = [row for row in _view([*story(), _decided(3)]).rounds if row.round == 3]
+    (row,) = [row for row in _view([*make_run_events(), _decided(3)]).rounds if row.round == 3]
     assert (row.verified, row.votes, row.voters, row.counted, row.attempt, row.tokens) == (True, 2, 3, 2, 2, 150)
 
 
@@ -154,18 +157,20 @@ def test_amended_charter_replaces_the_earlier_one() -> None:
 
 
 def test_bases_that_differ_are_shown() -> None:
-    rounds = _view([*story(), _decided(3, "f" * 64)]).rounds
+    rounds = _view([*make_run_events(), _decided(3, "f" * 64)]).rounds
     assert [row.round for row in rounds if row.states_differ] == [3]
 
 
 def test_rounds_that_are_made_again_after_a_rollback_do_not_differ() -> None:
-    old = next(each for each in story() if isinstance(each.event, events.RoundCommitted) and each.event.round == 3)
-    back = replace(old, at=NOW_S, event=events.RolledBack(term=1, round=2, undone=ROUNDS - 2, founders=()))
+    old = next(
+        each for each in make_run_events() if isinstance(each.event, events.RoundCommitted) and each.event.round == 3
+    )
+    back = replace(old, at=NOW_S, event=events.RolledBack(term=1, round=2, undone=SAMPLE_ROUNDS - 2, founders=()))
     new, other = (replace(old, at=NOW_S + 1, event=replace(old.event, state_digest=each * 64)) for each in "ef")
-    seen = _view([new, back, *story()])
+    seen = _view([new, back, *make_run_events()])
     assert (seen.head, seen.state_digest) == (3, "e" * 64)
     assert not any(row.states_differ for row in seen.rounds)
-    assert _view([*story(), back, new, other]).rounds[-1].states_differ
+    assert _view([*make_run_events(), back, new, other]).rounds[-1].states_differ
 
 
 def test_rounds_of_an_abandoned_chain_are_dropped() -> None:
@@ -199,7 +204,7 @@ def test_recipients_that_are_not_peers_are_grouped_as_others() -> None:
     alone = _view([LoggedEvent(peer=ADA, at=1.0, event=event)], 2.0).links
     assert alone.names == (ADA[-6:], "others")
     assert alone.bytes[0] == (0, 21)
-    links = _view([*story()[:2], LoggedEvent(peer=ADA, at=1.0, event=event), _decided(1)], 2.0).links
+    links = _view([*make_run_events()[:2], LoggedEvent(peer=ADA, at=1.0, event=event), _decided(1)], 2.0).links
     assert links.names[-1] == "others"
     assert sorted(links.bytes[links.names.index(ADA[-6:])]) == [0, 0, 9, 12]
 
@@ -215,20 +220,20 @@ def test_bytes_of_unreported_rounds_are_not_attributed_to_other_rounds() -> None
 
 
 def test_peer_without_recent_events_is_silent_and_not_counted_as_live() -> None:
-    seen = _view([*story()], NOW_S + SILENT_AFTER_S + 1)
+    seen = _view([*make_run_events()], NOW_S + SILENT_AFTER_S + 1)
     assert {row.state for row in seen.peers} == {"silent"}
     assert (seen.totals.live, seen.totals.tokens_per_s) == (0, 0.0)
 
 
 def test_peer_that_has_left_is_shown_as_stopped_and_not_silent() -> None:
     left = LoggedEvent(peer=ADA, at=NOW_S, event=events.NodeStopped(round=4, saved=""))
-    seen = _view([*story(), left], NOW_S + 10_000)
+    seen = _view([*make_run_events(), left], NOW_S + 10_000)
     assert [row.state for row in seen.peers if row.peer == ADA] == ["stopped"]
 
 
 def test_privacy_spent_and_bytes_are_read_from_an_old_log_without_border_figures() -> None:
     bytes_only = events.BytesOut(round=1, by_kind={"update": 5}, peers=1)
-    observed: list[Seen] = [spent(), LoggedEvent(peer=ADA, at=1.0, event=bytes_only)]
+    observed: list[Seen] = [make_privacy_spent_event(), LoggedEvent(peer=ADA, at=1.0, event=bytes_only)]
     seen = _view(observed, 2.0)
     assert (seen.totals.epsilon, seen.totals.sent_bytes, seen.rounds) == (0.5, 5, ())
 

@@ -30,7 +30,7 @@ def wall_clock() -> float:
 
 
 @dataclass
-class Door:
+class BootstrapStandIn:
     """A bootstrap node's server, whose answers a test can change while it runs."""
 
     network: MemoryNetwork
@@ -78,6 +78,6 @@ class Door:
         await transport.serve(server.handle)
 
 
-def caller(network: MemoryNetwork, identity: Identity, hello: wire.Hello) -> Caller:
+def make_request_only_caller(network: MemoryNetwork, identity: Identity, hello: wire.Hello) -> Caller:
     """A caller that takes no part, and may send requests only."""
     return Caller(request_only_transport(network.transport(identity.peer_id), Ledger(None, lambda: 0.0)), hello)

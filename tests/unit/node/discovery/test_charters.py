@@ -15,7 +15,7 @@ from swarm.net import wire
 from swarm.node.discovery.charters import ask_charter
 from tests.governing import changed
 from tests.simulation import make_charter, peer_identity
-from tests.unit.node.discovery.bootstrap_stand_in import Door, caller
+from tests.unit.node.discovery.bootstrap_stand_in import BootstrapStandIn, make_request_only_caller
 
 OURS = make_charter(3)
 OTHER = changed(OURS, run={"name": "another run"})
@@ -39,8 +39,8 @@ class Asked:
         async def main() -> Charter:
             for identity, charter in zip(peers, self.served, strict=True):
                 if charter is not None:
-                    await Door(network, identity, charter).open()
-            asking = caller(network, peer_identity(49), wire.Hello("", b""))
+                    await BootstrapStandIn(network, identity, charter).open()
+            asking = make_request_only_caller(network, peer_identity(49), wire.Hello("", b""))
             _, found = await ask_charter(asking, [at(identity) for identity in peers], run_id, reported.append)
             return found
 
@@ -69,7 +69,7 @@ def test_error_names_the_cause_if_no_peer_serves_the_run() -> None:
 def test_a_peer_that_is_busy_at_first_is_asked_again() -> None:
     network = MemoryNetwork(0)
     identity = peer_identity(50)
-    door = Door(network, identity, OURS)
+    door = BootstrapStandIn(network, identity, OURS)
 
     async def main() -> Charter:
         opening: list[asyncio.Task[None]] = []
@@ -77,7 +77,7 @@ def test_a_peer_that_is_busy_at_first_is_asked_again() -> None:
         def notify(text: str) -> None:
             opening.append(asyncio.create_task(door.open()))
 
-        asking = caller(network, peer_identity(49), wire.Hello("", b""))
+        asking = make_request_only_caller(network, peer_identity(49), wire.Hello("", b""))
         _, found = await ask_charter(asking, [at(identity)], notify=notify)
         assert len(opening) == 1
         return found

@@ -21,7 +21,7 @@ from swarm.node.lifecycle.paths import default_state
 from swarm.sandbox import levels
 from tests.governing import amendment, changed
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
-from tests.unit.node.discovery.bootstrap_stand_in import Door, caller
+from tests.unit.node.discovery.bootstrap_stand_in import BootstrapStandIn, make_request_only_caller
 
 
 def test_too_little_memory_is_an_error() -> None:
@@ -183,11 +183,13 @@ def test_reachability_verdicts_have_a_remedy_unless_good(how: str, verdict: Verd
 def test_expiry_is_judged_by_the_newest_charter() -> None:
     charter = changed(make_charter(3), run={"expires": CREATED_S + 10**6})
     extended = amendment(Run(charter).rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
-    door = Door(MemoryNetwork(0), peer_identity(50), charter)
+    door = BootstrapStandIn(MemoryNetwork(0), peer_identity(50), charter)
     address = Multiaddr(f"/ip4/127.0.0.1/tcp/1/p2p/{door.identity.peer_id}")
 
     async def asked() -> Finding:
-        return await check_charter(caller(door.network, peer_identity(51), wire.Hello("", b"")), address)
+        return await check_charter(
+            make_request_only_caller(door.network, peer_identity(51), wire.Hello("", b"")), address
+        )
 
     async def main() -> None:
         await door.open()

@@ -10,7 +10,7 @@ from peers.tools.dashboard.server import HEADERS, dashboard, hosts_of, open_port
 from peers.tools.watch.source import Scene
 from swarm.errors import NetworkError
 from swarm.telemetry.view import View
-from tests.unit.telemetry.story import BEGAN_AT, ROUNDS, story
+from tests.unit.telemetry.story import BEGAN_AT, SAMPLE_ROUNDS, make_run_events
 
 PORT = 8470
 HERE = f"127.0.0.1:{PORT}"
@@ -18,7 +18,7 @@ HERE = f"127.0.0.1:{PORT}"
 
 def scene() -> Scene:
     made = Scene(lambda: BEGAN_AT + 72)
-    for seen in story():
+    for seen in make_run_events():
         made.add(seen)
     return made
 
@@ -126,12 +126,12 @@ def test_there_are_no_other_files(path: str) -> None:
 def test_the_view_is_served_as_json() -> None:
     status, _, body = asyncio.run(ask("/view", {"host": HERE}))
     seen = msgspec.json.decode(body, type=View)
-    assert (status, seen.head, len(seen.peers)) == (200, ROUNDS, 3)
+    assert (status, seen.head, len(seen.peers)) == (200, SAMPLE_ROUNDS, 3)
 
 
 def test_a_stream_sends_the_view_again_when_something_has_changed() -> None:
     async def main() -> bytes:
-        told = story()
+        told = make_run_events()
         made = Scene(lambda: BEGAN_AT + 72)
         for seen in told[:-1]:
             made.add(seen)

@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from peers.running.metrics import Metrics, parse_endpoint
 from swarm import events
 from swarm.errors import NetworkError, UsageError
-from tests.unit.telemetry.story import ROUNDS, story
+from tests.unit.telemetry.story import SAMPLE_ROUNDS, make_run_events
 
 
 def _free_port() -> int:
@@ -19,10 +19,10 @@ def _free_port() -> int:
 
 
 def test_a_scrape_reads_the_figures_of_the_view() -> None:
-    peer = story()[0].peer
+    peer = make_run_events()[0].peer
     port = _free_port()
     with Metrics(("127.0.0.1", port)) as metrics:
-        for seen in story():
+        for seen in make_run_events():
             if seen.peer == peer:
                 metrics.see(events.Stamped(at=seen.at, event=seen.event))
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
@@ -30,10 +30,10 @@ def test_a_scrape_reads_the_figures_of_the_view() -> None:
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
     names = ("peer", "kind", "where")
     found = {(each.name, *(each.labels[name] for name in names if name in each.labels)): each.value for each in samples}
-    assert found["tapestry_round", peer] == ROUNDS
-    assert found["tapestry_sent_bytes_total", "update"] == 1500 * ROUNDS
-    assert found["tapestry_border_bytes_total", "inside"] == 1000 * ROUNDS
-    assert found["tapestry_border_bytes_total", "across"] == 1000 * ROUNDS
+    assert found["tapestry_round", peer] == SAMPLE_ROUNDS
+    assert found["tapestry_sent_bytes_total", "update"] == 1500 * SAMPLE_ROUNDS
+    assert found["tapestry_border_bytes_total", "inside"] == 1000 * SAMPLE_ROUNDS
+    assert found["tapestry_border_bytes_total", "across"] == 1000 * SAMPLE_ROUNDS
     assert found["tapestry_round_seconds",] == 0.5
     assert found["tapestry_loss", peer] == 2.0
 

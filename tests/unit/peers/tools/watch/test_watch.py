@@ -18,11 +18,18 @@ from swarm.events.tail import LOG_NAME
 from swarm.telemetry.seen import Announced, RecordSeen, Remark, RunSeen, Seen
 from tests.simulation import peer_identity
 from tests.unit.peers.tools.lineage.folders import make_state
-from tests.unit.telemetry.story import BEGAN_AT, PEERS, ROUNDS, spent, story, write_logs
+from tests.unit.telemetry.story import (
+    BEGAN_AT,
+    SAMPLE_PEERS,
+    SAMPLE_ROUNDS,
+    make_privacy_spent_event,
+    make_run_events,
+    write_logs,
+)
 
 COLUMNS = 150
 LINES = 45
-LISTED = sorted(PEERS, key=lambda peer: PEERS[peer])
+LISTED = sorted(SAMPLE_PEERS, key=lambda peer: SAMPLE_PEERS[peer])
 """Peers by region and member, as all tables have them."""
 LIMIT_S = 60
 
@@ -33,16 +40,18 @@ def _source(path: Path) -> Source:
 
 def test_every_peer_region_and_round_has_a_line(tmp_path: Path) -> None:
     async def main() -> None:
-        app = WatchApp(_source(write_logs(tmp_path, [*story(), spent()])))
+        app = WatchApp(_source(write_logs(tmp_path, [*make_run_events(), make_privacy_spent_event()])))
         async with app.run_test(size=(COLUMNS, LINES)) as pilot:
             async with asyncio.timeout(LIMIT_S):
-                while app.query_one("#rounds", DataTable).row_count < ROUNDS:
+                while app.query_one("#rounds", DataTable).row_count < SAMPLE_ROUNDS:
                     await pilot.pause(0.05)
             counts = {name: app.query_one(f"#{name}", DataTable).row_count for name in ("peers", "regions", "rounds")}
-            assert counts == {"peers": len(PEERS), "regions": 2, "rounds": ROUNDS}
+            assert counts == {"peers": len(SAMPLE_PEERS), "regions": 2, "rounds": SAMPLE_ROUNDS}
             peers = app.query_one("#peers", DataTable)
             names = [str(each.label) for each in peers.columns.values()]
-            lines = [dict(zip(names, map(str, peers.get_row_at(number)), strict=True)) for number in range(len(PEERS))]
+            lines = [
+                dict(zip(names, map(str, peers.get_row_at(number)), strict=True)) for number in range(len(SAMPLE_PEERS))
+            ]
             told = [tuple(line[name] for name in ("member", "region", "isolation", "refused", "ε")) for line in lines]
             assert told == [
                 ("cy", "asia", "confined", "1", "-"),
@@ -55,7 +64,7 @@ def test_every_peer_region_and_round_has_a_line(tmp_path: Path) -> None:
             links = app.query_one("#links", DataTable)
             assert [str(each.label) for each in links.columns.values()][1:] == [peer[-6:] for peer in LISTED]
             rows = [[str(cell) for cell in links.get_row_at(number)][1:] for number in range(3)]
-            sent = format_bytes(1000 * ROUNDS)
+            sent = format_bytes(1000 * SAMPLE_ROUNDS)
             assert rows == [["", sent, sent], [sent, "", sent], [sent, sent, ""]]
             coloured = [[cell.style for cell in links.get_row_at(number)][1:] for number in range(3)]
             assert coloured == [["", "yellow", "yellow"], ["yellow", "", ""], ["yellow", "", ""]]
@@ -67,7 +76,7 @@ def test_every_peer_region_and_round_has_a_line(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("options", [(), ("--once",)])
 def test_without_a_terminal_the_present_state_is_plain_text(options: tuple[str, ...], tmp_path: Path) -> None:
-    folder = write_logs(tmp_path, [*story(), spent()])
+    folder = write_logs(tmp_path, [*make_run_events(), make_privacy_spent_event()])
     result = CliRunner().invoke(app, ["watch", "--events", str(folder), *options])
     assert result.exit_code == 0
     assert all(line.isprintable() for line in result.stdout.splitlines())
@@ -144,7 +153,7 @@ def test_view_shows_its_status_until_it_is_connected(tmp_path: Path, monkeypatch
 
 
 def test_logs_are_read_as_they_grow_and_incomplete_lines_wait(tmp_path: Path) -> None:
-    told = story()
+    told = make_run_events()
     seen: list[Seen] = []
     logs = Logs(tmp_path, seen.append)
     asyncio.run(logs.read())
@@ -167,7 +176,7 @@ def test_logs_are_read_as_they_grow_and_incomplete_lines_wait(tmp_path: Path) ->
 
 
 def test_events_before_a_log_names_its_peer_belong_to_that_peer(tmp_path: Path) -> None:
-    told = [each for each in story() if each.peer == story()[0].peer]
+    told = [each for each in make_run_events() if each.peer == make_run_events()[0].peer]
     first = told[0]
     path = tmp_path / LOG_NAME
     path.write_bytes(events.encode_line(1.0, events.Note(text="coming up")) + events.encode_line(first.at, first.event))
