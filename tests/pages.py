@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.paths import ROOT
 
-START = ROOT / "docs/start"
+START_PAGES = ROOT / "docs/start"
 RUN_BY = {
     "volunteer.md": "tests/processes/test_first_run.py",
     "founder.md": "tests/processes/test_first_run.py",
@@ -14,7 +14,7 @@ RUN_BY = {
     "cluster.md": "tests/processes/test_cluster.py",
     "own-loop.md": "tests/processes/test_library.py",
 }
-"""Each of these tests fails unless it has run all of its page's `runnable` lines."""
+"""Each of these tests fails unless it has run all of its page's `runnable_commands` lines."""
 COVERED_ELSEWHERE = {
     "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+URL": "tests/lab/install.py",
     "tapestry service install INVITE": "tests/lab/service",
@@ -29,11 +29,11 @@ COVERED_ELSEWHERE = {
 """Lines that need an installer, systemd, torchtitan or make itself, each with the lab or script that covers it."""
 
 
-def blocks(page: Path, language: str) -> list[str]:
+def code_blocks(page: Path, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", page.read_text("utf-8"), re.DOTALL)
 
 
-def commands(page: Path, sections: Collection[str] = ()) -> list[str]:
+def commands_on_page(page: Path, sections: Collection[str] = ()) -> list[str]:
     """All lines behind a `$ ` prompt, with their continuations and without comments.
 
     If `sections` has second-level headings, only the lines below those are returned.
@@ -45,5 +45,5 @@ def commands(page: Path, sections: Collection[str] = ()) -> list[str]:
     return [" ".join(line.partition("  # ")[0].split()) for line in lines]
 
 
-def runnable(page: Path, sections: Collection[str] = ()) -> list[str]:
-    return [line for line in commands(page, sections) if line not in COVERED_ELSEWHERE]
+def runnable_commands(page: Path, sections: Collection[str] = ()) -> list[str]:
+    return [line for line in commands_on_page(page, sections) if line not in COVERED_ELSEWHERE]

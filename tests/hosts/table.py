@@ -34,7 +34,7 @@ HOSTS = (
 )
 
 
-def on(host: str, folder: Path, **variables: object) -> tuple[str, ...]:
+def imitation_prefix(host: str, folder: Path, **variables: object) -> tuple[str, ...]:
     """The words before a command that an ordinary user runs on that host, with `folder` as home."""
     settings = (f"{name}={value}" for name, value in variables.items())
     return (sys.executable, "-P", str(HERE / "imitate.py"), host, str(folder), "/usr/bin/env", *settings)

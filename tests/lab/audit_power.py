@@ -108,7 +108,7 @@ def main() -> None:
             "intermediate_size": 4 * width,
             "num_hidden_layers": 2,
         }
-        model = model_for(json.dumps(credentials.MODEL | shape))
+        model = model_for(json.dumps(credentials.TINY_MODEL | shape))
         rows.append({"model": "Llama from scratch, Muon", **measure(model, tokens, muon, 60, (128, 1024, 4096))})
     model = AutoModelForCausalLM.from_pretrained(MODEL).float()
     tokenizer = AutoTokenizer.from_pretrained(MODEL)

@@ -16,8 +16,8 @@ from pathlib import Path
 from benchmarks.harness import current_commit, fingerprint
 from swarm import events
 from tests.lab.languages.updates import fortunes
-from tests.processes.processes import done
-from tests.processes.spot_checked_run import audited_run
+from tests.processes.processes import run_json
+from tests.processes.spot_checked_run import start_spot_checked_run
 from tests.summary import write_summary
 
 
@@ -33,28 +33,28 @@ def main() -> int:
     _ = current_commit()
     text = "\n".join(one for language in ("de", "ru", "zh") for one in fortunes(language, given.cache.resolve()))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        server, *pcs = peers = audited_run(folder := Path(name), stack, text)
+        server, *pcs = peers = start_spot_checked_run(folder := Path(name), stack, text)
         for pc in pcs:
             pc.wait_for(events.FirstCounted)
-        before = server.happened(events.BytesOut)[-1].by_kind
+        before = server.events_of(events.BytesOut)[-1].by_kind
         began_s = time.monotonic()
         while time.monotonic() - began_s < 60 * given.minutes:
             server.wait_for_round(server.round + 5)
-            audits = server.happened(events.Audited)
+            audits = server.events_of(events.Audited)
             print(f"round {server.round}:", *(list(each.t.values()) for each in audits), flush=True)
-            if len(audits) >= 4 and any(each.round < server.round for each in server.happened(events.AuditVerdict)):
+            if len(audits) >= 4 and any(each.round < server.round for each in server.events_of(events.AuditVerdict)):
                 break
         took_s = time.monotonic() - began_s
-        done("page", folder / "server", "--out", folder / "page")
+        run_json("page", folder / "server", "--out", folder / "page")
         credit = json.loads((folder / "page" / "credit.json").read_text())["credit"]
-        audits = server.happened(events.Audited)
-        sent = [Counter(one.happened(events.BytesOut)[-1].by_kind) for one in peers]
+        audits = server.events_of(events.Audited)
+        sent = [Counter(one.events_of(events.BytesOut)[-1].by_kind) for one in peers]
         spot_check_bytes = sent[0]["audited"] + sent[0]["corpus"] - before["corpus"]
         figures = {
             "rounds": server.round,
             "trainers_s": len(pcs) * took_s,
             "t": [list(each.t.values()) for each in audits],
-            "failed": sum(not each.has_passed for each in server.happened(events.AuditVerdict)),
+            "failed": sum(not each.has_passed for each in server.events_of(events.AuditVerdict)),
             "checked_on_the_page": sum(each["checked_tokens"] > 0 for each in credit),
             "first_two_audits_s": sum(each.seconds for each in audits[:2]),
             "time_share": sum(each.seconds for each in audits[2:]) / (len(pcs) * took_s),

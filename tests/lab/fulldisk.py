@@ -32,16 +32,16 @@ from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.storage.store import KEPT_SNAPSHOTS, snapshot_rounds
 from tests.processes.conftest import Bootstrap, Fleet
-from tests.processes.credentials import MODEL, Credentials
-from tests.processes.founded_run import Founded
-from tests.processes.on_files import IN_FILES
+from tests.processes.credentials import TINY_MODEL, Credentials
+from tests.processes.founded_run import FoundedRun
+from tests.processes.on_files import VECTORS_IN_FILES
 from tests.processes.processes import Peer, wait_for
 
 SMALL = "cy"
 OTHERS = ("ada", "bo")
 DISK_BYTES = 64 * 2**20
 CHUNK_ELEMENTS = 65_536
-WIDE_MODEL = {**MODEL, "hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 2}
+WIDE_MODEL = {**TINY_MODEL, "hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 2}
 """Large enough that its checkpoints outweigh the ledger and the event log of some rounds."""
 ROUNDS_BEFORE = 10
 """Rounds before the disk fills up: from then on old results make room for new ones."""
@@ -79,7 +79,7 @@ def play(folder: Path, notify: Callable[[str], None]) -> None:
     bootstrap = Bootstrap(credentials, folder / "bootstrap")
     fleet = Fleet(credentials, bootstrap, folder / "crew")
     try:
-        fleet.muster()
+        fleet.start_all()
         fleet[SMALL].wait_for_round(ROUNDS_BEFORE)
         _fill(fleet, Ballast(fleet[SMALL].state), notify)
     finally:
@@ -108,7 +108,7 @@ def _fill(fleet: Fleet, ballast: Ballast, notify: Callable[[str], None]) -> None
     assert said[-1].startswith("tapestry: cannot "), (code, said)
     assert "No space left on device" in said[-1], said
     assert not any("Traceback" in line for line in said), said
-    last = max(event.round for event in small.happened(events.RoundCommitted))
+    last = max(event.round for event in small.events_of(events.RoundCommitted))
     front = max(fleet[name].round for name in OTHERS)
     for name in OTHERS:
         fleet[name].wait_for_round(front + ROUNDS_ON)
@@ -133,7 +133,7 @@ def play_auxiliary(folder: Path, notify: Callable[[str], None]) -> None:
     with ExitStack() as stack:
         for name in ("server", "helper"):
             stack.enter_context(_mounted(folder / name))
-        run = Founded(folder, stack, "--round-seconds", 0.5)
+        run = FoundedRun(folder, stack, "--round-seconds", 0.5)
         server = run.bootstrap()
         ada = run.train("ada")
         _fill_auxiliary(server, ada, notify)
@@ -176,7 +176,7 @@ def play_on_files(folder: Path, notify: Callable[[str], None]) -> None:
         for name in ("helper", "bo"):
             stack.enter_context(_mounted(folder / name))
         (folder / "wide.json").write_text(json.dumps(WIDE_MODEL | {"max_position_embeddings": 256}))
-        run = Founded(folder, stack, "--config", folder / "wide.json", "--round-seconds", 1)
+        run = FoundedRun(folder, stack, "--config", folder / "wide.json", "--round-seconds", 1)
         founded = Run(files.read(folder / "run" / "charter.toml").charter)
         room_bytes = int(founded.state_bytes * (1 + 0.5 / founded.fragments.count))
         peers = [run.bootstrap(), run.train("ada")]
@@ -195,14 +195,16 @@ def play_on_files(folder: Path, notify: Callable[[str], None]) -> None:
             assert peer.end(signal.SIGINT) == 0, peer.stderr
             assert "Traceback" not in peer.stderr, peer.stderr
 
-        bo = on_too_little_room(lambda: run.train("bo", *IN_FILES))
+        bo = on_too_little_room(lambda: run.train("bo", *VECTORS_IN_FILES))
         assert bo.end() == 1, bo.stderr
         assert _NO_CHUNKS in bo.stderr.splitlines()[-1], bo.stderr
         notify(f"on files: the trainer ends with {bo.stderr.splitlines()[-1]!r}")
         Ballast(bo.state).drop()
-        goes_on(run.train("bo", *IN_FILES))
+        goes_on(run.train("bo", *VECTORS_IN_FILES))
 
-        helper = on_too_little_room(lambda: run.join("helper", "--no-trainer", "--checkpoint-disk", 0, *IN_FILES))
+        helper = on_too_little_room(
+            lambda: run.join("helper", "--no-trainer", "--checkpoint-disk", 0, *VECTORS_IN_FILES)
+        )
         wait_for("a rest", lambda: "This peer pauses" in helper.stdout or not helper.is_running)
         assert _NO_CHUNKS in helper.stdout, helper.stdout + helper.stderr
         peers[0].wait_for_round(peers[0].round + ROUNDS_ON)
@@ -216,7 +218,7 @@ def play_on_files(folder: Path, notify: Callable[[str], None]) -> None:
 def _check_one_state_a_round(peers: list[Peer]) -> None:
     digests: dict[int, set[str]] = {}
     for peer in peers:
-        for event in peer.happened(events.RoundCommitted):
+        for event in peer.events_of(events.RoundCommitted):
             digests.setdefault(event.round, set()).add(event.state_digest)
     split = sorted(number for number, found in digests.items() if len(found) > 1)
     assert not split, f"rounds with two states: {split}"

@@ -22,7 +22,7 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.credentials import MODEL, Credentials
+from tests.processes.credentials import TINY_MODEL, Credentials
 from tests.processes.processes import Peer, command_line, descendants, wait_for
 from tests.simulated_device import Card, Machine
 from tests.simulated_device.machine import reserved_bytes
@@ -30,7 +30,7 @@ from tests.simulated_device.nvml import NvmlCard, SimulatedNvml
 from tests.summary import report_bars
 
 CARD = Card(memory_bytes=2**26, precisions=())
-WIDE = MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 2}
+WIDE = TINY_MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 2}
 """Its weights, gradients and optimizer state take over half of the card, so an emptied cache would not be enough."""
 TRAINING = Training(inner_steps=1, batch_size=8, sequence_length=64, inner_lr=1e-3)
 BAR_S = 10.0
@@ -76,7 +76,7 @@ def measure(folder: Path) -> dict[str, Any]:
         bootstrap = Bootstrap(credentials, folder / "bootstrap")
         stack.callback(bootstrap.kill)
         words = (
-            *credentials.of("ada").words(),
+            *credentials.of("ada").options(),
             "--join",
             bootstrap.start(),
             "--listen",
@@ -93,7 +93,7 @@ def measure(folder: Path) -> dict[str, Any]:
         nice = os.getpriority(os.PRIO_PROCESS, peer.child("peers.training.trainer"))
         memory = _play(peer, game, CARD.memory_bytes // 2, 0)
         busy = _play(peer, game, 0, 60)
-        starts = len(peer.happened(events.NodeStarted))
+        starts = len(peer.events_of(events.NodeStarted))
     return {
         "card_bytes": CARD.memory_bytes,
         "trainer_nice": nice,
@@ -123,7 +123,7 @@ def _play(peer: Peer, game: Game, wanted_bytes: int, percent: int) -> dict[str, 
 
 def _counts_after_s(peer: Peer) -> float:
     def rounds() -> int:
-        return sum(peer.id in each.contributors for each in peer.happened(events.RoundCommitted))
+        return sum(peer.id in each.contributors for each in peer.events_of(events.RoundCommitted))
 
     before = rounds()
     return _until_s(peer, lambda: rounds() > before)

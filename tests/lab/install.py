@@ -23,10 +23,10 @@ from xml.etree import ElementTree
 from benchmarks.harness import fingerprint, print_progress, to_json
 from benchmarks.python_reference import reference_pages
 from swarm import events
-from tests.pages import commands
+from tests.pages import commands_on_page
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import ENVIRONMENT, Peer, digests_of, entrance_of, wait_for
+from tests.processes.processes import ENVIRONMENT, Peer, digests_by_round, wait_for, wait_for_bootstrap
 
 README = ROOT / "README.md"
 MEMBERS = {"berlin": "DE", "paris": "FR", "madrid": "ES"}
@@ -54,7 +54,7 @@ uses = ["shared-base"]
 
 def readme_line(beginning: str) -> str:
     """Return the README's first command that begins with these words."""
-    return next(line for line in commands(README) if line.startswith(beginning))
+    return next(line for line in commands_on_page(README) if line.startswith(beginning))
 
 
 class Installation:
@@ -133,7 +133,7 @@ def run_consortium(installation: Installation) -> dict[str, Any]:
 
         server = start("server", readme_line("tapestry bootstrap --charter manuals"), "--state", "server", "--json")
         peers: list[Peer] = []
-        for member, invitation in entrance_of(server)["invitations"].items():
+        for member, invitation in wait_for_bootstrap(server)["invitations"].items():
             line = readme_line("tapestry join INVITATION").replace("berlin", member).replace("INVITATION", invitation)
             peers.append(start(member, line, "--yes", "--max-rounds", ROUNDS))
         wait_until_ended(peers)
@@ -141,15 +141,15 @@ def run_consortium(installation: Installation) -> dict[str, Any]:
     audit = installation.run(readme_line("tapestry audit verify"))
     exported = installation.run("tapestry export berlin --out model")
     scores = installation.run("tapestry eval berlin --text held-out.txt --max-tokens 4096")
-    digests = digests_of(*peers)
-    commits = [event for peer in peers for event in peer.happened(events.RoundCommitted)]
+    digests = digests_by_round(*peers)
+    commits = [event for peer in peers for event in peer.events_of(events.RoundCommitted)]
     return {
         "seconds": round(time.monotonic() - began_s),
         "rounds": exported["round"],
         "forks": sum(len(found) > 1 for found in digests.values()),
         "all_sums_are_masked": all(event.crossed == "masked" for event in commits),
         "export_is_committed": digests[exported["round"]] == {exported["state_digest"]},
-        "sandbox": peers[0].happened(events.TrainerReady)[0].isolation,
+        "sandbox": peers[0].events_of(events.TrainerReady)[0].isolation,
         "audit": audit["verdict"],
         "loss_before": round(scores["round0"]["loss"], 3),
         "loss_after": round(scores["loss"], 3),

@@ -20,7 +20,7 @@ from swarm.identity.key import Identity
 from tests.lab.screens.swarm import observer_credentials
 from tests.processes import watching
 from tests.processes.credentials import Credentials
-from tests.processes.processes import Peer, Running, wait_for
+from tests.processes.processes import Peer, RunningCommand, wait_for
 
 _MBIT = 1_000_000
 _PORT = 31337
@@ -43,7 +43,7 @@ class Natted:
         self._folder = folder
         node = Identity.load(credentials.bootstrap_key).peer_id
         self._join = f"/ip4/{host_outer(BOOTSTRAP)}/tcp/{_PORT}/p2p/{node}"
-        self.bootstrap = Running(
+        self.bootstrap = RunningCommand(
             *("bootstrap", "--json", "--charter", credentials.charter_path, "--identity", credentials.bootstrap_key),
             *("--state", folder / "bootstrap", "--listen", LISTEN),
             command=self._inside(BOOTSTRAP),
@@ -57,17 +57,17 @@ class Natted:
     def start(self, host: int, *more: str) -> Peer:
         """Starts the peer of a host."""
         name = NAMES[host]
-        words = [*self._credentials.of(name).words(), "--join", self._join, "--listen", LISTEN, *more]
+        words = [*self._credentials.of(name).options(), "--join", self._join, "--listen", LISTEN, *more]
         self.peers[host] = Peer(self._folder / name, *words, command=self._inside(host))
         return self.peers[host]
 
-    def watch(self, peers: int) -> Running:
+    def watch(self, peers: int) -> RunningCommand:
         """Starts an observer on the bootstrap node's host. It ends with the view in which so many peers tell their
         figures.
         """
         credentials = observer_credentials(self._credentials, self._folder / "observer")
         command = (*self._inside(BOOTSTRAP)[:-1], watching.__name__)
-        return Running(self._join, credentials.identity, credentials.passport, peers, command=command)
+        return RunningCommand(self._join, credentials.identity, credentials.passport, peers, command=command)
 
     def start_all(self, *more: str) -> None:
         wait_for("the bootstrap node", lambda: "\n" in self.bootstrap.stdout)
@@ -96,7 +96,7 @@ def natted(folder: Path, *more: str) -> Generator[Natted]:
 def together(fleet: Natted) -> list[events.RoundCommitted]:
     """Rounds of the public peer that all three contributed to, so far."""
     everybody = {peer.id for peer in fleet.peers.values()}
-    committed = fleet.peers[PUBLIC].happened(events.RoundCommitted)
+    committed = fleet.peers[PUBLIC].events_of(events.RoundCommitted)
     return [event for event in committed if everybody <= set(event.contributors)]
 
 
@@ -116,8 +116,8 @@ def play(rounds: int) -> None:
             peer.wait_for(events.StateReady)
         wait_for(f"{rounds} rounds", lambda: len(together(fleet)) >= rounds)
         for peer in fleet.peers.values():
-            reachable = peer.happened(events.Reachable)[-1]
-            sent = peer.happened(events.BytesOut)[-1].by_kind
+            reachable = peer.events_of(events.Reachable)[-1]
+            sent = peer.events_of(events.BytesOut)[-1].by_kind
             through = (
                 f" through {', '.join(f'…{relay[-8:]}' for relay in reachable.relays)}" if reachable.relays else ""
             )

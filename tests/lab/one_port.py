@@ -18,8 +18,16 @@ from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from benchmarks.wan.topology import NAT_NETWORK, Host, Topology, host_outer
 from swarm import events
 from swarm.net.router.gateway import Gateway
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import COMMAND, STAND_IN, Peer, digests_of, done, entrance_of, wait_for
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import (
+    COMMAND,
+    STAND_IN_TRAINER,
+    Peer,
+    digests_by_round,
+    run_json,
+    wait_for,
+    wait_for_bootstrap,
+)
 from tests.stand_in_router import StandInRouter
 
 SERVER, ADA, BO, IPV6_ONLY = range(4)
@@ -27,7 +35,7 @@ TOPOLOGY = Topology(
     hosts=tuple(Host(rate_bps=10**8, nat=host in (ADA, BO), silent=host in (ADA, BO)) for host in range(4)),
     round_trip_s=0.04,
 )
-_MODEL = MODEL | {"max_position_embeddings": 256, "hidden_size": 256, "intermediate_size": 1024}
+_MODEL = TINY_MODEL | {"max_position_embeddings": 256, "hidden_size": 256, "intermediate_size": 1024}
 _FIREWALL = """table inet wall { chain in { type filter hook input priority filter; policy drop;
 iifname "lo" accept; ct state established,related accept; meta l4proto ipv6-icmp accept; tcp dport 31337 accept; }; }"""
 _FORWARDS = "add chain ip nat in { type nat hook prerouting priority dstnat; }; flush chain ip nat in"
@@ -40,7 +48,7 @@ class World:
         self.lab = stack.enter_context(lab.start_lab(TOPOLOGY))
         self._folder = folder
         self._stack = stack
-        self._data = write_data(folder / "data", "ada")
+        self._data = write_labelled_text(folder / "data", "ada")
         self.peers: list[Peer] = []
         server = self.lab.namespace_of(SERVER)
         other = self.lab.namespace_of(IPV6_ONLY)
@@ -53,12 +61,14 @@ class World:
         (folder / "model.json").write_text(json.dumps(_MODEL))
         options = ("--name", "x", "--config", folder / "model.json", "--open", "--round-seconds", 4)
         self.server = self._start(
-            SERVER, "server", *shlex.split(done("found", folder / "run", *options)["next"])[1:], "--json"
+            SERVER, "server", *shlex.split(run_json("found", folder / "run", *options)["next"])[1:], "--json"
         )
-        self._invite = entrance_of(self.server)["invite"]
+        self._invite = wait_for_bootstrap(self.server)["invite"]
 
     def join(self, host: int, name: str, *more: str) -> Peer:
-        peer = self._start(host, name, "join", self._invite, "--verbose", "--data", self._data, *STAND_IN, *more)
+        peer = self._start(
+            host, name, "join", self._invite, "--verbose", "--data", self._data, *STAND_IN_TRAINER, *more
+        )
         peer.wait_for(events.StateReady)
         return peer
 
@@ -79,7 +89,7 @@ def run_in(where: Path, *words: str) -> None:
 
 
 def reach(peer: Peer) -> events.Reachable:
-    return peer.happened(events.Reachable)[-1]
+    return peer.events_of(events.Reachable)[-1]
 
 
 def leave(peer: Peer) -> None:
@@ -87,7 +97,7 @@ def leave(peer: Peer) -> None:
 
 
 def assert_lanes_to(target: Peer, peer: Peer) -> None:
-    assert not [note for note in peer.happened(events.Note) if f"no direct lane to {target.id}" in note.text]
+    assert not [note for note in peer.events_of(events.Note) if f"no direct lane to {target.id}" in note.text]
 
 
 def behind_nat(world: World, ada: Peer) -> None:
@@ -97,14 +107,14 @@ def behind_nat(world: World, ada: Peer) -> None:
         assert (reach(peer).how, reach(peer).relays) == ("behind NAT", (world.server.id,))
         assert f"open TCP port {reach(peer).port}" in " ".join(peer.stdout.split())
         assert_lanes_to(world.server, peer)
-    wait_for("relayed bytes", lambda: any(e.by_kind.get("relayed") for e in world.server.happened(events.BytesOut)))
+    wait_for("relayed bytes", lambda: any(e.by_kind.get("relayed") for e in world.server.events_of(events.BytesOut)))
     world.server.wait_for(events.Reachable, lambda event: event.how == "direct")
     print("two trainers behind NAT count, with lanes and a relay through the server's one port")
 
-    reports = len(ada.happened(events.Traffic))
-    wait_for("the next report of traffic", lambda: len(ada.happened(events.Traffic)) > reports)
+    reports = len(ada.events_of(events.Traffic))
+    wait_for("the next report of traffic", lambda: len(ada.events_of(events.Traffic)) > reports)
     card = namespace.read_inside(world.lab.namespace_of(ADA), "dev").partition("eth0:")[2].split()
-    told = ada.happened(events.Traffic)[-1]
+    told = ada.events_of(events.Traffic)[-1]
     counted = int(card[0]) + int(card[8])
     print(*(line for line in ada.stdout.splitlines() if "24 hours" in line))
     print(f"measured {told.bytes_per_day / 24e6:,.0f} MB an hour; {told.bytes:,} bytes of the card's {counted:,}")
@@ -143,7 +153,7 @@ def forwarded(world: World, ada: Peer) -> None:
 def on_the_server(world: World, ada: Peer) -> None:
     cy = world.join(SERVER, "cy")
     cy.wait_for(events.Reachable, lambda event: event.how == "behind NAT")
-    assert "direct" not in [event.how for event in cy.happened(events.Reachable)]
+    assert "direct" not in [event.how for event in cy.events_of(events.Reachable)]
     world.count_together(ada, cy)
     run_in(world.lab.namespace_of(SERVER), "nft", f"add rule inet wall in tcp dport {reach(cy).port} accept")
     cy.wait_for(events.Reachable, lambda event: event.how == "direct")
@@ -168,7 +178,7 @@ def play(folder: Path) -> None:
             scene(world, ada)
         leave(ada)
         over_ipv6(world)
-        digests = digests_of(*world.peers)
+        digests = digests_by_round(*world.peers)
         assert all(len(found) == 1 for found in digests.values())
         print(f"one Shared Base in each of {len(digests)} rounds")
 

@@ -19,8 +19,8 @@ from benchmarks.harness import fingerprint, print_progress, to_json
 from swarm import events
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import COMMAND, Peer, digests_of, entrance_of, wait_for
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import COMMAND, Peer, digests_by_round, wait_for, wait_for_bootstrap
 
 ROUNDS = 5
 TESTS = (
@@ -72,28 +72,30 @@ def train(tapestry: Path, folder: Path) -> dict[str, Any]:
     def together() -> list[events.RoundCommitted]:
         assert new.is_running, (new.stderr, own.stderr)
         assert own.is_running, (new.stderr, own.stderr)
-        return [event for event in server.happened(events.RoundCommitted) if len(event.contributors) == 2]
+        return [event for event in server.events_of(events.RoundCommitted) if len(event.contributors) == 2]
 
     folder.mkdir()
-    (folder / "model.json").write_text(json.dumps(MODEL))
+    (folder / "model.json").write_text(json.dumps(TINY_MODEL))
     small = ("--batch-size", 2, "--sequence-length", 32)
     typed("found", folder / "run", "--name", "python", "--config", folder / "model.json", "--open", *small)
     with ExitStack() as stack:
         server = start("server", "bootstrap", "--charter", folder / "run/charter.toml", "--json")
-        invite = entrance_of(server)["invite"]
-        new = start("new", "join", invite, "--device", "cpu", "--data", write_data(folder / "a", "ada"))
-        own = start("own", "join", invite, "--device", "cpu", "--data", write_data(folder / "b", "bo"), command=COMMAND)
+        invite = wait_for_bootstrap(server)["invite"]
+        new = start("new", "join", invite, "--device", "cpu", "--data", write_labelled_text(folder / "a", "ada"))
+        own = start(
+            "own", "join", invite, "--device", "cpu", "--data", write_labelled_text(folder / "b", "bo"), command=COMMAND
+        )
         wait_for("rounds of both trainers", lambda: len(together()) >= ROUNDS, limit_s=1800)
         rounds = len(together())
         codes = [peer.end(signal.SIGINT) for peer in (new, own)]
         exported = typed("export", invite, "--out", folder / "model")
         codes.append(server.end(signal.SIGINT))
-    digests = digests_of(server, new, own)
-    updates = new.happened(events.UpdateReady)
+    digests = digests_by_round(server, new, own)
+    updates = new.events_of(events.UpdateReady)
     return {
         "rounds_of_both": rounds,
         "forks": sum(len(found) > 1 for found in digests.values()),
-        "sandbox": new.happened(events.TrainerReady)[0].isolation,
+        "sandbox": new.events_of(events.TrainerReady)[0].isolation,
         "first_loss": round(updates[0].loss, 3),
         "last_loss": round(updates[-1].loss, 3),
         "exit_codes": codes,

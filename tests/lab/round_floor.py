@@ -36,7 +36,7 @@ from swarm.vector.digest import Buffer, chunk_bytes, chunk_digest
 from swarm.vector.kernels import kernels
 from swarm.vector.outer import NesterovRule
 from tests.extensions import compile_into
-from tests.processes.old_release import RELEASE_0_9, install
+from tests.processes.old_release import RELEASE_0_9, install_release
 from tests.summary import write_summary
 
 PEERS = 4
@@ -154,7 +154,7 @@ def engine(name: str, chunk_elements: int = CHUNK) -> Generator[Play]:
 def release_0_9() -> Generator[Play]:
     """The worker of that release's own bench, which neither signs nor measures its means."""
     with tempfile.TemporaryDirectory() as folder:
-        install(RELEASE_0_9, Path(folder))
+        install_release(RELEASE_0_9, Path(folder))
         for source in Path(folder).glob("swarm/vector/*.c"):
             compile_into(source.parent, source, "-ffp-contract=off")
         command = ("env", f"PYTHONPATH={folder}", sys.executable, "-c", ROUNDS_OF_0_9)

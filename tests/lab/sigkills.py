@@ -263,7 +263,7 @@ def _until_all_are_in_one_round(shooting: Shooting, watch: Watch, fleet: Fleet) 
 
 
 def _later(peer: Peer, since: int, ids: Set[PeerId]) -> list[events.RoundCommitted]:
-    found = peer.happened(events.RoundCommitted)
+    found = peer.events_of(events.RoundCommitted)
     return [event for event in found if event.round > since and ids <= set(event.contributors)]
 
 

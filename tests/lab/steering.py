@@ -22,7 +22,7 @@ from tests.faulty_owner import RealFault
 from tests.lab.continued.peers import typed
 from tests.lab.continued.texts import LICENCES, write_texts
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, entrance_of, tapestry, wait_for
+from tests.processes.processes import Peer, run_as_process, wait_for, wait_for_bootstrap
 from tests.summary import report_bars
 
 LIMIT_S = 1200.0
@@ -49,7 +49,7 @@ class Story:
         self._stack = stack
         self.fault = RealFault(Path("fault").absolute())
         self.server = self.start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
-        self.invite: str = entrance_of(self.server)["invite"]
+        self.invite: str = wait_for_bootstrap(self.server)["invite"]
         self.honest = [self.start(name, "join", self.invite) for name in ("first", "second")]
         self.faulty = self.start("faulty", "join", self.invite, environment=self.fault.environment)
 
@@ -89,10 +89,10 @@ def play(story: Story) -> dict[str, Any]:
     first = story.honest[0]
     staying = (story.server, *story.honest)
     for peer in (*story.honest, story.faulty):
-        wait_for("a counted update", lambda peer=peer: bool(peer.happened(events.FirstCounted)), LIMIT_S)
-    wait_for("a sound model", lambda: first.happened(events.HeldOutLoss)[-1].loss < SOUND_LOSS, LIMIT_S)
+        wait_for("a counted update", lambda peer=peer: bool(peer.events_of(events.FirstCounted)), LIMIT_S)
+    wait_for("a sound model", lambda: first.events_of(events.HeldOutLoss)[-1].loss < SOUND_LOSS, LIMIT_S)
     false_alarms = sum(
-        len(peer.happened(kind)) for peer in staying for kind in (events.LossJumped, events.OwnerRefused)
+        len(peer.events_of(kind)) for peer in staying for kind in (events.LossJumped, events.OwnerRefused)
     )
 
     story.fault.set(-1)
@@ -101,8 +101,8 @@ def play(story: Story) -> dict[str, Any]:
 
     rises = [typed("run", "set", story.invite, "--identity", KEY, "--inner-lr", rate) for rate in RATES]
     going_back = story.await_line("rollback")
-    (jump,) = story.server.happened(events.LossJumped)
-    watched = " ".join(tapestry("watch", story.invite, "--once").stdout.split())
+    (jump,) = story.server.events_of(events.LossJumped)
+    watched = " ".join(run_as_process("watch", story.invite, "--once").stdout.split())
     typed("page", story.invite, "--out", "site", "--state", "page")
     unseen = {"damaged": story.unseen_loss("damaged")}
 
@@ -115,7 +115,7 @@ def play(story: Story) -> dict[str, Any]:
     last = typed("run", "finish", story.invite, "--identity", KEY, "--rounds", 12)["last_round"]
     exits = [peer.end(limit_s=LIMIT_S) for peer in staying]
     again = story.start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
-    story.invite = entrance_of(again)["invite"]
+    story.invite = wait_for_bootstrap(again)["invite"]
     unseen["final"] = story.unseen_loss("final")
     folders = (Path("final"), *(peer.state / "final-model" for peer in staying))
     line = f"--before {jump.good_round + 1}"

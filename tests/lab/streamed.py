@@ -15,12 +15,12 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.credentials import MODEL, Credentials
+from tests.processes.credentials import TINY_MODEL, Credentials
 from tests.processes.processes import Peer
 from tests.simulated_device import Card, Machine
 from tests.summary import report_bars
 
-DEEP = MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 48}
+DEEP = TINY_MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 48}
 TRAINING = Training(inner_steps=1, batch_size=2, sequence_length=16, inner_lr=1e-3)
 TIMES = 4
 
@@ -37,7 +37,7 @@ def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
     peer = _train(credentials, folder / "card", rounds, Machine(folder, [card]).environment)
     losses = _losses(peer)
     on_cpu = _losses(_train(credentials, folder / "cpu", rounds, {}))
-    set_up = peer.happened(events.TrainerSetUp)[-1]
+    set_up = peer.events_of(events.TrainerSetUp)[-1]
     return {
         "parameters": credentials.charter.model.parameters,
         "weights_bytes": weights_bytes,
@@ -49,7 +49,7 @@ def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
         "float32_losses": on_cpu,
         "bars": {
             "weights_are_four_times_the_card": weights_bytes >= TIMES * set_up.memory_bytes,
-            "loss_falls": losses[-1] < losses[0] - 0.1 * (rounds - 1) and not peer.happened(events.StepsSkipped),
+            "loss_falls": losses[-1] < losses[0] - 0.1 * (rounds - 1) and not peer.events_of(events.StepsSkipped),
             "as_in_float32": losses[0] - losses[rounds - 1] > 0.9 * (on_cpu[0] - on_cpu[rounds - 1]),
             "exported": peer.end() == 0 and (peer.state / "shared-base" / "config.json").exists(),
         },
@@ -62,7 +62,7 @@ def _train(credentials: Credentials, folder: Path, rounds: int, environment: dic
         bootstrap = Bootstrap(credentials, folder / "bootstrap")
         stack.callback(bootstrap.kill)
         # `--anyway`, since a real card's driver alone takes more than this card has.
-        words = (*credentials.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--anyway")
+        words = (*credentials.of("ada").options(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--anyway")
         peer = Peer(folder / "ada", *words, environment=environment)
         stack.callback(peer.kill)
         for count in range(1, rounds + 1):
@@ -73,11 +73,11 @@ def _train(credentials: Credentials, folder: Path, rounds: int, environment: dic
 
 
 def _losses(peer: Peer) -> list[float]:
-    return [round(each.loss, 3) for each in peer.happened(events.UpdateReady) if each.tokens]
+    return [round(each.loss, 3) for each in peer.events_of(events.UpdateReady) if each.tokens]
 
 
 def _counted(peer: Peer) -> list[events.RoundCommitted]:
-    return [each for each in peer.happened(events.RoundCommitted) if peer.id in each.contributors]
+    return [each for each in peer.events_of(events.RoundCommitted) if peer.id in each.contributors]
 
 
 def main() -> int:

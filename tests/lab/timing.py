@@ -18,9 +18,9 @@ from swarm import events
 from swarm.charter import manifest
 from swarm.net.invite import Invite, encode
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
-from tests.processes.credentials import Credentials, write_data
-from tests.processes.namespace_support import filled
-from tests.processes.processes import Peer, descendants, is_alive, tapestry, wait_for
+from tests.processes.credentials import Credentials, write_labelled_text
+from tests.processes.namespace_support import used_capacity_share
+from tests.processes.processes import Peer, descendants, is_alive, run_as_process, wait_for
 
 BEYOND_IMPORTS_S = 10.0
 """Seconds to join beside imports and one round."""
@@ -71,14 +71,14 @@ def test_a_newcomer_is_counted_soon_and_ctrl_c_ends_it_soon(pilot: Fleet) -> Non
 
 def test_a_volunteer_is_counted_soon_and_a_pause_frees_its_machine_soon(pilot: Fleet, tmp_path: Path) -> None:
     invite = encode(Invite(pilot.credentials.run_id, (pilot.bootstrap.start(),)))
-    data = write_data(tmp_path / "data", "volunteer")
+    data = write_labelled_text(tmp_path / "data", "volunteer")
     peer = pilot.peers["volunteer"] = Peer(tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, by="join")
     counted = peer.wait_for(events.FirstCounted)
     imports_s = counted.imports_s + counted.trainer_imports_s
     assert counted.seconds - imports_s <= BEYOND_IMPORTS_S + round_s(pilot["ada"]), counted
     trainer = peer.child("peers.training.trainer")
     began_s = time.monotonic()
-    assert tapestry("pause", "--state", peer.state).returncode == 0
+    assert run_as_process("pause", "--state", peer.state).returncode == 0
     assert not is_alive(trainer)
     assert time.monotonic() - began_s < STOP_S + COMMAND_S
 
@@ -86,7 +86,7 @@ def test_a_volunteer_is_counted_soon_and_a_pause_frees_its_machine_soon(pilot: F
 def test_a_killed_peer_is_gone_soon_and_counts_again_within_two_rounds(pilot: Fleet) -> None:
     """Nobody waits until the announcement of its former life expires."""
     dead = pilot.bootstrap.start()
-    peer = pilot.muster()["cy"]
+    peer = pilot.start_all()["cy"]
     peer.wait_for_round(peer.round + 2)
     family = descendants(peer.pid)
     pilot.bootstrap.kill()
@@ -102,8 +102,8 @@ def test_links_reach_their_rate_and_their_delay() -> None:
         assert probe.round_trip_s(built, 0, 1) < ROUND_TRIP_S + 0.03
         one = probe.transfer(built, [(0, 1), (0, 2)], seconds=2.0)
     source, fast, slow = one.traffic.hosts
-    assert filled(source.out_bytes, hosts[0].rate_bps, one) > 0.5
-    assert filled(slow.in_bytes, hosts[2].rate_bps, one) > 0.5
+    assert used_capacity_share(source.out_bytes, hosts[0].rate_bps, one) > 0.5
+    assert used_capacity_share(slow.in_bytes, hosts[2].rate_bps, one) > 0.5
     assert fast.in_bytes > slow.in_bytes
     assert one.traffic.core_drops == 0
 
@@ -117,9 +117,9 @@ def test_a_border_reaches_its_rate_and_hosts_behind_it_are_near() -> None:
     with lab.start_lab(topology) as built:
         assert probe.round_trip_s(built, 0, 1) < ROUND_TRIP_S / 2
         abroad = probe.transfer(built, [(0, 2), (1, 3)], seconds=2.0)
-        assert filled(abroad.traffic.borders[0].out_bytes, 10 * MBIT, abroad) > 0.5
+        assert used_capacity_share(abroad.traffic.borders[0].out_bytes, 10 * MBIT, abroad) > 0.5
         home = probe.transfer(built, [(0, 1)], seconds=1.0)
-        assert filled(home.traffic.hosts[1].in_bytes, 40 * MBIT, home) > 0.5
+        assert used_capacity_share(home.traffic.hosts[1].in_bytes, 40 * MBIT, home) > 0.5
 
 
 def test_every_step_beside_a_round_is_counted() -> None:

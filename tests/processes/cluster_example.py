@@ -2,4 +2,4 @@
 
 from tests.paths import ROOT
 
-EXAMPLE = ROOT / "examples/cluster_job.py"
+CLUSTER_JOB_EXAMPLE = ROOT / "examples/cluster_job.py"

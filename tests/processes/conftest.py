@@ -11,7 +11,7 @@ import pytest
 
 from swarm import events
 from tests.processes.credentials import Credentials
-from tests.processes.processes import COMMAND, STAND_IN, Peer, Running, digests_of, wait_for
+from tests.processes.processes import COMMAND, STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 
@@ -31,13 +31,13 @@ class Bootstrap:
         self._credentials = credentials
         self._folder = folder
         self.port = free_port()
-        self.running: Running | None = None
+        self.running: RunningCommand | None = None
 
     def start(self, command: Sequence[str] = COMMAND) -> str:
         """Starts the node if it does not run; returns the address to join."""
         if self.running is None or not self.running.is_running:
             credentials = self._credentials
-            self.running = Running(
+            self.running = RunningCommand(
                 *(
                     "bootstrap",
                     "--json",
@@ -81,13 +81,13 @@ class Fleet:
 
     def start(self, name: str, *more: object, join: str | None = None, terminal_fd: int | None = None) -> Peer:
         """Starts (or restarts, with its old state folder) a peer."""
-        argv = [*self.credentials.of(name).words(), "--join", join or self.bootstrap.start(), "--listen", LOOPBACK]
+        argv = [*self.credentials.of(name).options(), "--join", join or self.bootstrap.start(), "--listen", LOOPBACK]
         if name in self.stand_ins:
-            argv += STAND_IN
+            argv += STAND_IN_TRAINER
         self.peers[name] = Peer(self.folder / name, *argv, *more, terminal_fd=terminal_fd)
         return self.peers[name]
 
-    def muster(self) -> "Fleet":
+    def start_all(self) -> "Fleet":
         """Starts the peers that do not run, and waits until the three have committed a round together."""
         self.bootstrap.start()
         for name in self.peers.keys() - self.credentials.members:
@@ -103,12 +103,12 @@ class Fleet:
             )
         return self
 
-    def others_go_on(self) -> None:
+    def wait_for_rounds_without_cy(self) -> None:
         """Waits until the two peers beside cy have committed two rounds more, and compares their states."""
         others = [self["ada"], self["bo"]]
         for peer in others:
             peer.wait_for_round(peer.round + 2)
-        digests = digests_of(*others)
+        digests = digests_by_round(*others)
         assert all(len(each) == 1 for each in digests.values()), digests
 
     def end(self) -> None:
@@ -142,4 +142,4 @@ def shared_fleet(
 @pytest.fixture
 def fleet(shared_fleet: Fleet) -> Fleet:
     """Three peers that have just committed a round together. Only cy has the built-in trainer."""
-    return shared_fleet.muster()
+    return shared_fleet.start_all()

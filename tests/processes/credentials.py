@@ -19,7 +19,7 @@ from swarm.errors import PassportError
 from swarm.identity.key import Identity
 
 DAY_S = 86_400
-MODEL = {
+TINY_MODEL = {
     "model_type": "llama",
     "vocab_size": 256,
     "hidden_size": 32,
@@ -57,7 +57,7 @@ class PeerCredentials:
     """None for a volunteer."""
     data: Path
 
-    def words(self) -> list[object]:
+    def options(self) -> list[object]:
         admission = ["--jurisdiction", "DE"] if self.passport is None else ["--passport", self.passport]
         return ["--identity", self.identity, *admission, "--data", self.data]
 
@@ -70,7 +70,7 @@ class Credentials:
         folder: Path,
         mode: Literal["diloco", "gradient"] = "diloco",
         *,
-        model: Mapping[str, object] = MODEL,
+        model: Mapping[str, object] = TINY_MODEL,
         training: manifest.Training = TRAINING,
         chunk_elements: int = 4096,
         admission: Literal["member", "mixed"] = "member",
@@ -135,7 +135,7 @@ class Credentials:
         data = self.folder / f"{name}-data"
         if not key.exists():
             identity.save(key)
-            write_data(data, name)
+            write_labelled_text(data, name)
         return PeerCredentials(identity.peer_id, key, None, data)
 
     def passport(self, name: str, path: Path, *, expires_s: float | None = None, now_s: float | None = None) -> Path:
@@ -153,7 +153,7 @@ class Credentials:
         return path
 
 
-def write_data(folder: Path, seed: str) -> Path:
+def write_labelled_text(folder: Path, seed: str) -> Path:
     """A labelled folder with some kilobytes of made-up text."""
     letters = random.Random(seed)
     folder.mkdir()

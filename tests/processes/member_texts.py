@@ -20,7 +20,7 @@ uses = ["shared-base"]
 _PRIVACY = 'privacy = "dp"\n[dp]\nepsilon = 8.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n'
 
 
-def write_text(name: str) -> Path:
+def write_member_text(name: str) -> Path:
     """A third of Python's language reference."""
     folder = Path(f"{name}-text")
     folder.mkdir()

@@ -15,7 +15,7 @@ from benchmarks.wan.probe import Transfer
 from benchmarks.wan.topology import SUPER_PACKET_BYTES
 
 
-def _is_possible(*, nat: bool = False) -> bool:
+def can_build_network(*, nat: bool = False) -> bool:
     """Asks the system itself, not the code under test."""
     made = subprocess.run(["unshare", "--net", "true"], capture_output=True, check=False)
     path = os.pathsep.join((os.environ.get("PATH", ""), *lab.TOOL_FOLDERS))
@@ -28,13 +28,13 @@ def refusal_expected_where_impossible(*, nat: bool = False) -> Generator[None]:
     """The network is built, or the lab names the missing tool or right in one line. Routers with NAT need one tool
     more.
     """
-    if _is_possible(nat=nat):
+    if can_build_network(nat=nat):
         yield
         return
     with pytest.raises(BenchError, match=r"^no network can be built here: .+|^`\w+` is not installed: .+package \w+$"):
         yield
 
 
-def filled(carried_bytes: int, rate_bps: int, transfer: Transfer) -> float:
+def used_capacity_share(carried_bytes: int, rate_bps: int, transfer: Transfer) -> float:
     """Share of a link's capacity in that time that was used. A full bucket at the start adds to the capacity."""
     return carried_bytes / (rate_bps / 8 * transfer.seconds + SUPER_PACKET_BYTES)

@@ -22,7 +22,7 @@ MEMFD_CREATE = "import ctypes, os\nos.memfd_create = lambda name: ctypes.CDLL(No
 """Releases before 0.9 need this function, which conda-forge's Python lacks. The flag is MFD_CLOEXEC."""
 
 
-def install(commit: str, folder: Path, *more: str) -> Sequence[str]:
+def install_release(commit: str, folder: Path, *more: str) -> Sequence[str]:
     """Unpacks a release, with `more` of its files. Returns its command `tapestry`."""
     archived = subprocess.run(
         ["git", "-C", ROOT, "archive", commit, "swarm", "peers", "bootstrap", "benchmarks", *more],

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tests.processes.processes import Peer, descendants
 
-IN_FILES = ("--memory-gb", 0.1, "--anyway")
+VECTORS_IN_FILES = ("--memory-gb", 0.1, "--anyway")
 """Options of a peer. They leave no memory for any vector."""
 
 

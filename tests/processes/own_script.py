@@ -4,7 +4,7 @@ from pathlib import Path
 
 from swarm.identity.key import Identity
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, done
+from tests.processes.processes import Peer, run_json
 
 ROUNDS = 2
 SCRIPT = """
@@ -53,7 +53,7 @@ uses = ["shared-base"]
 """
 
 
-class Place:
+class OwnScriptRun:
     """An open run of one peer, its data and its script."""
 
     def __init__(self, folder: Path) -> None:
@@ -69,8 +69,8 @@ class Place:
         self.charter = folder / "run.toml"
         argv = ["--adopt", folder / "model.safetensors", "--open", "--name", "script", "--region", "eu=DE"]
         argv += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 3, "--genesis", peer]
-        done("charter", "new", self.charter, *argv)
-        done("charter", "sign", self.charter, "--identity", folder / "founder.key")
+        run_json("charter", "new", self.charter, *argv)
+        run_json("charter", "sign", self.charter, "--identity", folder / "founder.key")
         (folder / "data").mkdir()
         (folder / "data" / "a.txt").write_text("something to learn from")
         (folder / "own").mkdir()

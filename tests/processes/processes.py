@@ -1,4 +1,4 @@
-"""Helpers that run `tapestry` commands as processes, and observe their output, events, ledgers and /proc entries."""
+"""Helpers that run `run_as_process` commands as processes, and observe their output, events, ledgers and /proc entries."""
 
 import json
 import os
@@ -29,9 +29,9 @@ _INHERITED = {name: value for name, value in os.environ.items() if not name.lowe
 ENVIRONMENT = {**_INHERITED, "OMP_NUM_THREADS": "1", "TAPESTRY_DEDICATED": "1", "COLUMNS": "200", "TERM": "xterm"}
 ENVIRONMENT |= NO_BUSES  # labs run without conftest.py
 COMMAND = (sys.executable, "-m", "peers")
-PARTS = ("swarm.node", "peers.training.trainer", "p2pd")
+PEER_SUBPROCESSES = ("swarm.node", "peers.training.trainer", "p2pd")
 """Processes of a peer, by words in their command lines."""
-STAND_IN = ("--trainer", shlex.join(["python", str(Path(__file__).with_name("stand_in.py"))]))
+STAND_IN_TRAINER = ("--trainer", shlex.join(["python", str(Path(__file__).with_name("stand_in.py"))]))
 """Options of a peer whose trainer is not under test."""
 _HAS_ENDED = (FileNotFoundError, ProcessLookupError)
 """Errors of reading about an ended process in /proc. The latter comes if it ends between opening and reading."""
@@ -45,27 +45,27 @@ def wait_for(what: str, is_there: Callable[[], bool], limit_s: float = LIMIT_S) 
         time.sleep(0.05)  # the interval between two looks, not a guess of how long it takes
 
 
-def tapestry(*words: object, limit_s: float = LIMIT_S) -> subprocess.CompletedProcess[str]:
+def run_as_process(*words: object, limit_s: float = LIMIT_S) -> subprocess.CompletedProcess[str]:
     """Runs a command to its end."""
     command = [*COMMAND, *(str(word) for word in words)]
     return subprocess.run(command, capture_output=True, text=True, timeout=limit_s, env=ENVIRONMENT, check=False)
 
 
-def in_process(*words: object) -> subprocess.CompletedProcess[str]:
+def run_in_process(*words: object) -> subprocess.CompletedProcess[str]:
     """The same in this process, which has the imports already."""
     typed = [str(word) for word in words]
     result = CliRunner().invoke(app, typed, catch_exceptions=False)
     return subprocess.CompletedProcess(typed, result.exit_code, result.stdout, result.stderr)
 
 
-def done(*words: object) -> dict[str, Any]:
+def run_json(*words: object) -> dict[str, Any]:
     """The JSON document of a command that must succeed, run in this process."""
-    result = in_process(*words, "--json")
+    result = run_in_process(*words, "--json")
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout)
 
 
-class Running:
+class RunningCommand:
     """A command that runs until it ends by itself or gets a signal."""
 
     def __init__(
@@ -124,7 +124,7 @@ class Running:
         return found[0]
 
 
-class Peer(Running):
+class Peer(RunningCommand):
     """`tapestry peer`, `join` or `bootstrap`, with a state folder."""
 
     def __init__(
@@ -144,7 +144,7 @@ class Peer(Running):
         first = (by, "--state", state) if by else ()
         super().__init__(*first, *words, command=command, terminal_fd=terminal_fd, environment=environment)
 
-    def happened(self, kind: type[events.Event]) -> list:
+    def events_of(self, kind: type[events.Event]) -> list:
         """Events of a kind since this process was started, in order."""
         if not self._events.exists():
             return []
@@ -159,20 +159,20 @@ class Peer(Running):
     def round(self) -> int:
         """The last round that the peer has."""
         known = [
-            *self.happened(events.StateReady),
-            *self.happened(events.RoundCommitted),
-            *self.happened(events.RoundEmpty),
+            *self.events_of(events.StateReady),
+            *self.events_of(events.RoundCommitted),
+            *self.events_of(events.RoundEmpty),
         ]
-        caught_up = (event.to_round for event in self.happened(events.CaughtUp))
+        caught_up = (event.to_round for event in self.events_of(events.CaughtUp))
         return max([0, *(event.round for event in known), *caught_up])
 
     @property
     def id(self) -> str:
-        return self.happened(events.NodeStarted)[-1].peer
+        return self.events_of(events.NodeStarted)[-1].peer
 
     @property
     def address(self) -> str:
-        return self.happened(events.NodeStarted)[-1].address
+        return self.events_of(events.NodeStarted)[-1].address
 
     def wait_for(
         self, kind: type[events.Event], matches: Callable[..., bool] = lambda event: True, limit_s: float = LIMIT_S
@@ -180,8 +180,8 @@ class Peer(Running):
         """The first event of a kind that matches."""
 
         def found() -> list:
-            assert self.is_running or any(map(matches, self.happened(kind))), self.stderr
-            return [event for event in self.happened(kind) if matches(event)]
+            assert self.is_running or any(map(matches, self.events_of(kind))), self.stderr
+            return [event for event in self.events_of(kind) if matches(event)]
 
         wait_for(f"{kind.__name__} of {self.state.name}", lambda: bool(found()), limit_s)
         return found()[0]
@@ -193,18 +193,18 @@ class Peer(Running):
         return [json.loads(line) for line in (self.state / "ledger.jsonl").read_text().splitlines()]
 
 
-def entrance_of(node: Running) -> dict[str, Any]:
+def wait_for_bootstrap(node: RunningCommand) -> dict[str, Any]:
     """The document of `tapestry bootstrap --json`, once it is printed."""
     wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
     assert node.is_running, node.stderr
     return json.loads(node.stdout)
 
 
-def digests_of(*peers: Peer) -> dict[int, set[str]]:
+def digests_by_round(*peers: Peer) -> dict[int, set[str]]:
     """Every round's state digests, as the peers report them."""
     found: dict[int, set[str]] = {}
     for peer in peers:
-        for event in peer.happened(events.RoundCommitted):
+        for event in peer.events_of(events.RoundCommitted):
             found.setdefault(event.round, set()).add(event.state_digest)
     return found
 

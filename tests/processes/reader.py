@@ -16,16 +16,16 @@ from benchmarks.python_reference import reference_pages
 from peers.running.state_folders import bootstrap_folder, state_folder_for
 from swarm.charter import files
 from swarm.net.invite import decode
-from tests.pages import runnable
+from tests.pages import runnable_commands
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import ENVIRONMENT, LIMIT_S, Peer, Running, Terminal, in_process, wait_for
+from tests.processes.processes import ENVIRONMENT, LIMIT_S, Peer, RunningCommand, Terminal, run_in_process, wait_for
 
 _PYDOC_LINE = re.compile(r"python3? -m pydoc (?P<modules>[\w ]+) > (?P<file>\S+)")
 _CHARACTERS_PER_MODULE = 40_000
 
 
-class Reader(ExitStack):
+class PageReader(ExitStack):
     """Works in `folder`, which stands for a clone. On exit it ends its processes, and fails if a line was not run.
 
     Each method takes the beginning of a line, and first runs all lines before that one. `more` is appended to the line,
@@ -38,7 +38,7 @@ class Reader(ExitStack):
     ) -> None:
         super().__init__()
         self._unused_text = "\n".join(reference_pages())
-        self._lines = runnable(page, sections)
+        self._lines = runnable_commands(page, sections)
         self._folder = folder
         self.values = dict(values or {})
 
@@ -63,7 +63,7 @@ class Reader(ExitStack):
         """Runs a line in a terminal, and answers the questions that contain these words."""
         argv = shlex.split(self._reach(beginning, *more))
         with closing(Terminal()) as terminal, ExitStack() as stack:
-            process = Running(command=argv, terminal_fd=terminal.fd)
+            process = RunningCommand(command=argv, terminal_fd=terminal.fd)
             stack.callback(lambda: print(terminal.text))
             stack.callback(process.kill)
             for question, answer in answers.items():
@@ -72,11 +72,11 @@ class Reader(ExitStack):
                 terminal.type(f"{answer}\n")
             assert process.end() == 0
 
-    def start(self, beginning: str, *more: object) -> Running:
+    def start(self, beginning: str, *more: object) -> RunningCommand:
         """Starts a script, as in a terminal of its own."""
         return self._start(shlex.split(self._reach(beginning, *more)))
 
-    def restart(self, ended: Running) -> Running:
+    def restart(self, ended: RunningCommand) -> RunningCommand:
         return self._start(ended.process.args)
 
     def bootstrap(self) -> Peer:
@@ -99,8 +99,8 @@ class Reader(ExitStack):
         argv = shlex.split(self._reach(beginning, *more))
         return self._peer(Path(argv[argv.index("--state") + 1]).absolute(), argv)
 
-    def _start(self, words: list[str]) -> Running:
-        process = Running(command=words)
+    def _start(self, words: list[str]) -> RunningCommand:
+        process = RunningCommand(command=words)
         self.callback(lambda: print(process.stdout[-2000:], process.stderr[-2000:]))
         self.callback(process.kill)
         self.callback(process.end, signal.SIGTERM)  # a killed torchrun would leave its ranks behind
@@ -143,7 +143,7 @@ def _run(line: str) -> str:
         os.chdir(*argv)
         return ""
     if program == "tapestry":
-        result = in_process(*argv)
+        result = run_in_process(*argv)
     else:
         shell = "bash", "-e", "-c", line
         result = subprocess.run(shell, env=ENVIRONMENT, capture_output=True, text=True, timeout=LIMIT_S, check=False)

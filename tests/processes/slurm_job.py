@@ -6,12 +6,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.paths import ROOT
-from tests.processes.processes import Peer, Running
+from tests.processes.processes import Peer, RunningCommand
 
-SCRIPT = ROOT / "deploy/slurm/peer.sbatch"
+PEER_SBATCH = ROOT / "deploy/slurm/peer.sbatch"
 
 
-class Job(Peer):
+class SlurmJob(Peer):
     """The script chooses command and state folder."""
 
     def __init__(self, state: Path, *words: object, command: tuple[str, ...]) -> None:
@@ -19,7 +19,7 @@ class Job(Peer):
         self._events = state / "events.jsonl"
         self._seen = []
         self._from_bytes = self._events.stat().st_size if self._events.exists() else 0
-        Running.__init__(self, *words, command=command)
+        RunningCommand.__init__(self, *words, command=command)
 
     def kill(self) -> None:
         with suppress(ProcessLookupError):

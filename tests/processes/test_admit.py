@@ -7,8 +7,8 @@ from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
 from tests.processes.conftest import LOOPBACK, Fleet
-from tests.processes.credentials import write_data
-from tests.processes.processes import STAND_IN, Peer, tapestry, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import STAND_IN_TRAINER, Peer, run_as_process, wait_for
 
 
 def test_member_admits_a_waiting_peer(shared_fleet: Fleet, tmp_path: Path) -> None:
@@ -22,8 +22,8 @@ def test_member_admits_a_waiting_peer(shared_fleet: Fleet, tmp_path: Path) -> No
     other = tmp_path / "other.key"
     credentials.members["ada"].save(key)
     Identity.generate().save(other)
-    data = write_data(tmp_path / "data", "newcomer")
-    newcomer = Peer(tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, *STAND_IN, by="join")
+    data = write_labelled_text(tmp_path / "data", "newcomer")
+    newcomer = Peer(tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, *STAND_IN_TRAINER, by="join")
     try:
         wait_for("the line for a member", lambda: "waiting until a member" in newcomer.stdout)
         (line,) = re.findall(r"tapestry (admit .*)", newcomer.stdout)
@@ -33,16 +33,16 @@ def test_member_admits_a_waiting_peer(shared_fleet: Fleet, tmp_path: Path) -> No
             ([str(key) if word == "KEY" else word for word in for_nobody], "waits for this run"),
             ([str(other) if word == "KEY" else word for word in argv], "is not the key of a member"),
         ):
-            refused = tapestry(*typed)
+            refused = run_as_process(*typed)
             assert refused.returncode == 1
             assert cause in refused.stderr
             assert refused.stderr.count("\n") == 1
-        assert newcomer.happened(events.NodeStarted) == []
-        admitted = tapestry(*(key if word == "KEY" else word for word in argv))
+        assert newcomer.events_of(events.NodeStarted) == []
+        admitted = run_as_process(*(key if word == "KEY" else word for word in argv))
         assert admitted.returncode == 0, admitted.stderr
         assert "DE (Germany)" in admitted.stdout, admitted.stderr
         counted = newcomer.wait_for(events.RoundCommitted, lambda event: newcomer.id in event.contributors)
         assert counted
-        assert newcomer.happened(events.NodeStarted)[0].member == "ada"
+        assert newcomer.events_of(events.NodeStarted)[0].member == "ada"
     finally:
         newcomer.kill()

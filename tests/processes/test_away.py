@@ -13,13 +13,13 @@ from swarm.storage.store import KEPT_SNAPSHOTS
 from tests.lab.screens.swarm import Dashboard, observer_credentials
 from tests.processes.conftest import Fleet
 from tests.processes.processes import (
-    PARTS,
-    STAND_IN,
+    PEER_SUBPROCESSES,
+    STAND_IN_TRAINER,
     Peer,
     Terminal,
     command_line,
     descendants,
-    digests_of,
+    digests_by_round,
     is_alive,
     wait_for,
 )
@@ -27,7 +27,7 @@ from tests.processes.processes import (
 
 def test_observer_sees_verified_rounds_without_being_a_peer(fleet: Fleet, tmp_path: Path) -> None:
     credentials = observer_credentials(fleet.credentials, tmp_path)
-    shown = Dashboard(fleet.bootstrap.start(), *credentials.words())
+    shown = Dashboard(fleet.bootstrap.start(), *credentials.options())
     try:
 
         def has_everything() -> bool:
@@ -44,7 +44,7 @@ def test_observer_sees_verified_rounds_without_being_a_peer(fleet: Fleet, tmp_pa
         assert {row.region for row in seen.peers} == {"eu", "asia"}
         assert len(seen.peers) == 3
         assert any(line["kind"] == "observed" for line in fleet["ada"].ledger())
-        assert not any(peer.happened(events.FrameRefused) for peer in (fleet["ada"], fleet["bo"], fleet["cy"]))
+        assert not any(peer.events_of(events.FrameRefused) for peer in (fleet["ada"], fleet["bo"], fleet["cy"]))
     finally:
         shown.close()
 
@@ -63,7 +63,7 @@ def test_stopped_node_catches_up_while_the_others_continue(fleet: Fleet) -> None
         events.RoundCommitted,
         lambda event: event.round > stopped_at + 1 and fleet["cy"].id in event.contributors,
     )
-    digests = digests_of(*(fleet[name] for name in ("ada", "bo", "cy")))
+    digests = digests_by_round(*(fleet[name] for name in ("ada", "bo", "cy")))
     assert all(len(each) == 1 for each in digests.values()), digests
 
 
@@ -89,7 +89,7 @@ def test_killed_peer_rejoins_through_known_peers_when_the_bootstrap_node_is_dead
     ready = peer.wait_for(events.StateReady)
     assert peer.id == identity
     assert ready.round >= last, "it has all that it had committed"
-    reported = " | ".join(event.text for event in peer.happened(events.Note))
+    reported = " | ".join(event.text for event in peer.events_of(events.Note))
     assert f"cannot reach {dead}: entering through" in reported
     assert f"snapshot of round {int(snapshots[-1].name)} is damaged" in reported
     assert not sockets.exists(), "what the killed daemon left behind"
@@ -99,7 +99,7 @@ def test_killed_peer_rejoins_through_known_peers_when_the_bootstrap_node_is_dead
 def test_killing_the_supervisor_ends_all_children_and_the_same_command_resumes(fleet: Fleet) -> None:
     peer = fleet["cy"]
     family = descendants(peer.pid)
-    assert all(any(part in command_line(pid) for pid in family) for part in PARTS)
+    assert all(any(part in command_line(pid) for pid in family) for part in PEER_SUBPROCESSES)
     before = peer.round
     identity = peer.id
     first_record = peer.state / "records" / f"{1:09d}"
@@ -107,29 +107,29 @@ def test_killing_the_supervisor_ends_all_children_and_the_same_command_resumes(f
     peer.process.kill()
     assert peer.end() == -signal.SIGKILL
     wait_for("the end of node, trainer and daemon", lambda: not any(is_alive(pid) for pid in family))
-    fleet.others_go_on()
+    fleet.wait_for_rounds_without_cy()
 
     terminal = Terminal()
     peer = fleet.start("cy", terminal_fd=terminal.fd)
     peer.wait_for(events.RoundCommitted, lambda event: peer.id in event.contributors)
     assert peer.id == identity
-    assert peer.happened(events.StateReady)[0].round >= before
+    assert peer.events_of(events.StateReady)[0].round >= before
     live = r"(?s)3 peers · loss \d\.\d+ · [\d,]+ tokens/s.*given so far"
     wait_for("the live line", lambda: re.search(live, terminal.text) is not None)
 
     terminal.type("\x03")  # Ctrl+C reaches every process of the terminal
     assert peer.end() == 0, terminal.text
     terminal.close()
-    saved = peer.happened(events.NodeStopped)[-1]
+    saved = peer.events_of(events.NodeStopped)[-1]
     assert saved.round == peer.round
     assert str(peer.state) in saved.saved
     assert f"saved {saved.saved}" in terminal.text
     assert f"Shared Base of round {saved.round}" in terminal.text
     assert "Traceback" not in terminal.text
 
-    fleet.start("cy", *STAND_IN)
-    resumed = fleet.muster()["cy"]
-    (ready,) = resumed.happened(events.StateReady)
+    fleet.start("cy", *STAND_IN_TRAINER)
+    resumed = fleet.start_all()["cy"]
+    (ready,) = resumed.events_of(events.StateReady)
     assert ready.round >= saved.round
     assert first_record.stat().st_mtime_ns == written_ns, "it began anew instead of with its own state folder"
     resumed.kill()  # other tests expect the built-in trainer

@@ -19,8 +19,8 @@ from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.credentials import MODEL, Credentials, write_data
-from tests.processes.processes import ENVIRONMENT, Running, in_process, tapestry, wait_for
+from tests.processes.credentials import TINY_MODEL, Credentials, write_labelled_text
+from tests.processes.processes import ENVIRONMENT, RunningCommand, run_as_process, run_in_process, wait_for
 
 NOBODY = "12D3KooWGRUVh6ZEBGRKcqDWYFX2bmMjxDjwCjYyLYRpFvQSm3rR"
 WRONG_USAGE = 2
@@ -36,7 +36,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 def refused(code: int, *words: object) -> str:
     """The cause that a command gives: the last line, and the only one that begins with "tapestry: "."""
-    done = tapestry(*words)
+    done = run_as_process(*words)
     lines = done.stderr.splitlines()
     assert done.returncode == code, (done.returncode, done.stderr)
     assert [line.startswith("tapestry: ") for line in lines] == [False] * (len(lines) - 1) + [True], done.stderr
@@ -44,7 +44,9 @@ def refused(code: int, *words: object) -> str:
     return lines[-1]
 
 
-def refused_at_once(code: int, *words: object, run: Callable[..., subprocess.CompletedProcess[str]] = tapestry) -> str:
+def refused_at_once(
+    code: int, *words: object, run: Callable[..., subprocess.CompletedProcess[str]] = run_as_process
+) -> str:
     """The same for mistakes that are noticed before anything starts: nothing else is printed at all."""
     done = run(*words)
     assert (done.returncode, done.stdout, len(done.stderr.splitlines())) == (code, "", 1), done.stderr
@@ -101,7 +103,7 @@ def peer(words: dict[str, object], **changes: object) -> list[object]:
 def test_wrong_usage_of_peer_is_refused_before_anything_starts(
     peer_words: dict[str, object], changes: dict[str, object], cause: str
 ) -> None:
-    assert cause in refused_at_once(WRONG_USAGE, *peer(peer_words, **changes), run=in_process)
+    assert cause in refused_at_once(WRONG_USAGE, *peer(peer_words, **changes), run=run_in_process)
     assert not Path(str(peer_words["--state"])).exists()
 
 
@@ -111,7 +113,7 @@ def test_unusable_data_is_refused(peer_words: dict[str, object], tmp_path: Path)
     folder.mkdir()
     assert "policy.toml" in refused_at_once(FAILED, *peer(peer_words, data=folder))
     folder.rmdir()
-    write_data(folder, "x")
+    write_labelled_text(folder, "x")
     (folder / "text.txt").rename(folder / "text.jsonl")
     assert "has no label" in refused_at_once(FAILED, *peer(peer_words, data=folder))
     (folder / "text.jsonl").unlink()
@@ -167,7 +169,7 @@ def test_run_with_another_id_than_requested_is_refused(peer_words: dict[str, obj
 
 
 def test_data_too_short_to_train_on_is_refused(peer_words: dict[str, object], tmp_path: Path) -> None:
-    folder = write_data(tmp_path / "data", "x")
+    folder = write_labelled_text(tmp_path / "data", "x")
     (folder / "text.txt").write_text("short")
     cause = refused(FAILED, *peer(peer_words, data=folder))
     assert "all text together has 6 tokens; a training sequence needs 33" in cause
@@ -284,8 +286,8 @@ def test_bootstrap_node_refuses_invalid_charters(credentials: Credentials, tmp_p
 @pytest.mark.parametrize(
     ("config", "cause"),
     [
-        (MODEL | {"num_attention_heads": 3}, "transformers refuses the model config"),
-        (MODEL | {"model_type": "no-such-model"}, "transformers refuses the model config"),
+        (TINY_MODEL | {"num_attention_heads": 3}, "transformers refuses the model config"),
+        (TINY_MODEL | {"model_type": "no-such-model"}, "transformers refuses the model config"),
         ({"vocab_size": 256}, "model_type"),
     ],
 )
@@ -296,12 +298,12 @@ def test_model_config_that_transformers_rejects_is_refused(
     ada = credentials.members["ada"].peer_id
     argv = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
     argv += ["--founder", credentials.founder.peer_id, "--genesis", credentials.peers["ada"].peer_id]
-    assert cause in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *argv, run=in_process)
+    assert cause in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *argv, run=run_in_process)
     assert sorted(os.listdir(tmp_path)) == ["model.json"]
 
 
 def test_impossible_weight_cap_is_refused(credentials: Credentials, tmp_path: Path) -> None:
-    (tmp_path / "model.json").write_text(json.dumps(MODEL))
+    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
     ada = credentials.members["ada"].peer_id
     argv = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
     argv += [
@@ -317,7 +319,7 @@ def test_impossible_weight_cap_is_refused(credentials: Credentials, tmp_path: Pa
 
 
 def test_ctrl_c_ends_a_bootstrap_node_cleanly(credentials: Credentials, tmp_path: Path) -> None:
-    node = Running(
+    node = RunningCommand(
         *("bootstrap", "--charter", credentials.charter_path, "--state", tmp_path / "b", "--listen", LOOPBACK),
     )
     wait_for("the bootstrap node", lambda: "Ctrl+C to stop" in node.stdout)

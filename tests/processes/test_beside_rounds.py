@@ -6,19 +6,19 @@ from pathlib import Path
 
 from swarm import events
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import STAND_IN, Peer, Running, digests_of, done, wait_for
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, run_json, wait_for
 
 FRAGMENTS = 4
 
 
 def test_peers_commit_fragments_while_training_and_a_killed_one_rejoins(tmp_path: Path) -> None:
     for name in ("ada", "bo"):
-        write_data(tmp_path / name, name)
-    keys = {name: done("keys", "new", tmp_path / f"{name}.key")["peer_id"] for name in ("ada", "bo", "boot")}
-    (tmp_path / "model.json").write_text(json.dumps(MODEL))
+        write_labelled_text(tmp_path / name, name)
+    keys = {name: run_json("keys", "new", tmp_path / f"{name}.key")["peer_id"] for name in ("ada", "bo", "boot")}
+    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
     charter = tmp_path / "charter.toml"
-    made = done(
+    made = run_json(
         *("charter", "new", charter, "--name", "beside", "--region", "eu=DE", "--founder", keys["ada"], "--open"),
         *("--genesis", keys["ada"], "--genesis", keys["bo"], "--witness", keys["boot"]),
         *("--config", tmp_path / "model.json", "--inner-steps", 40, "--batch-size", 2, "--sequence-length", 32),
@@ -27,12 +27,12 @@ def test_peers_commit_fragments_while_training_and_a_killed_one_rejoins(tmp_path
     )
     assert (made["waits"], made["fragments"]) == (False, FRAGMENTS)
     assert "trainers continue meanwhile" in made["pacing"]
-    done("charter", "sign", charter, "--identity", tmp_path / "ada.key")
-    node = Running(
+    run_json("charter", "sign", charter, "--identity", tmp_path / "ada.key")
+    node = RunningCommand(
         *("bootstrap", "--json", "--charter", charter, "--identity", tmp_path / "boot.key"),
         *("--state", tmp_path / "boot", "--listen", LOOPBACK),
     )
-    running: list[Running] = [node]
+    running: list[RunningCommand] = [node]
     try:
         wait_for("the bootstrap node", lambda: "\n" in node.stdout)
         join = json.loads(node.stdout)["join"]
@@ -45,7 +45,7 @@ def test_peers_commit_fragments_while_training_and_a_killed_one_rejoins(tmp_path
             running.append(peer)
             return peer
 
-        ada = start("ada", *STAND_IN)
+        ada = start("ada", *STAND_IN_TRAINER)
         bo = start("bo")
         first = bo.wait_for(events.FirstCounted).round
         bo.wait_for(
@@ -56,7 +56,7 @@ def test_peers_commit_fragments_while_training_and_a_killed_one_rejoins(tmp_path
         bo = start("bo")
         bo.wait_for(events.RoundCommitted, lambda event: bo.id in event.contributors)
         bo.wait_for_round(bo.round + FRAGMENTS)
-        assert all(len(each) == 1 for each in digests_of(ada, bo).values())
+        assert all(len(each) == 1 for each in digests_by_round(ada, bo).values())
         assert ada.end(signal.SIGINT) == 0
         assert bo.end(signal.SIGINT) == 0
     finally:

@@ -10,8 +10,8 @@ from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_data
-from tests.processes.processes import Peer, Running, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import Peer, RunningCommand, wait_for
 from tests.unit.peers.data.conversation_files import numbered, turns, write
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint
@@ -22,7 +22,7 @@ from tests.unit.peers.models.checkpoints import make_checkpoint
 def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: str, tmp_path: Path) -> None:
     """Its own ones train an adapter, and the run's ones all weights."""
     model = with_chat_template(make_checkpoint(tmp_path / "model"))
-    data = write_data(tmp_path / "data", "ada")
+    data = write_labelled_text(tmp_path / "data", "ada")
     write(data / "chat.jsonl", [*numbered(300), turns("no answer"), turns("?" * 200, "!")])
     (data / "policy.toml").write_text((data / "policy.toml").read_text().replace('"*.txt"', '"*.txt", "*.jsonl"'))
     if whose == "own":
@@ -37,7 +37,7 @@ def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: 
     assert any("1 of 301" in each for each in json.loads(output)["warnings"]) == (whose == "provided")
     with ExitStack() as stack:
         credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
-        node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--json")
+        node = RunningCommand("bootstrap", *credentials, "--listen", LOOPBACK, "--json")
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
@@ -45,8 +45,8 @@ def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: 
         stack.callback(peer.kill)
         assert peer.end() == 0, peer.stderr
         assert peer.round == 3, peer.stderr
-    notes = "\n".join(note.text for note in peer.happened(events.Note))
+    notes = "\n".join(note.text for note in peer.events_of(events.Note))
     assert "prompt alone fills the context: 1 of 301" in notes
     assert ("have no answer: 1" in notes) == (whose == "own")
-    losses = [each.loss for each in peer.happened(events.HeldOutLoss)]
+    losses = [each.loss for each in peer.events_of(events.HeldOutLoss)]
     assert losses[-1] < losses[0]

@@ -4,19 +4,21 @@ import json
 from pathlib import Path
 
 from tests.processes.conftest import LOOPBACK
-from tests.processes.own_script import Place
-from tests.processes.processes import Running, tapestry, wait_for
+from tests.processes.own_script import OwnScriptRun
+from tests.processes.processes import RunningCommand, run_as_process, wait_for
 
 NOBODY = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"
 
 
 def test_doctor_queries_a_bootstrap_node_and_reports_an_unreachable_address(tmp_path: Path) -> None:
-    place = Place(tmp_path)
-    bootstrap = Running("bootstrap", "--charter", place.charter, "--state", place.folder / "b", "--listen", LOOPBACK)
+    place = OwnScriptRun(tmp_path)
+    bootstrap = RunningCommand(
+        "bootstrap", "--charter", place.charter, "--state", place.folder / "b", "--listen", LOOPBACK
+    )
     try:
         wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
         join = bootstrap.stdout.splitlines()[0]
-        done = tapestry("doctor", "--join", join, "--join", NOBODY, "--listen", LOOPBACK, "--json")
+        done = run_as_process("doctor", "--join", join, "--join", NOBODY, "--listen", LOOPBACK, "--json")
         assert done.returncode == 1
         document = json.loads(done.stdout)
         findings = {(one["check"], one["verdict"]): one["found"] for one in document["findings"]}

@@ -14,8 +14,8 @@ from swarm.net.invite import decode
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from tests.command_line import tapestry
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_data
-from tests.processes.processes import STAND_IN, Peer, Running, digests_of, entrance_of
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for_bootstrap
 from tests.unit.peers.tools.export.ground import make_chat_model, told
 
 
@@ -31,13 +31,15 @@ def begin(stack: ExitStack, *more: str) -> str:
     """Founds a run and starts its bootstrap node; returns the invite."""
     model = make_chat_model(Path("loom"))
     tapestry("found", "run", "--name", "x", "--adopt", model, "--sequence-length", 32, "--batch-size", 1, *more)
-    node = Running("bootstrap", "--charter", "run/charter.toml", "--state", "node", "--listen", LOOPBACK, "--json")
+    node = RunningCommand(
+        "bootstrap", "--charter", "run/charter.toml", "--state", "node", "--listen", LOOPBACK, "--json"
+    )
     stack.callback(node.kill)
-    return entrance_of(node)["invite"]
+    return wait_for_bootstrap(node)["invite"]
 
 
 def train(stack: ExitStack, invite: str, state: Path, *more: object) -> Peer:
-    data = write_data(Path("data").absolute(), "ada")
+    data = write_labelled_text(Path("data").absolute(), "ada")
     peer = Peer(state, "--join", decode(invite).addresses[0], "--listen", LOOPBACK, "--data", data, *more)
     stack.callback(peer.kill)
     return peer
@@ -58,13 +60,13 @@ def test_anybody_can_export_the_model_of_an_open_run(stack: ExitStack, tmp_path:
         made = told("export", source, "--out", name)
         peer.wait_for_round(made["round"] + 1)
         assert made["round"] >= reached
-        assert digests_of(peer)[made["round"]] == {made["state_digest"]}
+        assert digests_by_round(peer)[made["round"]] == {made["state_digest"]}
     assert told("sample", invite, "The river", "--max-tokens", 4)["tokens"]
     Path("held.txt").write_text(Path("data/text.txt").read_text()[:500])
     scores = told("eval", invite, "--text", "held.txt")
     assert scores["loss"] < scores["round0"]["loss"]
-    assert not peer.happened(events.FrameRefused)
-    assert not peer.happened(events.PeerLost)
+    assert not peer.events_of(events.FrameRefused)
+    assert not peer.events_of(events.PeerLost)
 
     assert peer.end(signal.SIGTERM) == 0, peer.stderr
     assert told("eval", peer.state, "--text", "held.txt")["round0"] == scores["round0"]
@@ -86,7 +88,7 @@ def test_a_members_run_needs_a_members_key_or_a_kept_passport(stack: ExitStack) 
         *("passport", "issue", "--peer", me, "--charter", "run/charter.toml", "--identity", "run-founder.key"),
         *("--jurisdiction", "DE", state / PASSPORT_NAME),
     )
-    peer = train(stack, invite, state, "--passport", state / PASSPORT_NAME, *STAND_IN)
+    peer = train(stack, invite, state, "--passport", state / PASSPORT_NAME, *STAND_IN_TRAINER)
     peer.wait_for_round(1)
     assert told("export", invite, "--out", "by-key", "--identity", "run-founder.key")["round"] >= 1
     assert "is using its passport" in told("export", invite, "--out", "beside")["warnings"][0]

@@ -9,10 +9,10 @@ import pytest
 
 from swarm import events
 from tests.long import LAB
-from tests.pages import START
+from tests.pages import START_PAGES
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import LIMIT_S, done, wait_for
-from tests.processes.reader import Reader
+from tests.processes.processes import LIMIT_S, run_json, wait_for
+from tests.processes.reader import PageReader
 from tests.unit.peers.models.architectures import make_model
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -23,7 +23,7 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: str | None) -> None:
     model = real_model or str(make_model("llama", tmp_path / "tiny"))
     sizes = () if real_model else ("--sequence-length=32", "--batch-size=2", "--round-seconds=1")
-    with Reader(START / "founder.md", tmp_path, {MODEL: model}) as founder:
+    with PageReader(START_PAGES / "founder.md", tmp_path, {MODEL: model}) as founder:
         founder.answer("tapestry corpus pack", {"Licence": "PSF-2.0", "Label [": "open", "Language": "en"})
         founder.answer("tapestry found", {"How many machines": "1", "How many TFLOP/s": "cpu"}, *sizes)
         server = founder.bootstrap()
@@ -41,7 +41,7 @@ def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: s
         assert (peer.state / "final-model").is_dir()
         scores = json.loads(founder.run("tapestry eval", "--max-tokens=4096", "--json"))
         # `eval` finds round 0 by itself only for a model from the hub.
-        before = scores["round0"] if real_model else done("eval", model, "--text=held-out", "--max-tokens=4096")
+        before = scores["round0"] if real_model else run_json("eval", model, "--text=held-out", "--max-tokens=4096")
         assert scores["loss"] < before["loss"]
         assert founder.run("tapestry sample")
         assert server.end(signal.SIGINT) == 0
@@ -49,7 +49,7 @@ def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: s
 
 def volunteer_in(invite: str, home: Path) -> None:
     home.mkdir()
-    with Reader(START / "volunteer.md", home, {"INVITE": invite}) as volunteer:
+    with PageReader(START_PAGES / "volunteer.md", home, {"INVITE": invite}) as volunteer:
         volunteer.run("tapestry doctor", "--listen", LOOPBACK)
         peer = volunteer.join()
         peer.wait_for(events.FirstCounted)
@@ -59,5 +59,5 @@ def volunteer_in(invite: str, home: Path) -> None:
         volunteer.run("tapestry pause")
         wait_for("the pause", lambda: "paused: this machine is free" in peer.stdout)
         assert str(peer.state) in volunteer.run("tapestry resume")
-        wait_for("its return", lambda: len(peer.happened(events.NodeStarted)) > 1)
+        wait_for("its return", lambda: len(peer.events_of(events.NodeStarted)) > 1)
         assert peer.end(signal.SIGINT) == 0

@@ -14,17 +14,17 @@ from swarm import events
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.storage.name_registry import load_names
 from tests.long import LAB
-from tests.processes.founded_run import Founded
-from tests.processes.processes import ENVIRONMENT, Peer, digests_of, done, in_process, wait_for
+from tests.processes.founded_run import FoundedRun
+from tests.processes.processes import ENVIRONMENT, Peer, digests_by_round, run_in_process, run_json, wait_for
 
 
 @pytest.fixture
-def run(tmp_path: Path) -> Iterator[Founded]:
+def run(tmp_path: Path) -> Iterator[FoundedRun]:
     with ExitStack() as stack:
-        yield Founded(tmp_path, stack)
+        yield FoundedRun(tmp_path, stack)
 
 
-def three_vote(run: Founded) -> tuple[Peer, Peer, Peer]:
+def three_vote(run: FoundedRun) -> tuple[Peer, Peer, Peer]:
     server = run.bootstrap()
     helper = run.join("helper", "--no-trainer")
     trainer = run.train("ada")
@@ -34,21 +34,23 @@ def three_vote(run: Founded) -> tuple[Peer, Peer, Peer]:
 
 
 @LAB
-def test_a_server_with_the_founders_passport_is_the_members_auxiliary_peer(run: Founded) -> None:
+def test_a_server_with_the_founders_passport_is_the_members_auxiliary_peer(run: FoundedRun) -> None:
     """The passport comes as a file. test_second_server.py has the usual way."""
     key, passport, founder = (run.folder / name for name in ("second.key", "second.pass", "run-founder.key"))
-    named = ("--peer", done("keys", "new", key)["peer_id"], "--jurisdiction", "DE")
-    done("passport", "issue", passport, "--charter", run.folder / "run" / "charter.toml", "--identity", founder, *named)
+    named = ("--peer", run_json("keys", "new", key)["peer_id"], "--jurisdiction", "DE")
+    run_json(
+        "passport", "issue", passport, "--charter", run.folder / "run" / "charter.toml", "--identity", founder, *named
+    )
     first = run.bootstrap()
     second = run.join("second", "--no-trainer", "--identity", key, "--passport", passport)
     ada = run.train("ada")
     second.wait_for(events.RoundCommitted, lambda committed: len(committed.peers) == 3)
-    members = [peer.happened(events.NodeStarted)[0].member for peer in (first, second, ada)]
+    members = [peer.events_of(events.NodeStarted)[0].member for peer in (first, second, ada)]
     assert members[0] == members[1] != members[2]
-    assert second.happened(events.NodeStarted)[0].is_auxiliary
+    assert second.events_of(events.NodeStarted)[0].is_auxiliary
 
 
-def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
+def test_volunteers_who_take_turns_train_one_model(run: FoundedRun) -> None:
     server, helper, ada = three_vote(run)
     assert "only one peer votes, this machine" in server.stderr
     assert not (run.folder / "run" / OPENING_KEY_NAME).exists()
@@ -63,16 +65,16 @@ def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
     bo.wait_for(events.FirstCounted)
     wait_for("bo's name", lambda: any(sealed.author == bo.id for sealed in load_names(server.state)))
     assert 'work done and name "attic <pc>"' in bo.stdout
-    assert bo.happened(events.StateReady)[0].round >= ada.round > 0
+    assert bo.events_of(events.StateReady)[0].round >= ada.round > 0
     assert bo.end(signal.SIGTERM) == 0, bo.stderr
-    made = done("export", run.invite, "--out", run.folder / "model")
-    digests = digests_of(server, helper, ada, bo)
+    made = run_json("export", run.invite, "--out", run.folder / "model")
+    digests = digests_by_round(server, helper, ada, bo)
     assert all(len(found) == 1 for found in digests.values())
     assert made["round"] >= bo.round
     assert {made["state_digest"]} in digests.values()
     for number, source in enumerate((server.state, run.invite)):
         out = run.folder / f"page-{number}"
-        done("page", source, "--out", out, "--state", run.folder / "page-state")
+        run_json("page", source, "--out", out, "--state", run.folder / "page-state")
         shown = json.loads((out / "page.json").read_text())
         credit = {each["peer"]: (each["name"], each["country"]) for each in shown["credit"]}
         assert credit.keys() == {ada.id, bo.id}
@@ -82,7 +84,7 @@ def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
     assert server.end(signal.SIGINT) == 0, server.stderr
 
 
-def test_a_plain_node_lets_the_first_peer_begin_and_remembers_its_rounds(run: Founded) -> None:
+def test_a_plain_node_lets_the_first_peer_begin_and_remembers_its_rounds(run: FoundedRun) -> None:
     server = run.bootstrap("--plain")
     ada = run.train("ada")
     ada.wait_for(events.FirstCounted)
@@ -90,27 +92,27 @@ def test_a_plain_node_lets_the_first_peer_begin_and_remembers_its_rounds(run: Fo
     wait_for("a record", lambda: any((server.state / "records").iterdir()))
     assert not list((server.state / "snapshots").iterdir())
     assert ada.end(signal.SIGTERM) == 0, ada.stderr
-    refused = in_process("export", run.invite, "--out", run.folder / "model")
+    refused = run_in_process("export", run.invite, "--out", run.folder / "model")
     assert refused.returncode == 1
     assert "while one is online" in refused.stderr
 
 
 @LAB
-def test_a_paused_voter_is_replaced_and_the_server_may_restart(run: Founded) -> None:
+def test_a_paused_voter_is_replaced_and_the_server_may_restart(run: FoundedRun) -> None:
     server, helper, ada = three_vote(run)
-    done("pause", "--state", ada.state)
+    run_json("pause", "--state", ada.state)
     ada.wait_for(events.NodeStopped)
     helper.wait_for(events.VotersChanged, lambda event: event.round > ada.round and ada.id not in event.voters)
-    done("resume", "--state", ada.state)
+    run_json("resume", "--state", ada.state)
     assert server.end(signal.SIGTERM) == 0, server.stderr
     ada.wait_for_round(server.round + 4)
     again = run.bootstrap()
     again.wait_for(events.RoundCommitted, lambda event: again.id in event.peers)
-    assert all(len(found) == 1 for found in digests_of(again, helper, ada).values())
+    assert all(len(found) == 1 for found in digests_by_round(again, helper, ada).values())
 
 
 @LAB
-def test_second_signal_interrupts_a_handover(run: Founded) -> None:
+def test_second_signal_interrupts_a_handover(run: FoundedRun) -> None:
     server, helper, ada = three_vote(run)
     for frozen in (server.pid, helper.child("swarm.node")):
         psutil.Process(frozen).suspend()
@@ -125,14 +127,14 @@ def test_second_signal_interrupts_a_handover(run: Founded) -> None:
 @LAB
 @pytest.mark.parametrize(("hours", "words"), [(5, "5.0 hours ahead"), (-5, "5.0 hours behind")])
 def test_clock_that_is_hours_off_is_reported(
-    run: Founded, hours: int, words: str, monkeypatch: pytest.MonkeyPatch
+    run: FoundedRun, hours: int, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run.bootstrap()
     (site := run.folder / "site-packages").mkdir()  # a node reads modules only from folders of this name
     (site / "sitecustomize.py").write_text(f"import time\ntime.time = lambda now=time.time: now() + {3600 * hours}\n")
     monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", str(site))
     ada = run.train("ada")
-    wait_for("the end, or the state", lambda: not ada.is_running or bool(ada.happened(events.StateReady)))
+    wait_for("the end, or the state", lambda: not ada.is_running or bool(ada.events_of(events.StateReady)))
     assert words in ada.stdout + ada.stderr
 
 
@@ -152,7 +154,7 @@ def interrupt_twice(peer: Peer) -> None:
 
 
 @LAB
-def test_the_only_voter_returns_without_its_state_folder_after_a_recovery(run: Founded) -> None:
+def test_the_only_voter_returns_without_its_state_folder_after_a_recovery(run: FoundedRun) -> None:
     server = run.bootstrap()
     ada = run.train("ada")
     ada.wait_for(events.FirstCounted)
@@ -160,19 +162,19 @@ def test_the_only_voter_returns_without_its_state_folder_after_a_recovery(run: F
     shutil.rmtree(server.state)
     again = run.bootstrap("--join", ada.address)
     again.wait_for(events.Note, lambda event: "has lost its votes" in event.text)
-    invite = done("invite", "--charter", ada.state / "charter.toml", "--address", ada.address)["invite"]
-    done("run", "recover", invite, "--identity", run.folder / "run-founder.key", "--anyway")
+    invite = run_json("invite", "--charter", ada.state / "charter.toml", "--address", ada.address)["invite"]
+    run_json("run", "recover", invite, "--identity", run.folder / "run-founder.key", "--anyway")
     again.wait_for(events.RoundCommitted, lambda event: ada.id in event.contributors)
-    assert all(len(found) == 1 for found in digests_of(again, ada).values())
+    assert all(len(found) == 1 for found in digests_by_round(again, ada).values())
 
 
 @LAB
-def test_peer_pauses_at_its_data_cap_even_after_a_restart(run: Founded) -> None:
+def test_peer_pauses_at_its_data_cap_even_after_a_restart(run: FoundedRun) -> None:
     run.bootstrap()
     run.train("ada").wait_for(events.FirstCounted)
     for _ in range(2):
         bo = run.train("bo", "--monthly-gb", "0.002")
         wait_for("the rest", lambda bo=bo: "of --monthly-gb are used up" in bo.stdout)
         assert bo.end(signal.SIGINT) == 0, bo.stderr
-    assert not bo.happened(events.NodeStarted)
+    assert not bo.events_of(events.NodeStarted)
     run.train("bo", "--monthly-gb", "1").wait_for(events.RoundCommitted)

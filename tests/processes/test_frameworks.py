@@ -18,11 +18,11 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, PreTraine
 
 from swarm import events
 from tests.long import LAB
-from tests.pages import blocks, runnable
+from tests.pages import code_blocks, runnable_commands
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, Running, done, entrance_of, wait_for
-from tests.processes.reader import Reader
+from tests.processes.processes import Peer, RunningCommand, run_json, wait_for, wait_for_bootstrap
+from tests.processes.reader import PageReader
 
 PAGE = ROOT / "docs/guides/frameworks.md"
 PAGE_MODEL = "EleutherAI/pythia-14m"
@@ -46,16 +46,18 @@ def assert_same_weights(*files: Path) -> None:
 
 
 def test_the_tested_sections_have_all_commands_of_the_page() -> None:
-    assert runnable(PAGE, ("Prepare", "Lightning", "Data for DPO and GRPO", "DPO", "GRPO")) == runnable(PAGE)
+    assert runnable_commands(
+        PAGE, ("Prepare", "Lightning", "Data for DPO and GRPO", "DPO", "GRPO")
+    ) == runnable_commands(PAGE)
 
 
-def printed_losses(script: Running) -> list[float]:
+def printed_losses(script: RunningCommand) -> list[float]:
     assert script.is_running, script.stderr
     return [float(loss) for loss in re.findall(r"loss (\S+)\n", script.stdout)]
 
 
 def test_lightning_peers_resume_and_end_with_the_exported_model(tmp_path: Path) -> None:
-    with Reader(PAGE, tmp_path, sections=("Prepare", "Lightning")) as reader:
+    with PageReader(PAGE, tmp_path, sections=("Prepare", "Lightning")) as reader:
         reader.run("tapestry found", "--round-seconds", 0.5)
         server = reader.bootstrap()
         ada, bo = (reader.start("python lightning_loop.py INVITE", "--listen", LOOPBACK) for _ in MEMBERS)
@@ -129,23 +131,31 @@ def training_step(self, waves_BL):
 @LAB
 @pytest.mark.parametrize("variant", ["two optimizers", "scheduler"])
 def test_a_lightning_module_that_ends_by_epochs_hands_over_its_steps(variant: str, tmp_path: Path) -> None:
-    (two_optimizers,) = blocks(PAGE, "python")
+    (two_optimizers,) = code_blocks(PAGE, "python")
     methods = SCHEDULER if variant == "scheduler" else two_optimizers + MANUAL_OPTIMIZATION
-    with Reader(PAGE, tmp_path, sections=("Prepare",)) as reader:
+    with PageReader(PAGE, tmp_path, sections=("Prepare",)) as reader:
         reader.run("cd")
         Path("variant.py").write_text(VARIANT_SCRIPT.format(methods=textwrap.indent(methods, "    ")))
         example = runpy.run_path("lightning_loop.py")
         model = example["Autoencoder"]()
         save_model(model, "first.safetensors")
-        done("found", "run", "--name", "run", "--open", "--adopt", "first.safetensors", "--round-seconds", 3)
-        server = Running("bootstrap", "--charter", "run/charter.toml", "--listen", LOOPBACK, "--json")
+        run_json("found", "run", "--name", "run", "--open", "--adopt", "first.safetensors", "--round-seconds", 3)
+        server = RunningCommand("bootstrap", "--charter", "run/charter.toml", "--listen", LOOPBACK, "--json")
         reader.callback(server.kill)
-        arguments = (entrance_of(server)["invite"], "--state", "ada", "--listen", LOOPBACK, "--out", "ada.safetensors")
+        arguments = (
+            wait_for_bootstrap(server)["invite"],
+            "--state",
+            "ada",
+            "--listen",
+            LOOPBACK,
+            "--out",
+            "ada.safetensors",
+        )
         for epochs in (1, 2):
-            script = Running("variant.py", *arguments, "--epochs", epochs, command=(sys.executable,))
+            script = RunningCommand("variant.py", *arguments, "--epochs", epochs, command=(sys.executable,))
             reader.callback(script.kill)
             assert script.end() == 0, script.stderr
-            done("export", "ada", "--out", f"epoch-{epochs}")
+            run_json("export", "ada", "--out", f"epoch-{epochs}")
             assert_same_weights(Path(f"epoch-{epochs}/model.safetensors"), Path("ada.safetensors"))
             assert script.stdout.count(": loss") == 2, "one epoch and the final line"
         load_model(model, "ada.safetensors")
@@ -182,17 +192,17 @@ def tiny_model(tmp_path: Path) -> Path:
     return folder
 
 
-def trl_reader(method: str, model: Path) -> Reader:
-    return Reader(PAGE, model.parent, {PAGE_MODEL: str(model)}, ("Prepare", "Data for DPO and GRPO", method))
+def trl_reader(method: str, model: Path) -> PageReader:
+    return PageReader(PAGE, model.parent, {PAGE_MODEL: str(model)}, ("Prepare", "Data for DPO and GRPO", method))
 
 
-def start_members(reader: Reader, *more: str) -> list[Peer]:
+def start_members(reader: PageReader, *more: str) -> list[Peer]:
     """Founds the section's run, and starts its server and both peers. In `more`, NAME stands for the member."""
     reader.run("tapestry found", "--inner-lr", 0.003)
     server = reader.start_peer("tapestry bootstrap", "--state", "server", "--json")
     peers = []
     for name in MEMBERS:
-        reader.values["INVITATION"] = entrance_of(server)["invitations"][name]
+        reader.values["INVITATION"] = wait_for_bootstrap(server)["invitations"][name]
         options = [word.replace("NAME", name) for word in more]
         peers.append(reader.start_peer("tapestry join", "--yes", *options))
     return peers
@@ -202,19 +212,19 @@ def output_of(peer: Peer) -> str:
     return (peer.state / "trainer/output.log").read_text()
 
 
-def exported_adapter(reader: Reader, peers: list[Peer], model: Path, folder: Path, rounds: int = 6) -> PeftModel:
+def exported_adapter(reader: PageReader, peers: list[Peer], model: Path, folder: Path, rounds: int = 6) -> PeftModel:
     """Waits for the peers' end, checks that both hold the exported adapter, and loads that through peft."""
     for peer in peers:
         assert peer.end() == 0, peer.stderr + output_of(peer)
         assert f"adapter of round {rounds}," in output_of(peer)
-        assert {len(event.trained) for event in peer.happened(events.RoundCommitted)} == {2}
+        assert {len(event.trained) for event in peer.events_of(events.RoundCommitted)} == {2}
     reader.run("tapestry export")
     assert_same_weights(folder / ADAPTER_FILE, *(peer.state / "shared-base" / ADAPTER_FILE for peer in peers))
     return PeftModel.from_pretrained(LlamaForCausalLM.from_pretrained(model), folder)
 
 
 def update_tokens(peers: list[Peer]) -> set[int]:
-    return {update.tokens for peer in peers for update in peer.happened(events.UpdateReady)}
+    return {update.tokens for peer in peers for update in peer.events_of(events.UpdateReady)}
 
 
 def read_rows(path: str) -> list[dict[str, str]]:
@@ -303,4 +313,4 @@ def test_dpo_peers_that_end_by_epochs_hand_over_their_last_steps(tiny_model: Pat
         peers = start_members(reader, "--trainer", "python trl_dpo.py NAME-data/pairs.jsonl")  # three epochs
         exported_adapter(reader, peers, tiny_model, Path("dpo-adapter"), rounds=2)
         for peer in peers:
-            assert [update.steps for update in peer.happened(events.UpdateReady)] == [10, 5]
+            assert [update.steps for update in peer.events_of(events.UpdateReady)] == [10, 5]

@@ -17,8 +17,8 @@ from swarm.charter import files
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_data
-from tests.processes.processes import Peer, Running, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import Peer, RunningCommand, wait_for
 from tests.unit.corpora.frozen_weights import flip_first_bit
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
@@ -28,14 +28,14 @@ Start = Callable[..., Peer]
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
     """Founds a run on the folder `model`. Starts its bootstrap node with some options, and a peer with others."""
-    text = write_data(tmp_path / "text", "ada")
+    text = write_labelled_text(tmp_path / "text", "ada")
     model = make_checkpoint(tmp_path / "model")
     small = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
     tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, "--lora", 4, *small)
 
     def start(of_node: tuple[object, ...] = (), of_peer: tuple[object, ...] = ()) -> Peer:
         credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
-        node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--json", *of_node)
+        node = RunningCommand("bootstrap", *credentials, "--listen", LOOPBACK, "--json", *of_node)
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
@@ -52,9 +52,9 @@ def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(start: Start
     peer = start(of_peer=("--frozen", "nf4"))
     assert peer.end() == 0, peer.stderr
     assert peer.round == 2, peer.stderr
-    assert peer.happened(events.TrainerSetUp)[0].reason.startswith("frozen weights in NF4;")
+    assert peer.events_of(events.TrainerSetUp)[0].reason.startswith("frozen weights in NF4;")
     assert "kernels" not in peer.stderr + "".join(each.read_text() for each in peer.state.rglob(OUTPUT))
-    assert peer.happened(events.UpdateReady)[0].steps > 0
+    assert peer.events_of(events.UpdateReady)[0].steps > 0
     model = files.read(peer.state / "charter.toml").charter.model
     for state in (peer.state, tmp_path / "b"):
         assert frozen_of(state, model) == state / "frozen"
@@ -69,8 +69,8 @@ def test_adopted_weights_are_linked_and_never_used_as_initial_weights(start: Sta
     assert peer.round == 2, peer.stderr
     assert "taking the first weights" not in peer.stdout + peer.stderr
     assert not (tmp_path / "b/frozen").exists()
-    assert not any("come from" in note.text and "frozen" in note.text for note in peer.happened(events.Note))
-    assert peer.happened(events.CharterReady)[0].trust == "first use"
+    assert not any("come from" in note.text and "frozen" in note.text for note in peer.events_of(events.Note))
+    assert peer.events_of(events.CharterReady)[0].trust == "first use"
 
 
 @LAB
@@ -81,7 +81,7 @@ def test_wrong_adopted_weights_stop_the_peer_and_the_bootstrap_node(start: Start
     assert peer.end() == 1
     assert expected in " ".join(peer.stderr.split())
     credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "c", "--anyway")
-    node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--adopt", changed.parent)
+    node = RunningCommand("bootstrap", *credentials, "--listen", LOOPBACK, "--adopt", changed.parent)
     assert node.end() == 1
     assert expected in " ".join(node.stderr.split())
 

@@ -15,7 +15,7 @@ from tests.governing import amendment, changed, revocation
 from tests.lab.screens.swarm import Dashboard
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import DAY_S, Credentials
-from tests.processes.processes import tapestry, wait_for
+from tests.processes.processes import run_as_process, wait_for
 
 
 def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_path: Path) -> None:
@@ -26,7 +26,7 @@ def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_pat
     di = Identity.generate()
     genesis = Rules.genesis(credentials.charter)
     try:
-        fleet.muster()
+        fleet.start_all()
         with_di = (*credentials.charter.members, Member(name="di", key=di.peer_id))
         admits = amendment(genesis, members, members=with_di, reason="di joins the consortium")
         (fleet["ada"].state / "governance" / "di joins.json").write_bytes(admits)
@@ -42,7 +42,7 @@ def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_pat
         write_document(path, passports.encode(of_di), PassportError)
         newcomer = fleet.start("dee", "--passport", path)
         newcomer.wait_for(events.RoundCommitted, lambda event: dee in event.contributors)
-        assert newcomer.happened(events.NodeStarted)[-1].member == "di"
+        assert newcomer.events_of(events.NodeStarted)[-1].member == "di"
         shown = Dashboard(bootstrap.start())
         try:
             wait_for("a stranger's page", lambda: (dee, "di") in {(row.peer, row.member) for row in shown.view().peers})
@@ -57,7 +57,7 @@ def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_pat
         latest_round = max(fleet[name].round for name in credentials.members) + 2
         for name in credentials.members:
             fleet[name].wait_for_round(latest_round)
-        rounds = {name: fleet[name].happened(events.RoundCommitted) for name in credentials.members}
+        rounds = {name: fleet[name].events_of(events.RoundCommitted) for name in credentials.members}
         assert all(dee not in found[-1].peers for found in rounds.values())
         assert (
             len({event.state_digest for found in rounds.values() for event in found if event.round == latest_round})
@@ -82,7 +82,7 @@ def test_doctor_and_dashboard_respect_an_extended_expiry(tmp_path: Path) -> None
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
     try:
         join = bootstrap.start()
-        done = tapestry("doctor", "--join", join, "--listen", LOOPBACK, "--json")
+        done = run_as_process("doctor", "--join", join, "--listen", LOOPBACK, "--json")
         findings = {one["check"]: one["verdict"] for one in json.loads(done.stdout)["findings"]}
         assert findings["charter"] == "good"
         shown = Dashboard(join)

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from swarm import events
 from tests.processes.conftest import LOOPBACK
-from tests.processes.founded_run import Founded
-from tests.processes.processes import STAND_IN, Peer, done, in_process, wait_for
+from tests.processes.founded_run import FoundedRun
+from tests.processes.processes import STAND_IN_TRAINER, Peer, run_in_process, run_json, wait_for
 
 
 def close_terminal_after(kind: type[events.Event], state: Path, command: str, *words: object) -> Peer:
@@ -20,7 +20,7 @@ def close_terminal_after(kind: type[events.Event], state: Path, command: str, *w
         with suppress(BlockingIOError):
             os.read(controller, 65_536)  # a full terminal would block the peer
         assert peer.is_running
-        return bool(peer.happened(kind))
+        return bool(peer.events_of(kind))
 
     controller, terminal = pty.openpty()
     os.set_blocking(controller, False)
@@ -32,29 +32,29 @@ def close_terminal_after(kind: type[events.Event], state: Path, command: str, *w
         os.close(controller)
         os.killpg(peer.pid, signal.SIGHUP)  # a shell passes the hang-up on to all processes of its job
         assert peer.end() == 0
-        assert peer.happened(events.NodeStopped)
+        assert peer.events_of(events.NodeStopped)
     return peer
 
 
 def test_a_closed_terminal_stops_a_peer_cleanly(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        run = Founded(tmp_path, stack)
+        run = FoundedRun(tmp_path, stack)
         run.bootstrap("--plain")
-        argv = (run.invite, "--yes", "--data", tmp_path / "data", *STAND_IN)
+        argv = (run.invite, "--yes", "--data", tmp_path / "data", *STAND_IN_TRAINER)
         close_terminal_after(events.FirstCounted, tmp_path / "ada", "join", *argv)
 
 
 def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(tmp_path: Path) -> None:
     charter = tmp_path / "run" / "charter.toml"
     with ExitStack() as stack:
-        run = Founded(tmp_path, stack)
+        run = FoundedRun(tmp_path, stack)
         close_terminal_after(events.VotersChanged, tmp_path / "server", "bootstrap", "--charter", charter)
         run.bootstrap()
         halves = run.invite[:60], run.invite[60:]
-        watched = in_process("watch", "--once", *halves)
+        watched = run_in_process("watch", "--once", *halves)
         assert watched.stdout.startswith("x · round"), watched.stderr
         assert "\nWaiting · Tokens 0 (" in watched.stdout, "the figures of the page"
-        assert done("invite", "--charter", charter, "--address", *halves)["invite"] == run.invite
+        assert run_json("invite", "--charter", charter, "--address", *halves)["invite"] == run.invite
 
         hour = datetime.now().hour
         paused = run.join("ada", "--no-trainer", "--hours", f"{(hour + 3) % 24} \u2013 {(hour + 5) % 24}")

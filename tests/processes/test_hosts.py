@@ -13,11 +13,11 @@ import pytest
 
 from swarm import events
 from swarm.sandbox import levels
-from tests.hosts.table import HERE, HOSTS, STAND_IN_DRIVER, Host, on
+from tests.hosts.table import HERE, HOSTS, STAND_IN_DRIVER, Host, imitation_prefix
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import COMMAND, Peer, descendants, done, entrance_of, is_alive, wait_for
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import COMMAND, Peer, descendants, is_alive, run_json, wait_for, wait_for_bootstrap
 from tests.simulated_device import KIND, Card, Machine
 
 WITHOUT_TORCH = (sys.executable, "-c", f"{STAND_IN_DRIVER}import runpy; runpy.run_module('peers', run_name='__main__')")
@@ -29,16 +29,16 @@ TABLE = [pytest.param(host, cards, id=f"{host.name}-{cards}") for host in HOSTS 
 def invite(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """An open run that brings its text. Its server votes alone, so volunteers may come and go."""
     folder = tmp_path_factory.mktemp("run")
-    (folder / "model.json").write_text(json.dumps(MODEL))
-    done("corpus", "pack", write_data(folder / "text", "ada"), "--out", folder / "packed")
-    made = done(
+    (folder / "model.json").write_text(json.dumps(TINY_MODEL))
+    run_json("corpus", "pack", write_labelled_text(folder / "text", "ada"), "--out", folder / "packed")
+    made = run_json(
         *("found", folder / "run", "--name", "hosts", "--config", folder / "model.json", "--open"),
         *("--corpus", folder / "packed", "--batch-size", 2, "--sequence-length", 32),
     )
     _, command, *argv = shlex.split(made["next"])
     server = Peer(folder / "server", *argv, "--json", "--listen", LOOPBACK, by=command)
     try:
-        yield entrance_of(server)["invite"]
+        yield wait_for_bootstrap(server)["invite"]
     finally:
         server.kill()
 
@@ -63,7 +63,7 @@ def commits_rounds(invite: str, home: Path, command: Sequence[str], level: str, 
         peer.kill()
     wait_for("the end of all its processes", lambda: not any(map(is_alive, family)))
     assert (home / "state/ledger.jsonl").stat().st_uid != 0
-    assert [event.isolation for event in peer.happened(events.TrainerReady)] == [level]
+    assert [event.isolation for event in peer.events_of(events.TrainerReady)] == [level]
     assert f"sandbox/{levels.format_option(level)}" in {entry["permit"] for entry in peer.ledger()}
     says = "the trainer has no sandbox" if level == levels.NONE else f'has no network (sandbox level "{level}")'
     assert says in peer.stdout
@@ -72,8 +72,8 @@ def commits_rounds(invite: str, home: Path, command: Sequence[str], level: str, 
 
 @pytest.mark.parametrize(("host", "cards"), TABLE)
 def test_open_text_commits_rounds(invite: str, tmp_path: Path, host: Host, cards: int) -> None:
-    command = (*on(host.name, tmp_path, CARDS=cards), *WITHOUT_TORCH)
-    argv = ("--data", write_data(tmp_path / "text", host.name), "--trainer", SCRIPT, "--devices", cards)
+    command = (*imitation_prefix(host.name, tmp_path, CARDS=cards), *WITHOUT_TORCH)
+    argv = ("--data", write_labelled_text(tmp_path / "text", host.name), "--trainer", SCRIPT, "--devices", cards)
     peer = commits_rounds(invite, tmp_path, command, host.one if cards == 1 else host.two, *argv)
     assert f"with {'2 x ' * (cards == 2)}Stand-in GPU" in peer.stdout
 
@@ -85,17 +85,17 @@ def test_the_built_in_trainer_commits_rounds_of_the_runs_text(
     invite: str, tmp_path: Path, host: Host, cards: int
 ) -> None:
     machine = Machine(tmp_path, [Card()] * cards, starts_like_cuda=True)
-    command = (*on(host.name, tmp_path, **machine.environment), *COMMAND)
+    command = (*imitation_prefix(host.name, tmp_path, **machine.environment), *COMMAND)
     peer = commits_rounds(invite, tmp_path, command, host.one if cards == 1 else host.two)
-    (set_up, *_) = peer.happened(events.TrainerSetUp)
+    (set_up, *_) = peer.events_of(events.TrainerSetUp)
     assert set_up.device == KIND
     assert set_up.name.startswith("2 x ") == (cards == 2)
 
 
 def test_non_open_text_runs_without_a_sandbox_only_on_explicit_request(invite: str, tmp_path: Path) -> None:
-    policy = write_data(tmp_path / "text", "own") / "policy.toml"
+    policy = write_labelled_text(tmp_path / "text", "own") / "policy.toml"
     policy.write_text(policy.read_text().replace('"open"', '"sovereign"'))
-    command = (*on("docker", tmp_path, CARDS=2), *WITHOUT_TORCH)
+    command = (*imitation_prefix("docker", tmp_path, CARDS=2), *WITHOUT_TORCH)
     argv = ("--data", policy.parent, "--trainer", SCRIPT, "--devices", 2)
     refused = Peer(tmp_path / "state", invite, *argv, "--listen", LOOPBACK, command=command, by="join")
     assert refused.end() == 1

@@ -15,9 +15,9 @@ from safetensors.torch import load_file, save_model
 from swarm import events
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL
-from tests.processes.member_texts import COUNTRIES, write_text
-from tests.processes.processes import Peer, done, entrance_of, in_process, wait_for
+from tests.processes.credentials import TINY_MODEL
+from tests.processes.member_texts import COUNTRIES, write_member_text
+from tests.processes.processes import Peer, run_in_process, run_json, wait_for, wait_for_bootstrap
 from tests.processes.vision_example import VISION
 
 Start = Callable[..., Peer]
@@ -34,7 +34,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         return peer
 
     monkeypatch.chdir(tmp_path)
-    Path("model.json").write_text(json.dumps(MODEL))
+    Path("model.json").write_text(json.dumps(TINY_MODEL))
     with ExitStack() as stack:
         yield start
 
@@ -46,22 +46,22 @@ def shows(peer: Peer, text: str) -> None:
 
 def test_nothing_is_signed_unseen_and_each_side_is_told_what_to_do(start: Start) -> None:
     def refusal(*words: object) -> str:
-        result = in_process("join", invitations["madrid"], *words)
+        result = run_in_process("join", invitations["madrid"], *words)
         assert result.returncode
         return result.stderr
 
-    done(*FOUND, *MEMBERS, "--member=rome=Italy", "--secure", "--epsilon=8")
-    invitations = entrance_of(node := start(*NODE))["invitations"]
+    run_json(*FOUND, *MEMBERS, "--member=rome=Italy", "--secure", "--epsilon=8")
+    invitations = wait_for_bootstrap(node := start(*NODE))["invitations"]
     berlin, paris = (start(name, "join", invitations[name], "--no-trainer", "--yes") for name in ("berlin", "paris"))
-    assert "is in France. It was not used" in refusal("--state=wrong", "--data", write_text("paris"))
+    assert "is in France. It was not used" in refusal("--state=wrong", "--data", write_member_text("paris"))
     for each in (node, berlin, paris):
         shows(each, "not here yet: madrid, rome")
     node.kill()
     shows(berlin, "until the bootstrap node answers again")
     node = start(*NODE, "--without=rome")
-    assert entrance_of(node)["invitations"].items() < invitations.items()
+    assert wait_for_bootstrap(node)["invitations"].items() < invitations.items()
 
-    madrid = ("--state=madrid", "--data", write_text("madrid"))
+    madrid = ("--state=madrid", "--data", write_member_text("madrid"))
     Path(madrid[-1], "report.odt").write_bytes(b"left out")
     unsigned = refusal(*madrid)
     (fingerprint,) = re.findall(r"(?s)report\.odt.*fingerprint (\S{49}).*nothing is signed yet", unsigned)
@@ -78,25 +78,25 @@ def test_nothing_is_signed_unseen_and_each_side_is_told_what_to_do(start: Start)
     assert (last.stdout + last.stderr).count("report.odt") == 1
     last.kill()
     shows(berlin, "members without a running peer: madrid")
-    assert done("charter", "verify", "run/charter.toml")["run_id"].startswith(fingerprint.replace("-", ""))
+    assert run_json("charter", "verify", "run/charter.toml")["run_id"].startswith(fingerprint.replace("-", ""))
     assert node.end(signal.SIGINT) == 0
     assert json.loads(node.stdout)["draft"]
 
 
 @LAB
 def test_one_option_makes_every_member_train_privately(start: Start) -> None:
-    done(*FOUND, *MEMBERS, "--secure", "--epsilon=6", "--rounds=20")
-    invitations = entrance_of(start(*NODE))["invitations"]
+    run_json(*FOUND, *MEMBERS, "--secure", "--epsilon=6", "--rounds=20")
+    invitations = wait_for_bootstrap(start(*NODE))["invitations"]
     peers = [
-        start(name, "join", invitations[name], "--data", write_text(name), "--yes", "--max-rounds=2")
+        start(name, "join", invitations[name], "--data", write_member_text(name), "--yes", "--max-rounds=2")
         for name in COUNTRIES
     ]
     for peer in peers:
         assert peer.end() == 0, peer.stderr
-        spent = peer.happened(events.PrivacySpent)[-1]
+        spent = peer.events_of(events.PrivacySpent)[-1]
         assert 0 < spent.epsilon < spent.budget == 6
-        assert {len(each.trained) for each in peer.happened(events.RoundCommitted)} == {3}
-        done("audit", "verify", peer.state)
+        assert {len(each.trained) for each in peer.events_of(events.RoundCommitted)} == {3}
+        run_json("audit", "verify", peer.state)
 
 
 @LAB
@@ -105,19 +105,19 @@ def test_members_train_a_vision_net_of_their_own(start: Start, rule: str) -> Non
     example = runpy.run_path(VISION)
     peers = list[Peer]()
     save_model(model := example["make_model"](), "net.safetensors")
-    done("found", "run", "--name=r", "--adopt=net.safetensors", "--inner-lr=0.01", *MEMBERS, *rule.split())
-    for name, invitation in entrance_of(start(*NODE))["invitations"].items():
+    run_json("found", "run", "--name=r", "--adopt=net.safetensors", "--inner-lr=0.01", *MEMBERS, *rule.split())
+    for name, invitation in wait_for_bootstrap(start(*NODE))["invitations"].items():
         (folder := Path(f"{name}-images")).mkdir()
         (folder / "scan.png").write_bytes(b"\x89PNG")
         argv = (invitation, "--data", folder, f"--trainer={sys.executable} {VISION}", "--yes", "--max-rounds=15")
-        refusal = in_process("join", *argv, "--state", name).stderr
+        refusal = run_in_process("join", *argv, "--state", name).stderr
         (folder / "policy.toml").write_text(refusal[refusal.index("version =") : refusal.index("tapestry: ")])
         peers.append(start(name, "join", *argv))
     for peer in peers:
         assert peer.end() == 0, peer.stderr
-        assert 3 in {len(each.trained) for each in peer.happened(events.RoundCommitted)}
-        done("audit", "verify", peer.state)
-    done("export", peers[0].state, "--out=model")
+        assert 3 in {len(each.trained) for each in peer.events_of(events.RoundCommitted)}
+        run_json("audit", "verify", peer.state)
+    run_json("export", peers[0].state, "--out=model")
     model.load_state_dict(exported := load_file("model/model.safetensors"))
     for held in (load_file(peer.state / "trainer/trained.safetensors") for peer in peers):
         assert all(each.equal(held[name]) for name, each in exported.items() if each.is_floating_point())

@@ -7,11 +7,11 @@ from swarm import events
 from swarm.net.invite import Invite, decode
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import Credentials
-from tests.processes.processes import STAND_IN, Peer, Running, wait_for
+from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, wait_for
 
 
-def _bootstrap(credentials: Credentials, folder: Path, *words: str) -> Running:
-    node = Running("bootstrap", "--charter", credentials.charter_path, "--state", folder, *words, "--json")
+def _bootstrap(credentials: Credentials, folder: Path, *words: str) -> RunningCommand:
+    node = RunningCommand("bootstrap", "--charter", credentials.charter_path, "--state", folder, *words, "--json")
     wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
     return node
 
@@ -42,7 +42,14 @@ def test_a_peer_joins_through_the_name_that_another_one_announces(credentials: C
 
     def peer(name: str, join: str, *words: str) -> Peer:
         one = Peer(
-            tmp_path / name, "--join", join, "--listen", LOOPBACK, *STAND_IN, *words, *credentials.of(name).words()
+            tmp_path / name,
+            "--join",
+            join,
+            "--listen",
+            LOOPBACK,
+            *STAND_IN_TRAINER,
+            *words,
+            *credentials.of(name).options(),
         )
         started.append(one)
         one.wait_for(events.NodeStarted)

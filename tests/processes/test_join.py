@@ -11,8 +11,8 @@ import pytest
 from swarm import events
 from swarm.net.invite import Invite, encode
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
-from tests.processes.credentials import Credentials, write_data
-from tests.processes.processes import STAND_IN, Peer, descendants, is_alive, tapestry, wait_for
+from tests.processes.credentials import Credentials, write_labelled_text
+from tests.processes.processes import STAND_IN_TRAINER, Peer, descendants, is_alive, run_as_process, wait_for
 
 
 class Open:
@@ -22,7 +22,7 @@ class Open:
         self.credentials = Credentials(folder / "papers", admission="mixed")
         self.bootstrap = Bootstrap(self.credentials, folder / "bootstrap")
         self.fleet = Fleet(self.credentials, self.bootstrap, folder / "crew", stand_ins=("ada", "bo"))
-        self.data = write_data(folder / "data", "volunteer")
+        self.data = write_labelled_text(folder / "data", "volunteer")
         self.invite = encode(Invite(self.credentials.run_id, (self.bootstrap.start(),)))
 
     def join(self, state: Path, *words: object) -> Peer:
@@ -43,23 +43,25 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Open]:
 
 
 def test_an_invite_leads_to_a_counted_update(run: Open, tmp_path: Path) -> None:
-    newcomer = run.join(tmp_path / "state", *STAND_IN)
+    newcomer = run.join(tmp_path / "state", *STAND_IN_TRAINER)
     try:
         newcomer.wait_for(events.FirstCounted)
-        refused = tapestry("join", run.invite, "--data", run.data, "--state", tmp_path / "state")
+        refused = run_as_process("join", run.invite, "--data", run.data, "--state", tmp_path / "state")
         assert refused.returncode == 1
         assert "takes part in this run already" in refused.stderr
         assert newcomer.end(signal.SIGINT) == 0
         assert "country (DE)" in newcomer.stdout
         before = rounds_given(newcomer)
-        newcomer = run.join(tmp_path / "state", *STAND_IN)
+        newcomer = run.join(tmp_path / "state", *STAND_IN_TRAINER)
         newcomer.wait_for(events.FirstCounted)
         assert newcomer.end(signal.SIGTERM) == 0
         assert rounds_given(newcomer) > before >= 1
         run.bootstrap.kill()
-        newcomer = run.join(tmp_path / "state", *STAND_IN)
+        newcomer = run.join(tmp_path / "state", *STAND_IN_TRAINER)
         newcomer.wait_for(events.StateReady)  # through the peers that it met before the restart
-        stranger = tapestry("join", run.invite, "--data", run.data, "--state", tmp_path / "other", "--listen", LOOPBACK)
+        stranger = run_as_process(
+            "join", run.invite, "--data", run.data, "--state", tmp_path / "other", "--listen", LOOPBACK
+        )
         assert stranger.returncode == 1
         assert "nobody answers at" in stranger.stderr
     finally:
@@ -78,14 +80,14 @@ def test_a_paused_peer_frees_the_machine_and_one_that_slept_comes_back(run: Open
     try:
         peer.wait_for(events.FirstCounted)
         trainer = peer.child("peers.training.trainer")
-        paused = tapestry("pause", "--state", state)
+        paused = run_as_process("pause", "--state", state)
         assert paused.returncode == 0, paused.stderr
         assert not is_alive(trainer)
         wait_for("the screen", lambda: "paused: this machine is free" in peer.stdout)
         assert peer.is_running
-        assert tapestry("resume", "--state", state).returncode == 0
-        assert tapestry("resume", "--state", state).returncode == 1
-        wait_for("its first round", lambda: len(peer.happened(events.FirstCounted)) == 2)
+        assert run_as_process("resume", "--state", state).returncode == 0
+        assert run_as_process("resume", "--state", state).returncode == 1
+        wait_for("its first round", lambda: len(peer.events_of(events.FirstCounted)) == 2)
         _sleep_through_rounds(peer, run.fleet["ada"])
         woken_at = run.fleet["ada"].round
         peer.wait_for(events.RoundCommitted, lambda event: event.round > woken_at and peer.id in event.contributors)

@@ -18,11 +18,11 @@ from swarm.charter import files, passport, signing
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
-from tests.pages import START
+from tests.pages import START_PAGES
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_data
-from tests.processes.processes import LIMIT_S, Running, done, in_process, wait_for
-from tests.processes.reader import Reader
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import LIMIT_S, RunningCommand, run_in_process, run_json, wait_for
+from tests.processes.reader import PageReader
 from tests.processes.vision_example import VISION
 
 EXAMPLE = str(Path(__file__).parents[2] / "examples" / "plain_pytorch.py")
@@ -44,8 +44,8 @@ def _found(place: Path, *more: object, admission: Sequence[object] = ("--open",)
     argv += ["--founder", Identity.load(place / "founder.key").peer_id, "--inner-steps", 3, *more]
     for number in range(genesis):
         argv += ["--genesis", Identity.load(place / f"peer{number}.key").peer_id]
-    done("charter", "new", charter, *argv)
-    done("charter", "sign", charter, "--identity", place / "founder.key")
+    run_json("charter", "new", charter, *argv)
+    run_json("charter", "sign", charter, "--identity", place / "founder.key")
     return charter
 
 
@@ -54,12 +54,14 @@ def test_two_loops_end_with_the_same_shared_base(tmp_path: Path, mode: str, othe
     """Two FSDP ranks under torchrun are one peer."""
     outer = ["--outer", "adamw", "--outer-lr", 0.01] if mode == "gradient" else []
     charter = _found(tmp_path, "--mode", mode, *outer)
-    bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK)
+    bootstrap = RunningCommand(
+        "bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK
+    )
     try:
         wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
         join = bootstrap.stdout.splitlines()[0]
         loops = [
-            Running(
+            RunningCommand(
                 # The second peer fetches its charter.
                 *(("--charter", charter) if number == 0 else ()),
                 *("--bootstrap", join, "--identity", tmp_path / f"peer{number}.key"),
@@ -102,12 +104,14 @@ print(optimizer.final_round, [event.steps for event in run.events() if type(even
 
 def test_loops_that_end_by_themselves_share_their_last_steps(tmp_path: Path) -> None:
     charter = _found(tmp_path)
-    bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK)
+    bootstrap = RunningCommand(
+        "bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK
+    )
     try:
         wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
         address = bootstrap.stdout.splitlines()[0]
         command = (sys.executable, "-c", SHORT_LOOP)
-        loops = [Running(EXAMPLE, address, tmp_path, number, command=command) for number in range(2)]
+        loops = [RunningCommand(EXAMPLE, address, tmp_path, number, command=command) for number in range(2)]
         for loop, printed in zip(loops, ("2 [3, 1]", "2 [3, 2]"), strict=True):
             assert loop.end() == 0, loop.stderr
             assert loop.stdout.strip() == printed, loop.stderr
@@ -123,7 +127,7 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
     """The lines of docs/start/own-loop.md, with a rollback and a new rate between them."""
     example = runpy.run_path(VISION)
     folder = tmp_path / "out/loop"
-    with Reader(START / "own-loop.md", tmp_path) as reader:
+    with PageReader(START_PAGES / "own-loop.md", tmp_path) as reader:
         reader.run("tapestry found", "--round-seconds", 0.5)
         server = reader.bootstrap()
         founder = (reader.values["INVITE"], "--identity", "stripes-founder.key")
@@ -139,10 +143,10 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
         assert "Shared Base of round" in bo.stdout
         bo = reader.restart(bo)
 
-        assert done("run", "rollback", *founder, "--round", 0)["lost_rounds"] > 0
+        assert run_json("run", "rollback", *founder, "--round", 0)["lost_rounds"] > 0
         wait_for("the rollback", lambda: "back to round 0" in ada.stderr)
         # At 0.01 BatchNorm's statistics trail the weights, and even a lone loop is at times right on half the images.
-        done("run", "set", *founder, "--inner-lr", 0.002)
+        run_json("run", "set", *founder, "--inner-lr", 0.002)
         wait_for("the new rate", lambda: all("at rate 0.002\n" in loop.stdout for loop in (ada, bo)))
         seen = len(ada.stdout)
         wait_for("a low loss", has_learnt)
@@ -168,10 +172,12 @@ def test_ctrl_c_saves_a_model_and_the_next_start_resumes(tmp_path: Path) -> None
     charter = _found(tmp_path, genesis=1)
     state = tmp_path / "state"
     out = tmp_path / "out.safetensors"
-    bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK)
+    bootstrap = RunningCommand(
+        "bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK
+    )
 
-    def loop(rounds: int) -> Running:
-        return Running(
+    def loop(rounds: int) -> RunningCommand:
+        return RunningCommand(
             *("--charter", charter, "--bootstrap", bootstrap.stdout.splitlines()[0]),
             *("--identity", tmp_path / "peer0.key", "--state", state, "--listen", LOOPBACK),
             *("--rounds", rounds, "--out", out),
@@ -202,14 +208,16 @@ def test_ctrl_c_saves_a_model_and_the_next_start_resumes(tmp_path: Path) -> None
 def test_members_run_requires_a_data_label_and_then_admission(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (member := Identity.generate()).save(tmp_path / "ada.key")
     charter = _found(tmp_path, admission=("--member", f"ada={member.peer_id}"))
-    bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK)
+    bootstrap = RunningCommand(
+        "bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK
+    )
     try:
         wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
         with pytest.raises(swarm.UnlabelledDataError, match=r"regression is a members' run.*policy=FILE"):
             swarm.join(bootstrap=[bootstrap.stdout.splitlines()[0]], state=tmp_path / "state", listen=[LOOPBACK])
 
         invite = encode(Invite(signing.run_id(files.read(charter).charter), (bootstrap.stdout.splitlines()[0],)))
-        policy = write_data(tmp_path / "data", "ada") / "policy.toml"
+        policy = write_labelled_text(tmp_path / "data", "ada") / "policy.toml"
         pool = ThreadPoolExecutor()  # no `with`: a failure must not wait for the thread
         joining = pool.submit(swarm.join, invite, state=tmp_path / "state", policy=policy, listen=[LOOPBACK])
         pool.shutdown(wait=False)
@@ -219,7 +227,7 @@ def test_members_run_requires_a_data_label_and_then_admission(tmp_path: Path, ca
 
         def is_admitted() -> bool:
             """The line is printed a moment before the peer asks for its passport."""
-            result = in_process(*argv)
+            result = run_in_process(*argv)
             assert result.returncode == 0 or "waits for this run" in result.stderr, result.stderr
             return result.returncode == 0
 

@@ -13,8 +13,8 @@ from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import Peer, Running, wait_for
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import Peer, RunningCommand, wait_for
 from tests.unit.peers.models.architectures import BOS, make_model
 
 Train = Callable[..., Peer]
@@ -24,12 +24,14 @@ SMALL = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
 @pytest.fixture
 def train(tmp_path: Path) -> Iterator[Train]:
     """Founds a run with some options, and takes one peer with `--data` and other options through two rounds."""
-    text = write_data(tmp_path / "text", "ada")
+    text = write_labelled_text(tmp_path / "text", "ada")
 
     def train(of_found: tuple[object, ...], of_peer: tuple[object, ...] = ()) -> Peer:
         tapestry("found", tmp_path / "run", "--name", "x", "--open", *SMALL, *of_found)
         charter = tmp_path / "run" / "charter.toml"
-        node = Running("bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json")
+        node = RunningCommand(
+            "bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json"
+        )
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
@@ -65,22 +67,24 @@ def test_weights_in_a_snapshot_of_links_are_not_downloaded(train: Train, tmp_pat
     for blob in make_model("qwen3_moe", tmp_path / "blobs").iterdir():
         (snapshot / blob.name).symlink_to(Path("..", "blobs", blob.name))
     peer = train(("--adopt", snapshot), ("--adopt", snapshot))
-    ready = peer.happened(events.StateReady)[0]
+    ready = peer.events_of(events.StateReady)[0]
     assert (ready.source, ready.bytes_received) == ("disk", 0)
     assert not list(peer.state.glob("brought*"))
 
 
 def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(tmp_path: Path) -> None:
     """The sandbox's overlay would permanently hide a file that the trainer had looked for too early."""
-    text = write_data(tmp_path / "text", "ada")
+    text = write_labelled_text(tmp_path / "text", "ada")
     packed = tmp_path / "packed"
     charter = tmp_path / "run/charter.toml"
     tapestry("corpus", "pack", text, "--out", packed, "--vocabulary", 300)
-    (tmp_path / "model.json").write_text(json.dumps(MODEL))
+    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
     model = ("--config", tmp_path / "model.json", "--corpus", packed)
     tapestry("found", charter.parent, "--name", "x", "--open", *model, *SMALL)
     with ExitStack() as stack:
-        node = Running("bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json")
+        node = RunningCommand(
+            "bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json"
+        )
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         away = (packed / "tokenizer").rename(tmp_path / "away")

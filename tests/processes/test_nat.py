@@ -11,18 +11,18 @@ from swarm import events
 from swarm.telemetry.view import View
 from tests.lab.nat import GUESTS, PUBLIC, Natted, natted, together
 from tests.processes.namespace_support import refusal_expected_where_impossible
-from tests.processes.processes import STAND_IN, wait_for
+from tests.processes.processes import STAND_IN_TRAINER, wait_for
 
 _ROUNDS = 3
 
 
 def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Path) -> None:
-    with refusal_expected_where_impossible(nat=True), natted(tmp_path, *STAND_IN) as fleet:
+    with refusal_expected_where_impossible(nat=True), natted(tmp_path, *STAND_IN_TRAINER) as fleet:
         peers = fleet.peers
         for peer in peers.values():
             peer.wait_for(events.StateReady)
         wait_for(f"{_ROUNDS} rounds of all three", lambda: len(together(fleet)) >= _ROUNDS)
-        how = {host: peer.happened(events.Reachable)[-1] for host, peer in peers.items()}
+        how = {host: peer.events_of(events.Reachable)[-1] for host, peer in peers.items()}
         assert how[PUBLIC].how == "direct"
         assert not how[PUBLIC].relays
         for host in GUESTS:
@@ -31,7 +31,7 @@ def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Pat
         digests: set[str] = set()
         for host, peer in peers.items():
             peer.wait_for_round(last)
-            (committed,) = (event for event in peer.happened(events.RoundCommitted) if event.round == last)
+            (committed,) = (event for event in peer.events_of(events.RoundCommitted) if event.round == last)
             digests.add(committed.state_digest)
             sent = {entry["kind"]: entry for entry in peer.ledger()}
             assert ("result" in sent) == (host == PUBLIC), "only who can be dialled makes results for others"
@@ -50,7 +50,7 @@ def assert_watched(fleet: Natted) -> None:
     assert {row.peer for row in seen.peers} == {peer.id for peer in fleet.peers.values()}
     assert all(row.isolation and row.loss is not None and row.sent_bytes > 0 for row in seen.peers)
     assert sorted(row.reach for row in seen.peers) == ["behind NAT", "behind NAT", "direct"]
-    assert not any(peer.happened(events.FrameRefused) for peer in fleet.peers.values())
+    assert not any(peer.events_of(events.FrameRefused) for peer in fleet.peers.values())
 
 
 def _relayed(ledger: list[dict]) -> int:

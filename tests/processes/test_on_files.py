@@ -9,12 +9,17 @@ from pathlib import Path
 import pytest
 
 from swarm import events
-from tests.processes.credentials import MODEL
-from tests.processes.founded_run import Founded
-from tests.processes.on_files import IN_FILES, vector_files
-from tests.processes.processes import ENVIRONMENT, Peer, digests_of, wait_for
+from tests.processes.credentials import TINY_MODEL
+from tests.processes.founded_run import FoundedRun
+from tests.processes.on_files import VECTORS_IN_FILES, vector_files
+from tests.processes.processes import ENVIRONMENT, Peer, digests_by_round, wait_for
 
-_WIDE = MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 2, "max_position_embeddings": 256}
+_WIDE = TINY_MODEL | {
+    "hidden_size": 128,
+    "intermediate_size": 512,
+    "num_hidden_layers": 2,
+    "max_position_embeddings": 256,
+}
 """It has several chunks."""
 
 
@@ -23,7 +28,7 @@ class Mixed:
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         (folder / "wide.json").write_text(json.dumps(_WIDE))
-        self._run = Founded(folder, stack, "--config", folder / "wide.json", "--round-seconds", 1)
+        self._run = FoundedRun(folder, stack, "--config", folder / "wide.json", "--round-seconds", 1)
         (site := folder / "site-packages").mkdir()  # a node reads modules only from folders of this name
         shutil.copy(Path(__file__).with_name("failing_step.py"), site / "sitecustomize.py")
         stack.enter_context(pytest.MonkeyPatch.context()).setitem(ENVIRONMENT, "PYTHONPATH", str(site))
@@ -34,24 +39,24 @@ class Mixed:
         self.peers["bo"].wait_for(events.VotersChanged, lambda event: len(event.voters) == len(self.peers))
 
     def start(self, name: str) -> None:
-        argv = () if name == "bo" else IN_FILES
+        argv = () if name == "bo" else VECTORS_IN_FILES
         self.peers[name] = self._run.bootstrap(*argv) if name == "server" else self._run.train(name, *argv)
         self._all.append(self.peers[name])
 
     def goes_on(self, name: str, starts: int) -> None:
         """Wait until a peer's node has started `starts` times and is in a roster, then compare all states so far."""
         peer = self.peers[name]
-        wait_for(f"the state of {name}", lambda: len(peer.happened(events.StateReady)) >= starts)
+        wait_for(f"the state of {name}", lambda: len(peer.events_of(events.StateReady)) >= starts)
         latest_round = max(each.round for each in self.peers.values())
         committed = peer.wait_for(
             events.RoundCommitted, lambda event: event.round > latest_round and peer.id in event.peers
         )
         self.peers["bo"].wait_for_round(committed.round)
-        digests = digests_of(*self._all)
-        ready = peer.happened(events.StateReady)[-1]
+        digests = digests_by_round(*self._all)
+        ready = peer.events_of(events.StateReady)[-1]
         assert all(len(found) == 1 for found in digests.values()), digests
         assert not ready.round or {ready.digest} in digests.values()
-        assert not any(each.happened(events.HardwareFault) or "Traceback" in each.stderr for each in self._all)
+        assert not any(each.events_of(events.HardwareFault) or "Traceback" in each.stderr for each in self._all)
 
 
 @pytest.fixture(scope="module")
@@ -82,8 +87,8 @@ def test_peer_that_dies_in_an_outer_step_resumes_from_its_own_disk(mixed: Mixed,
     mixed.start(name)
     mixed.goes_on(name, starts=1)
     again = mixed.peers[name]
-    assert again.happened(events.StateReady)[0].round >= last
-    assert not again.happened(events.StateProgress)
+    assert again.events_of(events.StateReady)[0].round >= last
+    assert not again.events_of(events.StateProgress)
 
 
 def test_an_auxiliary_peer_outlasts_a_full_disk_in_an_outer_step(mixed: Mixed) -> None:
@@ -93,4 +98,4 @@ def test_an_auxiliary_peer_outlasts_a_full_disk_in_an_outer_step(mixed: Mixed) -
     order.unlink()
     mixed.goes_on("server", starts=2)
     assert server.is_running
-    assert not server.happened(events.StateProgress)
+    assert not server.events_of(events.StateProgress)

@@ -8,8 +8,8 @@ import pytest
 from swarm import events
 from swarm.sandbox import levels
 from tests.processes.conftest import LOOPBACK
-from tests.processes.own_script import ROUNDS, Place
-from tests.processes.processes import Running, wait_for
+from tests.processes.own_script import ROUNDS, OwnScriptRun
+from tests.processes.processes import RunningCommand, wait_for
 
 COMPILED = """
 import torch
@@ -33,24 +33,26 @@ if __name__ == "__main__":
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Place:
-    return Place(tmp_path_factory.mktemp("script"))
+def place(tmp_path_factory: pytest.TempPathFactory) -> OwnScriptRun:
+    return OwnScriptRun(tmp_path_factory.mktemp("script"))
 
 
 @pytest.fixture(scope="module")
-def join(place: Place):
-    bootstrap = Running("bootstrap", "--charter", place.charter, "--state", place.folder / "b", "--listen", LOOPBACK)
+def join(place: OwnScriptRun):
+    bootstrap = RunningCommand(
+        "bootstrap", "--charter", place.charter, "--state", place.folder / "b", "--listen", LOOPBACK
+    )
     wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
     yield bootstrap.stdout.splitlines()[0]
     bootstrap.process.kill()
     bootstrap.end()
 
 
-def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(place: Place, join: str) -> None:
+def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(place: OwnScriptRun, join: str) -> None:
     talk = "import sys; [file.write('line of a log\\n' * 300_000) for file in (sys.stderr, sys.stdout)]"
     peer = place.peer("good", join, levels.NONE, before=talk)
     assert peer.end() == 0, peer.stderr
-    (ready,) = peer.happened(events.TrainerReady)
+    (ready,) = peer.events_of(events.TrainerReady)
     assert peer.round == ROUNDS
     scratch = peer.state / "trainer"
     assert "trained on 23 characters" in (scratch / "output.log").read_text()
@@ -63,17 +65,17 @@ def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(place: Plac
         assert set(report.values()) <= {"PermissionError", "FileNotFoundError"}, report
 
 
-def test_script_that_floods_its_control_socket_ends_the_peer(place: Place, join: str) -> None:
+def test_script_that_floods_its_control_socket_ends_the_peer(place: OwnScriptRun, join: str) -> None:
     flood = "os.write(int(os.environ['TAPESTRY_CONTROL_FD']), b'x' * 100_000)"
     peer = place.peer("flood", join, levels.NONE, before=flood)
     assert peer.end() == 1
     (cause,) = [line for line in peer.stderr.splitlines() if line.startswith("tapestry: ")]
     assert "the trainer" in cause
     assert "more to its node" in cause or "is too long" in cause
-    assert not peer.happened(events.RoundCommitted)
+    assert not peer.events_of(events.RoundCommitted)
 
 
-def test_ctrl_c_lets_a_long_step_end(place: Place, join: str) -> None:
+def test_ctrl_c_lets_a_long_step_end(place: OwnScriptRun, join: str) -> None:
     """The script then continues after its loop, with the Shared Base in its model."""
     long_step = """
 import time
@@ -92,7 +94,7 @@ torch.optim.SGD.step = slowly
     assert "trained on 23 characters" in (peer.state / "trainer" / "output.log").read_text()
 
 
-def test_a_compiled_model_learns_from_what_workers_load(place: Place, join: str) -> None:
+def test_a_compiled_model_learns_from_what_workers_load(place: OwnScriptRun, join: str) -> None:
     """The run's model has the same names as without compiling. The sandbox's own tests run the C++ compiler."""
     peer = place.peer("compiled", join, levels.NONE, script=COMPILED)
     assert peer.end() == 0, peer.stderr
@@ -100,7 +102,7 @@ def test_a_compiled_model_learns_from_what_workers_load(place: Place, join: str)
     assert "batches from 2 workers" in (peer.state / "trainer" / "output.log").read_text()
 
 
-def test_missing_accelerator_stops_the_peer_before_its_node_starts(place: Place, join: str) -> None:
+def test_missing_accelerator_stops_the_peer_before_its_node_starts(place: OwnScriptRun, join: str) -> None:
     peer = place.peer("no-device", join, levels.NONE, more=("--device", "xpu"))
     assert peer.end() == 1
     assert "shows no device for --device xpu" in peer.stderr
@@ -108,7 +110,7 @@ def test_missing_accelerator_stops_the_peer_before_its_node_starts(place: Place,
     assert not (peer.state / "events.jsonl").exists(), "no node was started"
 
 
-def test_failing_scripts_error_message_is_shown(place: Place, join: str) -> None:
+def test_failing_scripts_error_message_is_shown(place: OwnScriptRun, join: str) -> None:
     peer = place.peer("bad", join, levels.NONE, script="raise SystemExit('no such optimizer')")
     assert peer.end() == 1
     assert "tapestry: no such optimizer" in peer.stderr.splitlines()

@@ -8,25 +8,25 @@ from transformers import AutoTokenizer
 from peers.data.shards.manifest import read_manifest
 from swarm import events
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import Peer, Running, digests_of, done, wait_for
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import Peer, RunningCommand, digests_by_round, run_json, wait_for
 
 
 def test_two_peers_train_on_packed_text_and_resume(tmp_path: Path) -> None:
     for name in ("ada", "bo"):
-        write_data(tmp_path / name, name)
-    done("corpus", "pack", tmp_path / "ada", "--out", tmp_path / "packed")
-    keys = {name: done("keys", "new", tmp_path / f"{name}.key")["peer_id"] for name in ("ada", "bo", "boot")}
-    (tmp_path / "model.json").write_text(json.dumps(MODEL))
+        write_labelled_text(tmp_path / name, name)
+    run_json("corpus", "pack", tmp_path / "ada", "--out", tmp_path / "packed")
+    keys = {name: run_json("keys", "new", tmp_path / f"{name}.key")["peer_id"] for name in ("ada", "bo", "boot")}
+    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
     charter = tmp_path / "charter.toml"
-    done(
+    run_json(
         *("charter", "new", charter, "--name", "packed", "--region", "eu=DE", "--founder", keys["ada"], "--open"),
         *("--genesis", keys["ada"], "--genesis", keys["bo"], "--config", tmp_path / "model.json"),
         *("--corpus", tmp_path / "packed", "--inner-steps", 2, "--batch-size", 2, "--sequence-length", 32),
         *("--min-contributors", 1, "--single-update-may-cross", "--chunk-elements", 4096),
     )
-    done("charter", "sign", charter, "--identity", tmp_path / "ada.key")
-    node = Running(
+    run_json("charter", "sign", charter, "--identity", tmp_path / "ada.key")
+    node = RunningCommand(
         *("bootstrap", "--json", "--charter", charter, "--identity", tmp_path / "boot.key"),
         *("--state", tmp_path / "boot", "--listen", LOOPBACK),
     )
@@ -51,12 +51,12 @@ def test_two_peers_train_on_packed_text_and_resume(tmp_path: Path) -> None:
             assert saved["sequences"] >= 2 * 2, "a crash now must not repeat this update's batches"
             for peer in peers:
                 assert peer.end() == 0, peer.stderr
-            assert all(len(each) == 1 for each in digests_of(*peers).values())
-        assert peers[0].happened(events.RoundCommitted)[-1].round == 4
+            assert all(len(each) == 1 for each in digests_by_round(*peers).values())
+        assert peers[0].events_of(events.RoundCommitted)[-1].round == 4
         for name in ("ada", "bo"):
             drawn = json.loads((tmp_path / f"{name}-state" / "trainer" / "drawn.json").read_text())
             assert drawn["sequences"] >= 4 * 2 * 2  # the second start resumed where the first had ended
-        losses = peers[1].happened(events.HeldOutLoss)
+        losses = peers[1].events_of(events.HeldOutLoss)
         assert {each.round for each in losses} >= {2, 3}
         assert all(0 < each.loss < 20 for each in losses)
         tokenizer = AutoTokenizer.from_pretrained(tmp_path / "ada-state" / "shared-base")

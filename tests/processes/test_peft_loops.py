@@ -15,8 +15,8 @@ from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_data
-from tests.processes.processes import Peer, Running, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import Peer, RunningCommand, wait_for
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "peft_lora.py"
@@ -30,12 +30,12 @@ class Run:
     def __init__(self, place: Path, stack: ExitStack) -> None:
         self._place = place
         self._stack = stack
-        self.text = write_data(place / "text", "ada")
+        self.text = write_labelled_text(place / "text", "ada")
         self.model = make_checkpoint(place / "model")
         small = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
         tapestry("found", place / "run", "--name", "x", "--open", "--adopt", self.model, "--lora", 4, *small)
         credentials = ("--charter", place / "run/charter.toml", "--state", place / "b")
-        node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--json")
+        node = RunningCommand("bootstrap", *credentials, "--listen", LOOPBACK, "--json")
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         self.address: str = json.loads(node.stdout)["join"]
@@ -73,13 +73,15 @@ def test_the_example_and_the_built_in_trainer_share_a_run(run: Run) -> None:
     def shared() -> set[int]:
         assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]
         rounds = [
-            {each.round for each in peer.happened(events.RoundCommitted) if len(each.contributors) == 2}
+            {each.round for each in peer.events_of(events.RoundCommitted) if len(each.contributors) == 2}
             for peer in peers
         ]
         return rounds[0] & rounds[1]
 
     wait_for("rounds with updates of both", lambda: len(shared()) >= 2)
-    first, second = ({each.round: each.state_digest for each in peer.happened(events.RoundCommitted)} for peer in peers)
+    first, second = (
+        {each.round: each.state_digest for each in peer.events_of(events.RoundCommitted)} for peer in peers
+    )
     assert all(first[number] == second[number] for number in first.keys() & second.keys())
 
 
@@ -90,7 +92,7 @@ def test_a_loop_in_its_own_process_ends_with_the_shared_adapter(run: Run, kind: 
     state = tmp_path / "state"
     is_alone = kind == "trainer"
     command = (sys.executable,) if is_alone else TORCHRUN
-    loop = Running(LOOP, kind, run.address, state, 2, *([run.model] if is_alone else []), command=command)
+    loop = RunningCommand(LOOP, kind, run.address, state, 2, *([run.model] if is_alone else []), command=command)
     try:
         assert loop.end() == 0, loop.stderr
     finally:

@@ -29,7 +29,7 @@ from swarm.sovereignty.ledger import read_totals
 from swarm.vector.grid import Grid
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import TRAINING, Credentials
-from tests.processes.processes import LIMIT_S, Running, wait_for
+from tests.processes.processes import LIMIT_S, RunningCommand, wait_for
 
 AFFORDED_STEPS = 3 * TRAINING.inner_steps
 NOISE = 1.0
@@ -96,7 +96,7 @@ def mixed(
     bootstrap = Bootstrap(credentials_of_four, tmp_path_factory.mktemp("bootstrap"))
     fleet = Fleet(credentials_of_four, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("bo", "cy", "dee"))
     try:
-        fleet.muster()
+        fleet.start_all()
         ended = fleet["ada"].wait_for(events.PrivacyBudgetSpent)
         assert isinstance(ended, events.PrivacyBudgetSpent)
         for name in credentials_of_four.members:
@@ -111,14 +111,16 @@ def test_epsilon_matches_dp_accounting_for_the_steps_taken(
     mixed: tuple[Fleet, Bootstrap], sampling_rate: float
 ) -> None:
     fleet, _ = mixed
-    last = fleet["ada"].happened(events.PrivacySpent)[-1]
+    last = fleet["ada"].events_of(events.PrivacySpent)[-1]
     theirs = RdpAccountant()
     step = PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(NOISE))
     theirs.compose(SelfComposedDpEvent(step, AFFORDED_STEPS))
     assert last.steps == AFFORDED_STEPS
     assert last.epsilon == pytest.approx(theirs.get_epsilon(fleet.credentials.charter.privacy.delta), rel=0.01)
     for name, protections in (("ada", ("dp",)), ("bo", BO_TIER), ("cy", ("licence",))):
-        happened = [each for kind in (events.PolicyInForce, events.PrivacySpent) for each in fleet[name].happened(kind)]
+        happened = [
+            each for kind in (events.PolicyInForce, events.PrivacySpent) for each in fleet[name].events_of(kind)
+        ]
         found = summarize_privacy(name, happened)
         assert found.protections == protections
         assert (found.spent is not None and found.spent.epsilon == last.epsilon) == (name == "ada")
@@ -128,16 +130,16 @@ def test_spent_budget_is_reported_and_stops_updates_while_the_others_continue(mi
     fleet, _ = mixed
     ada = fleet["ada"]
     cy = fleet["cy"]
-    ended = ada.happened(events.PrivacyBudgetSpent)[-1]
+    ended = ada.events_of(events.PrivacyBudgetSpent)[-1]
     assert "the privacy budget is spent" in ada.stderr + ada.stdout
     sent_in = {int(line["permit"].partition("/")[2]) for line in ada.ledger() if line["kind"] == "update"}
     assert sent_in
     assert max(sent_in) < ended.round
-    after = [event for event in cy.happened(events.RoundCommitted) if event.round >= ended.round]
+    after = [event for event in cy.events_of(events.RoundCommitted) if event.round >= ended.round]
     assert len(after) >= 2
     assert all(ada.id in event.peers and ada.id not in event.contributors for event in after)
     assert all(len(event.contributors) == 3 for event in after)
-    assert "privacy_budget_spent" in {event.code for event in ada.happened(events.UpdateDenied)}
+    assert "privacy_budget_spent" in {event.code for event in ada.events_of(events.UpdateDenied)}
 
 
 def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Bootstrap]) -> None:
@@ -145,7 +147,7 @@ def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Boo
     peers = [fleet[name] for name in fleet.credentials.members]
     digests: dict[int, set[str]] = {}
     for peer in peers:
-        for event in peer.happened(events.RoundCommitted):
+        for event in peer.events_of(events.RoundCommitted):
             digests.setdefault(event.round, set()).add(event.state_digest)
     assert digests
     assert all(len(found) == 1 for found in digests.values())
@@ -163,7 +165,7 @@ def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Boo
 def test_dashboard_shows_the_epsilon_spent(mixed: tuple[Fleet, Bootstrap], tmp_path: Path) -> None:
     fleet, bootstrap = mixed
     key, passport = observer(fleet.credentials, tmp_path)
-    watching = Running(
+    watching = RunningCommand(
         *("dashboard", bootstrap.start(), "--port", 0, "--json", "--identity", key, "--passport", passport)
     )
     try:
@@ -171,7 +173,7 @@ def test_dashboard_shows_the_epsilon_spent(mixed: tuple[Fleet, Bootstrap], tmp_p
         assert watching.is_running, watching.stderr
         url = json.loads(watching.stdout)["url"]
         wait_for("four peers and an epsilon", lambda: len(told := spent_by_peer(url)) == 4 and any(told.values()))
-        last = fleet["ada"].happened(events.PrivacySpent)[-1]
+        last = fleet["ada"].events_of(events.PrivacySpent)[-1]
         assert spent_by_peer(url) == {
             fleet[name].id: last.epsilon if name == "ada" else None for name in fleet.credentials.members
         }

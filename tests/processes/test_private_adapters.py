@@ -17,8 +17,8 @@ from swarm.identity.key import Identity
 from swarm.vector.secure_codes import UINT16
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_data
-from tests.processes.processes import Peer, Running, digests_of, done, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import Peer, RunningCommand, digests_by_round, run_json, wait_for
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint, sentences
 
@@ -39,7 +39,9 @@ def stack() -> Iterator[ExitStack]:
 
 
 def entrance(stack: ExitStack, charter: Path) -> tuple[object, ...]:
-    node = Running("bootstrap", "--charter", charter, "--state", charter.parent / "b", "--listen", LOOPBACK, "--json")
+    node = RunningCommand(
+        "bootstrap", "--charter", charter, "--state", charter.parent / "b", "--listen", LOOPBACK, "--json"
+    )
     stack.callback(node.kill)
     wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
     return "--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--max-rounds", ROUNDS
@@ -61,9 +63,9 @@ def write_private(folder: Path, country: str) -> Path:
 
 
 def tells_only_nominal_figures(peer: Peer) -> bool:
-    updates = peer.happened(events.UpdateReady)
+    updates = peer.events_of(events.UpdateReady)
     is_nominal = all(each.tokens == each.steps * BATCH * LENGTH and math.isnan(each.loss) for each in updates)
-    return is_nominal and any(each.steps for each in updates) and not peer.happened(events.HeldOutLoss)
+    return is_nominal and any(each.steps for each in updates) and not peer.events_of(events.HeldOutLoss)
 
 
 @LAB
@@ -80,15 +82,15 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
         own.save(tmp_path / f"{country}.key")
         ids[country], name = own.peer_id, country.lower()
         argv += [f"--region={name}={country}", f"--member={name}={member.peer_id}", f"--genesis={name}={own.peer_id}"]
-    done("charter", "new", path, *argv, "--mask-across-regions")
+    run_json("charter", "new", path, *argv, "--mask-across-regions")
     for country in COUNTRIES:
-        done("charter", "sign", path, "--identity", tmp_path / f"{country}.member")
+        run_json("charter", "sign", path, "--identity", tmp_path / f"{country}.member")
     joining = entrance(stack, path)
     peers = list[Peer]()
     for country in COUNTRIES:
         passport = tmp_path / f"{country}.passport"
         issuer = ("--charter", path, "--identity", tmp_path / f"{country}.member")
-        done("passport", "issue", passport, *issuer, "--peer", ids[country], "--jurisdiction", country)
+        run_json("passport", "issue", passport, *issuer, "--peer", ids[country], "--jurisdiction", country)
         credentials = ("--identity", tmp_path / f"{country}.key", "--passport", passport)
         credentials += ("--data", write_private(tmp_path / f"{country}-text", country))
         peers.append(Peer(tmp_path / country, *joining, *credentials, "--frozen", "nf4" if country == "ES" else "auto"))
@@ -96,22 +98,22 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
     assert [peer.end() for peer in peers] == [0, 0, 0], [peer.stderr for peer in peers]
 
     parameters = files.read(path).charter.model.parameters
-    digests = digests_of(*peers)
+    digests = digests_by_round(*peers)
     assert len(digests) == ROUNDS
     assert all(len(each) == 1 for each in digests.values())
     for peer in peers:
-        assert {(len(each.trained), each.crossed) for each in peer.happened(events.RoundCommitted)} == {(3, "masked")}
-        spent = peer.happened(events.PrivacySpent)[-1]
+        assert {(len(each.trained), each.crossed) for each in peer.events_of(events.RoundCommitted)} == {(3, "masked")}
+        spent = peer.events_of(events.PrivacySpent)[-1]
         assert spent.unit == "conversation"
         assert spent.steps >= ROUNDS * STEPS
         assert spent.epsilon == epsilon_of([Charge(1.0, sample_rate(ROWS, DRAWN), spent.steps)], spent.delta)
         assert tells_only_nominal_figures(peer)
         on_screen = peer.stdout + peer.stderr
-        in_events = str(peer.happened(events.Note))
+        in_events = str(peer.events_of(events.Note))
         for count in ("they have no answer: 1", f"of {ROWS} conversations"):
             assert count in on_screen
             assert count not in in_events
-        done("audit", "verify", peer.state, *(f"--notary={other.state}" for other in peers if other is not peer))
+        run_json("audit", "verify", peer.state, *(f"--notary={other.state}" for other in peers if other is not peer))
         sent = [line["bytes"] for line in peer.ledger() if line["kind"] in ("update", "sum")]
         assert sent and min(sent) > UINT16.itemsize * parameters, "only masked words leave"
 
@@ -119,10 +121,10 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
 @LAB
 def test_a_private_peer_trains_all_weights_on_text_and_counts_nominal_tokens(stack: ExitStack, tmp_path: Path) -> None:
     model = make_checkpoint(tmp_path / "model")
-    data = write_data(tmp_path / "data", "ada")
+    data = write_labelled_text(tmp_path / "data", "ada")
     (data / "policy.toml").write_text((data / "policy.toml").read_text() + f'privacy = "dp"\n{TERMS}')
     small = ("--sequence-length", LENGTH, "--batch-size", BATCH, "--round-seconds", 1)
-    done("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small)
+    run_json("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small)
     peer = Peer(
         tmp_path / "state", *entrance(stack, tmp_path / "run/charter.toml"), "--jurisdiction=DE", "--data", data
     )
@@ -130,5 +132,5 @@ def test_a_private_peer_trains_all_weights_on_text_and_counts_nominal_tokens(sta
     assert peer.end() == 0, peer.stderr
     assert peer.round == ROUNDS, peer.stderr
     assert tells_only_nominal_figures(peer)
-    assert peer.happened(events.PrivacySpent)[-1].unit == "sequence"
-    assert any(each.trained for each in peer.happened(events.RoundCommitted))
+    assert peer.events_of(events.PrivacySpent)[-1].unit == "sequence"
+    assert any(each.trained for each in peer.events_of(events.RoundCommitted))

@@ -13,7 +13,7 @@ from swarm.sandbox.start import SHARED_VARIABLE
 from tests.lab.proxy.squid import has_password
 from tests.lab.proxy.world import CAMPUS, NAME, OPEN, PROXY_AT, WITH_LOGIN, World, leave, screen_of, sent_bytes
 from tests.processes.namespace_support import refusal_expected_where_impossible
-from tests.processes.processes import descendants, digests_of, wait_for
+from tests.processes.processes import descendants, digests_by_round, wait_for
 
 
 def test_a_peer_behind_squid_trains_with_an_owner_that_the_proxy_refuses(tmp_path: Path) -> None:
@@ -25,7 +25,7 @@ def test_a_peer_behind_squid_trains_with_an_owner_that_the_proxy_refuses(tmp_pat
         ada = world.join(world.on(CAMPUS, WITH_LOGIN), "ada", world.invite_to(f"/dns/{NAME}/tcp/443"))
         world.counted(ada, bo, owner=bo)
         assert f"reachable: through the proxy {PROXY_AT}" in screen_of(ada)
-        assert {event.how for event in bo.happened(events.Reachable)} == {"direct"}, "it has no need of its proxy"
+        assert {event.how for event in bo.events_of(events.Reachable)} == {"direct"}, "it has no need of its proxy"
         parts_bytes = sent_bytes(ada, "update", bo)
         assert parts_bytes > 0
         wait_for("the parts in the relay's ledger", lambda: sent_bytes(server, "relayed", bo) > parts_bytes)
@@ -34,8 +34,8 @@ def test_a_peer_behind_squid_trains_with_an_owner_that_the_proxy_refuses(tmp_pat
         ada.wait_for(events.Note, lambda note: "is open again" in note.text)
         world.counted(ada, bo, owner=bo)
         assert f"the tunnel to {NAME}:443 through the proxy {PROXY_AT} was cut" in screen_of(ada)
-        assert all(len(found) == 1 for found in digests_of(server, ada, bo).values())
-        assert world.squid.asked(403).count(f"{host_outer(OPEN)}:{bo.happened(events.Reachable)[0].port}") == 1
+        assert all(len(found) == 1 for found in digests_by_round(server, ada, bo).values())
+        assert world.squid.asked(403).count(f"{host_outer(OPEN)}:{bo.events_of(events.Reachable)[0].port}") == 1
 
         environments = (Path(f"/proc/{pid}/environ").read_bytes() for pid in descendants(ada.pid))
         trainers = [each for each in environments if SHARED_VARIABLE.encode() in each]

@@ -7,8 +7,8 @@ from pathlib import Path
 from peers.training.state.files import STATE_FILE
 from swarm import events
 from swarm.identity.key import Identity
-from tests.processes.founded_run import Founded
-from tests.processes.processes import digests_of, done, in_process
+from tests.processes.founded_run import FoundedRun
+from tests.processes.processes import digests_by_round, run_in_process, run_json
 
 PAST = 6
 """A checkpoint that only the auxiliary peer still has in round 20."""
@@ -16,7 +16,7 @@ PAST = 6
 
 def test_founder_rolls_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        run = Founded(tmp_path, stack, "--round-seconds", 0.25)
+        run = FoundedRun(tmp_path, stack, "--round-seconds", 0.25)
         key = tmp_path / "run-founder.key"
         server = run.bootstrap("--checkpoint-disk", 0.5)
         ada = run.train("ada")
@@ -27,16 +27,16 @@ def test_founder_rolls_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None:
             peer.wait_for_round(20)
         assert "older checkpoints in 500 MB" in server.stderr
         assert bo.end(signal.SIGTERM) == 0
-        assert "is no founder" in in_process(*rollback, tmp_path / "run/bootstrap.key", "--round", PAST).stderr
-        listed = {row["round"]: row for row in done(*rollback, key)["restorable"]}
+        assert "is no founder" in run_in_process(*rollback, tmp_path / "run/bootstrap.key", "--round", PAST).stderr
+        listed = {row["round"]: row for row in run_json(*rollback, key)["restorable"]}
         assert listed[0]["tokens"] == 0 < listed[PAST]["tokens"]
         assert listed[PAST]["age_s"] > 0
-        exported = done("export", server.state, "--round", PAST, "--out", tmp_path / "old")
-        assert {exported["state_digest"]} == digests_of(server)[PAST]
+        exported = run_json("export", server.state, "--round", PAST, "--out", tmp_path / "old")
+        assert {exported["state_digest"]} == digests_by_round(server)[PAST]
 
         optimizer_state = ada.state / "trainer" / STATE_FILE
         optimizer_state.touch()
-        result = done(*rollback, key, "--before", PAST + 1)
+        result = run_json(*rollback, key, "--before", PAST + 1)
         assert (result["round"], result["voters"]) == (PAST, [server.id])
         assert result["committed"] > PAST
         assert result["lost_rounds"] >= 20 - PAST

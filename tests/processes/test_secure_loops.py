@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file, save_model
 
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Running, done, wait_for
+from tests.processes.processes import RunningCommand, run_json, wait_for
 
 STEPS = {"ada": 5, "bo": 5, "cy": 8}
 """A round has three steps, so only cy has steps for a third one."""
@@ -44,16 +44,16 @@ def write_credentials() -> None:
     save_model(torch.nn.Linear(8, 8), "untrained.safetensors")
     Path("policy.toml").write_text(POLICY)
     argv = ["--adopt", "untrained.safetensors", "--aggregation", "secure_sum", "--inner-steps", 3, "--region=eu=DE"]
-    peer_ids = {name: done("keys", "new", f"{name}-peer.key")["peer_id"] for name in STEPS}
+    peer_ids = {name: run_json("keys", "new", f"{name}-peer.key")["peer_id"] for name in STEPS}
     for name, peer_id in peer_ids.items():
-        member_id = done("keys", "new", f"{name}.key")["peer_id"]
+        member_id = run_json("keys", "new", f"{name}.key")["peer_id"]
         argv += [f"--member={name}={member_id}", f"--genesis={name}={peer_id}"]
-    done("charter", "new", "charter.toml", "--name", "points", *argv)
+    run_json("charter", "new", "charter.toml", "--name", "points", *argv)
     for name in STEPS:
-        done("charter", "sign", "charter.toml", "--identity", f"{name}.key")
+        run_json("charter", "sign", "charter.toml", "--identity", f"{name}.key")
     for name, peer_id in peer_ids.items():
         whose = ("--identity", f"{name}.key", "--peer", peer_id, "--jurisdiction", "DE")
-        done("passport", "issue", f"{name}.pass", "--charter", "charter.toml", *whose)
+        run_json("passport", "issue", f"{name}.pass", "--charter", "charter.toml", *whose)
 
 
 def test_loop_that_ends_alone_warns_that_its_last_steps_are_not_shared(
@@ -63,15 +63,20 @@ def test_loop_that_ends_alone_warns_that_its_last_steps_are_not_shared(
     write_credentials()
     with ExitStack() as stack:
 
-        def start(running: Running) -> Running:
+        def start(running: RunningCommand) -> RunningCommand:
             stack.callback(running.kill)
             return running
 
-        server = start(Running("bootstrap", "--charter", "charter.toml", "--state", "server", "--listen", LOOPBACK))
+        server = start(
+            RunningCommand("bootstrap", "--charter", "charter.toml", "--state", "server", "--listen", LOOPBACK)
+        )
         wait_for("the bootstrap node", lambda: "\n" in server.stdout)
         address = server.stdout.splitlines()[0]
         command = (sys.executable, "-c", LOOP)
-        loops = {name: start(Running(address, LOOPBACK, name, steps, command=command)) for name, steps in STEPS.items()}
+        loops = {
+            name: start(RunningCommand(address, LOOPBACK, name, steps, command=command))
+            for name, steps in STEPS.items()
+        }
         for name, loop in loops.items():
             assert loop.end() == 0, loop.stderr
             assert ("lacks this loop's last steps" in loop.stderr) == (name == "cy"), loop.stderr

@@ -12,9 +12,9 @@ import pytest
 
 from swarm import events
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL
-from tests.processes.member_texts import COUNTRIES, PRIVATE, write_text
-from tests.processes.processes import Peer, digests_of, done, entrance_of
+from tests.processes.credentials import TINY_MODEL
+from tests.processes.member_texts import COUNTRIES, PRIVATE, write_member_text
+from tests.processes.processes import Peer, digests_by_round, run_json, wait_for_bootstrap
 
 AUXILIARY = "helper"
 """A second machine of Berlin, without a trainer."""
@@ -29,38 +29,40 @@ class Consortium:
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
         self._write_credentials()
-        self.invite = entrance_of(self._start("server", "bootstrap", "--charter", "charter.toml", "--json"))["invite"]
+        self.invite = wait_for_bootstrap(self._start("server", "bootstrap", "--charter", "charter.toml", "--json"))[
+            "invite"
+        ]
         self.peers: dict[str, Peer] = {}
         for name in (AUXILIARY, *COUNTRIES):
-            work = _KEEPING if name == AUXILIARY else ("--data", write_text(name))
+            work = _KEEPING if name == AUXILIARY else ("--data", write_member_text(name))
             credentials = ("--identity", f"{name}-peer.key", "--passport", f"{name}.pass")
             self.peers[name] = self._start(name, "join", self.invite, *credentials, *work)
 
     def agree(self, command: str, *words: object) -> dict[str, Any]:
         """One member proposes, and the others type the printed line. Returns the last signer's document."""
         first, *others = COUNTRIES
-        result = done("run", command, self.invite, "--identity", f"{first}.key", *words)
+        result = run_json("run", command, self.invite, "--identity", f"{first}.key", *words)
         for signed, name in enumerate(others, start=1):
             assert result["missing_signatures"] == len(COUNTRIES) - signed
-            result = done(*(f"{name}.key" if word == "KEY" else word for word in shlex.split(result["next"])[1:]))
+            result = run_json(*(f"{name}.key" if word == "KEY" else word for word in shlex.split(result["next"])[1:]))
         assert result["in_force"]
         return result
 
     def _write_credentials(self) -> None:
-        Path("model.json").write_text(json.dumps(MODEL))
+        Path("model.json").write_text(json.dumps(TINY_MODEL))
         argv: list[object] = ["--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
         argv += ["--inner-steps", STEPS, "--batch-size", 2, "--sequence-length", 32]
-        ids = {name: done("keys", "new", f"{name}-peer.key")["peer_id"] for name in (AUXILIARY, *COUNTRIES)}
+        ids = {name: run_json("keys", "new", f"{name}-peer.key")["peer_id"] for name in (AUXILIARY, *COUNTRIES)}
         for name, country in COUNTRIES.items():
-            member = done("keys", "new", f"{name}.key")["peer_id"]
+            member = run_json("keys", "new", f"{name}.key")["peer_id"]
             argv += [f"--region={name}={country}", f"--member={name}={member}", f"--genesis={name}={ids[name]}"]
-        done("charter", "new", "charter.toml", "--name", "reference", *argv)
+        run_json("charter", "new", "charter.toml", "--name", "reference", *argv)
         for name in COUNTRIES:
-            done("charter", "sign", "charter.toml", "--identity", f"{name}.key")
+            run_json("charter", "sign", "charter.toml", "--identity", f"{name}.key")
         for name, peer_id in ids.items():
             issuer = "berlin" if name == AUXILIARY else name
             whose = ("--identity", f"{issuer}.key", "--peer", peer_id, "--jurisdiction", COUNTRIES[issuer])
-            done("passport", "issue", f"{name}.pass", "--charter", "charter.toml", *whose)
+            run_json("passport", "issue", f"{name}.pass", "--charter", "charter.toml", *whose)
 
     def _start(self, name: str, command: str, *words: object) -> Peer:
         peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command)
@@ -86,7 +88,7 @@ def test_members_raise_the_rate_roll_back_finish_and_export_one_model(run: Conso
     assert raised["changes"] == {"training.inner_lr": {"old": 0.002, "new": 0.004}}
     for peer in peers:
         peer.wait_for_round(raised["from_round"])
-    given_up = digests_of(*peers)
+    given_up = digests_by_round(*peers)
 
     back = run.agree("rollback", "--round", past)
     assert back["round"] == past < back["committed"]
@@ -98,22 +100,22 @@ def test_members_raise_the_rate_roll_back_finish_and_export_one_model(run: Conso
     for peer in peers:
         assert peer.end() == 0, peer.stderr
         assert f"the final model, of round {last}, is verified" in peer.stdout + peer.stderr
-        assert peer.happened(events.RulesInForce)[-1].epoch == 2, "the rollback has left the new rate in force"
+        assert peer.events_of(events.RulesInForce)[-1].epoch == 2, "the rollback has left the new rate in force"
 
-    exported = [done("export", peer.state, "--out", f"{peer.state.name}-model") for peer in peers]
-    final = private.happened(events.RoundCommitted)[-1].state_digest
+    exported = [run_json("export", peer.state, "--out", f"{peer.state.name}-model") for peer in peers]
+    final = private.events_of(events.RoundCommitted)[-1].state_digest
     assert {(each["round"], each["state_digest"]) for each in exported} == {(last, final)}
     assert {final} not in given_up.values()
     folders = [folder for peer in peers for folder in (peer.state / "final-model", Path(f"{peer.state.name}-model"))]
     assert len({(folder / "model.safetensors").read_bytes() for folder in folders}) == 1
 
     for peer in trainers:
-        assert {(len(each.trained), each.crossed) for each in peer.happened(events.RoundCommitted)} == {(3, "masked")}
-        done("audit", "verify", peer.state)
-    losses = [event.loss for event in run.peers["paris"].happened(events.HeldOutLoss)]
+        assert {(len(each.trained), each.crossed) for each in peer.events_of(events.RoundCommitted)} == {(3, "masked")}
+        run_json("audit", "verify", peer.state)
+    losses = [event.loss for event in run.peers["paris"].events_of(events.HeldOutLoss)]
     assert losses[-1] < losses[0] - 1
 
-    spent = private.happened(events.PrivacySpent)
+    spent = private.events_of(events.PrivacySpent)
     assert any(later.round <= earlier.round for earlier, later in pairwise(spent)), "no round was made twice"
     for earlier, later in pairwise(spent):
         assert later.epsilon > earlier.epsilon

@@ -10,7 +10,7 @@ import pytest
 from swarm import events
 from tests.processes.conftest import Fleet
 from tests.processes.credentials import TRAINING, Credentials
-from tests.processes.processes import Peer, descendants, digests_of
+from tests.processes.processes import Peer, descendants, digests_by_round
 
 TWO = ("--device", "cpu", "--devices", 2)
 
@@ -40,9 +40,9 @@ def test_several_ranks_act_as_one_peer_that_can_restart_after_one_is_killed(shar
     everybody = {fleet.credentials.peers[name].peer_id for name in ("ada", "bo", "cy")}
     for peer in three:
         peer.wait_for(events.RoundCommitted, lambda event: event.round > 1 and everybody <= set(event.contributors))
-    assert all(len(each) == 1 for each in digests_of(*three).values())
+    assert all(len(each) == 1 for each in digests_by_round(*three).values())
     for name, has in (("ada", "a part"), ("bo", "all")):
-        (set_up, *_) = fleet[name].happened(events.TrainerSetUp)
+        (set_up, *_) = fleet[name].events_of(events.TrainerSetUp)
         assert f"each of 2 ranks with {has} of the model" in set_up.reason
         assert set_up.name.startswith("2 x ")
 

@@ -12,12 +12,12 @@ import pytest
 
 from swarm import events
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_data
-from tests.processes.founded_run import Founded
-from tests.processes.processes import STAND_IN, Peer, Running, digests_of, wait_for
-from tests.processes.slurm_job import SCRIPT, Job
+from tests.processes.credentials import write_labelled_text
+from tests.processes.founded_run import FoundedRun
+from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for
+from tests.processes.slurm_job import PEER_SBATCH, SlurmJob
 
-WARNING = signal.Signals["SIG" + re.findall(r"^#SBATCH --signal=B:(\w+)@", SCRIPT.read_text(), re.MULTILINE)[0]]
+WARNING = signal.Signals["SIG" + re.findall(r"^#SBATCH --signal=B:(\w+)@", PEER_SBATCH.read_text(), re.MULTILINE)[0]]
 
 
 class Cluster:
@@ -37,13 +37,13 @@ class Cluster:
     def asked(self) -> list[str]:
         return (self.home / "asked").read_text().splitlines() if (self.home / "asked").exists() else []
 
-    def start(self, job: int, *words: object, script: Path = SCRIPT, **variables: int) -> Peer:
+    def start(self, job: int, *words: object, script: Path = PEER_SBATCH, **variables: int) -> Peer:
         """Bash takes the job's age from the variable SECONDS."""
         path = f"{self.home / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         named = {"HOME": self.home, "PATH": path, "SLURM_JOB_ID": job, "SLURM_CLUSTER_NAME": "c", "SECONDS": 3600}
         named |= {"XDG_STATE_HOME": "", **variables}
         command = ("env", *(f"{name}={value}" for name, value in named.items()), str(script))
-        started = Job(self.home / f".local/state/tapestry/slurm-c-{job}", *words, command=command)
+        started = SlurmJob(self.home / f".local/state/tapestry/slurm-c-{job}", *words, command=command)
         self._stack.callback(started.kill)
         return started
 
@@ -60,9 +60,16 @@ def cluster(tmp_path: Path, stack: ExitStack) -> Cluster:
 
 
 def test_jobs_share_a_home_and_outlast_their_time_limit(cluster: Cluster, stack: ExitStack, tmp_path: Path) -> None:
-    run = Founded(tmp_path, stack)
+    run = FoundedRun(tmp_path, stack)
     server = run.bootstrap()
-    argv = (run.invite, "--data", write_data(tmp_path / "text", "ada"), *STAND_IN, "--listen", LOOPBACK)
+    argv = (
+        run.invite,
+        "--data",
+        write_labelled_text(tmp_path / "text", "ada"),
+        *STAND_IN_TRAINER,
+        "--listen",
+        LOOPBACK,
+    )
     first = cluster.start(11, *argv)
     other = cluster.start(12, run.invite, "--no-trainer", "--listen", LOOPBACK)
     first.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3)
@@ -71,27 +78,27 @@ def test_jobs_share_a_home_and_outlast_their_time_limit(cluster: Cluster, stack:
     assert first.id != other.id
 
     assert first.end(WARNING) == 0, first.stderr
-    assert first.happened(events.HandOverEnded)
-    assert first.happened(events.NodeStopped)
+    assert first.events_of(events.HandOverEnded)
+    assert first.events_of(events.NodeStopped)
     assert cluster.asked == ["requeue 11"]
     left_id = first.id
     left_round = first.round
     again = cluster.start(11, *argv, "--max-rounds", server.round + 6)
     assert again.end() == 0, again.stderr
     assert again.id == left_id
-    assert again.happened(events.StateReady)[0].round >= left_round
-    assert any(left_id in event.contributors for event in again.happened(events.RoundCommitted))
+    assert again.events_of(events.StateReady)[0].round >= left_round
+    assert any(left_id in event.contributors for event in again.events_of(events.RoundCommitted))
 
     assert other.end(signal.SIGTERM) == 0, other.stderr
-    assert other.happened(events.NodeStopped), other.stderr
+    assert other.events_of(events.NodeStopped), other.stderr
     refused = cluster.start(13, run.invite[:-2])
     assert refused.end() == 2
     assert "invite" in refused.stderr
     assert cluster.asked == ["requeue 11"], "an ended, a cancelled and a refused job stay out of the queue"
-    assert all(len(found) == 1 for found in digests_of(server, other, again).values())
+    assert all(len(found) == 1 for found in digests_by_round(server, other, again).values())
 
 
-def waiting(cluster: Cluster, on_signal: str, **variables: int) -> Running:
+def waiting(cluster: Cluster, on_signal: str, **variables: int) -> RunningCommand:
     """A job whose peer is a stand-in too."""
     cluster.has_program("tapestry", f"trap '{on_signal}' TERM; echo up $*; while sleep 0.1; do :; done")
     job = cluster.start(7, **variables)
@@ -132,12 +139,12 @@ def test_failure_to_requeue_is_reported(cluster: Cluster) -> None:
     assert "submit the job again with --state" in job.stderr
 
 
-def on_two_hosts(cluster: Cluster, torchrun: str, requeues: str = "true", **variables: int) -> Running:
+def on_two_hosts(cluster: Cluster, torchrun: str, requeues: str = "true", **variables: int) -> RunningCommand:
     """The job of a gateway. Its `srun` takes the hosts in turn."""
     cluster.has_program("scontrol", f'[[ $1 = show ]] && exec printf "a\\nb\\n"; echo "$@" >> ~/asked; {requeues}')
     cluster.has_program("srun", 'while [[ $1 = -* ]]; do shift; done; SLURM_NODEID=0 "$@" && SLURM_NODEID=1 "$@"')
     cluster.has_program("torchrun", f'printf "%s|" "$@"; echo; {torchrun}')
-    script = SCRIPT.with_name("cluster.sbatch")
+    script = PEER_SBATCH.with_name("cluster.sbatch")
     hosts = {"SLURM_JOB_NODELIST": 0, "SLURM_JOB_NUM_NODES": 2}
     assert f"--signal=B:{WARNING.name[3:]}@" in script.read_text()
     job = cluster.start(7, "job.py", "my folder", script=script, **hosts, **variables)

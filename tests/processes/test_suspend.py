@@ -8,7 +8,7 @@ from swarm import events
 from tests.mock_bus import KDE, MockBus
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import Credentials
-from tests.processes.processes import STAND_IN, Peer, descendants, is_alive, wait_for
+from tests.processes.processes import STAND_IN_TRAINER, Peer, descendants, is_alive, wait_for
 
 
 def test_a_voter_leaves_before_a_suspend_and_returns_after_it(
@@ -19,9 +19,9 @@ def test_a_voter_leaves_before_a_suspend_and_returns_after_it(
         stack.callback(fleet.end)
         mock = stack.enter_context(MockBus(short_folder))
         mock.owners[KDE] = ":1.2"
-        argv = (*credentials.of("cy").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, *STAND_IN)
+        argv = (*credentials.of("cy").options(), "--join", bootstrap.start(), "--listen", LOOPBACK, *STAND_IN_TRAINER)
         peer = fleet.peers["cy"] = Peer(tmp_path / "cy", *argv, environment=mock.environment)
-        fleet.muster()
+        fleet.start_all()
         assert len(mock.inhibitors) == len(mock.locks) == 1
         processes = descendants(peer.pid)
 
@@ -30,10 +30,10 @@ def test_a_voter_leaves_before_a_suspend_and_returns_after_it(
         wait_for("the end of the trainer and the node", lambda: not any(map(is_alive, processes)))
         wait_for("the release of lock and inhibitor", lambda: not mock.locks and not mock.inhibitors)
         assert "other peers vote from now on" in peer.stdout
-        fleet.others_go_on()
+        fleet.wait_for_rounds_without_cy()
 
         mock.prepare_for("Sleep", begins=False)
-        wait_for("a counted round after the resume", lambda: len(peer.happened(events.FirstCounted)) == 2)
+        wait_for("a counted round after the resume", lambda: len(peer.events_of(events.FirstCounted)) == 2)
         assert len(mock.inhibitors) == len(mock.locks) == 1
 
         peer.end(signal.SIGKILL)

@@ -18,7 +18,7 @@ from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.ledger import read_totals
 from tests.long import LONG, long_after
 from tests.processes.conftest import Fleet, free_port
-from tests.processes.processes import PARTS, STAND_IN, digests_of, is_alive, wait_for
+from tests.processes.processes import PEER_SUBPROCESSES, STAND_IN_TRAINER, digests_by_round, is_alive, wait_for
 
 
 def scraped(port: int) -> dict[str, float]:
@@ -36,15 +36,15 @@ def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(fleet: Fleet
     together = max(peer.round for peer in three) + 1
     for peer in three:
         peer.wait_for_round(together)
-    digests = digests_of(*three)
+    digests = digests_by_round(*three)
     assert together in digests
     assert all(len(each) == 1 for each in digests.values()), digests
     for peer in three:
-        (ready,) = peer.happened(events.TrainerReady)
+        (ready,) = peer.events_of(events.TrainerReady)
         assert ready.isolation in LADDER
         assert ready.detail
-        assert any("the node process" in note.text and "the data" in note.text for note in peer.happened(events.Note))
-        reported = peer.happened(events.BytesOut)[-1].by_kind
+        assert any("the node process" in note.text and "the data" in note.text for note in peer.events_of(events.Note))
+        reported = peer.events_of(events.BytesOut)[-1].by_kind
         lines = peer.ledger()
         assert all(line["permit"] and line["peer"] for line in lines)
         assert all((line["bytes"] > 0) == (line["kind"] != "decision") for line in lines)
@@ -53,7 +53,7 @@ def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(fleet: Fleet
         assert {gives, "result", "announce"} <= {line["kind"] for line in lines}, reported
         totals = read_totals(peer.state / "ledger.jsonl")
         assert all(totals[kind] >= count for kind, count in reported.items())
-        assert not peer.happened(events.FrameRefused)
+        assert not peer.events_of(events.FrameRefused)
 
 
 def test_peer_reports_the_time_spent_before_its_first_counted_update(fleet: Fleet) -> None:
@@ -84,7 +84,7 @@ def test_peers_notarise_each_others_ledgers(fleet: Fleet) -> None:
         assert found.verdict == "witnessed"
         assert found.peer == peer.id
         assert found.witnessed_entries > 0
-        assert not peer.happened(events.LedgerForked)
+        assert not peer.events_of(events.LedgerForked)
     for one, other in ((three[0], three[1]), (three[2], three[0])):
         found = reconcile(one.state / "ledger.jsonl", other.state / "ledger.jsonl")
         assert not found.faults
@@ -95,11 +95,11 @@ def test_peers_notarise_each_others_ledgers(fleet: Fleet) -> None:
 def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(fleet: Fleet) -> None:
     dead = fleet.bootstrap.start()
     fleet.bootstrap.kill()
-    fleet.others_go_on()
+    fleet.wait_for_rounds_without_cy()
     latest_round = fleet["ada"].round
     port = free_port()
     argv = ("--json", "--metrics", port, "--join", fleet["ada"].address)  # any one of several addresses suffices
-    dee = fleet.start("dee", *argv, *STAND_IN, join=dead)
+    dee = fleet.start("dee", *argv, *STAND_IN_TRAINER, join=dead)
     ready = dee.wait_for(events.StateReady)
     assert isinstance(ready, events.StateReady)
     assert (ready.source, ready.round >= latest_round, ready.bytes_received > 0) == ("download", True, True)
@@ -115,13 +115,13 @@ def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(fleet: Fl
     last = document["rounds_committed"]
     assert last >= latest_round
     fleet["ada"].wait_for_round(last)
-    assert digests_of(fleet["ada"], fleet["bo"])[last] == {document["base_digest"]}
+    assert digests_by_round(fleet["ada"], fleet["bo"])[last] == {document["base_digest"]}
 
 
-@pytest.mark.parametrize("part", long_after(1, PARTS))
+@pytest.mark.parametrize("part", long_after(1, PEER_SUBPROCESSES))
 def test_peer_that_loses_a_subprocess_reports_it_and_the_others_continue(fleet: Fleet, part: str) -> None:
     peer = fleet["cy"]
-    parts = [peer.child(name) for name in PARTS]
+    parts = [peer.child(name) for name in PEER_SUBPROCESSES]
     os.kill(peer.child(part), signal.SIGKILL)
     assert peer.end() == 1
     last = peer.stderr.splitlines()
@@ -130,4 +130,4 @@ def test_peer_that_loses_a_subprocess_reports_it_and_the_others_continue(fleet: 
     assert last[0].startswith("tapestry: ")
     assert named in last[0]
     wait_for("the end of its other parts", lambda: not any(is_alive(pid) for pid in parts))
-    fleet.others_go_on()
+    fleet.wait_for_rounds_without_cy()

@@ -21,7 +21,7 @@ def test_a_newcomer_is_refused_right_after_the_charter(credentials: Credentials,
     large.folder, large.charter = tmp_path, charter
     large.charter_path = credentials.sign(charter, tmp_path / "large.toml")
     bootstrap = Bootstrap(large, tmp_path / "bootstrap")
-    argv = [*large.of("ada").words(), "--listen", LOOPBACK]
+    argv = [*large.of("ada").options(), "--listen", LOOPBACK]
     peer = Peer(tmp_path / "ada", "--join", bootstrap.start(), *argv)
     try:
         assert peer.end() == 1
@@ -29,6 +29,6 @@ def test_a_newcomer_is_refused_right_after_the_charter(credentials: Credentials,
         peer.kill()
         bootstrap.kill()
     assert "TB of free memory, and this machine has" in peer.stderr.splitlines()[-1]
-    assert peer.happened(events.CharterReady)
-    assert not peer.happened(events.StateReady)
+    assert peer.events_of(events.CharterReady)
+    assert not peer.events_of(events.StateReady)
     assert not list((tmp_path / "ada" / "download").glob("*"))

@@ -13,7 +13,7 @@ from swarm.governance.invitations import fingerprint
 from tests.lab.consortium.fourth_member import REAL_ROUND_S, Terminals, add_a_fourth_member
 from tests.lab.consortium.tutorial import PAGE, Tutorial
 from tests.long import LAB
-from tests.processes.processes import LIMIT_S, digests_of, done
+from tests.processes.processes import LIMIT_S, digests_by_round, run_json
 from tests.unit.peers.models.architectures import make_model
 
 Follow = Callable[[dict[str, object]], dict[str, Any]]
@@ -29,13 +29,13 @@ def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
         tutorial.prepare()
         peers = tutorial.train(terminals.start).values()
         (seen,) = {person.finds(r"fingerprint ([0-9a-f-]{49})") for person in terminals.people.values()}
-        assert {fingerprint(peer.happened(events.NodeStarted)[0].run_id) for peer in peers} == {seen}
+        assert {fingerprint(peer.events_of(events.NodeStarted)[0].run_id) for peer in peers} == {seen}
         results = tutorial.use()
-        assert digests_of(*peers)[results["export"]["round"]] == {results["export"]["state_digest"]}
-        commits = [event for peer in peers for event in peer.happened(events.RoundCommitted)]
+        assert digests_by_round(*peers)[results["export"]["round"]] == {results["export"]["state_digest"]}
+        commits = [event for peer in peers for event in peer.events_of(events.RoundCommitted)]
         assert {(len(event.trained), event.crossed) for event in commits} == {(3, "masked")}
         assert {peer.round for peer in peers} == {results["export"]["round"]}
-        assert not any(peer.happened(events.RunEnded) for peer in peers), "`--max-rounds` is no broken finish"
+        assert not any(peer.events_of(events.RunEnded) for peer in peers), "`--max-rounds` is no broken finish"
         add_a_fourth_member(tutorial, terminals, LIMIT_S if "--adopt" in changed else REAL_ROUND_S)
         return results
 
@@ -47,7 +47,9 @@ def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
 @pytest.mark.timeout(900)
 def test_tutorial_commands_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
     results = follow({"--adopt": make_model("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
-    before = done("eval", tmp_path / "tiny", "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
+    before = run_json(
+        "eval", tmp_path / "tiny", "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096"
+    )
     assert results["eval"]["loss"] < before["loss"] - 0.05
     assert results["eval"]["tokens"] == before["tokens"]
     assert is_german("Es wird angezeigt, was getan wird.")
@@ -75,4 +77,4 @@ def test_tutorial_commands_give_a_model_that_answers_in_german(follow: Follow) -
     results = follow({})
     assert results["eval"]["change_percent"] <= -10
     assert is_german(results["sample"]["text"]), results["sample"]["text"]
-    assert "Paris" in done("sample", "model", "What is the capital of France?", "--greedy")["text"]
+    assert "Paris" in run_json("sample", "model", "What is the capital of France?", "--greedy")["text"]

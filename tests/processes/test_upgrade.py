@@ -26,8 +26,17 @@ from tests.lab.screens.swarm import Dashboard, observer_credentials
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
 from tests.processes.credentials import Credentials
-from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, install
-from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of, is_alive, wait_for
+from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, install_release
+from tests.processes.processes import (
+    COMMAND,
+    STAND_IN_TRAINER,
+    Peer,
+    descendants,
+    is_alive,
+    run_json,
+    wait_for,
+    wait_for_bootstrap,
+)
 
 RELEASE_0_10 = "ba25376"
 FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")
@@ -46,15 +55,15 @@ def older(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
     credentials: Credentials, older: Path, tmp_path: Path
 ) -> None:
-    first_release = install(FIRST, older)
+    first_release = install_release(FIRST, older)
     old_stand_in = shlex.join(["python", str(shutil.copy(FIRST_STAND_IN, older / "stand_in.py"))])
     ids = {name: credentials.peers[name].peer_id for name in NAMES}
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
     peers = dict[str, Peer]()
 
     def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
-        argv = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
-        argv += STAND_IN if command is COMMAND else ("--trainer", old_stand_in)
+        argv = [*credentials.of(name).options(), "--join", bootstrap.start(), "--listen", LOOPBACK]
+        argv += STAND_IN_TRAINER if command is COMMAND else ("--trainer", old_stand_in)
         peers[name] = Peer(tmp_path / name, *argv, command=command)
         stack.callback(peers[name].kill)
         return peers[name]
@@ -77,8 +86,8 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
         names_the_old_peers(start("cy"), "ada", "bo")
         old = wait_for_updates([peers["ada"], peers["bo"]], [ids["ada"], ids["bo"]])
         wait_for("the old peers' record at the upgraded one", lambda: peers["cy"].round >= old)
-        assert ids["cy"] not in peers["ada"].happened(events.RoundCommitted)[-1].peers
-        argv = [bootstrap.start(), *observer_credentials(credentials, tmp_path / "observer").words()]
+        assert ids["cy"] not in peers["ada"].events_of(events.RoundCommitted)[-1].peers
+        argv = [bootstrap.start(), *observer_credentials(credentials, tmp_path / "observer").options()]
         observe(argv, COMMAND, f"2 on {serialization.FIRST_RELEASE}, 2 on {serialization.CURRENT_RELEASE}", telling=3)
         observe(argv, first_release, "", telling=2)  # release 0.1 cannot read the upgraded peer's announcement
 
@@ -101,14 +110,14 @@ def test_returning_peer_of_release_0_8_is_reported_and_forks_nothing(
     credentials: Credentials, older: Path, tmp_path: Path
 ) -> None:
     """Meanwhile the others have dropped it as a voter, and have discarded the results that it has missed."""
-    release_0_8 = install(RELEASE_0_8, older)
+    release_0_8 = install_release(RELEASE_0_8, older)
     ids = {name: credentials.peers[name].peer_id for name in NAMES}
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
     peers = dict[str, Peer]()
 
     def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
-        argv = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
-        peers[name] = Peer(tmp_path / name, *argv, *(STAND_IN if command is COMMAND else ()), command=command)
+        argv = [*credentials.of(name).options(), "--join", bootstrap.start(), "--listen", LOOPBACK]
+        peers[name] = Peer(tmp_path / name, *argv, *(STAND_IN_TRAINER if command is COMMAND else ()), command=command)
         stack.callback(peers[name].kill)
         return peers[name]
 
@@ -141,7 +150,7 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
     release: str, commit: str, finishes: bool, older: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stand_in = "tests/processes/stand_in.py"
-    old_command = install(commit, older, stand_in)
+    old_command = install_release(commit, older, stand_in)
     old_stand_in = shlex.join(["python", str(older / stand_in)])
     run = StoredRun.unpack(f"{commit}-found", tmp_path)
     peers = dict[str, Peer]()
@@ -149,10 +158,12 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
     address = f"/ip4/127.0.0.1/tcp/{free_port()}"
 
     def start(name: str, command: Sequence[str] = COMMAND) -> None:
-        by, *argv = (entrance_of(peers[SERVER])["invite"] if word == INVITE else word for word in run.commands[name])
+        by, *argv = (
+            wait_for_bootstrap(peers[SERVER])["invite"] if word == INVITE else word for word in run.commands[name]
+        )
         argv += ("--listen", address if name == SERVER else LOOPBACK)
         if name != SERVER:  # a stand-in does not take the run's corpus, so it needs text of its own
-            argv += STAND_IN if command is COMMAND else ("--trainer", old_stand_in)
+            argv += STAND_IN_TRAINER if command is COMMAND else ("--trainer", old_stand_in)
             argv += () if "--data" in argv else ("--data", "text")
         peers[name] = Peer(run.folder / name, *argv, by=by, command=command)
         stack.callback(peers[name].kill)
@@ -169,14 +180,14 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
             latest_round = wait_for_updates(peers.values(), trainers)
             wait_for_leader(peers[SERVER], latest_round)
             if name == SERVER and finishes:
-                argv = entrance_of(peers[SERVER])["invite"], "--identity", "run-founder.key", "--rounds", 2
-                last = done("run", "finish", *argv)["last_round"]
+                argv = wait_for_bootstrap(peers[SERVER])["invite"], "--identity", "run-founder.key", "--rounds", 2
+                last = run_json("run", "finish", *argv)["last_round"]
                 ends = [peer.wait_for(events.RunEnded) for peer in peers.values()]
                 assert {(each.round, each.is_final) for each in ends} == {(last, True)}
                 return
             if name == SERVER:
                 observe(
-                    [entrance_of(peers[SERVER])["invite"]],
+                    [wait_for_bootstrap(peers[SERVER])["invite"]],
                     COMMAND,
                     f"1 on {release}, 2 on {serialization.CURRENT_RELEASE}",
                     telling=2,
@@ -202,8 +213,8 @@ def wait_for_leader(leader: Peer, after: int) -> None:
     """Waits until this peer has led a later round with all three peers in it."""
 
     def has_led() -> bool:
-        led = {(each.round, each.attempt) for each in leader.happened(events.RosterReady) if each.leader == leader.id}
-        commits = leader.happened(events.RoundCommitted)
+        led = {(each.round, each.attempt) for each in leader.events_of(events.RosterReady) if each.leader == leader.id}
+        commits = leader.events_of(events.RoundCommitted)
         return any(len(each.peers) == 3 and (each.round, each.attempt) in led for each in commits if each.round > after)
 
     wait_for(f"a round that {leader.state.name} leads", has_led)
@@ -242,9 +253,9 @@ def check_one_chain(peers: Sequence[Peer]) -> None:
     assert sorted(map(int, records)) == list(range(1, len(records) + 1)), "a round is missing"
     assert all(len(each) == 1 for each in records.values())
     for peer in peers:
-        made = done("export", peer.state, "--out", f"{peer.state.name}-model")  # it verifies the chain from round 1
+        made = run_json("export", peer.state, "--out", f"{peer.state.name}-model")  # it verifies the chain from round 1
         assert {made["state_digest"]} == digests[max(number for number in digests if number <= made["round"])]
-        done("audit", "verify", peer.state)
+        run_json("audit", "verify", peer.state)
 
 
 def observe(words: Sequence[object], command: Sequence[str], told: str, telling: int) -> None:

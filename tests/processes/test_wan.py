@@ -21,7 +21,7 @@ from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import Border, Host, Topology
 from swarm.errors import NetworkError
 from swarm.sandbox.kernel import system_call
-from tests.processes.namespace_support import _is_possible, filled, refusal_expected_where_impossible
+from tests.processes.namespace_support import can_build_network, refusal_expected_where_impossible, used_capacity_share
 from tests.processes.processes import LIMIT_S
 
 _MBIT = 1_000_000
@@ -34,8 +34,8 @@ def test_no_link_exceeds_its_configured_rate() -> None:
         assert probe.round_trip_s(built, 0, 1) >= _ROUND_TRIP_S
         one = probe.transfer(built, [(0, 1), (0, 2)], seconds=1.0)
         source, fast, slow = one.traffic.hosts
-        assert 0 < filled(source.out_bytes, hosts[0].rate_bps, one) <= 1
-        assert 0 < filled(slow.in_bytes, hosts[2].rate_bps, one) <= 1
+        assert 0 < used_capacity_share(source.out_bytes, hosts[0].rate_bps, one) <= 1
+        assert 0 < used_capacity_share(slow.in_bytes, hosts[2].rate_bps, one) <= 1
         assert source.out_bytes > fast.in_bytes > 0
 
 
@@ -50,10 +50,10 @@ def test_a_border_is_shared_and_traffic_at_home_does_not_cross_it() -> None:
         assert probe.round_trip_s(built, 0, 2) > _ROUND_TRIP_S / 2
         abroad = probe.transfer(built, [(0, 2), (1, 3)], seconds=1.0)
         crossed = abroad.traffic.borders[0].out_bytes
-        assert 0 < filled(crossed, 10 * _MBIT, abroad) <= 1
+        assert 0 < used_capacity_share(crossed, 10 * _MBIT, abroad) <= 1
         assert crossed <= abroad.traffic.hosts[0].out_bytes + abroad.traffic.hosts[1].out_bytes
         home = probe.transfer(built, [(0, 1)], seconds=1.0)
-        assert filled(home.traffic.hosts[1].in_bytes, 40 * _MBIT, home) > 0
+        assert used_capacity_share(home.traffic.hosts[1].in_bytes, 40 * _MBIT, home) > 0
         assert home.traffic.borders[0].out_bytes < 0.01 * home.traffic.hosts[0].out_bytes
 
 
@@ -105,7 +105,7 @@ def test_a_killed_parent_leaves_nothing_behind() -> None:
         assert parent.stdout is not None
         assert parent.stderr is not None
         line = parent.stdout.readline().decode().strip()
-        if not _is_possible():
+        if not can_build_network():
             assert b"no network can be built here" in parent.stderr.read()
             return
         namespace = Path(line)  # /proc/<link process>/fd/<namespace>

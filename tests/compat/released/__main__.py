@@ -21,7 +21,7 @@ from swarm.round.acceptor import Acceptor
 from swarm.storage.store import DiskStore
 from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, Stored
 from tests.processes.conftest import Bootstrap, Fleet
-from tests.processes.processes import Peer, tapestry
+from tests.processes.processes import Peer, run_as_process
 
 LIMIT_S = 600.0
 MODEL = {
@@ -99,7 +99,7 @@ def commit_at_work() -> str:
 
 def run(*words: object) -> str:
     """The output of a command that must succeed."""
-    done = tapestry(*words, limit_s=LIMIT_S)
+    done = run_as_process(*words, limit_s=LIMIT_S)
     if done.returncode:
         raise SystemExit(f"tapestry {' '.join(map(str, words[:2]))}: {done.stderr}")
     return done.stdout
@@ -164,7 +164,7 @@ def train(run_of: Stored) -> None:
     fleet = Fleet(run_of, bootstrap, run_of.folder)
     try:
         fleet.start("state1", "--archive")
-        fleet.muster()
+        fleet.start_all()
         archive = fleet["state1"]
         killed = fleet["state3"]
         for name in ("amendment.json", "revocation.json"):

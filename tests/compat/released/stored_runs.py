@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, Running, entrance_of
+from tests.processes.processes import Peer, RunningCommand, wait_for_bootstrap
 
 RUNS = Path(__file__).with_name("runs")
 SUFFIX = ".tar.xz"
@@ -102,16 +102,16 @@ class StoredRun:
         started: dict[str, Peer] = {}
         with self.alone(), chdir(self.folder), ExitStack() as stack:
             for state, (command, *argv) in self.commands.items():
-                argv = [entrance_of(started[SERVER])["invite"] if word == INVITE else word for word in argv]
+                argv = [wait_for_bootstrap(started[SERVER])["invite"] if word == INVITE else word for word in argv]
                 argv += (more or {}).get(state, ())
                 if "--listen" not in argv:
                     argv += ["--listen", LOOPBACK]
                 started[state] = Peer(self.folder / state, *argv, by=command)
                 stack.callback(started[state].kill)
                 if state == SERVER:
-                    entrance_of(started[SERVER])  # the others need it to listen
+                    wait_for_bootstrap(started[SERVER])  # the others need it to listen
             if (self.folder / JOB).exists():
                 arguments = json.loads((self.folder / JOB).read_text())
-                job = Running(*arguments, command=[sys.executable], environment=_ON_LOOPBACK)
+                job = RunningCommand(*arguments, command=[sys.executable], environment=_ON_LOOPBACK)
                 stack.callback(job.end, signal.SIGTERM)  # a killed torchrun would leave its ranks behind
             yield started

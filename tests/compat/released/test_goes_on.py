@@ -19,8 +19,8 @@ from swarm.sovereignty.auditing.audit import audit
 from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
 from tests.long import LONG, lab_after
 from tests.processes.conftest import Bootstrap, Fleet
-from tests.processes.on_files import IN_FILES, vector_files
-from tests.processes.processes import in_process, wait_for
+from tests.processes.on_files import VECTORS_IN_FILES, vector_files
+from tests.processes.processes import run_in_process, wait_for
 
 pytestmark = LONG
 
@@ -53,8 +53,8 @@ def fleet(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     left = copied(stored, tmp_path_factory.mktemp("goes-on"))
     with fleet_of(left, left.folder) as fleet:
         fleet.start("state1", "--archive")
-        fleet.start("state3", *IN_FILES)
-        yield fleet.muster()
+        fleet.start("state3", *VECTORS_IN_FILES)
+        yield fleet.start_all()
 
 
 @pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
@@ -62,7 +62,7 @@ def test_peer_resumes_from_its_exit_bundle(stored: Stored, tmp_path: Path) -> No
     """The peer and the witness alone are a quorum. This runs before `fleet` starts, or the peer would join it."""
     back = tmp_path / "back"
     argv = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
-    assert in_process("exit", "restore", *argv).returncode == 0
+    assert run_in_process("exit", "restore", *argv).returncode == 0
     (back / "state").rename(back / "state1")
     last = max(stored.committed("state1"))
     with fleet_of(copied(stored, tmp_path), back) as fleet:
@@ -80,14 +80,14 @@ def test_peers_resume_at_their_rounds_and_agree_on_the_base(fleet: Fleet, stored
     for name in PEERS:
         peer = fleet[name]
         peer.wait_for_round(last + 2)
-        (ready,) = peer.happened(events.StateReady)
+        (ready,) = peer.events_of(events.StateReady)
         assert ready.round >= max(stored.committed(name))
         digests.setdefault(ready.round, set()).add(ready.digest)
-        for event in peer.happened(events.RoundCommitted):
+        for event in peer.events_of(events.RoundCommitted):
             assert event.round > ready.round
             digests.setdefault(event.round, set()).add(event.state_digest)
-        assert not peer.happened(events.FrameRefused)
-        assert not peer.happened(events.LedgerForked)
+        assert not peer.events_of(events.FrameRefused)
+        assert not peer.events_of(events.LedgerForked)
     assert all(len(each) == 1 for each in digests.values()), digests
     assert vector_files(fleet["state3"])
 
@@ -103,7 +103,7 @@ def test_ledger_continues_from_the_heads_that_the_release_signed(fleet: Fleet, s
     for name in PEERS:  # all at once, or the others would train on while one saves its model
         fleet[name].process.send_signal(signal.SIGINT)
     assert all(fleet[name].end() == 0 for name in PEERS)
-    done = in_process("audit", "verify", state, "--witness", witness, "--json")
+    done = run_in_process("audit", "verify", state, "--witness", witness, "--json")
     found = json.loads(done.stdout)
     before = stored.expected("audit")
     assert done.returncode == 0, done.stderr
@@ -120,7 +120,7 @@ def test_build_is_rebased_onto_the_newer_shared_base(fleet: Fleet, stored: Store
     then = str(Path(json.loads(record.read_text())["data_folder"]).parent)
     record.write_text(record.read_text().replace(then, str(fleet.folder)))
     argv = ("--base", fleet.folder / "state1", "--out", tmp_path / "newer", "--json")
-    done = in_process("build", "rebase", fleet.folder / "build", *argv)
+    done = run_in_process("build", "rebase", fleet.folder / "build", *argv)
     assert done.returncode == 0, done.stderr
     made = json.loads(done.stdout)
     assert made["base"]["round"] > made["rebased"]["base"]["round"] == max(stored.committed("state1"))

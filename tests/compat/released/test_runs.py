@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 from swarm import events
 from tests.compat.released.stored_runs import CHARTER, SERVER, StoredRun, stored_runs
 from tests.long import LONG, lab_after
-from tests.processes.processes import STAND_IN, digests_of, done
+from tests.processes.processes import STAND_IN_TRAINER, digests_by_round, run_json
 
 
 @pytest.fixture(params=stored_runs())
@@ -25,9 +25,9 @@ def assert_same(now: dict[str, Any], then: dict[str, Any], *fields: str) -> None
 
 
 def test_the_charter_and_every_ledger_verify(run: StoredRun) -> None:
-    assert_same(done("charter", "verify", run.folder / CHARTER), run.expected["charter"], "run_id", "signatures")
+    assert_same(run_json("charter", "verify", run.folder / CHARTER), run.expected["charter"], "run_id", "signatures")
     for state, then in run.expected["audit"].items():
-        assert_same(done("audit", "verify", run.folder / state), then, "verdict", "peer", "entries", "bytes")
+        assert_same(run_json("audit", "verify", run.folder / state), then, "verdict", "peer", "entries", "bytes")
 
 
 @pytest.mark.parametrize(
@@ -42,19 +42,19 @@ def test_the_charter_and_every_ledger_verify(run: StoredRun) -> None:
 def test_audit_distinguishes_model_files_from_text(run: StoredRun, state: str, said: str, tmp_path: Path) -> None:
     """These peers gave out frozen weights, a corpus's tokenizer, and a whole corpus: all under the kind `corpus`."""
     copy = shutil.copytree(run.folder / state, tmp_path / "copy", symlinks=True)
-    found = done("audit", "verify", copy)
+    found = run_json("audit", "verify", copy)
     sent = found["disclosure"]
     assert found["summary"].startswith(said)
     assert sent["model_file_bytes"] == found["bytes"]["corpus"] - sent["text_bytes"] > 0
     for file in (copy / "model-files").glob("corpus.*"):
         file.write_bytes(b"damaged")
-    assert done("audit", "verify", copy)["summary"].startswith("Text may have left")
+    assert run_json("audit", "verify", copy)["summary"].startswith("Text may have left")
 
 
 def test_every_state_folder_opens_at_the_recorded_digest(run: StoredRun, tmp_path: Path) -> None:
     """An export verifies the chain of records from the charter on."""
     for state in run.peers:
-        made = done("export", run.folder / state, "--out", tmp_path / state, "--format", run.export_format)
+        made = run_json("export", run.folder / state, "--out", tmp_path / state, "--format", run.export_format)
         assert_same(made, run.expected["export"][state], "round", "state_digest")
         # Rounds in which leaving peers only hand over their votes do not change the model.
         digests = run.committed(state)
@@ -68,13 +68,13 @@ def test_every_state_folder_opens_at_the_recorded_digest(run: StoredRun, tmp_pat
 def test_an_adapter_is_merged_into_the_frozen_weights_of_a_state_folder(run: StoredRun, tmp_path: Path) -> None:
     """A volunteer has downloaded them, and the bootstrap node has links to them."""
     for state in run.peers:
-        made = done("export", run.folder / state, "--out", tmp_path / state)
+        made = run_json("export", run.folder / state, "--out", tmp_path / state)
         assert_same(made, run.expected["export"][state], "round", "state_digest")
         assert list((tmp_path / state).glob("model*.safetensors"))
 
 
 def test_the_lineage_of_the_stored_export_verifies(run: StoredRun) -> None:
-    found = done("lineage", "verify", run.folder / "export", "--state", run.folder / "ada")
+    found = run_json("lineage", "verify", run.folder / "export", "--state", run.folder / "ada")
     assert_same(found, run.expected["lineage"], "valid", "run_id", "round", "state_digest", "frozen_digest", "signer")
 
 
@@ -86,7 +86,7 @@ def test_stored_run_continues_for_two_rounds(run: StoredRun, trainer: str) -> No
     before = [run.committed(state) for state in run.peers]
     last = max(map(max, before))
     stand_ins = {
-        state: STAND_IN if "--data" in run.commands[state] else (*STAND_IN, "--data", "text")
+        state: STAND_IN_TRAINER if "--data" in run.commands[state] else (*STAND_IN_TRAINER, "--data", "text")
         for state in trainers
         if "--cluster" not in run.commands[state]
     }
@@ -102,11 +102,11 @@ def test_stored_run_continues_for_two_rounds(run: StoredRun, trainer: str) -> No
             peer.wait_for_round(first.round + 1)
         for peer in reversed(started.values()):
             assert peer.end(signal.SIGINT) == 0, peer.stderr
-    digests = digests_of(*peers)
+    digests = digests_by_round(*peers)
     for number, digest in (each for committed in before for each in committed.items()):
         digests.setdefault(number, set()).add(digest)
     assert all(len(each) == 1 for each in digests.values()), digests
     for peer in peers:
-        assert not peer.happened(events.FrameRefused)
-        assert not peer.happened(events.LedgerForked)
-        assert done("audit", "verify", peer.state)["entries"] > run.expected["audit"][peer.state.name]["entries"]
+        assert not peer.events_of(events.FrameRefused)
+        assert not peer.events_of(events.LedgerForked)
+        assert run_json("audit", "verify", peer.state)["entries"] > run.expected["audit"][peer.state.name]["entries"]

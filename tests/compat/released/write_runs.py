@@ -20,8 +20,8 @@ from swarm.storage.store import DiskStore
 from tests.compat.released.__main__ import LIMIT_S, MODEL, commit_at_work, pack, run
 from tests.compat.released.stored_runs import CHARTER, INVITE, JOB, RUNS, SERVER, SUFFIX, StoredRun, relink
 from tests.paths import ROOT
-from tests.processes.credentials import write_data
-from tests.processes.processes import ENVIRONMENT, Peer, entrance_of, is_alive, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import ENVIRONMENT, Peer, is_alive, wait_for, wait_for_bootstrap
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 DAYS = 36_500
@@ -53,10 +53,10 @@ def main() -> None:
 
 
 def write_found() -> StoredRun:
-    run("corpus", "pack", write_data(Path("text"), "all"), "--out", "corpus", "--vocabulary", 300)
+    run("corpus", "pack", write_labelled_text(Path("text"), "all"), "--out", "corpus", "--vocabulary", 300)
     Path("model.json").write_text(json.dumps(MODEL))
     run(*FOUND, "--name", "found", "--config", "model.json", "--corpus", "corpus")
-    write_data(Path("ada-data"), "ada")
+    write_labelled_text(Path("ada-data"), "ada")
     stored = with_commands(
         {
             SERVER: [*BOOTSTRAP, "--corpus", "corpus"],
@@ -68,7 +68,7 @@ def write_found() -> StoredRun:
         server = peers[SERVER]
         server.wait_for(events.RoundCommitted, lambda event: len(event.contributors) == 2)
         server.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3)
-        run("run", "set", entrance_of(server)["invite"], "--identity", "run-founder.key", "--inner-lr", 0.001)
+        run("run", "set", wait_for_bootstrap(server)["invite"], "--identity", "run-founder.key", "--inner-lr", 0.001)
         for peer in peers.values():
             peer.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
         server.wait_for_round(server.round + 2)
@@ -106,7 +106,7 @@ def write_secure() -> StoredRun:
 
 def write_adapter() -> StoredRun:
     run(*FOUND, "--name", "adapter", "--adopt", make_checkpoint(Path("model")), "--lora", 4)
-    write_data(Path("ada-data"), "ada")
+    write_labelled_text(Path("ada-data"), "ada")
     stored = with_commands({SERVER: BOOTSTRAP, "ada": [*JOIN, "--data", "ada-data"]})
     with stored.running() as peers:
         peers["ada"].wait_for(events.FirstCounted)
@@ -122,7 +122,7 @@ def write_consortium() -> StoredRun:
     commands = {SERVER: [*BOOTSTRAP, "--listen", CONSORTIUM_ADDRESS]}
     # The server prints the same invitations at every start, until all members have signed.
     with with_commands(commands).running() as peers:
-        invitations = entrance_of(peers[SERVER])["invitations"]
+        invitations = wait_for_bootstrap(peers[SERVER])["invitations"]
         end(peers[SERVER])
     for name, invitation in invitations.items():
         commands[name] = ["join", invitation, "--yes", "--data", str(write_member_data(name))]
@@ -137,7 +137,7 @@ def write_consortium() -> StoredRun:
 def write_gateway() -> StoredRun:
     Path("model.json").write_text(json.dumps(MODEL))
     run(*FOUND, "--name", "gateway", "--config", "model.json", "--peers", 1, "--tflops", 0.05, "--warmup-steps", 1)
-    write_data(Path("text"), "ada")
+    write_labelled_text(Path("text"), "ada")
     Path("policy").mkdir()
     Path("text/policy.toml").rename("policy/policy.toml")
     # A cluster keeps its own copy of the job's code, which an upgrade of the gateway does not replace.
@@ -166,7 +166,7 @@ WRITERS = {
 
 def write_member_data(name: str) -> Path:
     """Write a labelled text that resides in the member's country, and return its folder."""
-    folder = write_data(Path(f"{name}-data"), name)
+    folder = write_labelled_text(Path(f"{name}-data"), name)
     policy = folder / "policy.toml"
     policy.write_text(policy.read_text().replace('"DE"', f'"{PLACES[name]}"'))
     return folder

@@ -31,8 +31,16 @@ from swarm.sovereignty.receipts import FrameInbox, Receipts
 from swarm.sovereignty.signed import TreeHead
 from swarm.storage.store import DiskStore
 from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
-from tests.processes.credentials import write_data
-from tests.processes.processes import STAND_IN, Peer, Running, descendants, done, entrance_of, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import (
+    STAND_IN_TRAINER,
+    Peer,
+    RunningCommand,
+    descendants,
+    run_json,
+    wait_for,
+    wait_for_bootstrap,
+)
 from tests.summary import write_summary
 
 SHORT = 100
@@ -75,15 +83,15 @@ class Swarm:
         server, self.server_start = self._start(
             "donor0", events.StateReady, "--charter", charter, "--json", by="bootstrap"
         )
-        self._invite = entrance_of(server)["invite"]
+        self._invite = wait_for_bootstrap(server)["invite"]
         for number in range(1, ALWAYS_ON):
             pc, _ = self._start(f"donor{number}", events.StateReady, self._invite, "--no-trainer", "--upload-limit", 20)
-            self._invite = done("invite", "--charter", charter, "--address", pc.address)["invite"]
+            self._invite = run_json("invite", "--charter", charter, "--address", pc.address)["invite"]
         # `bootstrap` has no limit of its uplink, so the server goes on under `join`.
         server.kill()
         limited = ("--no-trainer", "--passport", passport, "--upload-limit", 60)
         self._start("donor0", events.StateReady, self._invite, *limited)
-        self._text = write_data(folder / "text", "age")
+        self._text = write_labelled_text(folder / "text", "age")
 
     def _start(
         self, name: str, until: type[events.Event], *words: object, by: str = "join"
@@ -91,16 +99,16 @@ class Swarm:
         began_s = time.monotonic()
         peer = Peer(self._folder / name, *words, *_LISTEN, by=by)
         self._stack.callback(peer.kill)
-        wait_for(f"{until.__name__} of {name}", lambda: not peer.is_running or bool(peer.happened(until)), _LIMIT_S)
+        wait_for(f"{until.__name__} of {name}", lambda: not peer.is_running or bool(peer.events_of(until)), _LIMIT_S)
         assert peer.is_running, peer.stderr
-        seconds, (ready,) = time.monotonic() - began_s, peer.happened(events.StateReady)
+        seconds, (ready,) = time.monotonic() - began_s, peer.events_of(events.StateReady)
         assert ready.round >= self._rounds
         of_state = {"state_s": round(ready.seconds, 2), "received_bytes": ready.bytes_received}
         return peer, {"seconds": round(seconds, 2), **_used(peer.pid), **of_state}
 
     def take_part(self) -> dict[str, float]:
         """From `tapestry join` until an update of the peer counts."""
-        peer, figures = self._start("peer", events.FirstCounted, self._invite, "--data", self._text, *STAND_IN)
+        peer, figures = self._start("peer", events.FirstCounted, self._invite, "--data", self._text, *STAND_IN_TRAINER)
         assert peer.end(signal.SIGINT) == 0, peer.stderr
         return figures
 
@@ -131,7 +139,7 @@ class Swarm:
         if not key.exists():
             charters.FOUNDER.save(key)
         began_s = time.monotonic()
-        command = Running("run", "recover", self._invite, "--identity", key, environment=cache)
+        command = RunningCommand("run", "recover", self._invite, "--identity", key, environment=cache)
         _, _, used = os.wait4(command.pid, 0)
         assert "still has its quorum" in command.stderr, command.stderr
         seconds = time.monotonic() - began_s

@@ -33,8 +33,8 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from tests.lab.billion.watch import Watch
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_data
-from tests.processes.processes import Peer, Running, digests_of, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import Peer, RunningCommand, digests_by_round, wait_for
 
 BARS_GB = {"bootstrap": 2, "join": 10}
 ROUNDS = 2
@@ -53,7 +53,7 @@ with torch.no_grad():
     print(model.num_parameters(), model(tokens, labels=tokens).loss.item())
 """
 
-R = TypeVar("R", bound=Running)
+R = TypeVar("R", bound=RunningCommand)
 
 
 def config_of(parameters: float) -> dict[str, object]:
@@ -79,7 +79,7 @@ def _text_in(folder: Path) -> Path:
     """A labelled folder with enough different words for the whole vocabulary."""
     letters = random.Random(0)
     words = ["".join(letters.choices(string.ascii_lowercase, k=6)) for _ in range(_VOCABULARY)]
-    (write_data(folder, "") / "text.txt").write_text(" ".join(letters.choices(words, k=4 * _VOCABULARY)))
+    (write_labelled_text(folder, "") / "text.txt").write_text(" ".join(letters.choices(words, k=4 * _VOCABULARY)))
     return folder
 
 
@@ -99,11 +99,13 @@ class Lab:
         folder = self._folder
         (folder / "model.json").write_text(json.dumps(config_of(parameters)))
         text = _text_in(folder / "text")
-        self._to_the_end(Running("corpus", "pack", text, "--out", folder / "packed", "--vocabulary", _VOCABULARY))
+        self._to_the_end(
+            RunningCommand("corpus", "pack", text, "--out", folder / "packed", "--vocabulary", _VOCABULARY)
+        )
         with self._timed("found"):
             words = ("--name", "billion", "--open", "--corpus", folder / "packed", "--config", folder / "model.json")
             recipe = ("--inner-optimizer", "adamw", "--batch-size", 1, "--sequence-length", 32, "--tokens", "1M")
-            founding = Running("found", folder / "run", *words, *recipe, "--round-seconds", round_s)
+            founding = RunningCommand("found", folder / "run", *words, *recipe, "--round-seconds", round_s)
             self._to_the_end(self._watched("found", founding))
         return files.read(self._charter).charter
 
@@ -120,7 +122,7 @@ class Lab:
         """The training peer, which has left."""
         with self._timed("the state is downloaded"):
             peer = self._peer("join", invite, "--yes", "--device", "cpu")
-            self._wait(lambda: bool(peer.happened(events.StateReady)))
+            self._wait(lambda: bool(peer.events_of(events.StateReady)))
         for number in range(1, ROUNDS + 1):
             with self._timed(f"round {number}"):
                 self._wait(lambda number=number: len(_trained(peer)) >= number)
@@ -139,8 +141,8 @@ class Lab:
         """The document of `export`; and the model's parameters and loss in transformers."""
         out = self._folder / "model"
         with self._timed("export"):
-            told = self._to_the_end(self._watched("export", Running("export", invite, "--out", out, "--json")))
-        parameters, loss = self._to_the_end(Running("-c", _LOADS, out, command=(sys.executable,))).split()
+            told = self._to_the_end(self._watched("export", RunningCommand("export", invite, "--out", out, "--json")))
+        parameters, loss = self._to_the_end(RunningCommand("-c", _LOADS, out, command=(sys.executable,))).split()
         return json.loads(told), int(parameters), float(loss)
 
     def _peer(self, command: str, *words: object) -> Peer:
@@ -154,7 +156,7 @@ class Lab:
         self._stack.callback(self.watches[name].end)
         return running
 
-    def _to_the_end(self, running: Running) -> str:
+    def _to_the_end(self, running: RunningCommand) -> str:
         self._wait(lambda: not running.is_running)
         assert running.end() == 0, running.stdout[-3000:] + running.stderr[-3000:]
         return running.stdout
@@ -182,7 +184,7 @@ class Lab:
 
 
 def _trained(peer: Peer) -> list[events.RoundCommitted]:
-    return [event for event in peer.happened(events.RoundCommitted) if peer.id in event.trained]
+    return [event for event in peer.events_of(events.RoundCommitted) if peer.id in event.trained]
 
 
 def _predicted(charter: Charter, command: str) -> dict[str, object]:
@@ -198,7 +200,7 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
         server, invite = lab.serve()
         trainer = lab.train(invite)
         exported, loaded, loss = lab.export(invite)
-        digests = digests_of(server, trainer)
+        digests = digests_by_round(server, trainer)
     assert all(len(each) == 1 for each in digests.values()), digests
     assert exported["round"] >= ROUNDS, (exported, digests)
     assert exported["state_digest"] in digests[max(digests)], (exported, digests)
@@ -213,7 +215,7 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
         "fragments": charter.training.fragments,
         "outer": charter.outer,
         "round_seconds": round_s,
-        "rung": trainer.happened(events.TrainerSetUp)[-1].rung,
+        "rung": trainer.events_of(events.TrainerSetUp)[-1].rung,
         "rounds_trained": len(_trained(trainer)),
         "commands": commands,
         "seconds": lab.seconds,

@@ -19,7 +19,7 @@ from swarm import events
 from tests.lab.canaries.overfit import overfit
 from tests.lab.canaries.search import search
 from tests.lab.canaries.tapped import NAMES, Tapped, everything_in, export_all, tapped
-from tests.processes.processes import tapestry
+from tests.processes.processes import run_as_process
 
 _CANARIES = 9
 _ROUNDS = 5
@@ -90,11 +90,11 @@ def a_leak_is_noticed(fleet: Tapped, canary: Canary) -> None:
 def gate(base: Path, file: Path, canaries: tuple[Canary, ...]) -> None:
     """The Shared Base passes; a model trained on nothing but canaries does not."""
     words = ("--canaries", file, "--references", 4095)  # the threshold is the command's own
-    passed = tapestry("audit", "extraction", base, *words)
+    passed = run_as_process("audit", "extraction", base, *words)
     assert passed.returncode == 0, passed.stderr
     _say(passed.stdout.strip())
     overfit(base, [canary.text for canary in canaries])
-    failed = tapestry("audit", "extraction", base, *words)
+    failed = run_as_process("audit", "extraction", base, *words)
     assert failed.returncode == 1, (failed.returncode, failed.stderr)
     assert "can be extracted" in failed.stderr, (failed.returncode, failed.stderr)
     _say(f"a model trained on the canaries: {failed.stderr.strip()}")

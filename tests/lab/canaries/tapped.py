@@ -17,8 +17,8 @@ from peers.privacy.extraction import Canary, new_canaries
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from tests.lab.canaries import sniff, tap
-from tests.processes.credentials import MODEL, Credentials
-from tests.processes.processes import Peer, Running, tapestry, wait_for
+from tests.processes.credentials import TINY_MODEL, Credentials
+from tests.processes.processes import Peer, RunningCommand, run_as_process, wait_for
 
 _PORT = 31337
 _LISTEN = f"/ip4/0.0.0.0/tcp/{_PORT}"
@@ -39,7 +39,9 @@ class Tapped:
         self.folder = folder
         self._lab = built
         self._credentials = Credentials(
-            folder / "papers", model={**MODEL, "hidden_size": 64, "max_position_embeddings": 128}, training=TRAINING
+            folder / "papers",
+            model={**TINY_MODEL, "hidden_size": 64, "max_position_embeddings": 128},
+            training=TRAINING,
         )
         self._site = folder / "site-packages"  # a folder of that name is open to a node behind its walls
         self._site.mkdir()
@@ -52,7 +54,7 @@ class Tapped:
         self.listeners = [self._listen(host) for host in range(len(TOPOLOGY.hosts))]
         node = Identity.load(self._credentials.bootstrap_key).peer_id
         self._join = f"/ip4/{host_outer(0)}/tcp/{_PORT}/p2p/{node}"
-        self.bootstrap = Running(
+        self.bootstrap = RunningCommand(
             *(
                 "bootstrap",
                 "--json",
@@ -74,7 +76,7 @@ class Tapped:
         if leak:
             variables += [f"TAPESTRY_TEST_LEAK={leak}", f"TAPESTRY_TEST_LEAK_TO={host_network(host)[1]}"]
         command = self._command(host, "env", *variables, sys.executable, "-m", "peers")
-        words = [*self._credentials.of(name).words(), "--join", self._join, "--listen", _LISTEN]
+        words = [*self._credentials.of(name).options(), "--join", self._join, "--listen", _LISTEN]
         self.peers[name] = Peer(self.folder / name, *words, command=command)
         return self.peers[name]
 
@@ -96,8 +98,10 @@ class Tapped:
     def _command(self, host: int, *words: str) -> tuple[str, ...]:
         return (sys.executable, "-m", inside.__name__, str(self._lab.namespace_of(host)), *words)
 
-    def _listen(self, host: int) -> Running:
-        listener = Running(command=self._command(host, sys.executable, "-m", sniff.__name__, str(self.wire(host))))
+    def _listen(self, host: int) -> RunningCommand:
+        listener = RunningCommand(
+            command=self._command(host, sys.executable, "-m", sniff.__name__, str(self.wire(host)))
+        )
         wait_for("a listener", lambda: "\n" in listener.stdout)
         return listener
 
@@ -133,10 +137,10 @@ def tapped(folder: Path, canaries: tuple[Canary, ...]) -> Generator[Tapped]:
 
 
 def export_all(state: Path, out: Path) -> None:
-    """The ledger as every tier may see it. Raises AssertionError when `tapestry` refuses."""
+    """The ledger as every tier may see it. Raises AssertionError when `run_as_process` refuses."""
     for tier in ("public", "consortium", "private"):
         words = ["--out", out / f"{state.name}-{tier}.json", "--artefacts", out / f"{state.name}-{tier}-data.json"]
-        done = tapestry("audit", "export", state, "--tier", tier, *words)
+        done = run_as_process("audit", "export", state, "--tier", tier, *words)
         assert done.returncode == 0, done.stderr
 
 

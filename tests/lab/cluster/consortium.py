@@ -28,16 +28,24 @@ from swarm.charter import files
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import Archive
 from tests.lab.continued.texts import LICENCES
-from tests.processes.cluster_example import EXAMPLE
+from tests.processes.cluster_example import CLUSTER_JOB_EXAMPLE
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL
-from tests.processes.processes import Peer, Running, descendants, digests_of, done, entrance_of, wait_for
+from tests.processes.credentials import TINY_MODEL
+from tests.processes.processes import (
+    Peer,
+    RunningCommand,
+    descendants,
+    digests_by_round,
+    run_json,
+    wait_for,
+    wait_for_bootstrap,
+)
 from tests.summary import report_bars
 
 COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES", "rome": "IT"}
 MESHES = {"berlin": (2, 1), "paris": (1, 2), "madrid": (2, 2)}
 """Ranks of FSDP and of tensor parallelism."""
-ROOT = EXAMPLE.parents[1]
+ROOT = CLUSTER_JOB_EXAMPLE.parents[1]
 ROUNDS = 20
 LIMIT_S = 3600.0
 _POLICY = """version = 2
@@ -62,10 +70,10 @@ class Run(ExitStack):
         self.enter_context(chdir(name))
         members = (f"--member={member}={country}" for member, country in COUNTRIES.items())
         small = "--config=../model.json", "--sequence-length=64", "--batch-size=8"
-        self.parameters = done("found", "run", "--name=fortunes", *members, *small, *words)["parameters"]
+        self.parameters = run_json("found", "run", "--name=fortunes", *members, *small, *words)["parameters"]
         self._server = self._start("server", "bootstrap", "--charter=run/charter.toml", "--json")
         self.peers = {}
-        for member, invitation in entrance_of(self._server)["invitations"].items():
+        for member, invitation in wait_for_bootstrap(self._server)["invitations"].items():
             data = (
                 f"--data=../{member}-policy --cluster={member}-folder" if member in gateways else f"--data=../{member}"
             )
@@ -75,15 +83,15 @@ class Run(ExitStack):
     def agree(self, command: str, *words: object) -> dict[str, Any]:
         first, *others = (f"{member}-member.key" for member in COUNTRIES)
         invite = (self._server.stdout + self._server.stderr).partition("the run's invite: ")[2].split()[0]
-        said = done("run", command, invite, "--identity", first, *words)
+        said = run_json("run", command, invite, "--identity", first, *words)
         while said.get("missing_signatures"):
-            said = done(*(others.pop() if word == "KEY" else word for word in shlex.split(said["next"])[1:]))
+            said = run_json(*(others.pop() if word == "KEY" else word for word in shlex.split(said["next"])[1:]))
         return said
 
     def await_end(self) -> None:
         for peer in self.peers.values():
             assert peer.end(limit_s=LIMIT_S) == 0, peer.stderr
-            done("audit", "verify", peer.state)
+            run_json("audit", "verify", peer.state)
 
     def _start(self, name: str, command: str, *words: object) -> Peer:
         peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command)
@@ -93,13 +101,13 @@ class Run(ExitStack):
 
 
 @contextmanager
-def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator[list[Running]]:
+def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator[list[RunningCommand]]:
     """`torchrun` on two hosts. All their processes are killed on exit."""
 
     def ip(words: str) -> str:
         return subprocess.run(["ip", *words.split()], check=True, capture_output=True, text=True).stdout
 
-    def kill(launcher: Running) -> None:
+    def kill(launcher: RunningCommand) -> None:
         for pid in descendants(launcher.pid) if launcher.is_running else ():
             with suppress(psutil.NoSuchProcess):
                 psutil.Process(pid).kill()
@@ -120,13 +128,15 @@ def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator
             command = "ip", "netns", "exec", host, sys.executable, "-m", "torch.distributed.run"
             ranks = f"--nnodes=2 --node-rank={number} --nproc-per-node={fsdp * tp // 2} --master-addr=10.0.0.1"
             own = f"{member}-folder --config={member}-folder/model/config.json --text=../{member} --tp={tp}"
-            script = EXAMPLE
+            script = CLUSTER_JOB_EXAMPLE
             if engine == "torchtitan":
                 command = *command[:4], str(ROOT / ".cache/titan/bin/python"), *command[5:]
                 script = ROOT / "tests/lab/titan/job.py"
                 own = f"{member}-folder ../{member} --tp {tp}"
             environment = {"GLOO_SOCKET_IFNAME": "cable"}
-            launchers.append(Running(*ranks.split(), script, *own.split(), command=command, environment=environment))
+            launchers.append(
+                RunningCommand(*ranks.split(), script, *own.split(), command=command, environment=environment)
+            )
             stack.callback(kill, launchers[-1])
         yield launchers
 
@@ -143,18 +153,18 @@ def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
             if gateways:
                 counters = psutil.Process(first.child("peers.gateway")).io_counters()
                 # Each update's weights are written to a file in the state folder, and read from it once.
-                own_bytes = 8 * run.parameters * len(first.happened(events.UpdateReady))
+                own_bytes = 8 * run.parameters * len(first.events_of(events.UpdateReady))
                 traffic[number] = counters.read_chars + counters.write_chars - own_bytes
         run.await_end()
         assert not any(each.end() for each in launchers)
-        done("export", first.state, "--out=model")
-        digests = digests_of(*run.peers.values())
+        run_json("export", first.state, "--out=model")
+        digests = digests_by_round(*run.peers.values())
         return {
             "parameters": run.parameters,
             "rounds_with_one_digest": sum(len(each) == 1 for number, each in digests.items() if number),
-            "updates_by_round": [len(each.trained) for each in first.happened(events.RoundCommitted)],
-            "isolation": [peer.happened(events.TrainerReady)[0].isolation for peer in run.peers.values()],
-            "unseen_loss": done("eval", "model", "--text=../unseen", "--max-tokens=65536")["loss"],
+            "updates_by_round": [len(each.trained) for each in first.events_of(events.RoundCommitted)],
+            "isolation": [peer.events_of(events.TrainerReady)[0].isolation for peer in run.peers.values()],
+            "unseen_loss": run_json("eval", "model", "--text=../unseen", "--max-tokens=65536")["loss"],
             # All else that the gateway's process reads and writes, with heartbeats and held-out scores.
             "folder_bytes_per_parameter": (traffic[19] - traffic[1]) / 18 / run.parameters if gateways else 0,
         }
@@ -201,20 +211,20 @@ def requeue() -> dict[str, Any]:
             wait_for("the job", lambda earlier=earlier: bool(jobs() - earlier))
             came = other.round
             waits.append(next_round(is_counted=True).round - came)
-            committed = other.happened(events.RoundCommitted)
+            committed = other.events_of(events.RoundCommitted)
             seated += [
                 (gateway.id in each.peers, each.voters) for each in committed if died < each.round <= came + waits[-1]
             ]
             print_progress(f"a job with the mesh {mesh} counts after {waits[-1]} rounds")
         run.agree("set", "--inner-lr=0.001")
-        other.wait_for_round((saved := other.happened(events.CheckpointSaved)[-1].round) + 1)
+        other.wait_for_round((saved := other.events_of(events.CheckpointSaved)[-1].round) + 1)
         run.agree("rollback", "--round", saved)
         gateway.wait_for(events.ChainSwitched)
-        switched = len(gateway.happened(events.RoundCommitted))
+        switched = len(gateway.events_of(events.RoundCommitted))
         run.agree("finish", "--rounds=3")
         run.await_end()
         models = {(peer.state / "final-model/model.safetensors").read_bytes() for peer in run.peers.values()}
-        after = gateway.happened(events.RoundCommitted)[switched:]
+        after = gateway.events_of(events.RoundCommitted)[switched:]
         bars = {
             "without a job the gateway keeps seat and vote": set(seated) == {(True, len(COUNTRIES))},
             "a job with another mesh counts within two rounds": max(waits) <= 2,
@@ -234,7 +244,7 @@ def fragments() -> dict[str, Any]:
         first = run.peers["berlin"]
 
         def of_all() -> int:
-            return sum(len(each.trained) == len(COUNTRIES) for each in first.happened(events.RoundCommitted))
+            return sum(len(each.trained) == len(COUNTRIES) for each in first.events_of(events.RoundCommitted))
 
         wait_for("rounds of all members", lambda: of_all() >= ROUNDS, LIMIT_S)
         run.agree("finish", "--now")
@@ -243,7 +253,7 @@ def fragments() -> dict[str, Any]:
         archive = Archive(chain.Run(charter), DiskStore(first.state))
         given = 0
         counted = 0
-        for event in first.happened(events.RoundCommitted):
+        for event in first.events_of(events.RoundCommitted):
             decided = archive.committed(event.round)
             trained = {
                 number
@@ -254,12 +264,14 @@ def fragments() -> dict[str, Any]:
                 given += len(trained)
                 counted += len(trained.intersection(decided.roster.contributors(bitmap)))
         training = charter.training
-        losses = [each.loss for each in first.happened(events.HeldOutLoss)]
+        losses = [each.loss for each in first.events_of(events.HeldOutLoss)]
         assert charter.aggregation.guarded
         assert training.fragment_layout == "contiguous"
         assert training.fragments > 1
         bars = {
-            "every round has one digest": all(len(each) == 1 for each in digests_of(*run.peers.values()).values()),
+            "every round has one digest": all(
+                len(each) == 1 for each in digests_by_round(*run.peers.values()).values()
+            ),
             "guards leave out no chunk of an update": counted == given,
             "the job's held-out loss falls": losses[-1] < losses[0],
         }
@@ -269,7 +281,7 @@ def fragments() -> dict[str, Any]:
 
 def write_inputs() -> None:
     wider = {"hidden_size": 96, "intermediate_size": 256, "num_hidden_layers": 2}
-    Path("model.json").write_text(json.dumps(MODEL | wider))
+    Path("model.json").write_text(json.dumps(TINY_MODEL | wider))
     (debian := Path("debian").absolute()).mkdir()
     documents = fetch_fortunes(debian, print_progress)["german"]
     for number, name in enumerate(names := (*COUNTRIES, "unseen")):

@@ -32,8 +32,15 @@ from swarm.identity.key import Identity
 from tests.lab.billion.__main__ import config_of
 from tests.lab.billion.watch import Watch
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_data
-from tests.processes.processes import STAND_IN, Peer, digests_of, entrance_of, tapestry, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import (
+    STAND_IN_TRAINER,
+    Peer,
+    digests_by_round,
+    run_as_process,
+    wait_for,
+    wait_for_bootstrap,
+)
 from tests.summary import write_summary
 
 WITHIN = 0.2
@@ -53,7 +60,9 @@ def found(folder: Path, parameters: float, keys: list[Path]) -> Charter:
     """These keys replace the bootstrap node in genesis, which would need one more copy of the state."""
     (config := folder / "model.json").write_text(json.dumps(config_of(parameters)))
     plan = "--tflops", gateway.TFLOPS, "--link-mbit", 10_000, "--peers", len(keys), "--round-seconds", 30
-    made = tapestry("found", folder / "run", "--name=nodes", "--open", "--config", config, *plan, limit_s=_LIMIT_S)
+    made = run_as_process(
+        "found", folder / "run", "--name=nodes", "--open", "--config", config, *plan, limit_s=_LIMIT_S
+    )
     assert made.returncode == 0, made.stderr
     for key in keys:
         Identity.generate().save(key)
@@ -79,14 +88,14 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
     needs = gateway.compute_needs(charter, RunOptions(peers=count), 2, trials[0])
     print_progress(f"founded; predicted: {needs}")
     in_memory = count if count * needs.memory_bytes < 0.8 * available_memory_bytes() else 1
-    words = "--listen", LOOPBACK, "--anyway", *STAND_IN, "--data", write_data(folder / "text", "text")
+    words = "--listen", LOOPBACK, "--anyway", *STAND_IN_TRAINER, "--data", write_labelled_text(folder / "text", "text")
     peers = list[Peer]()
     watches = list[Watch]()
     clocks = list[list[tuple[float, float]]]()
     with ExitStack() as stack:
         plain = "--charter", folder / "run/charter.toml", "--plain", "--json", "--listen", LOOPBACK
         stack.callback((server := Peer(folder / "server", *plain, by="bootstrap")).kill)
-        invite = entrance_of(server)["invite"]
+        invite = wait_for_bootstrap(server)["invite"]
         for number, key in enumerate(keys):
             own = invite, "--identity", key, *(["--memory-gb", 0.5] if number >= in_memory else [])
             peers.append(Peer(folder / str(number), *words, *own, command=(sys.executable, "-c", _WITHOUT_A_MODEL)))
@@ -97,7 +106,7 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
 
         def whole_rounds() -> list[events.RoundCommitted]:
             assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]
-            return [event for event in peers[0].happened(events.RoundCommitted) if len(event.trained) == count]
+            return [event for event in peers[0].events_of(events.RoundCommitted) if len(event.trained) == count]
 
         while len(clocks) < fragments + _TIMED_ROUNDS:
             wait_for("a round of all peers", lambda: len(whole_rounds()) > len(clocks), _LIMIT_S)
@@ -105,7 +114,7 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
             trials.append(gateway.measure_slowness())  # a shared machine's speed changes within seconds
             print_progress(f"{time.strftime('%X')} round {peers[0].round}: CPU seconds of node and loop {clocks[-1]}")
         rounds = whole_rounds()
-    assert all(len(each) == 1 for each in digests_of(*peers).values())
+    assert all(len(each) == 1 for each in digests_by_round(*peers).values())
     needs = gateway.compute_needs(charter, RunOptions(peers=count), 2, slowness := median(trials))
     each = charter.model.parameters / fragments
     beside_bytes = trainer_memory.gateway_peak(charter).host_bytes
@@ -123,7 +132,7 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
             "node_ns_per_parameter": 1e9 * node_s / each,
             "loop_ns_per_parameter": 1e9 * loop_s / each,
             "ledger_lines": len(peers[number].ledger()),
-            "events": len(peers[number].happened(events.Event)),
+            "events": len(peers[number].events_of(events.Event)),
         }
 
     return {

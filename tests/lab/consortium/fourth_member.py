@@ -14,7 +14,7 @@ from benchmarks.wan import namespace
 from swarm import events
 from tests.lab.consortium.tutorial import Tutorial
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import LIMIT_S, Peer, Terminal, digests_of, done, wait_for
+from tests.processes.processes import LIMIT_S, Peer, Terminal, digests_by_round, run_json, wait_for
 
 REAL_ROUND_S = 1800.0
 """Four trainers of the real model may share two cores."""
@@ -67,7 +67,7 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
     people = terminals.people
 
     def run(words: list[str], *more: str) -> dict[str, Any]:
-        return done(*(invite if word == "INVITE" else word for word in words), *more)
+        return run_json(*(invite if word == "INVITE" else word for word in words), *more)
 
     first, second, third, invites, joins, *signs, leaves = tutorial.fourth_member
     peers = [tutorial.join(start, words) for words in (first, second, third)]
@@ -93,7 +93,7 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
         peer.kill()  # or they would fill the cores while Rome writes its model
     assert rome.end(limit_s=round_s) == 0
     assert (rome.state / "final-model").is_dir()
-    assert all(len(digests) == 1 for digests in digests_of(rome, *peers).values())
+    assert all(len(digests) == 1 for digests in digests_by_round(rome, *peers).values())
     assert not list(Path().glob("proposal-*")), "no file was needed"
     return {"counted_in_round": counted.round, "left_after_round": rome.round, "last_round": peers[0].round}
 

@@ -17,7 +17,7 @@ from tests.hosts import table
 from tests.lab.consortium.tutorial import PATH, value_of
 from tests.lab.proxy.world import CAMPUS, ON_443, OPEN, SERVER, WITH_LOGIN, Network
 from tests.processes.processes import COMMAND, Peer
-from tests.processes.slurm_job import SCRIPT, Job
+from tests.processes.slurm_job import PEER_SBATCH, SlurmJob
 
 _CLUSTER = OPEN + 1
 TOPOLOGY = Topology(hosts=(Host(rate_bps=10**9),) * (_CLUSTER + 1), round_trip_s=0.03)
@@ -57,15 +57,17 @@ class Institutions:
         match IMITATIONS[home.name]:
             case "container":
                 subprocess.run((*self._network.on(OPEN), "sh", "-c", _LOW_PORTS), check=True)
-                inside = (*self._at(OPEN, home), *table.on("docker", home), *COMMAND)
+                inside = (*self._at(OPEN, home), *table.imitation_prefix("docker", home), *COMMAND)
                 on_cpu = ("--device", "cpu")  # the imitation has the files of a GPU
-                return Job(state, "join", *words, *ON_443, *on_cpu, command=inside)
+                return SlurmJob(state, "join", *words, *ON_443, *on_cpu, command=inside)
             case "Slurm":
                 named = (f"PATH={PATH}", "SLURM_JOB_ID=1", f"HF_HUB_CACHE={HF_HUB_CACHE}")
-                return Job(state, *words, *self._adopt, command=(*self._at(_CLUSTER, home), *named, str(SCRIPT)))
+                return SlurmJob(
+                    state, *words, *self._adopt, command=(*self._at(_CLUSTER, home), *named, str(PEER_SBATCH))
+                )
             case _:
                 inside = (*self._at(CAMPUS, home), WITH_LOGIN, *COMMAND)
-                return Job(state, "join", *words, "--frozen", "nf4", command=inside)
+                return SlurmJob(state, "join", *words, "--frozen", "nf4", command=inside)
 
     def _at(self, host: int, home: Path) -> tuple[str, ...]:
         """Variables may follow these words."""

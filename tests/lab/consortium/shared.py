@@ -9,7 +9,7 @@ from peers.tools.lineage.base import verify_base
 from swarm import events
 from tests.lab.consortium.machines import IMITATIONS, Institutions
 from tests.lab.consortium.tutorial import Tutorial
-from tests.processes.processes import Peer, digests_of, in_process
+from tests.processes.processes import Peer, digests_by_round, run_in_process
 
 
 def train(tutorial: Tutorial, model: str) -> dict[str, Any]:
@@ -20,8 +20,8 @@ def train(tutorial: Tutorial, model: str) -> dict[str, Any]:
         peers = tutorial.train(Institutions(stack, model).start)
     for name, peer in peers.items():
         Path(name).symlink_to(peer.state)  # the tutorial's later lines look there
-    digests = digests_of(*peers.values())
-    commits = [event for peer in peers.values() for event in peer.happened(events.RoundCommitted)]
+    digests = digests_by_round(*peers.values())
+    commits = [event for peer in peers.values() for event in peer.events_of(events.RoundCommitted)]
     return {
         "rounds": max(digests),
         "forks": sum(len(found) > 1 for found in digests.values()),
@@ -41,19 +41,19 @@ def use(tutorial: Tutorial) -> dict[str, Any]:
 def _facts(peer: Peer, peers: dict[str, Peer]) -> dict[str, Any]:
     others = [each for each in peers.values() if each is not peer]
     counted = {
-        event.round for each in others for event in each.happened(events.RoundCommitted) if peer.id in event.trained
+        event.round for each in others for event in each.events_of(events.RoundCommitted) if peer.id in event.trained
     }
-    made = {event.round: event.tokens for event in peer.happened(events.UpdateReady)}
+    made = {event.round: event.tokens for event in peer.events_of(events.UpdateReady)}
     witnesses = [f"--notary={each.state}" for each in others]
     sent = (entry for each in others for entry in each.ledger() if entry["peer"] == peer.id)
     return {
-        "region": peer.happened(events.NodeStarted)[-1].region,
-        "reachable": peer.happened(events.Reachable)[-1].how,
-        "sandbox": peer.happened(events.TrainerReady)[-1].isolation,
-        "trainer": peer.happened(events.TrainerSetUp)[0].reason,
+        "region": peer.events_of(events.NodeStarted)[-1].region,
+        "reachable": peer.events_of(events.Reachable)[-1].how,
+        "sandbox": peer.events_of(events.TrainerReady)[-1].isolation,
+        "trainer": peer.events_of(events.TrainerSetUp)[0].reason,
         "file_bytes_from_peers": sum(entry["bytes"] for entry in sent if entry["kind"] == "model-files"),
         "tokens": sum(tokens for number, tokens in made.items() if number in counted),
-        "late_updates": len(peer.happened(events.UpdateLate)),
+        "late_updates": len(peer.events_of(events.UpdateLate)),
         "state_digest": verify_base(peer.state, None).position.state_digest.hex(),
-        "ledger_verifies": in_process("audit", "verify", peer.state, *witnesses).returncode == 0,
+        "ledger_verifies": run_in_process("audit", "verify", peer.state, *witnesses).returncode == 0,
     }

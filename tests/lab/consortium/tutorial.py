@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.pages import START, runnable
+from tests.pages import START_PAGES, runnable_commands
 from tests.paths import ROOT
-from tests.processes.processes import ENVIRONMENT, Peer, done, entrance_of, wait_for
+from tests.processes.processes import ENVIRONMENT, Peer, run_json, wait_for, wait_for_bootstrap
 
-PAGE = START / "consortium.md"
+PAGE = START_PAGES / "consortium.md"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 _LIMIT_S = 7200.0
@@ -26,7 +26,7 @@ class Tutorial:
     """The page's lines in four parts. `changed` gives options other values, such as another model to `--adopt`."""
 
     def __init__(self, changed: Mapping[str, object]) -> None:
-        text = "\n".join(runnable(PAGE))
+        text = "\n".join(runnable_commands(PAGE))
         for option, value in changed.items():
             text, count = re.subn(rf"(?<={option} )\S+", shlex.quote(str(value)), text)
             assert count, f"the tutorial has no {option}"
@@ -54,7 +54,7 @@ class Tutorial:
         """Returns the members' peers once they have ended. The bootstrap node goes on."""
         entrance, *joins = (shlex.split(line)[1:] for line in self._training)
         node = start("bootstrap", entrance[0], [*entrance[1:], "--json"])
-        self.invitations = entrance_of(node)["invitations"]
+        self.invitations = wait_for_bootstrap(node)["invitations"]
         peers = {value_of("--state", words): self.join(start, words) for words in joins}
         shown = 0
 
@@ -91,7 +91,7 @@ def _type(lines: Sequence[str]) -> dict[str, Any]:
         if program == "cd":
             os.chdir(*words)
         elif program == "tapestry":
-            documents[words[0]] = done(*_bash(line.replace("tapestry", r"printf '%s\n'", 1)).splitlines())
+            documents[words[0]] = run_json(*_bash(line.replace("tapestry", r"printf '%s\n'", 1)).splitlines())
         else:
             _bash(line)
     return documents

@@ -16,7 +16,7 @@ from typing import Any
 
 from swarm import events
 from swarm.charter import files
-from tests.processes.processes import COMMAND, Peer, Running, digests_of, done, wait_for
+from tests.processes.processes import COMMAND, Peer, RunningCommand, digests_by_round, run_json, wait_for
 
 LIMIT_S = 3600.0
 _SIOCSIFFLAGS = 0x8914
@@ -26,7 +26,7 @@ _IFF_UP = 1
 def typed(*words: object) -> dict[str, Any]:
     """The document of a command that must succeed."""
     print("$ tapestry", *words, file=sys.stderr, flush=True)
-    return done(*words)
+    return run_json(*words)
 
 
 def train(tokens: int) -> dict[str, Any]:
@@ -34,7 +34,7 @@ def train(tokens: int) -> dict[str, Any]:
     for name in ("peers.models.weights", "transformers.modeling_utils"):
         importlib.import_module(name)
     with ExitStack() as stack:
-        node = Running("bootstrap", "--charter", "run/charter.toml", "--json")
+        node = RunningCommand("bootstrap", "--charter", "run/charter.toml", "--json")
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
         assert node.is_running, node.stderr
@@ -54,7 +54,7 @@ def train(tokens: int) -> dict[str, Any]:
     last = exported["round"]
     return {
         "exported_round": last,
-        "forks": sum(len(digests) > 1 for digests in digests_of(*peers).values()),
+        "forks": sum(len(digests) > 1 for digests in digests_by_round(*peers).values()),
         "peers": {peer.state.name: _work_of(peer, last) for peer in peers},
     }
 
@@ -74,22 +74,22 @@ def _await_tokens(peers: list[Peer], tokens: int) -> None:
         # Each fragment holds only the steps up to its last round.
         made = sum(_tokens(peer, last - back) for peer in peers for back in range(fragments)) // fragments
         print(f"round {last}: {made:,} of {tokens:,} tokens", file=sys.stderr, flush=True)
-        if made >= tokens and last >= fragments and all(peer.happened(events.FirstCounted) for peer in peers):
+        if made >= tokens and last >= fragments and all(peer.events_of(events.FirstCounted) for peer in peers):
             return
 
 
 def _tokens(peer: Peer, last: int) -> int:
-    return sum(event.tokens for event in peer.happened(events.UpdateReady) if event.round <= last)
+    return sum(event.tokens for event in peer.events_of(events.UpdateReady) if event.round <= last)
 
 
 def _work_of(peer: Peer, last: int) -> dict[str, Any]:
-    ready = peer.happened(events.StateReady)[0]
+    ready = peer.events_of(events.StateReady)[0]
     return {
         "state_from": ready.source,
         "state_bytes_received": ready.bytes_received,
         "tokens": _tokens(peer, last),
-        "late_updates": len(peer.happened(events.UpdateLate)),
-        "corpora": sorted({event.corpus for event in peer.happened(events.ShardReady)}),
+        "late_updates": len(peer.events_of(events.UpdateLate)),
+        "corpora": sorted({event.corpus for event in peer.events_of(events.ShardReady)}),
     }
 
 

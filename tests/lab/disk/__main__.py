@@ -22,7 +22,7 @@ from swarm.storage.store import snapshot_rounds
 from swarm.storage.write_budget import DAY_S
 from tests.lab.disk import steady
 from tests.lab.disk.real import BEHIND_NAT, DIALABLE, KEPT, OTHER, OWNER, Reading, Swarm
-from tests.processes.processes import Peer, in_process, wait_for
+from tests.processes.processes import Peer, run_in_process, wait_for
 
 ROUNDS = 31
 """About the pause between two saves of the inner optimizer, and two checkpoints."""
@@ -73,7 +73,7 @@ def measure(swarm: Swarm) -> dict[str, dict[str, Any]]:
         grown = after[host].sizes - before[host].sizes
         growth, written, traffic = sizes_in(_DAY, peer)
         swarm.stop(host)
-        stopped_at = peer.happened(events.NodeStopped)[-1].round
+        stopped_at = peer.events_of(events.NodeStopped)[-1].round
         found[kind] = {
             "has_built_in_trainer": host == OTHER,
             "mean_round_s": round((after[host].at_s - before[host].at_s) / ROUNDS, 2),
@@ -83,7 +83,7 @@ def measure(swarm: Swarm) -> dict[str, dict[str, Any]]:
             "bounded_bytes": sum(size for name, size in after[host].sizes.items() if name not in KEPT),
             "stated_bounded_bytes": sizes_in(_ROOM, peer)[0],
             "saves_at_its_stop": (peer.state / "residual").exists() and snapshot_rounds(peer.state)[0] == stopped_at,
-            "ledger_verifies": in_process("audit", "verify", peer.state).returncode == 0,
+            "ledger_verifies": run_in_process("audit", "verify", peer.state).returncode == 0,
         }
     return found
 

@@ -14,8 +14,8 @@ from typing import Any
 from benchmarks.wan import inside, lab, namespace
 from benchmarks.wan.topology import Host, Topology
 from swarm import events
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import COMMAND, STAND_IN_TRAINER, Peer, descendants, run_json, wait_for_bootstrap
 
 LINK_MBIT = 20
 SERVER_MBIT = 1000
@@ -32,7 +32,7 @@ OWNER, OTHER = 1, DIALABLE + BEHIND_NAT
 """The measured hosts. Only the second has the built-in trainer."""
 KEPT = ("heads.jsonl", "ledger.jsonl", "ledger.tree", "receipts", "records")
 """The files that grow for good. All others are bounded, and count in the size of the whole folder."""
-_MODEL = MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 4}
+_MODEL = TINY_MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 4}
 _RULES = ("--round-seconds", 6, "--batch-size", 1, "--sequence-length", 64, "--tokens", "1B")
 
 
@@ -54,16 +54,18 @@ class Swarm:
         self._lab = stack.enter_context(lab.start_lab(TOPOLOGY))
         self._folder = folder
         self._stack = stack
-        self._data = write_data(folder / "data", "ada")
+        self._data = write_labelled_text(folder / "data", "ada")
         (folder / "model.json").write_text(json.dumps(_MODEL))
-        found = done("found", folder / "run", "--name", "disk", "--config", folder / "model.json", "--open", *_RULES)
+        found = run_json(
+            "found", folder / "run", "--name", "disk", "--config", folder / "model.json", "--open", *_RULES
+        )
         self.charter = Path(found["charter"])
         self.peers: dict[int, Peer] = {}
         self.server = self._start(0, *shlex.split(found["next"])[1:], "--json")
-        self._invite = entrance_of(self.server)["invite"]
+        self._invite = wait_for_bootstrap(self.server)["invite"]
 
     def join(self, host: int) -> Peer:
-        trainer = ("--device", "cpu", "--threads", 1) if host == OTHER else STAND_IN
+        trainer = ("--device", "cpu", "--threads", 1) if host == OTHER else STAND_IN_TRAINER
         return self._start(host, "join", self._invite, "--verbose", "--data", self._data, *trainer)
 
     def await_seated(self) -> None:

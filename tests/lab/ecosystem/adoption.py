@@ -15,7 +15,7 @@ from peers.data.tokens import boundary_of, read_tokenizer
 from peers.models.scoring import bits_per_byte_of_tokens
 from swarm import events
 from tests.lab.ecosystem.pair import NAMES, Pair
-from tests.processes.processes import tapestry
+from tests.processes.processes import run_as_process
 from tests.unit.peers.models.checkpoints import make_checkpoint, sentences
 
 ROUNDS = 3
@@ -34,7 +34,7 @@ def test_two_peers_go_on_from_a_checkpoint(tmp_path: Path) -> None:
     peers = pair.run(ROUNDS, {name: ["--adopt", checkpoint] for name in NAMES})
 
     for peer in peers.values():
-        losses = [event.loss for event in peer.happened(events.UpdateReady)]
+        losses = [event.loss for event in peer.events_of(events.UpdateReady)]
         assert losses[-1] < 0.8 * losses[0], losses
     exports = [peer.state / "shared-base" for peer in peers.values()]
     first, second = (load_file(export / "model.safetensors") for export in exports)
@@ -74,6 +74,6 @@ def is_left_with(pair: Pair, state: Path, checkpoint: Path) -> None:
 
 def said(*words: object) -> dict[str, Any]:
     """The JSON document of a command that has succeeded."""
-    done = tapestry(*words, "--json")
+    done = run_as_process(*words, "--json")
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)

@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 from swarm import events
 from tests.lab.ecosystem.pair import NAMES, Pair
-from tests.processes.credentials import MODEL
+from tests.processes.credentials import TINY_MODEL
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 ROUNDS = 2
@@ -19,7 +19,7 @@ STEPS = 3
 
 def test_a_hugging_face_trainer_and_an_accelerate_loop_train_together(tmp_path: Path) -> None:
     config = tmp_path / "model.json"
-    config.write_text(json.dumps(MODEL))
+    config.write_text(json.dumps(TINY_MODEL))
     pair = Pair(tmp_path, "--config", config, "--inner-steps", STEPS)
     scripts = dict(zip(NAMES, ("hf_trainer.py", "accelerate_loop.py"), strict=True))
     words = {}
@@ -34,9 +34,9 @@ def test_a_hugging_face_trainer_and_an_accelerate_loop_train_together(tmp_path: 
     bases = {}
     for name, peer in peers.items():
         assert peer.round == ROUNDS
-        committed = peer.happened(events.RoundCommitted)
+        committed = peer.events_of(events.RoundCommitted)
         assert [len(event.contributors) for event in committed] == [2] * ROUNDS
-        made = peer.happened(events.UpdateReady)
+        made = peer.events_of(events.UpdateReady)
         assert {event.tokens for event in made} == {STEPS * BATCH * WINDOW}
         assert all(event.loss for event in made)
         assert f"Shared Base of round {ROUNDS}" in (peer.state / "trainer" / "output.log").read_text()

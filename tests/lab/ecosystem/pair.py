@@ -5,7 +5,7 @@ from pathlib import Path
 
 from swarm.identity.key import Identity
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, Running, tapestry, wait_for
+from tests.processes.processes import Peer, RunningCommand, run_as_process, wait_for
 
 NAMES = ("ada", "bo")
 _POLICY = """version = 2
@@ -36,9 +36,9 @@ class Pair:
         for name in NAMES:
             words += ["--genesis", Identity.load(folder / f"{name}.key").peer_id]
             (folder / name).mkdir()
-        made = tapestry("charter", "new", self.charter, *words)
+        made = run_as_process("charter", "new", self.charter, *words)
         assert made.returncode == 0, made.stderr
-        assert tapestry("charter", "sign", self.charter, "--identity", folder / "founder.key").returncode == 0
+        assert run_as_process("charter", "sign", self.charter, "--identity", folder / "founder.key").returncode == 0
 
     def label(self, name: str, *, top: str = "", more: str = "") -> None:
         """Writes a peer's policy, with more lines at its top or in its data set."""
@@ -46,7 +46,7 @@ class Pair:
 
     def run(self, rounds: int, words: dict[str, Sequence[object]]) -> dict[str, Peer]:
         """Runs both peers to the end, each with its own words. Fails if a peer fails."""
-        bootstrap = Running(
+        bootstrap = RunningCommand(
             *("bootstrap", "--charter", self.charter, "--state", self.folder / "bootstrap", "--listen", LOOPBACK)
         )
         try:

@@ -21,8 +21,8 @@ from swarm.telemetry.figures import Figures
 from tests.lab.ecosystem.pair import NAMES, Pair
 from tests.lab.ecosystem.stand_in import Received, StandIn
 from tests.processes import processes
-from tests.processes.credentials import MODEL
-from tests.processes.processes import tapestry
+from tests.processes.credentials import TINY_MODEL
+from tests.processes.processes import run_as_process
 
 ROUNDS = 3
 KEY = "k" * 40
@@ -43,7 +43,7 @@ def stand_in(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandIn]:
 @pytest.fixture
 def pair(tmp_path: Path) -> Pair:
     config = tmp_path / "model.json"
-    config.write_text(json.dumps(MODEL))
+    config.write_text(json.dumps(TINY_MODEL))
     words = ["--inner-steps", 3, "--sequence-length", 32, "--quorum", "majority"]  # which takes controlled data too
     made = Pair(tmp_path, "--config", config, *words)
     for name in NAMES:
@@ -68,7 +68,7 @@ def test_figures_arrive_and_are_on_record(pair: Pair, stand_in: StandIn, tmp_pat
     assert {entry["peer"] for entry in entries} == {stand_in.address}
     decided = [entry["permit"] for entry in peers["ada"].ledger() if entry["permit"].startswith("permit/figures/")]
     assert len(decided) == 2
-    assert tapestry("audit", "verify", peers["ada"].state / "ledger.jsonl").returncode == 0
+    assert run_as_process("audit", "verify", peers["ada"].state / "ledger.jsonl").returncode == 0
     assert "figures" not in read_totals(peers["bo"].state / "ledger.jsonl")
 
     other = Identity.load(tmp_path / "bo.key").peer_id
@@ -94,7 +94,7 @@ def test_of_controlled_data_no_loss_is_told_and_nothing_without_the_policy(pair:
     stand_in.received.clear()
     words = ["--join", f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.load(pair.folder / 'bo.key').peer_id}"]
     words += ["--data", pair.folder / "ada", "--state", pair.folder / "other"]
-    refused = tapestry("peer", *words, "--sink", "wandb:loom")
+    refused = run_as_process("peer", *words, "--sink", "wandb:loom")
     assert refused.returncode == 1
     assert "figures_to" in refused.stderr
     assert "[service_not_named]" in refused.stderr

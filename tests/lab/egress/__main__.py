@@ -30,15 +30,15 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from swarm.sovereignty.auditing.audit import on_wire_bytes
-from tests.processes.credentials import MODEL, Credentials
-from tests.processes.processes import Peer, Running, command_line, descendants, wait_for
+from tests.processes.credentials import TINY_MODEL, Credentials
+from tests.processes.processes import Peer, RunningCommand, command_line, descendants, wait_for
 
 LIMIT = 0.05
 _PORT = 31337
 _LISTEN = f"/ip4/0.0.0.0/tcp/{_PORT}"
 _NAMES = ("ada", "bo", "cy")
 _TOPOLOGY = Topology(hosts=tuple(Host(rate_bps=200_000_000) for _ in range(4)), round_trip_s=0.01)
-_MODEL = {**MODEL, "hidden_size": 512, "intermediate_size": 1024, "num_hidden_layers": 4}
+_MODEL = {**TINY_MODEL, "hidden_size": 512, "intermediate_size": 1024, "num_hidden_layers": 4}
 _TRAINING = Training(inner_steps=2, batch_size=1, sequence_length=32)
 _IDLE_S = 20.0
 _QUIET_BYTES_PER_S = 50_000
@@ -72,7 +72,7 @@ def main() -> None:
     become_root_of_a_user_namespace()
     rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 6
     with tempfile.TemporaryDirectory() as name, lab.start_lab(_TOPOLOGY) as built:
-        running: list[Running] = []
+        running: list[RunningCommand] = []
         try:
             for host in range(len(_TOPOLOGY.hosts)):
                 _count_every_packet(built, host)
@@ -122,9 +122,9 @@ def _row(name: str, idle_from: Reading, begin: Reading, end: Reading) -> Row:
     return Row(name, interface, ledger, idle_per_s, busy / ledger - 1, busy / payload - 1)
 
 
-def _start(built: Lab, folder: Path, running: list[Running]) -> dict[str, Peer]:
+def _start(built: Lab, folder: Path, running: list[RunningCommand]) -> dict[str, Peer]:
     credentials = Credentials(folder / "papers", model=_MODEL, training=_TRAINING, chunk_elements=262_144)
-    bootstrap = Running(
+    bootstrap = RunningCommand(
         *("bootstrap", "--json", "--charter", credentials.charter_path, "--identity", credentials.bootstrap_key),
         *("--state", folder / "bootstrap", "--listen", _LISTEN),
         command=_inside(built, 0, sys.executable, "-m", "peers"),
@@ -134,7 +134,7 @@ def _start(built: Lab, folder: Path, running: list[Running]) -> dict[str, Peer]:
     join = f"/ip4/{host_outer(0)}/tcp/{_PORT}/p2p/{Identity.load(credentials.bootstrap_key).peer_id}"
     peers: dict[str, Peer] = {}
     for host, name in enumerate(_NAMES, 1):
-        words = [*credentials.of(name).words(), "--join", join, "--listen", _LISTEN]
+        words = [*credentials.of(name).options(), "--join", join, "--listen", _LISTEN]
         command = _inside(built, host, sys.executable, "-m", "peers")
         peers[name] = Peer(folder / name, *words, command=command)
         running.append(peers[name])

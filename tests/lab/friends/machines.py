@@ -10,7 +10,7 @@ from typing import Any
 from benchmarks.wan import inside
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.topology import Host, Topology
-from tests.processes.processes import COMMAND, Peer, Running, entrance_of
+from tests.processes.processes import COMMAND, Peer, RunningCommand, wait_for_bootstrap
 
 NAMES = ("server", "ada", "bo", "cy", "founder")
 TOPOLOGY = Topology(
@@ -37,14 +37,14 @@ class Machines:
         self.started: list[Peer] = []
         subprocess.run((*self._on("server"), "nft", "-f", "-"), input=_FIREWALL, text=True, check=True)
         self.server = self._start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
-        self.invite: str = entrance_of(self.server)["invite"]
+        self.invite: str = wait_for_bootstrap(self.server)["invite"]
 
     def join(self, name: str) -> Peer:
         return self._start(name, "join", self.invite)
 
     def export(self, out: str, *more: object) -> dict[str, Any]:
         """The founder takes the model home."""
-        running = Running(
+        running = RunningCommand(
             "export", self.invite, "--out", out, *more, "--json", command=(*self._on("founder"), *COMMAND)
         )
         self._stack.callback(running.kill)

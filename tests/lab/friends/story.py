@@ -7,7 +7,7 @@ from typing import Any
 
 from swarm import events
 from tests.lab.friends.machines import Machines
-from tests.processes.processes import Peer, digests_of, wait_for
+from tests.processes.processes import Peer, digests_by_round, wait_for
 
 LIMIT_S = 900.0
 _REST_ROUNDS = 3
@@ -47,13 +47,13 @@ def play(machines: Machines, round_s: float) -> dict[str, Any]:
     exported = machines.export("model")
     reached("all PCs are off, and the founder has exported the model")
 
-    digests = digests_of(*machines.started)
+    digests = digests_by_round(*machines.started)
     return {
         "steps": steps,
         "rounds_with_updates": len(digests),
         "rounds_at_rest": rounds_at_rest,
         "forks": sum(len(found) > 1 for found in digests.values()),
-        "chains_left": sum(len(peer.happened(events.ChainSwitched)) for peer in machines.started),
+        "chains_left": sum(len(peer.events_of(events.ChainSwitched)) for peer in machines.started),
         "exported_round": exported["round"],
         "export_is_newest": digests[max(digests)] == {exported["state_digest"]} and not exported["warnings"],
         "starts": [_start_of(peer, server) for peer in machines.started[1:]],
@@ -67,9 +67,9 @@ def _await_counted(server: Peer, *peers: Peer) -> None:
     def are_counted() -> bool:
         for peer in (server, *peers):
             assert peer.is_running, f"{peer.state.name} has ended: {peer.stderr}"
-        if not all(peer.happened(events.FirstCounted) for peer in peers):
+        if not all(peer.events_of(events.FirstCounted) for peer in peers):
             return False
-        later = (event for event in server.happened(events.RoundCommitted) if event.round > before)
+        later = (event for event in server.events_of(events.RoundCommitted) if event.round > before)
         return sum({peer.id for peer in peers} <= set(event.contributors) for event in later) >= _TURN_ROUNDS
 
     wait_for(f"rounds with {' and '.join(peer.state.name for peer in peers)}", are_counted, LIMIT_S)
@@ -83,14 +83,14 @@ def _stop(*peers: Peer) -> None:
 
 
 def _start_of(peer: Peer, server: Peer) -> dict[str, Any]:
-    ready = peer.happened(events.StateReady)[0]
-    bases = {event.state_digest for event in server.happened(events.RoundCommitted)}
+    ready = peer.events_of(events.StateReady)[0]
+    bases = {event.state_digest for event in server.events_of(events.RoundCommitted)}
     return {
         "machine": peer.state.name,
-        "reachable": peer.happened(events.Reachable)[0].how,
+        "reachable": peer.events_of(events.Reachable)[0].how,
         "from_round": ready.round,
         "from_a_trained_base": ready.digest in bases,
         "state_from": ready.source,
         "state_bytes_received": ready.bytes_received,
-        "first_counted_s": round(peer.happened(events.FirstCounted)[0].seconds),
+        "first_counted_s": round(peer.events_of(events.FirstCounted)[0].seconds),
     }

@@ -256,7 +256,7 @@ def rounds(found: Device) -> dict[str, Any]:
     """Two peers with the built-in trainer share all devices. With several, one has replicas and one FSDP."""
     from swarm import events
     from tests.lab.gpu.papers import LargeRun
-    from tests.processes.processes import digests_of
+    from tests.processes.processes import digests_by_round
 
     names = ("ada", "bo")
     last = 3
@@ -273,10 +273,10 @@ def rounds(found: Device) -> dict[str, Any]:
             for peer in peers:
                 peer.kill()
             run.end()
-        assert all(len(each) == 1 for each in digests_of(*peers).values())
-        devices = {event.device for peer in peers for event in peer.happened(events.TrainerSetUp)}
+        assert all(len(each) == 1 for each in digests_by_round(*peers).values())
+        devices = {event.device for peer in peers for event in peer.events_of(events.TrainerSetUp)}
         assert devices == {found.kind}, devices
-        seconds = [event.seconds for event in peers[0].happened(events.RoundCommitted)]
+        seconds = [event.seconds for event in peers[0].events_of(events.RoundCommitted)]
         assert len(seconds) == last
     return {"rounds": last, "ranks": count, "round_s": [round(each, 2) for each in seconds]}
 

@@ -4,8 +4,8 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.processes.credentials import write_data
-from tests.processes.processes import Peer, Running, tapestry, wait_for
+from tests.processes.credentials import write_labelled_text
+from tests.processes.processes import Peer, RunningCommand, run_as_process, wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 LIMIT_S = 900.0
@@ -38,7 +38,7 @@ class LargeRun:
     def __init__(self, folder: Path, names: Sequence[str], *, millions: int, more: Sequence[str] = ()) -> None:
         self._folder = folder
         self.charter = folder / "charter.toml"
-        self._bootstrap: Running | None = None
+        self._bootstrap: RunningCommand | None = None
         config = folder / "model.json"
         config.write_text(json.dumps(config_of(millions)))
         members = {name: _said("keys", "new", folder / f"{name}.member") for name in names}
@@ -53,11 +53,11 @@ class LargeRun:
         for name, key in peers.items():
             words = ("--charter", self.charter, "--identity", folder / f"{name}.member", "--peer", key)
             _said("passport", "issue", folder / f"{name}.pass", *words, "--jurisdiction", "DE")
-            write_data(folder / f"{name}-data", name)
+            write_labelled_text(folder / f"{name}-data", name)
 
     def start_bootstrap(self) -> str:
         """Starts the bootstrap node; returns the address to join."""
-        running = self._bootstrap = Running(
+        running = self._bootstrap = RunningCommand(
             *("bootstrap", "--json", "--charter", self.charter, "--listen", LOOPBACK),
             *("--state", self._folder / "bootstrap"),
         )
@@ -84,6 +84,6 @@ class LargeRun:
 
 def _said(*words: object) -> str:
     """The output of a command that has succeeded."""
-    done = tapestry(*words, limit_s=LIMIT_S)
+    done = run_as_process(*words, limit_s=LIMIT_S)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()

@@ -138,17 +138,17 @@ def _state_of(peer: Peer, round_number: int) -> str:
 
 
 def _switches(peer: Peer) -> list[events.ChainSwitched]:
-    return peer.happened(events.ChainSwitched)
+    return peer.events_of(events.ChainSwitched)
 
 
 def _trained_on(swarm: Swarm, *names: str) -> int:
-    return sum(event.updates for name in names for event in swarm.peers[name].happened(events.IslandEnded))
+    return sum(event.updates for name in names for event in swarm.peers[name].events_of(events.IslandEnded))
 
 
 def _first_after(peer: Peer, round_number: int) -> int:
     """The first round after `round_number` that a peer held the base of."""
-    caught_up = [event.to_round for event in peer.happened(events.CaughtUp)]
-    committed = [event.round for event in peer.happened(events.RoundCommitted)]
+    caught_up = [event.to_round for event in peer.events_of(events.CaughtUp)]
+    committed = [event.round for event in peer.events_of(events.RoundCommitted)]
     return min(number for number in (*caught_up, *committed) if number > round_number)
 
 

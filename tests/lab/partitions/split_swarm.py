@@ -15,7 +15,7 @@ from swarm.charter.signing import run_id
 from swarm.identity.key import Identity
 from tests.lab.partitions.cable import HOSTS, Cable
 from tests.processes.credentials import Credentials
-from tests.processes.processes import Peer, Running, wait_for
+from tests.processes.processes import Peer, RunningCommand, wait_for
 
 PORT = 4801
 TRAINING = manifest.Training(inner_steps=600, batch_size=4, sequence_length=32)
@@ -60,7 +60,7 @@ class Swarm:
         self.west = tuple(west)
         self.east = tuple(east)
         listen = f"/ip4/{HOSTS['east']}/tcp"
-        self.bootstrap = Running(
+        self.bootstrap = RunningCommand(
             *("bootstrap", "--json", "--charter", credentials.charter_path, "--identity", credentials.bootstrap_key),
             *("--state", folder / "bootstrap", "--listen", f"{listen}/{PORT}"),
             command=cable.command("east"),
@@ -105,7 +105,7 @@ class Swarm:
         """Raises AssertionError if two peers ever had different states of a round; how many rounds were compared."""
         digests: dict[int, set[str]] = {}
         for peer in self.peers.values():
-            for event in peer.happened(events.RoundCommitted):
+            for event in peer.events_of(events.RoundCommitted):
                 digests.setdefault(event.round, set()).add(event.state_digest)
         split = {number for number, found in digests.items() if len(found) > 1}
         assert not split, f"rounds with two states: {sorted(split)}"
@@ -118,11 +118,11 @@ class Swarm:
                 running.process.wait()
 
     @staticmethod
-    def _alive(running: Running) -> bool:
+    def _alive(running: RunningCommand) -> bool:
         assert running.is_running, running.stderr
         return True
 
 
 def _words(credentials: Credentials, name: str) -> list[object]:
     of = credentials.of(name) if credentials.charter.members else credentials.volunteer(name)
-    return of.words()
+    return of.options()

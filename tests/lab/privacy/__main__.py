@@ -32,7 +32,7 @@ from swarm.sovereignty.privacy import Spent
 from swarm.vector.flatten import gather
 from tests.lab.consortium.conversations import MEMBERS, Member, Pair, fetch_conversations, write_rows
 from tests.lab.privacy.study import Study
-from tests.processes.processes import done
+from tests.processes.processes import run_json
 from tests.summary import write_summary
 from tests.unit.peers.models.chat import with_chat_template
 
@@ -52,7 +52,7 @@ def founded(folder: Path, given: argparse.Namespace) -> Path:
     words += ["--batch-size", given.batch_size, "--sequence-length", LENGTH]
     for member in MEMBERS:
         words += [f"--region={member.name}={member.country}", f"--member={member.name}={Identity.generate().peer_id}"]
-    done("charter", "new", folder / "charter.toml", *words)
+    run_json("charter", "new", folder / "charter.toml", *words)
     return model
 
 

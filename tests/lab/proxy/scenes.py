@@ -31,7 +31,7 @@ from tests.lab.proxy.world import (
     sent_bytes,
 )
 from tests.processes import watching
-from tests.processes.processes import Running, digests_of, done, wait_for
+from tests.processes.processes import RunningCommand, digests_by_round, run_json, wait_for
 
 _AS_A_USER = ("setpriv", "--securebits=+noroot", "--no-new-privs")
 """Root without its capabilities has an ordinary user's ports."""
@@ -108,12 +108,12 @@ class Cast:
         self._names |= {peer.id: peer.state.name for peer in self.all}
         rounds = world.counted(*self.all, owner=self.bo, rounds=_ROUNDS)
         numbers = {event.round for event in rounds}
-        how = {peer.state.name: peer.happened(events.Reachable)[-1].how for peer in self.all}
+        how = {peer.state.name: peer.events_of(events.Reachable)[-1].how for peer in self.all}
         assert how == {"ada": "through a proxy", "bo": "direct", "cy": "behind NAT", "dee": "through a proxy"}
         assert "text that the run brings" in screen_of(ada)
         assert sent_bytes(world.server, "corpus", ada)
-        leaders = {self._names[event.leader] for event in ada.happened(events.RosterReady) if event.round in numbers}
-        lost = [event for peer in self.all for event in peer.happened(events.PeerLost) if event.round in numbers]
+        leaders = {self._names[event.leader] for event in ada.events_of(events.RosterReady) if event.round in numbers}
+        lost = [event for peer in self.all for event in peer.events_of(events.PeerLost) if event.round in numbers]
         assert leaders == {"server", "bo"}, (leaders, lost)
         assert not lost, (leaders, lost)
         assert sent_bytes(ada, "update", self.bo)
@@ -124,10 +124,10 @@ class Cast:
             "second_attempts": sum(event.attempt > 1 for event in rounds),
             "reachable": how,
             "leaders": sorted(leaders),
-            "voters": sorted(self._names[peer] for peer in ada.happened(events.VotersChanged)[-1].voters),
+            "voters": sorted(self._names[peer] for peer in ada.events_of(events.VotersChanged)[-1].voters),
             "median_s_from_update_to_base": {
                 peer.state.name: round(
-                    median(each.seconds for each in peer.happened(events.RoundCommitted) if each.round in numbers), 2
+                    median(each.seconds for each in peer.events_of(events.RoundCommitted) if each.round in numbers), 2
                 )
                 for peer in self.all
             },
@@ -143,7 +143,7 @@ class Cast:
         export = world.run(campus, "export", self._by_name, "--out", world.folder / "model", "--json")
         assert export.end() == 0, export.stderr
         exported = json.loads(export.stdout)
-        assert digests_of(*self.all)[exported["round"]] == {exported["state_digest"]}
+        assert digests_by_round(*self.all)[exported["round"]] == {exported["state_digest"]}
         doctor = screen_of(world.run(campus, "doctor", "--join", address))
         assert f"this machine goes through the proxy {PROXY_AT}" in doctor, doctor
         watch = world.run(campus, "watch", address, "--once")
@@ -153,8 +153,10 @@ class Cast:
         key = world.folder / "observer.key"
         passport = world.folder / "observer.pass"
         signing = ("--charter", world.charter, "--identity", world.folder / "run-founder.key", "--jurisdiction", "DE")
-        done("passport", "issue", passport, "--observer", "--peer", done("keys", "new", key)["peer_id"], *signing)
-        observer = Running(
+        run_json(
+            "passport", "issue", passport, "--observer", "--peer", run_json("keys", "new", key)["peer_id"], *signing
+        )
+        observer = RunningCommand(
             address, key, passport, len(self._names), command=(*campus, sys.executable, "-m", watching.__name__)
         )
         try:
@@ -165,7 +167,7 @@ class Cast:
         heard = sorted(self._names[row.peer] for row in rows if row.sent_bytes)
         assert sum(row.reach == "through a proxy" for row in rows) == 2
         assert heard == sorted(self._names.values()), heard
-        assert not any(peer.happened(events.FrameRefused) for peer in (world.server, *self.all))
+        assert not any(peer.events_of(events.FrameRefused) for peer in (world.server, *self.all))
         return {"exported_round": exported["round"], "observer_heard": heard}
 
     def cut_idle_tunnels(self) -> dict[str, Any]:
@@ -182,14 +184,14 @@ class Cast:
     def restart_proxy(self) -> dict[str, Any]:
         world = self._world
         ada = self.ada
-        told = len(ada.happened(events.Note))
+        told = len(ada.events_of(events.Note))
         world.squid.stop()
-        wait_for("the warning", lambda: any("is down" in note.text for note in ada.happened(events.Note)[told:]))
+        wait_for("the warning", lambda: any("is down" in note.text for note in ada.events_of(events.Note)[told:]))
         world.counted(self.bo, self.cy, owner=self.bo, rounds=3)
         world.squid.start()
         began_s = time.monotonic()
         world.counted(*self.all, owner=self.bo, rounds=1)
-        said = [note.text for note in ada.happened(events.Note)[told:] if "proxy" in note.text and note.is_warning]
+        said = [note.text for note in ada.events_of(events.Note)[told:] if "proxy" in note.text and note.is_warning]
         assert all(text in screen_of(ada) for text in said), said
         assert "is open again" in said[-1], said
         return {"counted_again_after_s": round(time.monotonic() - began_s), "warnings": said}
@@ -203,7 +205,7 @@ class Cast:
             peer.wait_for(events.Reachable, lambda event: second.id in event.relays)
         leave(world.server)
         leave(self.dee)
-        to_second = done("invite", "--charter", world.charter, "--address", second.address)["invite"]
+        to_second = run_json("invite", "--charter", world.charter, "--address", second.address)["invite"]
         self.dee = world.join(world.on(SECOND_CAMPUS, WITH_LOGIN), "eve", to_second)
         self.all = (self.ada, self.bo, self.cy, self.dee)
         rounds = world.counted(*self.all, owner=self.bo, rounds=_ROUNDS // 2)
@@ -212,7 +214,7 @@ class Cast:
     def end(self) -> dict[str, Any]:
         for peer in self.all:
             leave(peer)
-        digests = digests_of(*self._world.peers)
+        digests = digests_by_round(*self._world.peers)
         assert all(len(found) == 1 for found in digests.values())
         files = (file for peer in self._world.peers for file in peer.state.rglob("*") if file.is_file())
         assert not any(has_password(file.read_bytes()) for file in files)

@@ -15,7 +15,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from peers.demo.text.debian import unpack
-from tests.processes.processes import Running, wait_for
+from tests.processes.processes import RunningCommand, wait_for
 
 PORT = 3128
 USER, PASSWORD = "ada", "s3cret/@#word"
@@ -59,7 +59,7 @@ class Squid:
         """`inside` runs a command on the proxy's machine. `hosts` has the only names that it knows, as /etc/hosts."""
         self.folder = folder
         self._inside = inside
-        self._running: Running | None = None
+        self._running: RunningCommand | None = None
         folder.mkdir()
         (folder / "hosts").write_text(hosts)
         (folder / "passwords").write_text(f"{USER}:{md5(PASSWORD.encode()).hexdigest()}\n")
@@ -76,7 +76,7 @@ class Squid:
         libraries = os.pathsep.join(map(str, root.glob("**/lib/*-linux-gnu")))
         command = (*self._inside, *_AS_A_USER, "env", f"LD_LIBRARY_PATH={libraries}", f"{root}/usr/sbin/{package}")
         # The name keeps its shared memory apart from that of other proxies on this machine.
-        running = self._running = Running("-N", "-n", f"test{os.getpid()}", "-f", settings, command=command)
+        running = self._running = RunningCommand("-N", "-n", f"test{os.getpid()}", "-f", settings, command=command)
         wait_for("squid", lambda: not running.is_running or "Accepting " in log.read_text())
         assert running.is_running, running.stderr + log.read_text()
 

@@ -13,8 +13,16 @@ from benchmarks.wan import inside, lab
 from benchmarks.wan.topology import Host, Topology, host_network, host_outer
 from swarm import events
 from tests.lab.proxy.squid import LOGIN, PORT, Squid
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import COMMAND, STAND_IN, Peer, Running, done, entrance_of, wait_for
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import (
+    COMMAND,
+    STAND_IN_TRAINER,
+    Peer,
+    RunningCommand,
+    run_json,
+    wait_for,
+    wait_for_bootstrap,
+)
 
 SERVER, PROXY, CAMPUS, OPEN, SECOND_CAMPUS, HOME = range(6)
 NAME = "run.test"
@@ -23,7 +31,7 @@ PROXY_AT = f"{host_outer(PROXY)}:{PORT}"
 WITH_LOGIN = f"HTTPS_PROXY=http://{LOGIN}@{PROXY_AT}"
 ON_443 = ("--listen", "/ip4/0.0.0.0/tcp/443")
 ROUND_S = 3
-_MODEL = MODEL | {"max_position_embeddings": 256, "hidden_size": 256, "intermediate_size": 1024}
+_MODEL = TINY_MODEL | {"max_position_embeddings": 256, "hidden_size": 256, "intermediate_size": 1024}
 """Enough chunks for several owners."""
 
 
@@ -67,24 +75,24 @@ class World(Network):
         self.folder = folder
         self._stack = stack
         self.peers: list[Peer] = []
-        self.data = write_data(folder / "data", "ada")
-        done("corpus", "pack", self.data, "--out", folder / "packed")
+        self.data = write_labelled_text(folder / "data", "ada")
+        run_json("corpus", "pack", self.data, "--out", folder / "packed")
         (folder / "model.json").write_text(json.dumps(_MODEL))
         options = ("--config", folder / "model.json", "--corpus", folder / "packed", "--round-seconds", ROUND_S)
-        self.charter = done("found", folder / "run", "--name", "x", "--open", *options)["charter"]
+        self.charter = run_json("found", folder / "run", "--name", "x", "--open", *options)["charter"]
 
     def open_server(self, *more: str, before: Sequence[str] = ()) -> None:
         """Starts the bootstrap node with the line of docs/guides/networks.md. `before` is a command that runs it."""
         words = ("--charter", self.charter, *ON_443, *more, "--json")
         self.server = self.start(self.on(SERVER, *before), "server", "bootstrap", *words)
-        entrance = entrance_of(self.server)
+        entrance = wait_for_bootstrap(self.server)
         self.invite: str = entrance["invite"]
         self.address: str = entrance["join"]
 
     def invite_to(self, place: str) -> str:
         """An invite with one other address of the server."""
         address = f"{place}/p2p/{self.server.id}"
-        return done("invite", "--charter", self.charter, "--address", address)["invite"]
+        return run_json("invite", "--charter", self.charter, "--address", address)["invite"]
 
     def start(self, on: Sequence[str], name: str, command: str, *words: object) -> Peer:
         peer = Peer(self.folder / name, *words, command=(*on, *COMMAND), by=command)
@@ -96,11 +104,11 @@ class World(Network):
 
     def join(self, on: Sequence[str], name: str, invite: str) -> Peer:
         """A volunteer whose trainer needs no torch."""
-        return self.start(on, name, "join", invite, "--verbose", "--data", self.data, *STAND_IN)
+        return self.start(on, name, "join", invite, "--verbose", "--data", self.data, *STAND_IN_TRAINER)
 
-    def run(self, on: Sequence[str], *words: object) -> Running:
+    def run(self, on: Sequence[str], *words: object) -> RunningCommand:
         """Runs a command to its end."""
-        running = Running(*words, command=(*on, *COMMAND))
+        running = RunningCommand(*words, command=(*on, *COMMAND))
         self._stack.callback(running.kill)
         running.end()
         return running
@@ -114,9 +122,9 @@ class World(Network):
 
         def found() -> list[events.RoundCommitted]:
             assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]
-            totals = [(event.round, event.by_kind.get("result", 0)) for event in owner.happened(events.BytesOut)]
+            totals = [(event.round, event.by_kind.get("result", 0)) for event in owner.events_of(events.BytesOut)]
             owning = {number for (_, before), (number, now) in pairwise(totals) if now > before}
-            rounds = (event for event in peers[0].happened(events.RoundCommitted) if event.round > after)
+            rounds = (event for event in peers[0].events_of(events.RoundCommitted) if event.round > after)
             return [event for event in rounds if event.round in owning and ids <= {*event.contributors}]
 
         wait_for(f"rounds with {', '.join(peer.state.name for peer in peers)}", lambda: len(found()) >= rounds)
@@ -128,7 +136,7 @@ def sent_bytes(peer: Peer, kind: str, to: Peer) -> int:
     return sum(entry["bytes"] for entry in peer.ledger() if (entry["kind"], entry["peer"]) == (kind, to.id))
 
 
-def screen_of(running: Running) -> str:
+def screen_of(running: RunningCommand) -> str:
     """All that a command has printed, in one line."""
     return " ".join(f"{running.stdout} {running.stderr}".split())
 

@@ -64,7 +64,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as temporary, small_swarm(Path(temporary)) as (fleet, address):
         credentials = observer_credentials(fleet.credentials, Path(temporary) / "observer")
         run_id = Run(fleet.credentials.charter).id
-        shown = Dashboard(address, "--run-id", run_id, *credentials.words())
+        shown = Dashboard(address, "--run-id", run_id, *credentials.options())
         try:
             with chromium.Browser(executable) as browser:
                 for name, width, height, dark in SHOTS:

@@ -13,11 +13,11 @@ from peers.tools.page.figures import Figures
 from swarm import events
 from tests.lab.continued.texts import LICENCES, write_texts
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL
-from tests.processes.processes import Peer, Running, done, entrance_of, wait_for
+from tests.processes.credentials import TINY_MODEL
+from tests.processes.processes import Peer, RunningCommand, run_json, wait_for, wait_for_bootstrap
 
 MACHINES = (("attic-tower", "DE"), ("kitchen-laptop", "BR"), ("ящик-под-столом", "KZ"))
-TOY = MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2, "max_position_embeddings": 128}
+TOY = TINY_MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2, "max_position_embeddings": 128}
 RECIPE = (
     *("--tokens", "2M", "--days", 7, "--round-seconds", 2),
     *("--sequence-length", 64, "--batch-size", 8, "--inner-lr", 0.003, "--warmup-steps", 30),
@@ -35,21 +35,21 @@ class RealRun:
         folder.mkdir(parents=True)
         write_texts(folder)
         packing = ("--out", folder / "packed", "--licence", LICENCES["english"], "--vocabulary", 512)
-        done("corpus", "pack", folder / "english", *packing)
+        run_json("corpus", "pack", folder / "english", *packing)
         (folder / "model.json").write_text(json.dumps(TOY))
         words = ("--config", folder / "model.json", "--corpus", folder / "packed", *RECIPE)
         words += ("--description", "A toy model learns to write fortune cookies.", "--contact", "run@example.org")
         words += ("--install-from", "https://example.org/tapestry.git")
-        self._found = done("found", folder / "run", "--name", "Fortunes", "--open", *words)
+        self._found = run_json("found", folder / "run", "--name", "Fortunes", "--open", *words)
         self._server = self._start("server", "bootstrap", "--charter", self._found["charter"], "--json")
-        self.invite: str = entrance_of(self._server)["invite"]
+        self.invite: str = wait_for_bootstrap(self._server)["invite"]
         self._pages = [
-            Running("page", *words, "--state", folder / "page", "--json")
+            RunningCommand("page", *words, "--state", folder / "page", "--json")
             for words in ((self.invite, "--serve", 0), (self._server.state, "--out", folder / "site", "--follow"))
         ]
         for page in self._pages:
             stack.callback(page.kill)
-        self.url, _ = (entrance_of(page)["url"] for page in self._pages)
+        self.url, _ = (wait_for_bootstrap(page)["url"] for page in self._pages)
         self._await("no round yet", lambda shown: shown.state == "waiting")
 
     def train(self, tokens: int) -> None:
@@ -64,11 +64,11 @@ class RealRun:
         again.wait_for(events.Note, lambda note: "keeps no name" in note.text)
         self._await("the withdrawal", lambda shown: sum(bool(peer.name) for peer in shown.credit) == 2)
         founder = (self.invite, "--identity", self._found["identity"])
-        done("run", "ban", *founder, MACHINES[1][0])
+        run_json("run", "ban", *founder, MACHINES[1][0])
         self._await("the ban", lambda shown: [peer.peer for peer in shown.credit if peer.is_banned] == [banned.id])
-        back = done("run", "rollback", *founder, "--before", self._server.round - 5)
+        back = run_json("run", "rollback", *founder, "--before", self._server.round - 5)
         self._await("the rollback", lambda shown: [each.round for each in shown.rollbacks] == [back["round"]])
-        done("run", "finish", *founder, "--rounds", 3)
+        run_json("run", "finish", *founder, "--rounds", 3)
         self._await("the end", lambda shown: shown.state == "finished")
         served, written = self._shown()
         assert (served.credit, served.curve) == (written.credit, written.curve)

@@ -17,9 +17,9 @@ from swarm.telemetry.view import View
 from tests.processes import credentials
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import Credentials
-from tests.processes.processes import COMMAND, Running, wait_for
+from tests.processes.processes import COMMAND, RunningCommand, wait_for
 
-MODEL = credentials.MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2}
+MODEL = credentials.TINY_MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2}
 TRAINING = Training(inner_steps=24, batch_size=4, sequence_length=64)
 
 
@@ -30,7 +30,7 @@ class ObserverCredentials:
     identity: Path
     passport: Path
 
-    def words(self) -> list[object]:
+    def options(self) -> list[object]:
         return ["--identity", self.identity, "--passport", self.passport]
 
 
@@ -59,7 +59,7 @@ def small_swarm(folder: Path, archive: Sequence[str] = ()) -> Iterator[tuple[Fle
     try:
         for name in archive:
             fleet.start(name, "--archive")
-        yield fleet.muster(), bootstrap.start()
+        yield fleet.start_all(), bootstrap.start()
     finally:
         fleet.end()
         bootstrap.kill()
@@ -69,7 +69,7 @@ class Dashboard:
     """`tapestry dashboard` on a free port."""
 
     def __init__(self, *words: object, command: Sequence[str] = COMMAND) -> None:
-        self.running = Running("dashboard", "--json", "--port", 0, *words, command=command)
+        self.running = RunningCommand("dashboard", "--json", "--port", 0, *words, command=command)
 
         def is_up() -> bool:
             assert self.running.is_running, self.running.stderr

@@ -24,8 +24,8 @@ from swarm import events
 from tests.lab.service.container import UID, USER, Container, Done, call
 from tests.paths import ROOT
 from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import COMMAND, Peer, entrance_of, wait_for
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import COMMAND, Peer, wait_for, wait_for_bootstrap
 
 DESCRIPTION = '<script>alert("x")</script> [red]A toy[/red] & **more**'
 SOURCE = "srv/tapestry.git"
@@ -44,8 +44,8 @@ def provide(pc: Container, torch_wheel: Path | None) -> None:
 
 def found(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
     """Returns the run's server, which listens in the PC's network, and its page."""
-    (folder / "model.json").write_text(json.dumps(MODEL))
-    call(*COMMAND, "corpus", "pack", write_data(folder / "text", "ada"), "--out", folder / "packed")
+    (folder / "model.json").write_text(json.dumps(TINY_MODEL))
+    call(*COMMAND, "corpus", "pack", write_labelled_text(folder / "text", "ada"), "--out", folder / "packed")
     call(
         *(*COMMAND, "found", folder / "run", "--name", "spring", "--config", folder / "model.json", "--open"),
         *("--corpus", folder / "packed", "--batch-size", 2, "--sequence-length", 32, "--round-seconds", 2),
@@ -54,7 +54,7 @@ def found(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
     words = ("--charter", folder / "run/charter.toml", "--json", "--listen", LOOPBACK)
     server = Peer(folder / "server", *words, by="bootstrap", command=("ip", "netns", "exec", pc.name, *COMMAND))
     stack.callback(server.kill)
-    entrance_of(server)
+    wait_for_bootstrap(server)
     call(*COMMAND, "page", folder / "server", "--out", folder / "site", "--state", folder / "sums")
     return server, (folder / "site/index.html").read_text()
 
@@ -72,7 +72,7 @@ def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str,
     seen: dict[str, Any] = {"seconds_to_two_counted_rounds_after": seconds}
 
     def counted() -> list[events.RoundCommitted]:
-        return [each for each in server.happened(events.RoundCommitted) if each.trained]
+        return [each for each in server.events_of(events.RoundCommitted) if each.trained]
 
     def counts_after(what: str) -> None:
         # one round may have been under way

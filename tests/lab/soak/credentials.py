@@ -16,8 +16,8 @@ from swarm.clock import unix_s
 from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from tests.processes.credentials import DAY_S, MODEL, write_data
-from tests.processes.processes import tapestry
+from tests.processes.credentials import DAY_S, TINY_MODEL, write_labelled_text
+from tests.processes.processes import run_as_process
 from tests.state0 import write_state0
 
 REGIONS = {"eu": "DE", "asia": "JP"}
@@ -41,12 +41,12 @@ class Credentials:
         self.witness = bootstrap.peer_id
         outer = manifest.Nesterov(lr=0.7, momentum=0.9)
         reduce = manifest.Reduce(chunk_elements=4096, min_contributors=1, single_update_may_cross=True)
-        state0 = initial_state(json.dumps(MODEL), 0, outer, reduce)
+        state0 = initial_state(json.dumps(TINY_MODEL), 0, outer, reduce)
         created = int(unix_s()) - 10
         self.charter = manifest.Charter(
             run=manifest.RunTable(name="soak", created=created, expires=created + DAY_S),
             model=manifest.Model(
-                config_json=json.dumps(MODEL),
+                config_json=json.dumps(TINY_MODEL),
                 parameters=state0.parameters,
                 schema_digest=state0.schema_digest,
                 state_digest=state0.state_digest,
@@ -80,10 +80,10 @@ class Credentials:
         voters = [word for name in electors for word in ("--peer", self.id(name))]
         words = ("--charter", self.charter_path)
         made = [
-            tapestry(
+            run_as_process(
                 *("charter", "restart", "new", document, *words, "--state", state, *voters, "--witness", self.witness)
             ),
-            tapestry("charter", "restart", "sign", document, *words, "--identity", self.founder_key),
+            run_as_process("charter", "restart", "sign", document, *words, "--identity", self.founder_key),
         ]
         assert all(run.returncode == 0 for run in made), [run.stderr for run in made]
         return document
@@ -115,7 +115,7 @@ class Credentials:
         number = list(self._peers).index(name)
         identity = self._peers[name]
         identity.save(self.key_path(name))
-        write_data(self._folder / f"{name}-data", name)
+        write_labelled_text(self._folder / f"{name}-data", name)
         member = self._members[self._member(number)]
         jurisdiction = list(REGIONS.values())[number % len(REGIONS)]
         signed = passports.issue(

@@ -118,9 +118,9 @@ def warm_up() -> None:
     from peers.machine import device  # noqa: F401
     from peers.models.model import build
     from swarm.diloco import optimizer  # noqa: F401
-    from tests.processes.credentials import MODEL
+    from tests.processes.credentials import TINY_MODEL
 
-    build(json.dumps(MODEL))
+    build(json.dumps(TINY_MODEL))
     gc.collect()
     gc.freeze()
 

@@ -33,7 +33,7 @@ from swarm.reduce.judge import Judge
 from swarm.storage.residual import Residual
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.secure_codes import SecureCodes
-from tests.processes.processes import done, in_process
+from tests.processes.processes import run_in_process, run_json
 from tests.unit.diloco.fake_node import FakeNode
 from tests.unit.peers.models.architectures import CONFIGS
 
@@ -61,7 +61,7 @@ class Founded:
         self.place = place
         self.model = model
         save_model(model, str(place / "net.safetensors"))
-        done("found", place / "run", "--name", "net", "--adopt", place / "net.safetensors")
+        run_json("found", place / "run", "--name", "net", "--adopt", place / "net.safetensors")
         self.charter = files.read(place / "run/charter.toml").charter
         state0 = place / "run/charter.state0.safetensors"
         model_files.unpack(state0, self.charter.model.files_digest, place)
@@ -248,7 +248,7 @@ def test_found_refuses_unsuitable_tensors_and_writes_nothing(
     tmp_path: Path, tensors: dict[str, Tensor], more: tuple[object, ...], words: str
 ) -> None:
     save_file(tensors, file := tmp_path / "net.safetensors")
-    assert words in in_process("found", tmp_path / "run", "--name", "x", "--adopt", file, *more).stderr
+    assert words in run_in_process("found", tmp_path / "run", "--name", "x", "--adopt", file, *more).stderr
     assert list(tmp_path.iterdir()) == [file]
 
 

@@ -12,7 +12,7 @@ from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
 from swarm.storage.name_registry import MAX_NAME_BYTES, NAMES_FILE, NameRegistry, NameVerifier, load_names, read_name
 from swarm.text import display_names
-from tests.processes.processes import in_process
+from tests.processes.processes import run_in_process
 from tests.simulation import peer_identity
 from tests.unit.peers.tools.page.made_up import HOSTILE
 
@@ -58,7 +58,7 @@ def test_a_bad_name_is_refused_when_typed_and_not_shown_when_signed(name: str) -
 
 
 def test_join_refuses_a_bad_name_before_it_makes_a_folder(tmp_path: Path) -> None:
-    refused = in_process("join", "--name", "a\x1b[2J", "--state", tmp_path / "state")
+    refused = run_in_process("join", "--name", "a\x1b[2J", "--state", tmp_path / "state")
     assert refused.returncode == 2
     assert "control character" in refused.stderr
     assert not (tmp_path / "state").exists()

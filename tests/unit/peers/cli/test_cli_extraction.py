@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.models.model import build
 from peers.privacy.extraction import read_canaries
-from tests.processes.credentials import MODEL
+from tests.processes.credentials import TINY_MODEL
 
 
 def tapestry(*words: object, code: int = 0) -> tuple[str, str]:
@@ -22,7 +22,7 @@ def tapestry(*words: object, code: int = 0) -> tuple[str, str]:
 @pytest.fixture(scope="module")
 def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("checkpoint")
-    build(json.dumps({**MODEL, "max_position_embeddings": 128}), seed=1).save_pretrained(folder)
+    build(json.dumps({**TINY_MODEL, "max_position_embeddings": 128}), seed=1).save_pretrained(folder)
     return folder
 
 

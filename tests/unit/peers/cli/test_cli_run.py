@@ -18,7 +18,7 @@ from swarm.net.invite import Invite, encode
 from swarm.node.discovery.charters import apply_documents
 from swarm.storage.memory_store import MemoryStore
 from tests.governing import amendment, changed
-from tests.processes.processes import in_process
+from tests.processes.processes import run_in_process
 from tests.simulation import MEMBER_KEYS, clocked, make_charter
 
 CHARTER = clocked(make_charter(1))
@@ -86,19 +86,19 @@ def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() ->
     ],
 )
 def test_bad_options_are_refused_before_connecting(words: list[str], cause: str, tmp_path: Path) -> None:
-    ended = in_process("run", words[0], "INVITE", "--identity", tmp_path / "key", *words[1:])
+    ended = run_in_process("run", words[0], "INVITE", "--identity", tmp_path / "key", *words[1:])
     assert ended.returncode == 2
     assert cause in ended.stderr
 
 
 def test_wrong_files_are_named_with_the_right_remedy(tmp_path: Path) -> None:
     invite = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{FOUNDER[0].peer_id}",)))
-    missing = in_process("run", "finish", "tapestry", "join", invite, "--identity", tmp_path / "key")
+    missing = run_in_process("run", "finish", "tapestry", "join", invite, "--identity", tmp_path / "key")
     assert missing.returncode == 2
     assert "RUN-founder.key" in missing.stderr
     (other := tmp_path / "charter.toml").write_text("[run]")
-    assert "give the key file" in in_process("run", "finish", invite, "--identity", other).stderr
-    refused = in_process("run", "sign", invite, other, "--identity", other)
+    assert "give the key file" in run_in_process("run", "finish", invite, "--identity", other).stderr
+    refused = run_in_process("run", "sign", invite, other, "--identity", other)
     assert refused.returncode == 1
     assert f"{other}: " in refused.stderr
     assert "attachment" in refused.stderr

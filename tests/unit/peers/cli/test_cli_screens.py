@@ -10,11 +10,11 @@ from typer.main import get_command
 
 from peers.cli.app import app
 from peers.terminal.wrapping import wrap_for_terminal
-from tests.processes.processes import in_process
+from tests.processes.processes import run_in_process
 
 
 def test_the_help_fits_one_screen_and_names_every_command() -> None:
-    text = in_process("--help").stdout
+    text = run_in_process("--help").stdout
     assert len(text.splitlines()) < 23
     assert max(map(len, text.splitlines())) < 80
     visible = {name for name, command in get_command(app).commands.items() if not command.hidden}
@@ -22,15 +22,15 @@ def test_the_help_fits_one_screen_and_names_every_command() -> None:
 
 
 def test_duplicate_commands_work_but_are_not_listed() -> None:
-    assert "peer" not in in_process("--help").stdout.replace(",", "").split()
-    assert "sft" not in in_process("build", "--help").stdout.split()
-    assert in_process("peer", "--help").returncode == 0
-    assert in_process("build", "sft", "--help").returncode == 0
+    assert "peer" not in run_in_process("--help").stdout.replace(",", "").split()
+    assert "sft" not in run_in_process("build", "--help").stdout.split()
+    assert run_in_process("peer", "--help").returncode == 0
+    assert run_in_process("build", "sft", "--help").returncode == 0
 
 
 @pytest.mark.parametrize("command", ["join", "service", "service remove", "bench home"])
 def test_a_flag_shows_no_type(command: str) -> None:
-    text = in_process(*command.split(), "--help").stdout
+    text = run_in_process(*command.split(), "--help").stdout
     assert "--help" in text
     assert "<bool" not in text
 

@@ -7,7 +7,7 @@ import typer
 from typer.main import get_command
 
 from peers.cli.old_spellings import add_old_spellings
-from tests.processes.processes import in_process
+from tests.processes.processes import run_in_process
 
 
 def _example(
@@ -47,5 +47,5 @@ def test_spelling_that_the_command_uses_keeps_its_meaning() -> None:
 
 
 def test_old_spelling_is_accepted_but_absent_from_help() -> None:
-    assert "--days" not in in_process("passport", "issue", "--help").stdout
-    assert "Invalid value for '--days'" in in_process("passport", "issue", "--days", "0").stderr
+    assert "--days" not in run_in_process("passport", "issue", "--help").stdout
+    assert "Invalid value for '--days'" in run_in_process("passport", "issue", "--days", "0").stderr

@@ -13,7 +13,7 @@ from swarm.diloco import library
 from swarm.errors import UsageError
 from swarm.net.addresses import parse_listen_address
 from swarm.net.invite import Invite, decode, encode, expand_invites
-from tests.processes.processes import in_process
+from tests.processes.processes import run_in_process
 from tests.unit.charter import samples
 
 RUN = "ab" * 32
@@ -50,8 +50,8 @@ def test_other_arguments_are_never_joined() -> None:
 
 
 def test_commands_accept_a_split_invite_and_report_a_damaged_one_once() -> None:
-    assert "--hours" in in_process("join", INVITE[:62], INVITE[62:], "--hours", "never").stderr
-    assert "parts of an invite" in in_process("join", INVITE[:62], INVITE[63:]).stderr
+    assert "--hours" in run_in_process("join", INVITE[:62], INVITE[62:], "--hours", "never").stderr
+    assert "parts of an invite" in run_in_process("join", INVITE[:62], INVITE[63:]).stderr
     for words in (
         ["watch"],
         ["dashboard"],
@@ -59,7 +59,7 @@ def test_commands_accept_a_split_invite_and_report_a_damaged_one_once() -> None:
         ["peer", "--join"],
         ["run", "recover", "--identity=k"],
     ):
-        refused = in_process(*words, INVITE[:-3])
+        refused = run_in_process(*words, INVITE[:-3])
         assert refused.returncode == 2
         assert "the invite is cut" in refused.stderr
         assert INVITE[:20] not in refused.stderr

@@ -21,9 +21,9 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules, read_policy
-from tests.processes.credentials import MODEL
-from tests.processes.member_texts import write_text
-from tests.processes.processes import done, in_process
+from tests.processes.credentials import TINY_MODEL
+from tests.processes.member_texts import write_member_text
+from tests.processes.processes import run_in_process, run_json
 from tests.simulation import make_charter
 from tests.unit.peers.models.architectures import make_model
 
@@ -36,11 +36,11 @@ PRIVATE = replace(make_charter(1), privacy=Privacy(epsilon=3.0, noise_multiplier
 @pytest.fixture(autouse=True)
 def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("model.json").write_text(json.dumps(MODEL))
+    Path("model.json").write_text(json.dumps(TINY_MODEL))
 
 
 def drafted(words: str) -> Charter:
-    assert done(*FOUND, *words.split())["draft"]
+    assert run_json(*FOUND, *words.split())["draft"]
     assert [path.name for path in Path().rglob("*.key")] == ["bootstrap.key"], "the founder keeps no power"
     return files.read(Path("run/charter.toml")).charter
 
@@ -73,7 +73,7 @@ def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
 @pytest.mark.parametrize(("privacy", "outer"), [("", ADAPTER_OUTER), ("--epsilon 8", PRETRAINED_OUTER)])
 def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy: str, outer: Nesterov) -> None:
     adopted = ("--adopt", make_model("llama", tmp_path / "model"), "--lora=2")
-    done("found", "run", "--name=r", *adopted, *f"{THREE} --secure {privacy}".split())
+    run_json("found", "run", "--name=r", *adopted, *f"{THREE} --secure {privacy}".split())
     assert files.read(Path("run/charter.toml")).charter.outer == outer
 
 
@@ -91,7 +91,7 @@ def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy: str, ou
     ],
 )
 def test_impossible_member_options_are_refused_with_a_remedy(words: str, remedy: str) -> None:
-    result = in_process(*FOUND, *words.split())
+    result = run_in_process(*FOUND, *words.split())
     assert result.returncode
     assert remedy in result.stderr
     assert not Path("run").exists()
@@ -99,7 +99,7 @@ def test_impossible_member_options_are_refused_with_a_remedy(words: str, remedy:
 
 @pytest.mark.parametrize(("name", "noise"), [("paris", 2.0), ("berlin", 1.0)])
 def test_a_policy_is_only_tightened(name: str, noise: float) -> None:
-    choice = select_data(write_text(name), None)
+    choice = select_data(write_member_text(name), None)
     write_policy(Path("private.toml"), choice, PRIVATE)
     policy = read_policy(Path("private.toml"))
     assert (policy.dp.epsilon, policy.dp.noise_multiplier, policy.dp.unit) == (3.0, noise, "sequence")

@@ -19,7 +19,7 @@ from peers.models.model import build
 from peers.models.outline import weightless
 from peers.models.weights import flatten_parameters
 from swarm.charter.manifest import Deadlines
-from tests.processes.credentials import MODEL
+from tests.processes.credentials import TINY_MODEL
 
 ROWS = [TensorRows.all_of("w", (4, 4))]
 MOE = {"model_type": "qwen3_moe", "num_experts": 11, "num_experts_per_tok": 2, "moe_intermediate_size": 8}
@@ -27,7 +27,7 @@ MOE = {"model_type": "qwen3_moe", "num_experts": 11, "num_experts_per_tok": 2, "
 
 @pytest.mark.parametrize("changes", [{}, MOE, {"model_type": "gpt_neox", "tie_word_embeddings": False}])
 def test_tensor_names_offsets_and_losses_match_transformers(tmp_path: Path, changes: dict[str, object]) -> None:
-    model = build(config := json.dumps(MODEL | changes)).eval()
+    model = build(config := json.dumps(TINY_MODEL | changes)).eval()
     model.save_pretrained(tmp_path)
     with weightless():
         made = build(config)

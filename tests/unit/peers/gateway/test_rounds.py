@@ -40,7 +40,7 @@ from swarm.node.training.messages import (
     UpdateMade,
     Warned,
 )
-from tests.processes.credentials import MODEL
+from tests.processes.credentials import TINY_MODEL
 from tests.processes.processes import wait_for
 from tests.unit.peers.gateway.site import LIMIT_S, Job, Site, tensors_of
 
@@ -388,7 +388,7 @@ def test_buffer_changes_of_a_sent_update_are_not_sent_again(tmp_path: Path, roun
 def test_another_row_order_is_refused_even_in_an_untrained_model(
     tmp_path: Path, precision: str, is_reordered: bool
 ) -> None:
-    model = build(config := json.dumps(MODEL))
+    model = build(config := json.dumps(TINY_MODEL))
     with weightless():
         made = build(config)
     attention = model.model.layers[0].self_attn

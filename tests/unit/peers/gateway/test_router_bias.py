@@ -25,7 +25,7 @@ from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
 from swarm.node.training.messages import TrainerHello
 from tests.long import LONG
-from tests.processes.processes import done
+from tests.processes.processes import run_json
 from tests.unit.diloco.fake_node import FakeNode
 from tests.unit.peers.gateway.site import Job, Site
 from tests.unit.peers.models.architectures import CONFIGS, make_model
@@ -40,8 +40,8 @@ MEMBERS = "--member=a=DE", "--member=b=FR", "--member=c=ES"
 def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_path: Path, is_adopted: bool) -> None:
     (config := tmp_path / "config.json").write_text(json.dumps({"model_type": "deepseek_v3"} | CONFIGS["deepseek_v3"]))
     source = ("--adopt", make_model("deepseek_v3", tmp_path / "model")) if is_adopted else ("--config", config)
-    done("found", tmp_path / "run", "--name=r", *source, *(MEMBERS if is_adopted else ["--tflops=1000"]))
-    done("found", tmp_path / "other", "--name=r", *source)
+    run_json("found", tmp_path / "run", "--name=r", *source, *(MEMBERS if is_adopted else ["--tflops=1000"]))
+    run_json("found", tmp_path / "other", "--name=r", *source)
     charter, other = (files.read(tmp_path / name / "charter.toml").charter for name in ("run", "other"))
     model = charter.model
     base_N = load_file(tmp_path / "run/charter.state0.safetensors")["base"].numpy()
@@ -77,7 +77,7 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
 @pytest.mark.parametrize("members", [(), MEMBERS])
 def test_newcomer_derives_the_initial_weights_from_its_own_copy(tmp_path: Path, members: tuple[str, ...]) -> None:
     weights = make_model("deepseek_v3", tmp_path / "model")
-    done("found", tmp_path / "run", "--name=r", "--adopt", weights, *members)
+    run_json("found", tmp_path / "run", "--name=r", "--adopt", weights, *members)
     (state := tmp_path / "state").mkdir()
     write_initial_state_from_weights(weights, files.read(tmp_path / "run/charter.toml").charter.model, state, print)
     founded = load_file(tmp_path / "run/charter.state0.safetensors")

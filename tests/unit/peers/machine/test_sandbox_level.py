@@ -16,7 +16,7 @@ from peers.tools.doctor import sandbox as doctor
 from swarm.errors import PolicyError
 from swarm.sandbox import levels
 from swarm.sandbox.levels import CONFINED, FILTERED, NAMESPACES, NETWORK_NAMESPACE, NONE
-from tests.hosts.table import HOSTS, STAND_IN_DRIVER, Host, on
+from tests.hosts.table import HOSTS, STAND_IN_DRIVER, Host, imitation_prefix
 from tests.long import LONG, long_after
 
 _CHOOSE = """
@@ -46,7 +46,9 @@ OTHER = {"is_open": False}
 def outcomes(host: str, home: Path, *cases: dict[str, Any], **variables: object) -> list:
     """For each case the chosen sandbox, or the error."""
     program = (sys.executable, "-c", STAND_IN_DRIVER + _CHOOSE, json.dumps(cases))
-    done = subprocess.run([*on(host, home, CARDS=2, **variables), *program], capture_output=True, text=True)
+    done = subprocess.run(
+        [*imitation_prefix(host, home, CARDS=2, **variables), *program], capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 

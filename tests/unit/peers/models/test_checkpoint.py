@@ -17,7 +17,7 @@ from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
 from swarm.errors import ModelError, UsageError
 from tests.long import LONG
-from tests.processes.processes import tapestry
+from tests.processes.processes import run_as_process
 
 OUTER = Nesterov()
 REDUCE = Reduce()
@@ -154,7 +154,7 @@ def test_the_command_line_refuses_pickles_in_one_sentence(copy: Path, tmp_path: 
     pickle_weights(copy)
     key = "12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"
     argv = ["--adopt", copy, "--open", "--name", "x", "--region", "eu=DE", "--founder", key, "--genesis", key]
-    done = tapestry("charter", "new", tmp_path / "run.toml", *argv, "--min-contributors", 1)
+    done = run_as_process("charter", "new", tmp_path / "run.toml", *argv, "--min-contributors", 1)
     assert done.returncode == 1
     assert done.stderr.startswith(f"tapestry: {copy} has only pickled weights")
     assert done.stderr.count("\n") == 1

@@ -19,7 +19,7 @@ from peers.privacy.extraction import (
     write_canaries,
 )
 from swarm.errors import DataError, UsageError
-from tests.processes.credentials import MODEL
+from tests.processes.credentials import TINY_MODEL
 
 CANARY = Canary(prefix="The number is ", secret="271828182845", alphabet="0123456789", suffix=".")
 
@@ -65,7 +65,7 @@ def test_a_real_model_scores_the_sum_over_its_tokens_whatever_the_batch() -> Non
 
     import torch
 
-    model = build(json.dumps(MODEL), seed=4)
+    model = build(json.dumps(TINY_MODEL), seed=4)
     texts = [CANARY.text, "short", "of another length"]
     together = causal_score(model, byte_tokens)(texts)
     for text, nats in zip(texts, together, strict=True):

@@ -15,7 +15,7 @@ from peers.running.power.transition import SUSPEND
 from peers.running.schedule import Schedule
 from swarm.errors import UsageError
 from swarm.node.lifecycle.data_cap import DataCap
-from tests.processes.processes import in_process
+from tests.processes.processes import run_in_process
 
 
 @pytest.mark.parametrize(
@@ -59,28 +59,28 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_pause_and_resume_fail_for_a_peer_that_ended_while_paused(word: str, state: Path) -> None:
     pausing.reset_for_start(state)
     pausing.pause(state)
-    plain = in_process(word)
-    named = in_process(word, "--state", state)
+    plain = run_in_process(word)
+    named = run_in_process(word, "--state", state)
     assert plain.returncode == named.returncode == 1
     assert not plain.stdout
     assert "give the same --state" in plain.stderr
     assert f"no peer runs with {state}" in named.stderr
-    assert in_process(word, "--state", state / "none").returncode == 2
+    assert run_in_process(word, "--state", state / "none").returncode == 2
 
 
 def test_resume_does_not_start_a_peer_outside_its_hours(state: Path) -> None:
     with state_folders.lock(state):
         pausing.reset_for_start(state)
         Schedule(state, parse_hours("22-7"), print, "").reason_to_idle()
-        assert f"nothing is paused: {state} is resting until 22:00" in in_process("resume").stderr
-        assert "will not begin at 22:00" in in_process("pause").stdout
-        assert in_process("resume").stdout.startswith(f"the pause is over, but {state} is resting until 22:00")
+        assert f"nothing is paused: {state} is resting until 22:00" in run_in_process("resume").stderr
+        assert "will not begin at 22:00" in run_in_process("pause").stdout
+        assert run_in_process("resume").stdout.startswith(f"the pause is over, but {state} is resting until 22:00")
         pausing.pause(state)
-        assert json.loads(in_process("resume", "--json").stdout)["resting_until"] == {str(state): "22:00"}
+        assert json.loads(run_in_process("resume", "--json").stdout)["resting_until"] == {str(state): "22:00"}
         Schedule(state, None, print, "").reason_to_idle()  # started again, without --hours
-        assert f"{state} is running" in in_process("resume").stderr
-        assert "22:00" not in in_process("pause").stdout
-        assert in_process("resume").stdout == f"resumed: {state}\n"
+        assert f"{state} is running" in run_in_process("resume").stderr
+        assert "22:00" not in run_in_process("pause").stdout
+        assert run_in_process("resume").stdout == f"resumed: {state}\n"
 
 
 def test_a_pause_and_the_hours_put_a_peer_off_duty_but_a_game_does_not(state: Path) -> None:
@@ -112,7 +112,7 @@ def test_resume_does_not_start_a_peer_at_its_data_cap(state: Path) -> None:
         ):
             Schedule(state, None, print, "", DataCap(state, size_bytes) if size_bytes else None).reason_to_idle()
             pausing.pause(state)
-            assert said in in_process("resume").stdout
+            assert said in run_in_process("resume").stdout
 
 
 @pytest.mark.parametrize(("sign", "said"), [("_is_on_battery", "on battery"), ("_paused_until_s", "uses the GPU")])
@@ -122,8 +122,8 @@ def test_resume_reports_that_a_game_or_the_battery_still_pauses_the_peer(state: 
         schedule = Schedule(state, None, print, "")
         setattr(schedule.contention, sign, float("inf"))
         assert schedule.reason_to_idle().startswith("paused")
-        assert said in in_process("resume").stdout
-        assert said in in_process("resume").stderr
+        assert said in run_in_process("resume").stdout
+        assert said in run_in_process("resume").stderr
 
 
 def test_suggested_commands_reach_a_peer_with_a_custom_state_folder(
@@ -137,6 +137,6 @@ def test_suggested_commands_reach_a_peer_with_a_custom_state_folder(
         pausing.reset_for_start(tmp_path / "my disk")
         words = advised(how_to_stop(Path("my disk")))
         monkeypatch.chdir("/")
-        paused = in_process(*words)
+        paused = run_in_process(*words)
         assert pausing.is_paused(tmp_path / "my disk")
-        assert in_process(*advised(paused.stdout)).stdout.startswith("resumed")
+        assert run_in_process(*advised(paused.stdout)).stdout.startswith("resumed")

@@ -25,8 +25,8 @@ from swarm.node.spot_checks.trainer_side import SpotCheck, SpotCheckFiles, chunk
 from swarm.node.spot_checks.verdicts import PASSING_T, SEQUENCES, t_statistics
 from swarm.vector.flatten import gather, named_parameters
 from tests.long import LONG
-from tests.processes.credentials import MODEL, write_data
-from tests.processes.processes import done
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.processes import run_json
 
 TRAINING = Training(batch_size=8, sequence_length=32, fragments=2)
 
@@ -34,8 +34,8 @@ TRAINING = Training(batch_size=8, sequence_length=32, fragments=2)
 @pytest.fixture(scope="module")
 def shard(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("audited")
-    (write_data(folder / "text", "ada") / "text.txt").write_text("\n".join(reference_pages()))
-    done("corpus", "pack", folder / "text", "--out", folder / "packed", "--vocabulary", 512)
+    (write_labelled_text(folder / "text", "ada") / "text.txt").write_text("\n".join(reference_pages()))
+    run_json("corpus", "pack", folder / "text", "--out", folder / "packed", "--vocabulary", 512)
     return next((folder / "packed").glob("*.tokens.bin"))
 
 
@@ -45,7 +45,7 @@ def test_update_passes_its_spot_check_and_the_previous_update_does_not(
     shard: Path, tmp_path: Path, memory_mode: MemoryMode
 ) -> None:
     torch.manual_seed(0)
-    model = model_for(json.dumps(MODEL | {"vocab_size": 512, "hidden_size": 64, "intermediate_size": 256}))
+    model = model_for(json.dumps(TINY_MODEL | {"vocab_size": 512, "hidden_size": 64, "intermediate_size": 256}))
     run = Run(
         replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
     )
@@ -87,7 +87,7 @@ def test_update_passes_its_spot_check_and_the_previous_update_does_not(
 @pytest.mark.parametrize("value", [0.0, np.inf, np.nan])
 def test_gradients_that_are_zero_or_have_overflowed_give_cosines_of_zero(tmp_path: Path, value: float) -> None:
     """The widths and chunks are uneven, so that tiles are padded."""
-    model = model_for(json.dumps(MODEL | {"intermediate_size": 259}))
+    model = model_for(json.dumps(TINY_MODEL | {"intermediate_size": 259}))
     run = Run(
         replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
     )

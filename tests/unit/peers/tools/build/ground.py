@@ -15,7 +15,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, sign_charter
-from tests.processes.credentials import MODEL
+from tests.processes.credentials import TINY_MODEL
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter
 from tests.unit.peers.tools.lineage.folders import save_disk
 
@@ -52,7 +52,7 @@ def make_state(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None
     charter = make_charter(3)
     state.mkdir(parents=True)
     if checkpoint is None:
-        config = json.dumps({**MODEL, "max_position_embeddings": LONGEST})
+        config = json.dumps({**TINY_MODEL, "max_position_embeddings": LONGEST})
         zero = initial_state(config, 0, charter.outer, charter.reduce)
         names: dict[str, str] = {"config_json": config}
     else:

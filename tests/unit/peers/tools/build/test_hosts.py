@@ -4,9 +4,9 @@ import json
 import subprocess
 from pathlib import Path
 
-from tests.hosts.table import on
+from tests.hosts.table import imitation_prefix
 from tests.long import LAB, LONG
-from tests.processes.processes import COMMAND, done
+from tests.processes.processes import COMMAND, run_json
 from tests.simulated_device import Card, Machine
 from tests.unit.peers.tools.build.ground import OWN, Member
 
@@ -15,8 +15,18 @@ QUICK = ("--steps", "2", "--batch-size", "2", "--sequence-length", "64", "--max-
 
 def stage(state: Path, member: Member, home: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
     build = home / "build"
-    done("build", "new", build, "--base", state, "--data", member.folder, "--jurisdiction", "DE")
-    command = (*on("docker", home, **variables), *COMMAND, "build", "cpt", str(build), "--data", OWN, *QUICK, *words)
+    run_json("build", "new", build, "--base", state, "--data", member.folder, "--jurisdiction", "DE")
+    command = (
+        *imitation_prefix("docker", home, **variables),
+        *COMMAND,
+        "build",
+        "cpt",
+        str(build),
+        "--data",
+        OWN,
+        *QUICK,
+        *words,
+    )
     return subprocess.run(command, capture_output=True, text=True)
 
 

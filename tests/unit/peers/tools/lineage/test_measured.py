@@ -14,7 +14,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
 from swarm.errors import DataError, UsageError
-from tests.processes.credentials import MODEL
+from tests.processes.credentials import TINY_MODEL
 from tests.simulation import make_charter
 from tests.unit.peers.data.conversation_files import numbered, turns, write
 from tests.unit.peers.tools.lineage.labelled_data import labelled
@@ -24,7 +24,7 @@ from tests.unit.peers.tools.lineage.labelled_data import labelled
 def base() -> tuple[Run, np.ndarray]:
     """A run of a tiny byte model, and its initial weights."""
     charter = make_charter(3)
-    config = json.dumps(MODEL)
+    config = json.dumps(TINY_MODEL)
     state0 = initial_state(config, 0, Nesterov(), Reduce(chunk_elements=4096))
     model = Model(
         config_json=config,

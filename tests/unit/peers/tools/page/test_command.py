@@ -10,7 +10,7 @@ from swarm.charter import files
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
-from tests.processes.processes import done, in_process
+from tests.processes.processes import run_in_process, run_json
 from tests.simulation import MEMBER_KEYS, clocked, make_charter
 from tests.unit.peers.tools.page.made_up import peer_id
 
@@ -34,7 +34,7 @@ def shown(out: Path) -> dict[str, object]:
 def test_the_page_of_a_charters_folder_gets_the_invite_of_its_bootstrap_node(run: Path, tmp_path: Path) -> None:
     charter = files.read(run / "charter.toml").charter
     out = tmp_path / "www/run"
-    made = done("page", run, "--out", out)
+    made = run_json("page", run, "--out", out)
     assert made["round"] == 0
     assert "--invite" in made["warnings"][0]
     assert shown(out)["invite"] is None
@@ -42,9 +42,9 @@ def test_the_page_of_a_charters_folder_gets_the_invite_of_its_bootstrap_node(run
     printed, typed = (encode(Invite(run_id(charter), (ADDRESS,) * count)) for count in (1, 2))
     bootstrap_folder(charter).mkdir(parents=True)
     (bootstrap_folder(charter) / INVITE_NAME).write_text(printed)
-    assert not done("page", run, "--out", out)["warnings"]
+    assert not run_json("page", run, "--out", out)["warnings"]
     assert shown(out)["invite"] == printed
-    done("page", run, "--out", out, "--invite", typed)
+    run_json("page", run, "--out", out, "--invite", typed)
     assert shown(out)["invite"] == typed
 
 
@@ -67,9 +67,9 @@ def test_wrong_input_is_refused_with_a_remedy(run: Path, tmp_path: Path) -> None
         "is a file: give the page": (run, *out, "--state", blog / "page.json"),
     }
     for words, typed in cases.items():
-        refused = in_process("page", *typed)
+        refused = run_in_process("page", *typed)
         assert refused.returncode == 2, refused.stderr
         assert words in refused.stderr, refused.stderr
     assert (mine / "index.html").read_text() == "my site"
     (run / BOOTSTRAP_KEY_NAME).touch()
-    assert "this run has begun" in in_process("page", run, *out).stderr
+    assert "this run has begun" in run_in_process("page", run, *out).stderr
