@@ -13,7 +13,7 @@ from pathlib import Path
 import pyte
 
 from tests.processes.processes import LIMIT_S
-from tests.unit.telemetry.story import make_privacy_spent_event, make_run_events, write_logs
+from tests.unit.telemetry.sample_run import make_privacy_spent_event, make_run_events, write_logs
 
 COLUMNS = 150
 LINES = 45

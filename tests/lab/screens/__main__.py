@@ -18,7 +18,7 @@ from swarm.clock import unix_s
 from swarm.sandbox import levels
 from tests.lab.screens import checks, chromium, page, strangers
 from tests.lab.screens.swarm import Dashboard, ObserverCredentials, observer_credentials, small_swarm
-from tests.unit.telemetry.story import SAMPLE_PEERS, make_privacy_spent_event, make_run_events, write_logs
+from tests.unit.telemetry.sample_run import SAMPLE_PEERS, make_privacy_spent_event, make_run_events, write_logs
 
 ROUNDS = 24
 """Seen before the pictures are taken."""

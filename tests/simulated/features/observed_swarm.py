@@ -21,7 +21,7 @@ from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import View, view
 from tests.simulation import CREATED_S, Simulation
-from tests.unit.telemetry.story import make_run_events
+from tests.unit.telemetry.sample_run import make_run_events
 
 NOW_S = CREATED_S + 1000.0
 OBSERVER = Identity.from_seed(bytes([7] * 32))

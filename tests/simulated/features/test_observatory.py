@@ -146,7 +146,7 @@ def test_observer_can_neither_join_a_round_nor_announce_itself(role: Literal["pe
 
 
 def test_only_an_observer_with_a_passport_is_let_through_to_peers_behind_relays() -> None:
-    """Peers behind relays do their own admission checks, which tests/unit/net/test_relayed.py covers."""
+    """Peers behind relays do their own admission checks, which tests/unit/net/test_relayed_streams.py covers."""
 
     async def script(door: Watched) -> None:
         asked = wire.RelayTo(peer_identity(2).peer_id)

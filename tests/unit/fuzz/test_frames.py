@@ -9,7 +9,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from tests.long import example_count
-from tests.unit.fuzz.frames import EXPECTED, FRAMES, PLAIN, REQUESTS, any_frame, damaged, encoded_frames, of
+from tests.unit.fuzz.frame_strategies import EXPECTED, FRAMES, PLAIN, REQUESTS, any_frame, damaged, encoded_frames, of
 
 DEPTH = 100_000
 MISTYPED = (None, True, -1, 2**64 - 1, 1.5, float("nan"), "text", b"bytes", [], {}, [[]], {"a": 1})

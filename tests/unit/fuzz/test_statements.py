@@ -21,7 +21,7 @@ from swarm.storage.stored_chain import StoredChain
 from tests.long import example_count
 from tests.simulation import CREATED_S, peer_identity
 from tests.unit.chain.samples import ballot_led_by, join_of, make_chain, passport_of, small_charter, zero_head
-from tests.unit.fuzz.frames import of
+from tests.unit.fuzz.frame_strategies import of
 
 RUN = Run(small_charter())
 HEAD = zero_head(RUN)

@@ -18,7 +18,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.versioning import serialization
 from tests.simulation import CREATED_S, MEMBER_KEYS
-from tests.unit.net.admission import GUEST, HOST, NOW_S, ROGUE, RUN, Door, at_the_door, ended
+from tests.unit.net.memory_server import GUEST, HOST, NOW_S, ROGUE, RUN, Door, at_the_door, ended
 
 
 def stranger(door: Door, identity: Identity = ROGUE) -> Caller:

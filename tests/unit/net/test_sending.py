@@ -19,7 +19,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 from swarm.vector.grid import Grid
-from tests.unit.fuzz.frames import FRAMES
+from tests.unit.fuzz.frame_strategies import FRAMES
 
 HERE = PeerId("here")
 THERE = PeerId("there")

@@ -11,7 +11,7 @@ from swarm.net import wire
 from swarm.net.server import HELLO_LIMIT_S, MAX_STREAMS_PER_PEER
 from swarm.net.transport import Stream
 from tests.simulation import CREATED_S
-from tests.unit.net.admission import GUEST, LINGER, PLENTY, ROGUE, RUN, Door, at_the_door, ended, hello
+from tests.unit.net.memory_server import GUEST, LINGER, PLENTY, ROGUE, RUN, Door, at_the_door, ended, hello
 
 
 def test_an_admitted_peer_is_served() -> None:

@@ -10,7 +10,7 @@ from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, read_announceme
 from tests.governing import revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import small_charter
-from tests.unit.node.discovery.announcements import AUTHOR, ENTRY, EXPIRES_S, RUN, sealed
+from tests.unit.node.discovery.sample_announcements import AUTHOR, ENTRY, EXPIRES_S, RUN, sealed
 
 
 @pytest.mark.parametrize("skew_s", [-MAX_CLOCK_SKEW_S - 1, MAX_CLOCK_SKEW_S + 1, -MAX_CLOCK_SKEW_S, 0.0])

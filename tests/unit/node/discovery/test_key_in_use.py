@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import msgspec
 
 from swarm.node.discovery.watched_dht import WatchedDHT
-from tests.unit.node.discovery.announcements import AUTHOR, ENTRY, sealed
+from tests.unit.node.discovery.sample_announcements import AUTHOR, ENTRY, sealed
 
 
 class Shared:

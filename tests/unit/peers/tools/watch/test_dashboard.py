@@ -10,7 +10,7 @@ from peers.tools.dashboard.server import HEADERS, dashboard, hosts_of, open_port
 from peers.tools.watch.source import Scene
 from swarm.errors import NetworkError
 from swarm.telemetry.view import View
-from tests.unit.telemetry.story import BEGAN_AT, SAMPLE_ROUNDS, make_run_events
+from tests.unit.telemetry.sample_run import BEGAN_AT, SAMPLE_ROUNDS, make_run_events
 
 PORT = 8470
 HERE = f"127.0.0.1:{PORT}"

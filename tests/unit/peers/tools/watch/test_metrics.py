@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from peers.running.metrics import Metrics, parse_endpoint
 from swarm import events
 from swarm.errors import NetworkError, UsageError
-from tests.unit.telemetry.story import SAMPLE_ROUNDS, make_run_events
+from tests.unit.telemetry.sample_run import SAMPLE_ROUNDS, make_run_events
 
 
 def _free_port() -> int:

@@ -18,7 +18,7 @@ from swarm.events.tail import LOG_NAME
 from swarm.telemetry.seen import Announced, RecordSeen, Remark, RunSeen, Seen
 from tests.simulation import peer_identity
 from tests.unit.peers.tools.lineage.folders import make_state
-from tests.unit.telemetry.story import (
+from tests.unit.telemetry.sample_run import (
     BEGAN_AT,
     SAMPLE_PEERS,
     SAMPLE_ROUNDS,

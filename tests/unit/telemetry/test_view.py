@@ -24,7 +24,13 @@ from swarm.telemetry.seen import (
 )
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
 from tests.long import example_count
-from tests.unit.telemetry.story import BEGAN_AT, SAMPLE_PEERS, SAMPLE_ROUNDS, make_privacy_spent_event, make_run_events
+from tests.unit.telemetry.sample_run import (
+    BEGAN_AT,
+    SAMPLE_PEERS,
+    SAMPLE_ROUNDS,
+    make_privacy_spent_event,
+    make_run_events,
+)
 
 ADA, BOB, CYN = SAMPLE_PEERS
 NOW_S = BEGAN_AT + 72.0
