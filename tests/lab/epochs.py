@@ -89,7 +89,7 @@ async def reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
                 supplies[pc] = ShardSupply(
                     run_id=town.run.id,
                     caller=town.caller(peer_identity(40 + pc)),
-                    server=CorpusServer(town.gate(), unlimited_upload(), town.said.append),
+                    server=CorpusServer(town.gate(), unlimited_upload(), town.log_lines.append),
                     node=node,
                     folder=folder / f"{pc}-corpora",
                     scratch=scratch,

@@ -49,12 +49,12 @@ def idle_updates(case: Case, way: Way, base_N: Vector) -> dict[str, float]:
     found: dict[str, float] = {}
 
     def play(node: FakeNode) -> None:
-        node.hear()
-        node.put(base_N)
+        node.receive()
+        node.store_base(base_N)
         node.send(Base(1, seconds=0.0))
-        found["no_steps"] = float(np.abs(node.hear_update()).max())
+        found["no_steps"] = float(np.abs(node.receive_update()).max())
         node.send(Base(2))
-        found["zero_rate"] = float(np.abs(node.hear_update()).max())
+        found["zero_rate"] = float(np.abs(node.receive_update()).max())
         node.stop(base_N, 2)
 
     assert case.training.inner_lr == 0

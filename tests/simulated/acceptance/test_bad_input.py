@@ -88,7 +88,7 @@ def test_rewritten_and_resigned_ledger_is_exposed_by_a_notary(tmp_path: Path) ->
     ada = PeerWithLedger(tmp_path / "ada", ADA)
     bo = PeerWithLedger(tmp_path / "bo", BO)
     ada.send(BO.peer_id, 8)
-    bo.witness(ada.sign())
+    bo.notarise(ada.sign())
     (ada.folder / "heads.jsonl").unlink()
     forge_ledger(ada, 8, changed=2)
     ada.sign()

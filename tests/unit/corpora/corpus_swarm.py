@@ -64,7 +64,7 @@ class CorpusSwarm:
         self.network = MemoryNetwork(1, link or Link(bytes_per_s=20e6))
         self.reports: dict[PeerId, str] = {}
         self.refused: list[events.AnyEvent] = []
-        self.said: list[str] = []
+        self.log_lines: list[str] = []
         self.ledgers: dict[PeerId, Ledger] = {}
 
     def gate(self) -> Gate:
@@ -85,7 +85,7 @@ class CorpusSwarm:
         """Add a source peer that serves these folders."""
         identity = peer_identity(number)
         gate = self.gate()
-        corpus_server = CorpusServer(gate, unlimited_upload(), self.said.append)
+        corpus_server = CorpusServer(gate, unlimited_upload(), self.log_lines.append)
         for folder in folders:
             corpus_server.offer(folder)
 

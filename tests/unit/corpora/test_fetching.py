@@ -152,7 +152,7 @@ def test_a_file_that_was_changed_since_it_was_packed_is_given_to_nobody(source: 
         fetch = FileFetch(town.caller(), folder, BIG, set(), town.report)
         assert not await fetch.run([source_peer])
         assert fetch.is_refused
-        assert "was changed since it was packed" in town.said[0]
+        assert "was changed since it was packed" in town.log_lines[0]
 
     run_virtual(scenario())
 

@@ -110,7 +110,7 @@ def test_lying_source_is_reported_and_the_peer_waits_for_another(tmp_path: Path)
     assert f"{liar} gives other frozen weights than the charter's (dropped as a source of config.json" in lie
     assert f"nobody gives {LARGE_FILE}" in wait
     assert "--adopt FOLDER" in wait
-    assert f"{changed.path / LARGE_FILE} was changed" in download.town.said[0]
+    assert f"{changed.path / LARGE_FILE} was changed" in download.town.log_lines[0]
 
 
 def test_source_that_hashes_a_large_file_for_minutes_reads_it_once(
@@ -193,7 +193,7 @@ def test_source_rehashes_a_file_once_after_each_change(tmp_path: Path) -> None:
         assert not await fetch()
         assert not await fetch()
         assert not bad_sources
-        assert len(download.town.said) == 1
+        assert len(download.town.log_lines) == 1
         change(2)
         assert await fetch()
 

@@ -53,7 +53,7 @@ class Home:
         self.supply = ShardSupply(
             run_id=town.run.id,
             caller=town.caller(),
-            server=CorpusServer(town.gate(), unlimited_upload(), town.said.append),
+            server=CorpusServer(town.gate(), unlimited_upload(), town.log_lines.append),
             node=NodeView(lambda: self.corpora, lambda: self.head, lambda _: first, lambda: source_peers),
             folder=self.folder,
             scratch=self.scratch,

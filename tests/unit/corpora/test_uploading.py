@@ -33,8 +33,8 @@ class Host:
         self.rules, self.kept = self.town.run.rules, tmp_path / "hosted" / self.new.digest
         (old,) = self.rules.charter.data.corpora
         self.data = Data(corpora=(old, replace(old, name="new", digest=self.new.digest, bytes=self.new.contents.bytes)))
-        corpus_server = CorpusServer(self.town.gate(), unlimited_upload(), self.town.said.append)
-        self.hosted = HostedCorpora(tmp_path / "hosted", corpus_server, lambda: self.rules, self.town.said.append)
+        corpus_server = CorpusServer(self.town.gate(), unlimited_upload(), self.town.log_lines.append)
+        self.hosted = HostedCorpora(tmp_path / "hosted", corpus_server, lambda: self.rules, self.town.log_lines.append)
 
     def run(self, work: Callable[[Callable[[bytes], Awaitable[list[int]]]], Awaitable[None]]) -> None:
         async def answer(stream: AuditedStream, request: wire.Request) -> bool:
@@ -73,10 +73,10 @@ def test_a_file_that_nobody_has_is_named_and_holds_up_no_other_copy(tmp_path: Pa
     async def scenario() -> None:
         town = CorpusSwarm(source := make_random_corpus(tmp_path / "source", 10, 20, 30))
         corpus_server, (entry,) = (
-            CorpusServer(town.gate(), unlimited_upload(), town.said.append),
+            CorpusServer(town.gate(), unlimited_upload(), town.log_lines.append),
             town.run.charter.data.corpora,
         )
-        hosted = HostedCorpora(tmp_path / "hosted", corpus_server, lambda: town.run.rules, town.said.append)
+        hosted = HostedCorpora(tmp_path / "hosted", corpus_server, lambda: town.run.rules, town.log_lines.append)
         caller = town.caller()
         source_peers = [await town.add(1, source)]
         lost = source.shard_file_numbers(0)[0]

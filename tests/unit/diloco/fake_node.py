@@ -62,7 +62,7 @@ class FakeNode:
         self.shared = SharedVectors.lay_out(self._shared_fd, Fragments(Grid(elements, _CHUNK_ELEMENTS)))
         self.elements = elements
         self._bases = [StoredVector.zeros(self.shared.grid, self.shared.bases)]
-        self.heard: list[FromTrainer] = []
+        self.received: list[FromTrainer] = []
         """All messages but progress, in order."""
 
     def send(self, message: FromNode) -> None:
@@ -71,30 +71,30 @@ class FakeNode:
             message = msgspec.structs.replace(message, table=self._bases[-1].version.table)
         self._socket.sendall(msgspec.json.encode(message) + b"\n")
 
-    def put(self, base_N: np.ndarray | float) -> None:
+    def store_base(self, base_N: np.ndarray | float) -> None:
         """Store a base in the shared store, and keep all earlier ones."""
         values_N = np.broadcast_to(np.asarray(base_N, np.float32), self.elements)
         self._bases.append(StoredVector.of(self.shared.grid, values_N, self.shared.bases))
 
-    def give_base(self, round_number: int, base_N: np.ndarray) -> None:
-        self.put(base_N)
+    def send_base(self, round_number: int, base_N: np.ndarray) -> None:
+        self.store_base(base_N)
         self.send(Base(round_number))
 
     def stop(self, base_N: np.ndarray, round_number: int) -> None:
-        self.put(base_N)
+        self.store_base(base_N)
         self.send(Stop(round_number, "the last round is done"))
 
-    def hear(self) -> FromTrainer:
+    def receive(self) -> FromTrainer:
         """Return the next message other than `Progress` or `Busy`."""
         while True:
             message = _FROM_TRAINER.decode(self._reader.readline())
             if not isinstance(message, Progress | Busy):
-                self.heard.append(message)
+                self.received.append(message)
                 return message
 
-    def hear_update(self) -> np.ndarray:
+    def receive_update(self) -> np.ndarray:
         """A copy of the next update, float32 [N]."""
-        assert isinstance(self.hear(), UpdateMade), self.heard
+        assert isinstance(self.receive(), UpdateMade), self.received
         return self.shared.update_F[:].copy()
 
     def wrap(self, model: nn.Module, inner: torch.optim.Optimizer, training: Training) -> SwarmOptimizer:
@@ -111,19 +111,19 @@ class FakeNode:
 
     def serve(self, base_N: np.ndarray, **orders: object) -> list[np.ndarray]:
         """Plays a swarm of one that counts every update, until the loop has ended. Returns all bases."""
-        assert isinstance(self.hear(), TrainerHello)
+        assert isinstance(self.receive(), TrainerHello)
         bases = [base_N]
         while True:
-            self.put(bases[-1])
+            self.store_base(bases[-1])
             self.send(Base(len(bases), keeps_steps=True, account=Account(len(bases) - 1, 0, 30.0), **orders))
-            if isinstance(self.hear(), Idle):
+            if isinstance(self.receive(), Idle):
                 return bases
             bases.append(bases[-1] - self.shared.update_F[:] / 2)
 
     @property
     def tokens(self) -> list[int]:
         """The tokens of each update that was heard."""
-        return [message.tokens for message in self.heard if isinstance(message, UpdateMade)]
+        return [message.tokens for message in self.received if isinstance(message, UpdateMade)]
 
     def die(self) -> None:
         """Closes the socket, as the kernel does for a killed process."""
@@ -167,11 +167,11 @@ def play_rounds(
 
     Each new base is `step(base, update, round)`.
     """
-    assert isinstance(node.hear(), TrainerHello)
+    assert isinstance(node.receive(), TrainerHello)
     updates: list[np.ndarray] = []
     for number in range(1, count + 1):
-        node.give_base(number, base_N)
-        updates.append(node.hear_update())
+        node.send_base(number, base_N)
+        updates.append(node.receive_update())
         base_N = step(base_N, updates[-1], number)
     node.stop(base_N, count)
     return updates

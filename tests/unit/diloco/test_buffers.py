@@ -82,13 +82,13 @@ class Loop:
         self.node = FakeNode(run.base_N.size)
         self.model = model or Net()
         named, buffers = vector_by_layout(self.model, run.layout)
-        self.node.give_base(1, run.base_N)
+        self.node.send_base(1, run.base_N)
         inner = torch.optim.SGD(self.model.parameters())
         training = training or Training(inner_steps=2, waits=False)
         self.optimizer = SwarmOptimizer(
             self.model, inner, self.node.trainer, self.node.shared, training, 8, named=named, buffers=buffers
         )
-        assert self.node.hear() == TrainerHello(run.charter.model.schema_digest)
+        assert self.node.receive() == TrainerHello(run.charter.model.schema_digest)
 
     def step(self, mean: float, deviation: float) -> None:
         self.model(mean + deviation * torch.tensor([[-1.0], [0.0], [1.0]]).expand(3, 4))
@@ -97,7 +97,7 @@ class Loop:
     def update(self, mean: float, deviation: float) -> np.ndarray:
         self.step(mean, deviation)
         self.step(mean, deviation)
-        return self.node.hear_update()
+        return self.node.receive_update()
 
 
 def _buffers(model: Any) -> Any:
@@ -140,7 +140,7 @@ def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(t
             for _ in range(2):
                 loop.model.get_buffer(name).add_(torch.tensor(change) / 8)
                 loop.optimizer.step()
-            updates.append(loop.node.hear_update())
+            updates.append(loop.node.receive_update())
     folder = run.exported(run.base_N - np.mean(updates, axis=0), tmp_path / "out").parent
     (folder / "config.json").write_text(config)
     exported = AutoModelForCausalLM.from_pretrained(folder).state_dict()
@@ -162,13 +162,13 @@ def test_an_outer_step_that_overshoots_leaves_no_negative_variance(run: Founded,
 
 def test_a_late_peer_adds_its_bias_to_the_new_base_but_not_its_statistics(run: Founded, loop: Loop) -> None:
     with closing((other := Loop(run)).node):
-        loop.node.put(run.base_N - other.update(3, 0.1))
+        loop.node.store_base(run.base_N - other.update(3, 0.1))
     loop.node.send(Base(2, keeps_steps=True))
     loop.step(4, 0.2)
     assert loop.optimizer.evaluate_base(_buffers) == [3, 0.01, 2 / 8]
     assert _buffers(loop.model) == [4, 0.04, 3 / 8]
     loop.step(3, 0.1)
-    assert np.abs(loop.node.hear_update()[:8]).max() < 1e-6
+    assert np.abs(loop.node.receive_update()[:8]).max() < 1e-6
 
 
 @pytest.mark.parametrize(("fragment", "statistics"), [(0, 130), (1, 128)])

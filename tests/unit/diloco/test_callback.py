@@ -78,7 +78,7 @@ def test_a_callback_takes_a_trainer_through_rounds(model, node: FakeNode, run: S
         expected -= update / 2
     np.testing.assert_allclose(flatten_weights(model), expected, atol=1e-6)
     assert callback.final_round == ROUNDS and node._trainer_socket.fileno() == -1, "it has left the run"
-    made = [message for message in node.heard if isinstance(message, UpdateMade)]
+    made = [message for message in node.received if isinstance(message, UpdateMade)]
     assert {message.tokens for message in made} == {STEPS * BATCH * WINDOW}
     assert all(message.loss is not None for message in made[1:]), "the loss is the Trainer's last"
 
@@ -157,14 +157,14 @@ def test_a_trainer_recovers_from_a_nan(model, node: FakeNode, run: Swarm, tmp_pa
                 model.lm_head.weight.grad.fill_(float("nan"))
 
     def script() -> None:
-        node.hear()
+        node.receive()
         for is_fresh in (False, True):
             node.send(Base(1, is_fresh=is_fresh))
-            updates.append(node.hear_update())
+            updates.append(node.receive_update())
         node.stop(np.zeros(node.elements), 1)
 
     updates: list[np.ndarray] = []
-    node.put(flatten_weights(model))
+    node.store_base(flatten_weights(model))
     with BackgroundScript(script):
         train(model, run, tmp_path, BadBatch())
     assert np.isnan(updates[0]).any()
@@ -182,13 +182,13 @@ def test_a_trainers_rate_follows_warm_up_amendment_and_decay(model, node: FakeNo
             used.append(optimizer.param_groups[0]["lr"])
 
     def script() -> None:
-        node.hear()
+        node.receive()
         for order in orders:
             node.send(order)
-            node.hear_update()
+            node.receive_update()
         node.stop(np.zeros(node.elements), 3)
 
-    node.put(flatten_weights(model))
+    node.store_base(flatten_weights(model))
     with BackgroundScript(script):
         run = node.join(training, tmp_path)
         trainer = train(model, run, tmp_path, Watch(), learning_rate=0.002, lr_scheduler_type="constant")

@@ -46,8 +46,8 @@ def test_checkpoint_loaded_after_wrap_is_refused_before_any_update_is_sent(
     old = copy.deepcopy(model.state_dict())
 
     def script() -> None:
-        node.hear()
-        node.give_base(1, np.full(node.elements, 0.1, np.float32))
+        node.receive()
+        node.send_base(1, np.full(node.elements, 0.1, np.float32))
 
     with BackgroundScript(script):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), training)
@@ -55,7 +55,7 @@ def test_checkpoint_loaded_after_wrap_is_refused_before_any_update_is_sent(
     with pytest.raises(ModelError, match=r"0\.bias first.*after run\.wrap.*Load no weights after run\.wrap"):
         one_step(model, optimizer)
     node.trainer.send(UpdateMade(9, 0, None, 0))
-    assert node.hear() == UpdateMade(9, 0, None, 0), "nothing came before"
+    assert node.receive() == UpdateMade(9, 0, None, 0), "nothing came before"
 
 
 def test_the_optimizers_own_state_may_be_loaded_after_wrap(model: nn.Module, node: FakeNode) -> None:

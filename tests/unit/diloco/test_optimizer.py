@@ -94,7 +94,7 @@ def test_diloco_sends_base_minus_weights_and_continues_from_the_new_base(model: 
         np.testing.assert_array_equal(updates[number], expected_N)
         base_N = halve(base_N, expected_N, number)
     np.testing.assert_array_equal(flatten_weights(model), base_N)
-    hello, first, _ = node.heard
+    hello, first, _ = node.received
     assert isinstance(hello, TrainerHello)
     assert hello.schema_digest == schema_digest(schema(named_parameters(model).items()))
     assert isinstance(first, UpdateMade)
@@ -144,19 +144,19 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
     is_sent = threading.Event()
 
     def script() -> None:
-        node.hear()
-        node.give_base(1, old_N)
+        node.receive()
+        node.send_base(1, old_N)
         if steps_before == 3:
-            updates.append(node.hear_update())  # the update was on its way already: the release crosses it
+            updates.append(node.receive_update())  # the update was on its way already: the release crosses it
             node.send(Release())
         else:
             assert is_so_far.wait(60)
             node.send(Release())
             is_sent.set()
-        assert node.hear() == Released()
-        node.put(new_N)
+        assert node.receive() == Released()
+        node.store_base(new_N)
         node.send(Base(2, keeps_steps=keeps_steps))
-        updates.append(node.hear_update())
+        updates.append(node.receive_update())
         node.stop(new_N, 2)
 
     with BackgroundScript(script):
@@ -170,7 +170,7 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
                 parameter.grad = torch.full_like(parameter, 2.0**-step)
             optimizer.step()
             step += 1
-    (last,) = [message for message in node.heard if isinstance(message, UpdateMade)][-1:]
+    (last,) = [message for message in node.received if isinstance(message, UpdateMade)][-1:]
     made = [2.0**-number for number in range(step)]
     lost = 0 if keeps_steps else steps_before + 1  # the release is read after the step that it came in
     given = [made[:3], made[3:6]] if steps_before == 3 else [made[lost : lost + 3]]
@@ -189,10 +189,10 @@ def test_every_fragment_is_averaged_in_its_turn(model: nn.Module, node: FakeNode
     updates: list[tuple[int, int, np.ndarray]] = []
 
     def script() -> None:
-        node.hear()
-        node.give_base(1, base_N)
+        node.receive()
+        node.send_base(1, base_N)
         for number in range(1, 10):
-            made = node.hear()
+            made = node.receive()
             assert isinstance(made, UpdateMade)
             assert made.round == number
             fragment = fragments.of_round(number)
@@ -200,7 +200,7 @@ def test_every_fragment_is_averaged_in_its_turn(model: nn.Module, node: FakeNode
             for there, _ in fragments.chunk_slices(fragment):
                 base_N[there] = number
             if number < 9:
-                node.put(base_N)
+                node.store_base(base_N)
                 node.send(Base(number + 1, keeps_steps=True))
         node.stop(base_N, 9)
 
@@ -231,14 +231,14 @@ def test_non_waiting_trainer_puts_every_step_in_exactly_one_update(
     beside: list[float] = []
 
     def script() -> None:
-        node.hear()
-        node.give_base(1, bases[0])
+        node.receive()
+        node.send_base(1, bases[0])
         for number, base_N in enumerate(bases[1:], 2):
-            updates.append(node.hear_update())
+            updates.append(node.receive_update())
             assert go_on.acquire(timeout=60)
-            node.put(base_N)
+            node.store_base(base_N)
             node.send(Base(number, keeps_steps=True))
-        updates.append(node.hear_update())
+        updates.append(node.receive_update())
         node.stop(bases[-1], 4)
 
     go_on = threading.Semaphore(0)
@@ -259,7 +259,7 @@ def test_non_waiting_trainer_puts_every_step_in_exactly_one_update(
             if number % 3 == 0:
                 go_on.release()
     assert len(beside) > 4 and set(beside) == {2.0**-5}, "no step waits, and none is undone"
-    steps = [message.steps for message in node.heard if isinstance(message, UpdateMade)]
+    steps = [message.steps for message in node.received if isinstance(message, UpdateMade)]
     assert len(steps) == 4
     assert all(made >= 2 for made in steps)
     for made, update_N in zip(steps, updates, strict=True):
@@ -271,10 +271,10 @@ def test_a_fragment_that_is_asked_for_again_has_only_new_steps(model: nn.Module,
     moved: list[float] = []
 
     def script() -> None:
-        node.hear()
+        node.receive()
         for number in (1, 1, 2):
             node.send(Base(number, keeps_steps=True))
-            moved.append(node.hear_update()[0])
+            moved.append(node.receive_update()[0])
         node.stop(np.zeros(node.elements, np.float32), 2)
 
     with BackgroundScript(script):
@@ -292,10 +292,10 @@ def test_a_stop_between_steps_leaves_the_shared_base(model: nn.Module, node: Fak
     final_N = np.full(node.elements, 0.3, np.float32)
 
     def script() -> None:
-        node.hear()
-        node.give_base(5, np.zeros_like(final_N))
+        node.receive()
+        node.send_base(5, np.zeros_like(final_N))
         node.send(Release())
-        assert node.hear() == Released()
+        assert node.receive() == Released()
         node.stop(final_N, 4)
 
     with BackgroundScript(script):
@@ -309,11 +309,11 @@ def test_a_stop_between_steps_leaves_the_shared_base(model: nn.Module, node: Fak
 @pytest.mark.parametrize("moment", ["handshake", "step", "update"])
 def test_dead_node_raises_a_clear_network_error(model: nn.Module, node: FakeNode, moment: str) -> None:
     def script() -> None:
-        node.hear()
+        node.receive()
         if moment != "handshake":
-            node.give_base(1, np.zeros(node.elements, np.float32))
+            node.send_base(1, np.zeros(node.elements, np.float32))
         if moment == "update":
-            node.hear()
+            node.receive()
         node.die()
 
     with pytest.raises(NetworkError, match="the node process has ended"), BackgroundScript(script):
@@ -326,7 +326,7 @@ def test_a_node_that_stops_and_ends_during_a_long_step_leaves_its_last_base(
 ) -> None:
     monkeypatch.setattr("swarm.diloco.pace._REPORT_EVERY_S", 0.0)
     final_N = np.full(node.elements, 0.3, np.float32)
-    node.give_base(5, np.zeros_like(final_N))
+    node.send_base(5, np.zeros_like(final_N))
     optimizer = node.wrap(model, adamw(model), DILOCO)
     node.stop(final_N, 4)
     node.die()
@@ -427,7 +427,7 @@ def test_update_carries_the_reported_tokens_and_loss(model: nn.Module, node: Fak
             loss.backward()
             optimizer.report(tokens=100 + step, loss=loss.item())
             optimizer.step()
-    update = node.heard[-1]
+    update = node.received[-1]
     assert isinstance(update, UpdateMade)
     assert update.tokens == 303
     assert update.loss == pytest.approx(loss.item())
@@ -437,8 +437,8 @@ def test_wrong_sizes_are_noticed_before_anything_is_shared(node: FakeNode) -> No
     other = nn.Linear(2, 2)
 
     def script() -> None:
-        node.hear()
-        node.give_base(1, np.zeros(node.elements, np.float32))
+        node.receive()
+        node.send_base(1, np.zeros(node.elements, np.float32))
 
     with pytest.raises(ValueError, match="elements"), BackgroundScript(script):
         node.wrap(other, adamw(other), DILOCO)
@@ -453,11 +453,11 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def timed_rounds(node: FakeNode, seconds: list[float]) -> None:
-    node.hear()
+    node.receive()
     for number, planned_s in enumerate(seconds, 1):
-        node.put(0)
+        node.store_base(0)
         node.send(Base(number, planned_s))
-        assert isinstance(node.hear(), UpdateMade)
+        assert isinstance(node.receive(), UpdateMade)
     node.stop(np.zeros(node.elements, np.float32), len(seconds))
 
 
@@ -474,7 +474,7 @@ def test_a_planned_round_ends_when_no_other_step_fits_whatever_the_charters_inne
             optimizer.report(tokens=40, loss=1.0)
             optimizer.step()
             optimizer.zero_grad()
-    update = node.heard[-1]
+    update = node.received[-1]
     assert isinstance(update, UpdateMade)
     assert (update.steps, update.tokens) == (steps, 40 * steps)
     assert update.tokens_per_s == pytest.approx(40 / step_s)
@@ -501,17 +501,17 @@ def test_a_loop_that_cuts_its_last_step_to_what_is_left_wastes_less_than_its_sma
             optimizer.report(tokens=rows * 10, loss=1.0)
             optimizer.step()
             optimizer.zero_grad()
-    assert [message.tokens for message in node.heard if isinstance(message, UpdateMade)] == [100, 100]
+    assert [message.tokens for message in node.received if isinstance(message, UpdateMade)] == [100, 100]
     assert made == [4, 4, 2, 4, 4, 2]
 
 
 def test_trainer_sends_its_steps_so_far_when_the_node_asks(model: nn.Module, node: FakeNode) -> None:
     def script() -> None:
-        node.hear()
-        node.put(0)
+        node.receive()
+        node.store_base(0)
         node.send(Base(1, 3600.0))
         node.send(Finish(1))
-        node.hear()
+        node.receive()
         node.send(Finish(1))  # crosses the update on its way
         node.stop(np.zeros(node.elements, np.float32), 1)
 
@@ -519,7 +519,7 @@ def test_trainer_sends_its_steps_so_far_when_the_node_asks(model: nn.Module, nod
         optimizer = node.wrap(model, adamw(model), DILOCO)
         while not optimizer.is_finished:
             train(model, optimizer, 1)
-    update = node.heard[-1]
+    update = node.received[-1]
     assert isinstance(update, UpdateMade)
     assert update.steps >= 1
     assert optimizer.is_finished
@@ -532,11 +532,11 @@ def test_a_private_loop_makes_a_step_even_if_it_gets_no_time(
     """Its receipt for no steps would say that the budget is spent."""
 
     def script() -> None:
-        node.hear()
+        node.receive()
         for base in (Base(1, None), Base(2, 0.0)):
-            node.put(0)
+            node.store_base(0)
             node.send(base)
-            node.hear()
+            node.receive()
         node.stop(np.zeros(node.elements, np.float32), 2)
 
     with BackgroundScript(script):
@@ -545,7 +545,7 @@ def test_a_private_loop_makes_a_step_even_if_it_gets_no_time(
             optimizer.receipt = partial(Receipt, Spent("sequence", 0.5, 1e-6, 1.0, 1.0, 9, "made up"))
         while not optimizer.is_finished:
             train(model, optimizer, 1)
-    update = node.heard[-1]
+    update = node.received[-1]
     assert isinstance(update, UpdateMade)
     assert (update.round, update.steps) == (2, int(is_private))
 
@@ -558,15 +558,15 @@ def test_a_waiting_trainer_scores_a_base_and_keeps_its_own_weights(model: nn.Mod
     updates: list[np.ndarray] = []
 
     def script() -> None:
-        assert isinstance(node.hear(), TrainerHello)
-        node.give_base(1, base_N)
-        updates.append(node.hear_update())
+        assert isinstance(node.receive(), TrainerHello)
+        node.send_base(1, base_N)
+        updates.append(node.receive_update())
         for number in (1, 2, 3):
-            node.put(candidate_N)
+            node.store_base(candidate_N)
             node.send(Score(number))
-            answers.append(node.hear())
-        node.give_base(2, base_N)
-        updates.append(node.hear_update())
+            answers.append(node.receive())
+        node.send_base(2, base_N)
+        updates.append(node.receive_update())
         node.stop(base_N, 1)
 
     seen: list[float] = []
@@ -599,18 +599,18 @@ def test_trainer_told_to_continue_trains_for_the_next_round_and_scores_between_s
     made = threading.Event()
 
     def script() -> None:
-        assert isinstance(node.hear(), TrainerHello)
-        node.give_base(1, base_N)
-        updates.append(node.hear_update())
+        assert isinstance(node.receive(), TrainerHello)
+        node.send_base(1, base_N)
+        updates.append(node.receive_update())
         node.send(GoOn())
         made.wait(30)
-        node.put(7.0)
+        node.store_base(7.0)
         node.send(Score(1))
-        scored.append(node.hear())
+        scored.append(node.receive())
         updates.append(node.shared.update_F[:].copy())
-        node.put(base_N)
+        node.store_base(base_N)
         node.send(Base(2, keeps_steps=True))
-        updates.append(node.hear_update())
+        updates.append(node.receive_update())
         node.stop(base_N, 1)
 
     with BackgroundScript(script):
@@ -625,7 +625,7 @@ def test_trainer_told_to_continue_trains_for_the_next_round_and_scores_between_s
             train(model, optimizer, 1)
     assert scored == [Scored(1, 0.25)]
     assert updates[0].tobytes() == updates[1].tobytes()
-    heard = [message for message in node.heard if isinstance(message, UpdateMade)]
+    heard = [message for message in node.received if isinstance(message, UpdateMade)]
     assert heard[0].steps == training.inner_steps
     assert heard[1].steps > 2 * training.inner_steps
     assert heard[0].tokens == heard[0].steps
@@ -641,14 +641,14 @@ def test_sitting_out_trainer_waits_for_the_next_base_after_its_update(model: nn.
     base_N = np.full(node.elements, 0.1, np.float32)
 
     def script() -> None:
-        assert isinstance(node.hear(), TrainerHello)
-        node.give_base(1, base_N)
-        node.hear_update()
+        assert isinstance(node.receive(), TrainerHello)
+        node.send_base(1, base_N)
+        node.receive_update()
         node.send(GoOn())
         node.send(Score(1))
-        assert node.hear() == Scored(1, None)
-        node.give_base(2, base_N)
-        assert isinstance(node.hear(), UpdateMade)
+        assert node.receive() == Scored(1, None)
+        node.send_base(2, base_N)
+        assert isinstance(node.receive(), UpdateMade)
         node.stop(base_N, 1)
 
     with BackgroundScript(script):
@@ -676,13 +676,13 @@ def test_scoring_keeps_its_copy_of_the_weights_on_the_cpu(
         return 0.5
 
     def script() -> None:
-        node.hear()
-        node.give_base(1, base_N)
-        node.hear_update()
+        node.receive()
+        node.send_base(1, base_N)
+        node.receive_update()
         monkeypatch.setattr(torch.Tensor, "to", watched)
         monkeypatch.setattr(torch.Tensor, "clone", full)
         node.send(Score(7))
-        assert node.hear() == Scored(7, 0.5)
+        assert node.receive() == Scored(7, 0.5)
         monkeypatch.undo()
         node.stop(base_N, 1)
 
@@ -698,11 +698,11 @@ def test_a_trainer_without_held_out_data_says_so(model: nn.Module, node: FakeNod
     base_N = np.zeros(node.elements, np.float32)
 
     def script() -> None:
-        node.hear()
-        node.give_base(1, base_N)
-        node.hear_update()
+        node.receive()
+        node.send_base(1, base_N)
+        node.receive_update()
         node.send(Score(7))
-        assert node.hear() == Scored(7, None)
+        assert node.receive() == Scored(7, None)
         node.stop(base_N, 1)
 
     with BackgroundScript(script):
@@ -718,7 +718,7 @@ def test_sitting_out_trainer_makes_no_step_but_follows_the_bases(model: nn.Modul
         assert optimizer.round == 2
         optimizer.sit_out()
         assert optimizer.is_finished
-    _, first, second = node.heard
+    _, first, second = node.received
     assert isinstance(first, UpdateMade)
     assert (first.steps, first.receipt) == (3, Receipt(SPENT, 3))
     assert isinstance(second, UpdateMade)
@@ -733,11 +733,11 @@ def test_sitting_out_trainer_still_answers_finish_and_release(
     base_N = np.full(node.elements, 0.1, np.float32)
 
     def script() -> None:
-        assert isinstance(node.hear(), TrainerHello)
-        node.put(base_N)
+        assert isinstance(node.receive(), TrainerHello)
+        node.store_base(base_N)
         node.send(Base(1, 3600.0))
         node.send(late)
-        assert isinstance(node.hear(), UpdateMade if isinstance(late, Finish) else Released)
+        assert isinstance(node.receive(), UpdateMade if isinstance(late, Finish) else Released)
         node.stop(base_N, 1)
 
     with BackgroundScript(script):
@@ -793,7 +793,7 @@ def test_timed_round_has_less_time_left_if_its_base_arrived_mid_step(
         train(model, optimizer, 1)
     assert optimizer.steps == 0
     assert optimizer.tokens_of_run == 120 + 3 * 80
-    updates = [message for _ in range(3) if isinstance(message := node.hear(), UpdateMade)]
+    updates = [message for _ in range(3) if isinstance(message := node.receive(), UpdateMade)]
     assert [(each.round, each.steps, round(each.step_s)) for each in updates] == [(1, 1, 4), (2, 2, 4)]
 
 
@@ -821,20 +821,20 @@ def test_a_slow_trainer_scores_each_pass_and_the_final_model(
             scored.append(optimizer.round)
 
     scored: list[int] = []
-    node.give_base(1, np.ones(node.elements))
+    node.send_base(1, np.ones(node.elements))
     training = Training(inner_steps=6, fragments=fragments, waits=False, round_seconds=1.0)
     optimizer = SwarmOptimizer(model, adamw(model), node.trainer, node.shared, training, chunk_elements=8)
     optimizer.at_final_base = score
     for number in (2, 4, 5, 8, 9):
         score()
-        node.put(number)
+        node.store_base(number)
         node.send(Base(number, 0.0, keeps_steps=True, is_final=number == 9))
         train(model, optimizer, 1)
     assert scored == [1, *due]
 
 
 def test_a_trainer_that_starts_at_the_final_model_can_score_before_its_update(model: nn.Module, node: FakeNode) -> None:
-    node.put(9)
+    node.store_base(9)
     node.send(Base(9, 0.0, is_final=True))
     training = Training(inner_steps=6, waits=False, round_seconds=1.0)
     order = list[str]()

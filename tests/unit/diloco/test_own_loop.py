@@ -43,7 +43,7 @@ def model() -> nn.Sequential:
 @pytest.fixture
 def node(model: nn.Module) -> Iterator[FakeNode]:
     node = FakeNode(flatten_weights(model).size)
-    node.put(flatten_weights(model))
+    node.store_base(flatten_weights(model))
     yield node
     node.close()
 
@@ -92,10 +92,10 @@ def test_a_loop_that_ends_shares_every_step_once_and_holds_the_base(
 
 def test_each_fragment_gets_its_last_update(model: nn.Module, node: FakeNode, tmp_path: Path, caplog: Log) -> None:
     def script() -> None:
-        node.hear()
+        node.receive()
         for number in (1, 2, 3):
             node.send(Base(number, keeps_steps=True, account=Account(number - 1, 0, 30.0)))
-            if node.hear() != Idle(is_idle=True):
+            if node.receive() != Idle(is_idle=True):
                 assert node.shared.update_F[:].any()
 
     with BackgroundScript(script), node.join(Training(inner_steps=20, fragments=2), tmp_path, chunk_elements=8) as run:
@@ -109,14 +109,14 @@ def test_a_late_last_update_goes_into_the_next_round_or_is_reported(
     model: nn.Module, node: FakeNode, run: swarm.Swarm, caplog: Log, carried: int
 ) -> None:
     def script() -> None:
-        node.hear()
+        node.receive()
         node.send(Base(1, account=Account(0, 0, 30.0)))
-        node.hear_update()
+        node.receive_update()
         node.send(Release())
-        assert node.hear() == Released()
+        assert node.receive() == Released()
         node.send(Base(2, keeps_steps=True, account=Account(0, carried, 30.0)))
         if carried:
-            assert not node.hear_update().any(), "the node adds what it carries"
+            assert not node.receive_update().any(), "the node adds what it carries"
             node.send(Base(3, keeps_steps=True, account=Account(2, 0, 30.0)))
 
     with BackgroundScript(script), run:

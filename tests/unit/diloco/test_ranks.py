@@ -50,12 +50,12 @@ def converse(node: FakeNode, training: Training) -> list[np.ndarray]:
     fragments = Fragments(Grid(ELEMENTS, CHUNK_ELEMENTS), training.fragments)
     base_N = np.linspace(-0.5, 0.5, ELEMENTS, dtype=np.float32)
     updates: list[np.ndarray] = []
-    assert isinstance(node.hear(), TrainerHello)
+    assert isinstance(node.receive(), TrainerHello)
     for number in range(1, ROUNDS + 1):
-        node.put(base_N)
+        node.store_base(base_N)
         node.send(Base(number, keeps_steps=number > 1))
         fragment = fragments.of_round(number)
-        updates.append(node.hear_update()[: fragments.grid(fragment).elements])
+        updates.append(node.receive_update()[: fragments.grid(fragment).elements])
         for there, here in fragments.chunk_slices(fragment):
             base_N[there] -= updates[-1][here]
     node.stop(base_N, ROUNDS)
@@ -97,7 +97,7 @@ def play(how: str, count: int, training: Training, steps: int = -1) -> Played:
         for rank in ranks:
             rank.kill()
         node.close()
-    return Played(updates, [reported.tokens for reported in node.heard if isinstance(reported, UpdateMade)])
+    return Played(updates, [reported.tokens for reported in node.received if isinstance(reported, UpdateMade)])
 
 
 def test_processes_without_a_process_group_are_separate_peers(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,7 +47,7 @@ class PeerWithLedger:
         assert head is not None
         return head
 
-    def witness(self, head: Signed) -> None:
+    def notarise(self, head: Signed) -> None:
         self.notary.keep(head, TreeHead.read(head))
 
     def countersign(self, sender: PeerId, payloads: list[bytes]) -> tuple[Signed, ...]:

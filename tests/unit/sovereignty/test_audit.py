@@ -148,7 +148,7 @@ def test_a_torn_line_is_named_and_is_no_fault(ada: PeerWithLedger) -> None:
 def test_consistent_rewrite_is_found_by_its_own_head_or_by_a_notary(ada: PeerWithLedger, tmp_path: Path) -> None:
     bo = PeerWithLedger(tmp_path / "bo", BO)
     for signed in statements.read(ada.folder / "heads.jsonl"):
-        bo.witness(signed)
+        bo.notarise(signed)
     forge_ledger(ada, ENTRIES, changed=2)
     assert "its own head" in alone(ada)[1]
     assert "rewritten" in alone(ada)[1]
@@ -165,13 +165,13 @@ def test_audit_reports_the_tail_that_no_notary_has_seen(ada: PeerWithLedger, tmp
     bo = PeerWithLedger(tmp_path / "bo", BO)
     cy = PeerWithLedger(tmp_path / "cy", CY)
     (early,) = statements.read(ada.folder / "heads.jsonl")
-    bo.witness(early)
+    bo.notarise(early)
     ada.send(CY.peer_id, 3)
     late = ada.sign(2)
     ada.send(CY.peer_id, 2)
     found = audit(ada.path, [bo.folder], None)
     assert (found.verdict, found.witnessed_entries, found.unwitnessed_entries) == ("witnessed", 7, ENTRIES - 7 + 5)
-    cy.witness(late)
+    cy.notarise(late)
     found = audit(ada.path, [bo.folder, cy.folder / "witness"], None)
     assert (found.witnessed_entries, found.unwitnessed_entries, len(found.witnesses)) == (ENTRIES + 3, 2, 2)
     assert "unwitnessed tail: 2 entries" in found.text
@@ -179,7 +179,7 @@ def test_audit_reports_the_tail_that_no_notary_has_seen(ada: PeerWithLedger, tmp
 
 def test_ledger_shorter_than_a_notarised_head_is_reported_as_truncated(ada: PeerWithLedger, tmp_path: Path) -> None:
     bo = PeerWithLedger(tmp_path / "bo", BO)
-    bo.witness(ada.sign(2))
+    bo.notarise(ada.sign(2))
     (ada.folder / "heads.jsonl").unlink()
     ada.rewrite(ada.lines[:8])
     found = audit(ada.path, [bo.folder], ADA.peer_id)
@@ -190,11 +190,11 @@ def test_ledger_shorter_than_a_notarised_head_is_reported_as_truncated(ada: Peer
 def test_two_heads_of_one_length_are_a_fork_whatever_the_ledger_says(ada: PeerWithLedger, tmp_path: Path) -> None:
     bo = PeerWithLedger(tmp_path / "bo", BO)
     cy = PeerWithLedger(tmp_path / "cy", CY)
-    bo.witness(ada.sign(2))
+    bo.notarise(ada.sign(2))
     twin = PeerWithLedger(tmp_path / "twin", ADA)
     forge_from = twin.send(CY.peer_id, ENTRIES)
     assert len(forge_from) == ENTRIES
-    cy.witness(twin.sign(2))
+    cy.notarise(twin.sign(2))
     found = audit(ada.path, [bo.folder, cy.folder], None)
     assert any(fault.startswith("forked:") for fault in found.faults)
 
@@ -224,7 +224,7 @@ def test_heads_without_their_authors_signature_count_for_nothing(ada: PeerWithLe
 def test_ledger_owner_comes_from_its_heads_its_folder_or_the_user(ada: PeerWithLedger, tmp_path: Path) -> None:
     bo = PeerWithLedger(tmp_path / "bo", BO)
     (head,) = statements.read(ada.folder / "heads.jsonl")
-    bo.witness(head)
+    bo.notarise(head)
     copy = tmp_path / "copy.jsonl"
     copy.write_bytes(ada.path.read_bytes())
     assert audit(copy, (), None).peer is None

@@ -54,7 +54,7 @@ def test_the_first_line_says_whether_text_has_left(tmp_path: Path, permits: str,
 def test_first_line_states_how_much_is_proven(tmp_path: Path) -> None:
     ada = machine(tmp_path / "ada", SANDBOXED)
     bo = PeerWithLedger(tmp_path / "bo", BO)
-    bo.witness(ada.sign())
+    bo.notarise(ada.sign())
     assert "could have rewritten it. It cannot prove that other programs sent nothing" in first_line(ada.folder)
     assert "prove all its 3 entries" in first_line(ada.folder, "--notary", bo.folder)
     ada.send(BO.peer_id, 1)

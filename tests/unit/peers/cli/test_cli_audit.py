@@ -21,7 +21,7 @@ def pair(tmp_path: Path) -> tuple[PeerWithLedger, PeerWithLedger]:
     sent = ada.send(BO.peer_id, 5)
     bo.countersign(ADA.peer_id, sent[:4])
     bo.send("directory", 1)
-    bo.witness(ada.sign())
+    bo.notarise(ada.sign())
     bo.sign()
     ada.send("directory", 2)
     return ada, bo

@@ -61,11 +61,11 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
 
     trained = model_for(model.config_json)
     with closing(FakeNode(base_N.size)) as node:
-        node.give_base(1, base_N)
+        node.send_base(1, base_N)
         named, buffers = vector_by_config(trained, model)
         inner = torch.optim.SGD(trained.parameters())
         SwarmOptimizer(trained, inner, node.trainer, node.shared, Training(), named=named, buffers=buffers)
-        assert node.hear() == TrainerHello(model.schema_digest)
+        assert node.receive() == TrainerHello(model.schema_digest)
     save_model(model, base_N, None, out := tmp_path / "out")
     for each in (trained, AutoModelForCausalLM.from_pretrained(out)):
         torch.testing.assert_close(each.get_buffer(BIAS), first + 2 * CHANGE)

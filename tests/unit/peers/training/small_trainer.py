@@ -49,13 +49,13 @@ class Node(FakeNode):
     decay: RateDecay
     is_adaptive = False
 
-    def give_base(self, round_number: int, base_N: np.ndarray) -> None:
-        self.put(base_N)
+    def send_base(self, round_number: int, base_N: np.ndarray) -> None:
+        self.store_base(base_N)
         step = OuterStep(inner_lr_factor=1.25, weight_decay_share=0.5**round_number) if self.is_adaptive else None
         self.send(Base(round_number, lr_decay=self.decay, outer_step=step))
 
-    def hear(self) -> FromTrainer:
-        while isinstance(message := super().hear(), Skipped):
+    def receive(self) -> FromTrainer:
+        while isinstance(message := super().receive(), Skipped):
             self.said.append(f"{message.steps} left out")
         return message
 

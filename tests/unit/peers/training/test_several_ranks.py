@@ -42,8 +42,8 @@ class Node(FakeNode):
 
     said: list[str]
 
-    def hear(self) -> FromTrainer:
-        while isinstance(message := super().hear(), SetUp | Imported | HeldOut):
+    def receive(self) -> FromTrainer:
+        while isinstance(message := super().receive(), SetUp | Imported | HeldOut):
             if isinstance(message, SetUp):
                 self.said.append(message.event.reason)
         return message
@@ -107,7 +107,7 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
         process.kill()
         node.close()
     assert (Path(config.export) / "model.safetensors").stat().st_size > 4 * base_N.size
-    return Trained(updates, [said.tokens for said in node.heard if isinstance(said, UpdateMade)], node.said)
+    return Trained(updates, [said.tokens for said in node.received if isinstance(said, UpdateMade)], node.said)
 
 
 def alike(ours: Sequence[np.ndarray], theirs: Sequence[np.ndarray]) -> bool:

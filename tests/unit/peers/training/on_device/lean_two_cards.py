@@ -74,7 +74,7 @@ def test_replicas_load_a_new_base_in_the_middle_of_a_mode_fallback() -> None:
     base_N = flatten_weights(step.model)
     weight = step.model.lm_head.weight
     with closing(FakeNode(base_N.size)) as node:  # each rank hears the same
-        node.give_base(1, base_N)
+        node.send_base(1, base_N)
         optimizer = SwarmOptimizer(step.model, step.inner, node.trainer, node.shared, training, ranks=RANKS)
         step(OURS_BL)
         optimizer.count_step()
@@ -82,7 +82,7 @@ def test_replicas_load_a_new_base_in_the_middle_of_a_mode_fallback() -> None:
         if not RANKS.is_first:
             weight.data = corrected.values(weight).view(weight.shape).to(weight.device)
             corrected.attach(weight, None)
-        node.put(1.1 * base_N)
+        node.store_base(1.1 * base_N)
         node.send(Base(2, keeps_steps=True))
         optimizer.idle(1.0)
     assert flatten_weights(step.model) == pytest.approx(stepped_N + 0.1 * base_N, abs=1e-5)

@@ -163,22 +163,22 @@ def test_a_trainer_waits_while_a_game_fills_the_card_and_follows_its_node(tmp_pa
     def script(node: FakeNode) -> None:
         def fill_the_card(round_number: int) -> None:
             leave(0)
-            node.give_base(round_number, BASE_N)
-            assert isinstance(waits := node.hear(), Warned)
+            node.send_base(round_number, BASE_N)
+            assert isinstance(waits := node.receive(), Warned)
             assert "waits: one sequence of 64 tokens does not fit" in waits.text
             assert "other programs hold" in waits.text
 
-        assert isinstance(node.hear(), TrainerHello)
-        node.give_base(1, BASE_N)
-        node.hear_update()
+        assert isinstance(node.receive(), TrainerHello)
+        node.send_base(1, BASE_N)
+        node.receive_update()
         fill_the_card(2)
         node.send(Release())  # the round went by without this peer
-        assert isinstance(node.hear(), Released)
-        node.give_base(3, BASE_N)
+        assert isinstance(node.receive(), Released)
+        node.send_base(3, BASE_N)
         leave(None)
-        assert node.hear() == Warned("Simulated GPU has memory again: the trainer continues", holds_up=True)
-        assert node.hear_update().any()
-        assert node.heard[-1].round == 3
+        assert node.receive() == Warned("Simulated GPU has memory again: the trainer continues", holds_up=True)
+        assert node.receive_update().any()
+        assert node.received[-1].round == 3
         assert step.accumulator.setting == (4, False)
         fill_the_card(4)
         node.stop(2 * BASE_N, 3)
@@ -264,14 +264,14 @@ def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None
     one_bytes = extra_bytes(lambda: reading.piecewise_scorer(TEXT[:128], 64, 1)(step.model))
 
     def script(node: FakeNode) -> None:
-        assert isinstance(node.hear(), TrainerHello)
-        node.give_base(1, BASE_N)
-        node.hear_update()
+        assert isinstance(node.receive(), TrainerHello)
+        node.send_base(1, BASE_N)
+        node.receive_update()
         answers: list[Scored] = []
         for number, free_bytes in enumerate((None, one_bytes, 0)):
             leave(free_bytes)
             node.send(Score(number))
-            answers.append(node.hear())
+            answers.append(node.receive())
         assert answers[1].pieces == pytest.approx(answers[0].pieces)
         assert len(answers[0].pieces) == 16
         assert answers[2] == Scored(2, None)

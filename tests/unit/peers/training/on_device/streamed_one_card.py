@@ -188,9 +188,9 @@ def test_two_mode_fallbacks_in_one_round_keep_its_steps_and_the_optimizer_state(
     updates = list[np.ndarray]()
 
     def script(node: FakeNode) -> None:
-        assert isinstance(node.hear(), TrainerHello)
-        node.give_base(1, base_N)
-        updates.append(node.hear_update().copy())
+        assert isinstance(node.receive(), TrainerHello)
+        node.send_base(1, base_N)
+        updates.append(node.receive_update().copy())
         node.stop(base_N, 1)
 
     def one_round(spare_bytes: Sequence[int | None]) -> list[str]:
