@@ -125,7 +125,7 @@ class Consortium:
         """Edit the draft so that each region has a secure sum of its own, for which `found` has no option."""
         draft = files.read(self.charter_path)
         aggregation = draft.charter.aggregation
-        assert isinstance(aggregation, SecureSum), "the pilot is founded with --secure"
+        assert isinstance(aggregation, SecureSum), "the pilot always has secure sums"
         charter = replace(draft.charter, aggregation=replace(aggregation, across_regions=False))
         self.charter_path.unlink()
         files.write(self.charter_path, replace(draft, charter=charter))

@@ -115,7 +115,7 @@ class PeerStatus:
     def _recent_rounds(self, *, may_publish_loss: bool) -> Iterator[wire.RoundTold]:
         """Yield the figures of the recent rounds that this peer has committed, oldest first."""
         for number in sorted(self._facts.rounds)[-ROUNDS_PUBLISHED:]:
-            part = self._facts.rounds[number].parts.get(self._identity.peer_id)
+            part = self._facts.rounds[number].figures.get(self._identity.peer_id)
             if part is None or not part.committed:
                 continue
             yield wire.RoundTold(
