@@ -38,7 +38,7 @@ from swarm.charter.model import Adapter, Model
 from swarm.vector.flatten import elements, gather, schema, schema_digest
 from tests.lab.consortium.conversations import write_conversations
 from tests.summary import write_summary
-from tests.unit.peers.tools.export.ground import model_of
+from tests.unit.peers.tools.export.ground import make_model_table
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LORA = Lora(16)
@@ -114,7 +114,7 @@ def _rounding(scratch: Path, text: Path) -> dict[str, Any]:
     frozen = resolve(MODEL).folder
     found = adopt(frozen, Nesterov(momentum=0.0), Reduce(), LORA)
     template = ChatTemplate(frozen)
-    model = model_of(found)
+    model = make_model_table(found)
     trained = found.adapted
     base_N = found.state.base.copy()
     rows = _rows(sorted(text.glob("*/*.jsonl")), template, BATCH * STEPS[-1])

@@ -16,7 +16,7 @@ from tests.command_line import tapestry
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
 from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for_bootstrap
-from tests.unit.peers.tools.export.ground import make_chat_model, told
+from tests.unit.peers.tools.export.ground import make_chat_model, tapestry_json
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def train(stack: ExitStack, invite: str, state: Path, *more: object) -> Peer:
 
 def test_anybody_can_export_the_model_of_an_open_run(stack: ExitStack, tmp_path: Path) -> None:
     invite = begin(stack, "--open")
-    before = told("export", invite, "--out", "before")
+    before = tapestry_json("export", invite, "--out", "before")
     assert before["round"] == 0
     assert not before["warnings"]
     for name in ("model.safetensors", "LICENSE", "tokenizer.json"):
@@ -57,21 +57,21 @@ def test_anybody_can_export_the_model_of_an_open_run(stack: ExitStack, tmp_path:
     peer.wait_for_round(3)
     for name, source in (("by-invite", invite), ("by-folder", peer.state)):
         reached = peer.round
-        made = told("export", source, "--out", name)
+        made = tapestry_json("export", source, "--out", name)
         peer.wait_for_round(made["round"] + 1)
         assert made["round"] >= reached
         assert digests_by_round(peer)[made["round"]] == {made["state_digest"]}
-    assert told("sample", invite, "The river", "--max-tokens", 4)["tokens"]
+    assert tapestry_json("sample", invite, "The river", "--max-tokens", 4)["tokens"]
     Path("held.txt").write_text(Path("data/text.txt").read_text()[:500])
-    scores = told("eval", invite, "--text", "held.txt")
+    scores = tapestry_json("eval", invite, "--text", "held.txt")
     assert scores["loss"] < scores["round0"]["loss"]
     assert not peer.events_of(events.FrameRefused)
     assert not peer.events_of(events.PeerLost)
 
     assert peer.end(signal.SIGTERM) == 0, peer.stderr
-    assert told("eval", peer.state, "--text", "held.txt")["round0"] == scores["round0"]
-    assert told("export", invite, "--out", "at-rest")["round"] >= peer.round
-    assert told("export", invite, "--out", "late", "--round", 0)["state_digest"] == before["state_digest"]
+    assert tapestry_json("eval", peer.state, "--text", "held.txt")["round0"] == scores["round0"]
+    assert tapestry_json("export", invite, "--out", "at-rest")["round"] >= peer.round
+    assert tapestry_json("export", invite, "--out", "late", "--round", 0)["state_digest"] == before["state_digest"]
     stack.close()
     assert "nobody answers" in tapestry("export", invite, "--out", "never", code=1)
     assert not list(tmp_path.glob("*never*"))
@@ -90,11 +90,11 @@ def test_a_members_run_needs_a_members_key_or_a_kept_passport(stack: ExitStack) 
     )
     peer = train(stack, invite, state, "--passport", state / PASSPORT_NAME, *STAND_IN_TRAINER)
     peer.wait_for_round(1)
-    assert told("export", invite, "--out", "by-key", "--identity", "run-founder.key")["round"] >= 1
-    assert "is using its passport" in told("export", invite, "--out", "beside")["warnings"][0]
+    assert tapestry_json("export", invite, "--out", "by-key", "--identity", "run-founder.key")["round"] >= 1
+    assert "is using its passport" in tapestry_json("export", invite, "--out", "beside")["warnings"][0]
 
     assert peer.end(signal.SIGTERM) == 0, peer.stderr
     entries = len(peer.ledger())
-    assert not told("export", invite, "--out", "by-passport", "--round", 0)["warnings"]
+    assert not tapestry_json("export", invite, "--out", "by-passport", "--round", 0)["warnings"]
     assert len(peer.ledger()) > entries
     tapestry("audit", "verify", state)

@@ -17,7 +17,7 @@ from peers.tools.page.figures import Figures
 from peers.tools.page.markup import TOP_PEERS, render_files
 from tests.lab.screens import checks, chromium
 from tests.lab.screens.page_run import MACHINES, RealRun
-from tests.unit.peers.tools.page.made_up import HOSTILE, figures
+from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES, make_figures
 
 WIDE = 1100
 PHONE = 360
@@ -56,12 +56,16 @@ def look(browser: chromium.Browser, url: str, width: int, *, dark: bool) -> None
 def check_extremes(executable: str, folder: Path) -> None:
     """Checks made-up pages from file://, and leaves their pictures in the folder."""
     scenes: dict[str, Figures] = {
-        "empty": figures(0, 0, state="waiting"),
-        "few": figures(3, 5, state="paused"),
-        "many": figures(5000, 26_000, is_damaged=True),
-        "hostile": figures(len(HOSTILE), 900, names=HOSTILE, run_name=HOSTILE[1] + HOSTILE[6], state="finished"),
+        "empty": make_figures(0, 0, state="waiting"),
+        "few": make_figures(3, 5, state="paused"),
+        "many": make_figures(5000, 26_000, is_damaged=True),
+        "hostile": make_figures(
+            len(HOSTILE_NAMES), 900, names=HOSTILE_NAMES, run_name=HOSTILE_NAMES[1] + HOSTILE_NAMES[6], state="finished"
+        ),
     }
-    scenes["hostile"] = replace(scenes["hostile"], description="".join(HOSTILE), contact=HOSTILE[1] + HOSTILE[6])
+    scenes["hostile"] = replace(
+        scenes["hostile"], description="".join(HOSTILE_NAMES), contact=HOSTILE_NAMES[1] + HOSTILE_NAMES[6]
+    )
     with chromium.Browser(executable) as browser:
         for name, shown in scenes.items():
             (folder / name).mkdir(parents=True, exist_ok=True)
@@ -80,7 +84,9 @@ def check_extremes(executable: str, folder: Path) -> None:
 def _check_policy(browser: chromium.Browser, folder: Path) -> None:
     """Even markup that escaped would do nothing, since the page's policy refuses it."""
     broken = folder / "broken.html"
-    broken.write_text((folder / "index.html").read_text().replace("<main>", f"<main>{HOSTILE[0]}{HOSTILE[3]}"))
+    broken.write_text(
+        (folder / "index.html").read_text().replace("<main>", f"<main>{HOSTILE_NAMES[0]}{HOSTILE_NAMES[3]}")
+    )
     browser.open(broken.as_uri(), WIDE, 800)
     assert browser.read("document.title !== 'x' && getComputedStyle(document.body).display !== 'none'")
     assert sum("Content Security Policy" in problem for problem in browser.problems) == 2, browser.problems

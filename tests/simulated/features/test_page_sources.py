@@ -23,7 +23,7 @@ from swarm.storage.memory_store import MemoryStore
 from tests.simulated.features.inline_threads import without_threads as without_threads
 from tests.simulated.steering import _InMemory
 from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter
-from tests.unit.peers.tools.export.visitor import VISITOR, played, visitor
+from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_download, simulate_rounds
 
 NOTICE = "This page may be out of date"
 
@@ -31,7 +31,7 @@ NOTICE = "This page may be out of date"
 async def published(sim: Simulation, answering: list[PeerId], folder: Path) -> tuple[dict[str, Any], str]:
     """Updates a mirror from some nodes. Returns the figures and the HTML of its page."""
     run = sim.run_info
-    caller = visitor(sim)._caller
+    caller = make_visitor_download(sim)._caller
     unused = cast(Any, None)
     mirror = Mirror(Invite(run.id, (f"/ip4/127.0.0.1/tcp/1/p2p/{answering[0]}",)), folder, None, lambda text: None)
     mirror._next_dht_read_s = math.inf  # the in-memory network has no DHT
@@ -50,7 +50,7 @@ async def page_of(sim: Simulation, folder: Path, heard: SourceStatus) -> tuple[d
 
 def test_page_that_reaches_only_the_bootstrap_node_warns_and_keeps_its_rounds(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
+        sim = await simulate_rounds(make_charter(3, regions=REGIONS[:1]), 2)
         peers = [peer.id for peer in sim.peers.values()]
         server = await sim.start_witness(7)  # no voter, so it knows as little as a consortium's
 
@@ -77,7 +77,7 @@ def test_page_that_reaches_only_a_partitioned_peer_warns(tmp_path: Path) -> None
         sim = Simulation(make_charter(3, regions=REGIONS[:1]))
         late, *others = await asyncio.gather(*map(sim.start, range(3)))
         await sim.until_round(2)
-        sim.network.partition([late.id, VISITOR], [peer.id for peer in others])
+        sim.network.partition([late.id, VISITOR_ID], [peer.id for peer in others])
         await sim.until_round(5, 1, 2)
         figures, html = await published(sim, [late.id], tmp_path)
         assert figures["round"] < 5

@@ -23,7 +23,7 @@ from swarm.vector.flatten import elements, schema, schema_digest
 from tests.long import LAB
 from tests.simulation import make_charter
 from tests.unit.peers.models.checkpoints import make_checkpoint
-from tests.unit.peers.tools.export.ground import model_of
+from tests.unit.peers.tools.export.ground import make_model_table
 
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft reads it
 
@@ -35,7 +35,7 @@ class Founded:
         charter = make_charter(1)
         found = adopt(folder, charter.outer, charter.reduce, Lora(2))
         self.folder = folder
-        self.model = model_of(found)
+        self.model = make_model_table(found)
         self.sketch = found.files[SKETCH_NAME]
 
     def base(self, *, nf4: bool = False) -> Any:

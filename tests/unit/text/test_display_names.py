@@ -14,7 +14,7 @@ from swarm.storage.name_registry import MAX_NAME_BYTES, NAMES_FILE, NameRegistry
 from swarm.text import display_names
 from tests.processes.processes import run_in_process
 from tests.simulation import peer_identity
-from tests.unit.peers.tools.page.made_up import HOSTILE
+from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES
 
 RUN = "ab" * 32
 SCRIPTS = (
@@ -34,7 +34,7 @@ def stated(number: int, name: str = "pc", at: int = 1) -> wire.Sealed:
     return wire.seal(peer_identity(number), wire.Name(RUN, name, "DE", at))
 
 
-@pytest.mark.parametrize("name", [*SCRIPTS, *HOSTILE])
+@pytest.mark.parametrize("name", [*SCRIPTS, *HOSTILE_NAMES])
 def test_a_name_in_any_script_fits_into_a_statement(name: str) -> None:
     typed = consent.parse_display_name(name)
     assert typed

@@ -4,13 +4,13 @@ import pytest
 
 from peers.cli.run.ban import _resolve_peer
 from swarm.errors import UsageError
-from tests.unit.peers.tools.page.made_up import HOSTILE, peer_id
+from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES, peer_id
 
 ONE, OTHER, AWAY = map(peer_id, range(3))
 KNOWN = {ONE: "open", OTHER: "open"}
 
 
-@pytest.mark.parametrize("name", [*HOSTILE, "pc-1", "x", "...pc,"])
+@pytest.mark.parametrize("name", [*HOSTILE_NAMES, "pc-1", "x", "...pc,"])
 def test_unique_name_resolves_to_its_peer(name: str) -> None:
     assert _resolve_peer(name, KNOWN, {ONE: name, OTHER: "pc-2", AWAY: ""}, True) == ONE
 

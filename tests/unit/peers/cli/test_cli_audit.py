@@ -10,7 +10,7 @@ from swarm.sovereignty import statements
 from tests.governing import changed
 from tests.simulation import CREATED_S, make_charter
 from tests.unit.peers.cli.command_line import tapestry
-from tests.unit.peers.tools.lineage.folders import make_state
+from tests.unit.peers.tools.lineage.folders import write_state_folder
 from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger
 
 
@@ -124,7 +124,7 @@ def test_unusable_notary_file_is_reported(pair: tuple[PeerWithLedger, PeerWithLe
 def test_data_set_can_be_withdrawn_after_the_original_charter_expiry(tmp_path: Path) -> None:
     """An amendment may have moved the expiry, and the Shared Base keeps the data's influence past any expiry."""
     charter = changed(make_charter(3, elements=600), run={"expires": CREATED_S + 10**6})
-    make_state(tmp_path / "state", rounds=2, charter=charter)
+    write_state_folder(tmp_path / "state", rounds=2, charter=charter)
     found = json.loads(tapestry("withdraw", "manuals", "--state", tmp_path / "state", "--json")[0])
     assert found["rounds"] == [1, 2]
     assert found["last_clean"]["round"] == 0

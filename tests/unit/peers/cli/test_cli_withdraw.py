@@ -22,7 +22,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
-from tests.unit.peers.tools.lineage.folders import dataset, make_state, save_disk
+from tests.unit.peers.tools.lineage.folders import make_data_used, save_first_peers_store, write_state_folder
 
 POLICY = "ab" * 32
 CURRENT, LOST = peer_identity(0).peer_id, peer_identity(3).peer_id
@@ -40,14 +40,14 @@ def report(state: Path, *more: str, name: str = "manuals") -> dict[str, Any]:
 
 
 def begin_session(state: Path, ledger: Ledger, name: str) -> None:
-    data = [dataset(name, Label.OPEN)]
+    data = [make_data_used(name, Label.OPEN)]
     sessions.begin_session(state, ledger, policy=POLICY, data=data, isolation="none", owner="m0", at=0.0)
 
 
 @pytest.fixture
 def state(tmp_path: Path) -> Path:
     """A folder with two rounds on "manuals", and a packed shard beside it."""
-    make_state(tmp_path / "state", rounds=2, elements=600)
+    write_state_folder(tmp_path / "state", rounds=2, elements=600)
     (tmp_path / "state.packed").mkdir()
     (tmp_path / "state.packed/shard-00000").write_bytes(b"tokens")
     return tmp_path / "state"
@@ -70,7 +70,7 @@ def rejoined(tmp_path: Path) -> Path:
             begin_session(state, ledger, "manuals")
             await sim.start(0, policy=ActivePolicy(POLICY, Restrictions()), ledger=ledger)
             await sim.until_round(6, 0)
-            save_disk(sim, state, sim.committed(0))
+            save_first_peers_store(sim, state, sim.committed(0))
             await sim.finish()
 
     run_virtual(main())

@@ -8,6 +8,6 @@ from peers.demo.peer import PilotPeer
 from peers.demo.text.regions import PilotRegion
 
 
-def peer_of(peer_id: str, region: str, state: Path, own: Path | None = None) -> PilotPeer:
+def make_unstarted_peer(peer_id: str, region: str, state: Path, own: Path | None = None) -> PilotPeer:
     member = PilotMember(region, PilotRegion(region, {"de": "DE"}), state / "data", own)
     return PilotPeer(peer_id, member, state / "key", state, Mock())

@@ -11,7 +11,7 @@ EU, ASIA, SEA, LATE = (f"12D3KooW{name * 11}" for name in ("EuEu", "JpKr", "ViId
 DIGEST = "ab" * 32
 
 
-def made_up(rounds: int = 12) -> Result:
+def make_result(rounds: int = 12) -> Result:
     """A run of plausible shape: `SEA` is killed before round 5, `LATE` joins in round 8."""
 
     def roster(number: int) -> tuple[str, ...]:
@@ -87,7 +87,7 @@ def document(result: Result) -> dict[str, object]:
     return msgspec.to_builtins(result)
 
 
-class Outline(HTMLParser):
+class ParsedPage(HTMLParser):
     """Text of a page, addresses it refers to, and whether its tags are balanced."""
 
     def __init__(self, html: str) -> None:
@@ -111,6 +111,6 @@ class Outline(HTMLParser):
             self.text += data
 
 
-def readable(path: Path) -> str:
+def read_page_text(path: Path) -> str:
     """The page's text with plain spaces."""
-    return Outline(path.read_text("utf-8")).text
+    return ParsedPage(path.read_text("utf-8")).text

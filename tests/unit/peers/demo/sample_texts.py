@@ -4,7 +4,7 @@ import random
 from pathlib import Path
 
 
-def texts(folder: Path) -> Path:
+def write_region_texts(folder: Path) -> Path:
     """One labelled folder of text for each region of the demo."""
     for region, language in (("eu", "de"), ("east-asia", "ja"), ("southeast-asia", "vi")):
         home = folder / region

@@ -19,8 +19,8 @@ from swarm.identity.key import Identity
 from swarm.net.audited import DIRECTORY
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from tests.unit.peers.demo.peers import peer_of
-from tests.unit.peers.demo.sample_result import ASIA, EU, LATE, SEA, Outline, document, made_up
+from tests.unit.peers.demo.peers import make_unstarted_peer
+from tests.unit.peers.demo.sample_result import ASIA, EU, LATE, SEA, ParsedPage, document, make_result
 
 LANGUAGES = {"eu": ("de", "fr"), "east-asia": ("ja", "ko"), "southeast-asia": ("vi", "id")}
 EVERY = [language for languages in LANGUAGES.values() for language in languages]
@@ -106,7 +106,7 @@ def with_models(models: Mapping[str, Model] | None = None, sea: str = "aa") -> R
         },
         seconds=77.0,
     )
-    return msgspec.structs.replace(made_up(), sovereign=own)
+    return msgspec.structs.replace(make_result(), sovereign=own)
 
 
 def page(result: Result, folder: Path) -> str:
@@ -128,7 +128,7 @@ def test_scores_come_from_the_last_accepted_stage() -> None:
 
 def test_the_page_shows_base_shared_base_and_own_models_per_language(tmp_path: Path) -> None:
     html = page(with_models(), tmp_path)
-    text = Outline(html).text
+    text = ParsedPage(html).text
     for fact in (
         "fewer bits per byte, own models in their own languages7.1 %",
         "What each region takes home",
@@ -149,12 +149,12 @@ def test_the_page_shows_base_shared_base_and_own_models_per_language(tmp_path: P
     ):
         assert (fact in text) == (fact != "inside the region"), fact
     assert html.count("<strong>3.25</strong>") == 6, "two languages of each region"
-    assert Outline(html).open == []
+    assert ParsedPage(html).open == []
 
 
 def test_the_drawing_has_every_stage_and_every_signature(tmp_path: Path) -> None:
     drawing = page(with_models(), tmp_path).partition("<figure>")[2].partition("</figure>")[0]
-    seen = Outline(drawing)
+    seen = ParsedPage(drawing)
     assert seen.open == []
     assert seen.addresses == []
     for fact in ("Initial weights", "Shared Base of round 12", "12 of 12 commit records verified", "9 updates"):
@@ -175,7 +175,7 @@ def test_refused_stage_and_changed_ledger_are_reported(tmp_path: Path) -> None:
         "southeast-asia": model("southeast-asia", (stage("cpt", "southeast-asia", 0.5),), has_network=True),
     }
     result = with_models(models, sea="bb")
-    text = Outline(page(result, tmp_path)).text
+    text = ParsedPage(page(result, tmp_path)).text
     assert "eu's own model needs 4.000 bits per byte in German and French, the Shared Base 3.500: 14.3 % more." in text
     assert "The quality check refused stage sft: ko: forgotten." in text
     assert "east-asia has no model of its own. The quality check refused stage cpt: a canary." in text
@@ -196,7 +196,7 @@ def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
     )
     html = page(with_models({"eu": made}), tmp_path)
     assert "<script" not in html
-    assert Outline(html).text.count(evil) == 3
+    assert ParsedPage(html).text.count(evil) == 3
 
 
 def test_the_terminal_marks_the_languages_of_a_model() -> None:
@@ -250,7 +250,8 @@ def test_sent_bytes_are_counted_by_kind_and_destination(tmp_path: Path) -> None:
     ids = [Identity.generate().peer_id for _ in range(4)]
     first, second, abroad, bootstrap = ids
     peers = [
-        peer_of(peer, region, tmp_path / peer) for peer, region in ((first, "eu"), (second, "eu"), (abroad, "sea"))
+        make_unstarted_peer(peer, region, tmp_path / peer)
+        for peer, region in ((first, "eu"), (second, "eu"), (abroad, "sea"))
     ]
     sent = {
         first: [
@@ -290,6 +291,6 @@ def test_sent_bytes_are_counted_by_kind_and_destination(tmp_path: Path) -> None:
 
 
 def test_missing_ledger_is_an_error(tmp_path: Path) -> None:
-    peer = peer_of(EU, "eu", tmp_path)
+    peer = make_unstarted_peer(EU, "eu", tmp_path)
     with pytest.raises(StateError, match="cannot read the ledger"):
         ledger_digests([peer])

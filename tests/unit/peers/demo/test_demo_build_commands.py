@@ -20,7 +20,7 @@ from swarm.errors import TapestryError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Privacy, Use
-from tests.unit.peers.demo.peers import peer_of
+from tests.unit.peers.demo.peers import make_unstarted_peer
 
 REGIONS = ("eu", "east-asia", "southeast-asia")
 
@@ -126,7 +126,7 @@ def made(out: Path, notify: Callable[[str], None] = lambda _: None) -> dict[str,
     settings = PilotSettings(rounds=2, out=out, seed=0, build=True)
     for region in REGIONS:
         (settings.sovereign / region).mkdir(parents=True)
-    peers = [peer_of(region, region, out / "state", own=out / "data") for region in REGIONS]
+    peers = [make_unstarted_peer(region, region, out / "state", own=out / "data") for region in REGIONS]
     return make_models(settings, peers, out / "state0", notify)
 
 

@@ -22,8 +22,8 @@ from swarm import events
 from swarm.charter import manifest
 from swarm.errors import TapestryError
 from tests.long import LONG
-from tests.unit.peers.demo.peers import peer_of
-from tests.unit.peers.demo.sample_texts import texts
+from tests.unit.peers.demo.peers import make_unstarted_peer
+from tests.unit.peers.demo.sample_texts import write_region_texts
 
 
 def test_options_become_command_line_arguments() -> None:
@@ -43,7 +43,7 @@ def test_a_failure_gives_the_commands_own_cause_and_nothing_starts_after_the_end
 
 @LONG
 def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path: Path) -> None:
-    settings = Settings(rounds=2, out=tmp_path / "out", seed=0, data=texts(tmp_path / "data"))
+    settings = Settings(rounds=2, out=tmp_path / "out", seed=0, data=write_region_texts(tmp_path / "data"))
     with (
         patch.object(Settings, "setup", PropertyMock(return_value=TrainingSetup(vocabulary=300))),
         Commands() as commands,
@@ -69,7 +69,7 @@ def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path:
 
 @pytest.mark.parametrize(("counted_from", "killed_after"), [(9, 9), (20, 16)])
 def test_kill_waits_for_the_second_peer_but_not_forever(counted_from: int, killed_after: int, tmp_path: Path) -> None:
-    members = [peer_of(name, name, tmp_path).member for name in ("eu", "asia", "sea")]
+    members = [make_unstarted_peer(name, name, tmp_path).member for name in ("eu", "asia", "sea")]
     consortium = Mock(members=members, peer_id=str, key=Path, member_key=lambda member: Path(f"member-{member.name}"))
     shown = io.StringIO()
     commands = MagicMock(start=Mock(side_effect=lambda *_, **__: Mock()))
@@ -94,7 +94,7 @@ def test_kill_waits_for_the_second_peer_but_not_forever(counted_from: int, kille
 
 def test_spent_privacy_budgets_end_the_demo_once_too_few_members_train(tmp_path: Path) -> None:
     run = SharedRounds(Settings(rounds=25, out=tmp_path, seed=0, privacy="dp"), Mock(), Mock(), Mock())
-    eu, _, sea, fresh = run.peers = [peer_of(name, name, tmp_path) for name in ("eu", "asia", "sea", "sea")]
+    eu, _, sea, fresh = run.peers = [make_unstarted_peer(name, name, tmp_path) for name in ("eu", "asia", "sea", "sea")]
 
     def spend(peer: PilotPeer, number: int) -> None:
         peer.history.append(Mock(event=events.PrivacyBudgetSpent(round=number, epsilon=7.98, budget=8.0)))

@@ -19,8 +19,8 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from swarm.vector.grid import Grid
 from tests.long import LONG
-from tests.unit.peers.demo.sample_result import ASIA, EU, LATE, SEA, document, made_up, readable
-from tests.unit.peers.demo.sample_texts import texts
+from tests.unit.peers.demo.sample_result import ASIA, EU, LATE, SEA, document, make_result, read_page_text
+from tests.unit.peers.demo.sample_texts import write_region_texts
 
 SPENT = Spending(
     unit="document",
@@ -37,7 +37,7 @@ GRID = Grid(1000, 600)
 
 @pytest.mark.parametrize("tier", [None, "dp", "secagg"])
 def test_every_byte_has_one_member_whose_policy_demands_the_tier(tier: PilotTier | None, tmp_path: Path) -> None:
-    data = texts(tmp_path / "data")
+    data = write_region_texts(tmp_path / "data")
     settings = Settings(rounds=2, out=tmp_path / "out", seed=0, data=data, privacy=tier)
     settings.out.mkdir()
     pilot_data = prepare_data(settings, lambda _: None)
@@ -55,7 +55,7 @@ def test_every_byte_has_one_member_whose_policy_demands_the_tier(tier: PilotTier
 
 
 def test_text_that_demands_another_tier_is_refused(tmp_path: Path) -> None:
-    policy = texts(tmp_path / "data") / "eu" / "policy.toml"
+    policy = write_region_texts(tmp_path / "data") / "eu" / "policy.toml"
     table = "[dp]\nepsilon = 1.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
     policy.write_text(policy.read_text() + f'privacy = "dp"\n{table}')
     settings = Settings(rounds=2, out=tmp_path, seed=0, data=tmp_path / "data", privacy="secagg")
@@ -126,7 +126,7 @@ def test_a_regions_sum_counts_as_a_part_where_all_regions_mask_together(tmp_path
 
 
 def with_privacy(tier: str, spent: Spending | None, masked: MaskedWire | None = None) -> dict[str, object]:
-    result = made_up()
+    result = make_result()
     scores = {
         language: msgspec.structs.replace(each, clear=each.shared - 0.5)
         for language, each in result.bits_per_byte.items()
@@ -146,7 +146,7 @@ def with_privacy(tier: str, spent: Spending | None, masked: MaskedWire | None = 
 
 @LONG
 def test_the_page_shows_tier_and_epsilon_of_every_peer(tmp_path: Path) -> None:
-    text = readable(write_report(with_privacy("dp", SPENT), tmp_path))
+    text = read_page_text(write_report(with_privacy("dp", SPENT), tmp_path))
     for fact in (
         "record-level differential privacy",
         "member of east-asia",
@@ -176,7 +176,7 @@ def test_the_page_shows_what_masked_sums_put_on_the_wire(tmp_path: Path) -> None
         circles={"eu": (3, 3, 0)},
         ended={"too_late": 2},
     )
-    text = readable(write_report(with_privacy("secagg", None, masked), tmp_path))
+    text = read_page_text(write_report(with_privacy("secagg", None, masked), tmp_path))
     for fact in (
         "masked sums",
         "72,000",

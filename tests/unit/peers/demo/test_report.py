@@ -11,7 +11,17 @@ from peers.demo.findings import headline
 from peers.demo.report import write_report
 from peers.demo.result import LanguageScore, PrivacyOfRun, Result, Steering
 from tests.long import LONG
-from tests.unit.peers.demo.sample_result import ASIA, DIGEST, EU, LATE, SEA, Outline, document, made_up, readable
+from tests.unit.peers.demo.sample_result import (
+    ASIA,
+    DIGEST,
+    EU,
+    LATE,
+    SEA,
+    ParsedPage,
+    document,
+    make_result,
+    read_page_text,
+)
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
@@ -22,11 +32,11 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ledger = folder / "peers" / EU / "ledger.jsonl"
     ledger.parent.mkdir(parents=True)
     ledger.write_text("")
-    return write_report(document(made_up()), folder)
+    return write_report(document(make_result()), folder)
 
 
 def test_the_page_is_whole_and_self_contained(written: Path) -> None:
-    outline = Outline(written.read_text("utf-8"))
+    outline = ParsedPage(written.read_text("utf-8"))
     assert outline.open == []
     outside = [a for a in outline.addresses if not a.startswith("data:image/png;base64,")]
     assert outside == [f"peers/{EU}/ledger.jsonl"]
@@ -36,8 +46,8 @@ def test_the_page_is_whole_and_self_contained(written: Path) -> None:
 
 
 def test_page_reports_the_results_and_events_of_the_run(written: Path) -> None:
-    text = readable(written)
-    mean = findings.average_score(made_up())
+    text = read_page_text(written)
+    mean = findings.average_score(make_result())
     assert mean is not None
     assert "The Shared Base beats every region alone" in text
     assert f"{mean.shared:.2f}" in text
@@ -64,7 +74,7 @@ def test_averages_and_headline() -> None:
         "de": LanguageScore(untrained=8, shared=3, alone={"eu": 2, "asia": 7}),
         "ja": LanguageScore(untrained=8, shared=3, alone={"eu": 6, "asia": 5}),
     }
-    result = msgspec.structs.replace(made_up(), bits_per_byte=scores)
+    result = msgspec.structs.replace(make_result(), bits_per_byte=scores)
     mean = findings.average_score(result)
     assert mean is not None
     assert (*findings.best_alone(mean), mean.shared) == ("eu", 4, 3)
@@ -79,8 +89,8 @@ def test_averages_and_headline() -> None:
 @LONG
 def test_differing_base_digests_are_shown(tmp_path: Path) -> None:
     digests = {EU: DIGEST, ASIA: DIGEST, LATE: "cd" * 32}
-    result = msgspec.structs.replace(made_up(), base_digests=digests)
-    text = readable(write_report(document(result), tmp_path))
+    result = msgspec.structs.replace(make_result(), base_digests=digests)
+    text = read_page_text(write_report(document(result), tmp_path))
     assert "The peers do not hold the same Shared Base." in text
     assert "2 of 3" in text
     assert len(re.findall("differs", text)) == 1
@@ -90,7 +100,7 @@ def test_differing_base_digests_are_shown(tmp_path: Path) -> None:
 def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
     evil = '<script>"&'
     result = msgspec.structs.replace(
-        made_up(3),
+        make_result(3),
         corpus=evil,
         notes=(evil,),
         settings={evil: evil},
@@ -101,7 +111,7 @@ def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
     )
     html = write_report(document(result), tmp_path).read_text("utf-8")
     assert "<script" not in html
-    assert Outline(html).text.count(evil) == 7
+    assert ParsedPage(html).text.count(evil) == 7
 
 
 def test_a_run_with_nothing_to_show_still_has_a_report(tmp_path: Path) -> None:
@@ -123,7 +133,7 @@ def test_a_run_with_nothing_to_show_still_has_a_report(tmp_path: Path) -> None:
 
 
 def test_plots_are_drawn_for_a_short_run_without_kill_or_join() -> None:
-    result = msgspec.structs.replace(made_up(2), killed=None, joined=None, steering=None)
+    result = msgspec.structs.replace(make_result(2), killed=None, joined=None, steering=None)
     drawn = plots.draw(result, plots.DARK)
     assert set(drawn) == {"bits_per_byte", "loss", "rounds", "bytes_sent"}
     assert findings.killed_before_round(result) is None

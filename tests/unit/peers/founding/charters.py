@@ -9,7 +9,7 @@ from swarm.charter.rules import check_charter
 from tests.unit.charter import samples
 
 
-def founded(parameters: float, options: RunOptions) -> Charter:
+def make_home_run_charter(parameters: float, options: RunOptions) -> Charter:
     draft = samples.charter()
     draft = replace(
         draft,

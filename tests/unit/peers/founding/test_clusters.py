@@ -22,7 +22,7 @@ from swarm.errors import CharterError
 from swarm.net import wire
 from swarm.round.deadlines import Phase, scaled_deadlines
 from swarm.vector.digest import LEAF_BYTES
-from tests.unit.peers.founding.charters import founded
+from tests.unit.peers.founding.charters import make_home_run_charter
 
 DENSE = 70_553_706_496
 MOE = 235_093_634_560
@@ -122,8 +122,8 @@ def test_the_wait_for_secure_sums_is_in_the_plan() -> None:
 
 def test_only_members_and_clusters_get_contiguous_fragments() -> None:
     assert planned(10**9)[0].training.fragment_layout == "contiguous"
-    assert founded(1e9, RunOptions(tflops=3200)).training.fragment_layout == "contiguous"
-    assert founded(1e9, RunOptions(tflops=400)).training.fragment_layout == "strided"
+    assert make_home_run_charter(1e9, RunOptions(tflops=3200)).training.fragment_layout == "contiguous"
+    assert make_home_run_charter(1e9, RunOptions(tflops=400)).training.fragment_layout == "strided"
 
 
 def test_two_trillion_parameters_fit_into_frames() -> None:
@@ -143,5 +143,5 @@ def test_large_custom_model_has_fragments(tmp_path: Path, monkeypatch: pytest.Mo
         "peers.models.state_dict.read_state_dict", lambda _: SimpleNamespace(named_in=lambda model: model)
     )
     options = RunOptions(adopt=tmp_path / "net.safetensors")
-    charters = (own_model.PRESET.complete(founded(size, RunOptions()), options) for size in (1e6, 1e8))
+    charters = (own_model.PRESET.complete(make_home_run_charter(size, RunOptions()), options) for size in (1e6, 1e8))
     assert [charter.training.fragments for charter in charters] == [1, 4]

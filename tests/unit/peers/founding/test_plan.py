@@ -15,7 +15,7 @@ from peers.founding.options import RunOptions
 from swarm.charter.manifest import DECAY_SHARE, Corpus, Data, SecureSum
 from swarm.errors import UsageError
 from tests.paths import RESULTS
-from tests.unit.peers.founding.charters import founded
+from tests.unit.peers.founding.charters import make_home_run_charter
 
 
 class Terminal(io.StringIO):
@@ -51,7 +51,7 @@ def test_a_terminal_is_asked_for_what_is_missing(
 
 def test_plan_states_its_assumptions_without_a_terminal() -> None:
     options = expected_swarm.ask_for_expected_swarm(RunOptions())
-    said = "\n".join(summary.format_plan(founded(1e9, options), options))
+    said = "\n".join(summary.format_plan(make_home_run_charter(1e9, options), options))
     assert "8 PCs for 8 hours a day, at 10 TFLOP/s each (assumed" in said
     assert "--tflops 0.05" in said
     with pytest.raises(UsageError, match="--tflops takes a number"):
@@ -62,7 +62,7 @@ def test_plan_states_its_assumptions_without_a_terminal() -> None:
 
 @pytest.mark.parametrize("peers", [8, 50, 200])
 def test_the_tokens_last_the_expected_swarm_for_all_days(peers: int) -> None:
-    charter = founded(1e9, options := RunOptions(peers=peers, tflops=30))
+    charter = make_home_run_charter(1e9, options := RunOptions(peers=peers, tflops=30))
     assert charter.lr_decay.tokens == pytest.approx(peers * 5000 * 90 * 86_400)
     assert "after about 72 days, and is at a hundredth after 90 days" in summary.format_plan(charter, options)[1]
 
@@ -71,20 +71,24 @@ def test_the_tokens_last_the_expected_swarm_for_all_days(peers: int) -> None:
 def test_repeats_and_tokens_that_do_not_fit_the_days_are_named(billions: int, remedy: str) -> None:
     options = RunOptions(peers=8, tflops=10, tokens=billions * 10**9)
     text = Corpus(name="laws", digest="", bytes=1, tokens=10**9, licences=(), share=1)
-    *_, advice, repeats = summary.format_plan(replace(founded(1e9, options), data=Data(corpora=(text,))), options)
+    *_, advice, repeats = summary.format_plan(
+        replace(make_home_run_charter(1e9, options), data=Data(corpora=(text,))), options
+    )
     assert remedy in advice
     assert f"laws is read {billions}.00 times" in repeats
 
 
 def test_cpus_get_short_steps_unless_the_founder_types_others() -> None:
     options = RunOptions(tflops=0.05)
-    short, typed = (founded(135e6, one).training for one in (options, changed(options, sequence_length=1024)))
+    short, typed = (
+        make_home_run_charter(135e6, one).training for one in (options, changed(options, sequence_length=1024))
+    )
     assert (short.batch_size, short.sequence_length, short.round_seconds) == (2, 128, 41)
     assert (typed.batch_size, typed.sequence_length, typed.round_seconds) == (1, 1024, 66)
 
 
 def test_the_report_of_a_secure_run_counts_the_wait_for_its_rounds() -> None:
-    charter = founded(1e9, options := RunOptions(peers=3, aggregation="secure_sum"))
+    charter = make_home_run_charter(1e9, options := RunOptions(peers=3, aggregation="secure_sum"))
     training = replace(charter.training, waits=True, fragments=1, round_seconds=0)
     charter = replace(charter, training=training, aggregation=SecureSum())
     fields, lines = summary.report(charter, options)
@@ -97,7 +101,7 @@ def test_the_report_of_a_secure_run_counts_the_wait_for_its_rounds() -> None:
 
 
 def days_of(options: RunOptions) -> int:
-    return summary.hyperparameters_json(with_spare_days(founded(1e9, options), options))["days"]
+    return summary.hyperparameters_json(with_spare_days(make_home_run_charter(1e9, options), options))["days"]
 
 
 @pytest.mark.parametrize(("peers", "name"), [(8, "decay-8"), (50, "seed-0/home"), (200, "decay-200")])

@@ -13,7 +13,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import MIN_SHARE, SecureSum
 from swarm.diloco.token_estimate import RunTokenEstimate
 from swarm.storage.tokens import count_tokens
-from tests.unit.peers.founding.charters import founded
+from tests.unit.peers.founding.charters import make_home_run_charter
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ from tests.unit.peers.founding.charters import founded
 def test_a_round_has_time_for_links_and_steps(
     parameters: float, options: RunOptions, seconds: float, codec: str
 ) -> None:
-    charter = founded(parameters, options)
+    charter = make_home_run_charter(parameters, options)
     assert (charter.training.round_seconds, charter.reduce.codec) == (seconds, codec)
     is_shortened = options.link_mbit > 20 and not options.inner_steps
     assert seconds > (4 if is_shortened else 7) * step_seconds(charter)
@@ -44,24 +44,24 @@ def test_a_round_has_time_for_links_and_steps(
     [(14e6, 2**18, 18), (134e6, 2**18, 128), (135e6, 2**19, 65), (1e9, 2**20, 239), (7e9, 2**20, 1669)],
 )
 def test_large_models_get_larger_chunks(parameters: float, elements: int, chunks_a_round: int) -> None:
-    run = Run(founded(parameters, RunOptions()))
+    run = Run(make_home_run_charter(parameters, RunOptions()))
     assert (run.grid.chunk_elements, run.of_round(1).grid.chunks) == (elements, chunks_a_round)
     assert run.chunk_size_ratio == elements // 2**18
 
 
 def test_a_founder_is_warned_of_small_cards_and_short_rounds() -> None:
     options = RunOptions(round_seconds=10, tokens=20 * 10**9)
-    link, step = summary.hyperparameter_warnings(founded(1e9, options), options)
-    assert "too much for --gpu-gb 8" in summary.hyperparameter_warnings(founded(3e9, options), options)[1]
+    link, step = summary.hyperparameter_warnings(make_home_run_charter(1e9, options), options)
+    assert "too much for --gpu-gb 8" in summary.hyperparameter_warnings(make_home_run_charter(3e9, options), options)[1]
     assert "need rounds of 300 s" in link
     assert "lower --batch-size" in step
     options = RunOptions(tokens=20 * 10**9)
-    assert not summary.hyperparameter_warnings(founded(1e9, options), options)
+    assert not summary.hyperparameter_warnings(make_home_run_charter(1e9, options), options)
 
 
 @pytest.mark.parametrize("parameters", [1e6, 135e6, 1e9])
 def test_token_claims_count_in_full_at_tenfold_speed_and_impossible_ones_are_capped(parameters: float) -> None:
-    charter = founded(parameters, RunOptions())
+    charter = make_home_run_charter(parameters, RunOptions())
     training = charter.training
     slow = int(training.round_seconds / step_seconds(charter)) * training.batch_size * training.sequence_length
     assert count_tokens(charter, [slow, slow, 10 * slow]) == 12 * slow
@@ -71,7 +71,7 @@ def test_token_claims_count_in_full_at_tenfold_speed_and_impossible_ones_are_cap
 
 @pytest.mark.parametrize(("peers", "round_steps"), [(1, 5000), (8, 100), (50, 3)])
 def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(peers: int, round_steps: int) -> None:
-    charter = founded(135e6, RunOptions(tokens=2_000_000, batch_size=1, sequence_length=1000))
+    charter = make_home_run_charter(135e6, RunOptions(tokens=2_000_000, batch_size=1, sequence_length=1000))
     count = RunTokenEstimate()
     shares = dict[int, float]()
     for step in range(2400 // peers):
@@ -94,8 +94,8 @@ def test_found_says_how_many_auxiliary_peers_the_bytes_need() -> None:
 
 
 def test_a_run_from_scratch_has_muon_unless_the_founder_chooses() -> None:
-    usual = founded(1e9, RunOptions())
-    other = founded(1e9, RunOptions(inner_optimizer="adamw"))
+    usual = make_home_run_charter(1e9, RunOptions())
+    other = make_home_run_charter(1e9, RunOptions(inner_optimizer="adamw"))
     assert [summary.hyperparameters_json(each)["inner_optimizer"] for each in (usual, other)] == ["muon", "adamw"]
     assert any(
         "Muon" in line and "--inner-optimizer" in line for line in summary.format_hyperparameters(usual, RunOptions())
@@ -106,7 +106,7 @@ def test_a_run_from_scratch_has_muon_unless_the_founder_chooses() -> None:
 
 def test_secure_sum_range_scales_with_the_steps_in_a_timed_round() -> None:
     def ranges(round_seconds: float, inner_steps: int, fragments: int = 1) -> tuple[float, float]:
-        made = founded(135e6, RunOptions(batch_size=8, sequence_length=1024))
+        made = make_home_run_charter(135e6, RunOptions(batch_size=8, sequence_length=1024))
         training = replace(made.training, inner_lr=3e-5, inner_steps=inner_steps, round_seconds=round_seconds)
         training = replace(training, fragments=fragments)
         rule = with_secure_sum_ranges(replace(made, training=training, aggregation=SecureSum())).aggregation

@@ -24,7 +24,7 @@ from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
 from tests.long import lab_after
 from tests.unit.peers.models.architectures import CONFIGS, make_model
-from tests.unit.peers.tools.export.ground import model_of
+from tests.unit.peers.tools.export.ground import make_model_table
 
 _IN_CI = ("gpt2", "gpt_neox", "deepseek_v3")
 """Transposed and tied layers; renamed ones; fused experts with an adapter, and buffers in float32."""
@@ -33,7 +33,7 @@ _OTHERS = sorted(CONFIGS.keys() - {*_IN_CI, "mamba2"})
 
 
 def _trained(frozen: Path) -> tuple[Model, np.ndarray]:
-    model = model_of(adopt(frozen, Nesterov(momentum=0.0), Reduce(), Lora(4)))
+    model = make_model_table(adopt(frozen, Nesterov(momentum=0.0), Reduce(), Lora(4)))
     return model, np.random.default_rng(0).normal(0, 0.05, model.parameters).astype(np.float32)
 
 

@@ -36,8 +36,8 @@ from swarm.storage.resume import read_initial_weights
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
 from tests.unit.peers.models.architectures import WITH_TOWERS, make_model
-from tests.unit.peers.tools.build.ground import Member
-from tests.unit.peers.tools.export.ground import told
+from tests.unit.peers.tools.build.ground import MemberData
+from tests.unit.peers.tools.export.ground import tapestry_json
 
 WEIGHTS = "model.safetensors"
 
@@ -83,7 +83,7 @@ def assert_same_layout(export: Path, original: Path) -> None:
 def test_exports_have_the_original_layout(name: str, tmp_path: Path) -> None:
     original = published(name, tmp_path / "original")
     charter, state, base_N = found(original, tmp_path)
-    assert not told("export", state, "--out", tmp_path / "export", "--round", 0)["warnings"]
+    assert not tapestry_json("export", state, "--out", tmp_path / "export", "--round", 0)["warnings"]
     keeps_tower = hasattr(load_model(original).config, "vision_config")
     assert loads_without_tower(charter.model.config_json) != keeps_tower
     assert_same_layout(tmp_path / "export", original)
@@ -120,7 +120,7 @@ def test_run_without_a_stored_tower_exports_its_language_model_with_a_warning(
     monkeypatch.setattr(signal, "signal", lambda *_: signal.SIG_DFL)  # `final_model` takes over Ctrl+C
     original = published("qwen3_5", tmp_path / "original")
     _, state, _ = found(original, tmp_path)
-    (warning,) = told("export", state, "--out", tmp_path / "export", "--round", 0)["warnings"]
+    (warning,) = tapestry_json("export", state, "--out", tmp_path / "export", "--round", 0)["warnings"]
     assert "only the language model" in warning
     assert warning in final_model(state, cast(Any, SimpleNamespace(is_final=True, round=0)))[1]
     exported = AutoModelForCausalLM.from_pretrained(tmp_path / "export", dtype=torch.float32)
@@ -142,7 +142,7 @@ def test_peers_of_0_10_are_told_to_upgrade_only_if_they_cannot_load_the_model(
 
 def test_a_build_warns_that_it_will_lack_the_tower(tmp_path: Path) -> None:
     _, state, _ = found(published("qwen3_5", tmp_path / "original"), tmp_path)
-    data = Member(tmp_path / "member").folder
+    data = MemberData(tmp_path / "member").folder
     argv = ("build", "new", tmp_path / "build", "--base", state, "--data", data, "--jurisdiction", "DE")
     result = CliRunner().invoke(app, [str(word) for word in argv])
     assert result.exit_code == 0, result.output

@@ -5,7 +5,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 
 
-def tapestry(*words: object, code: int = 0) -> str:
+def tapestry_build(*words: object, code: int = 0) -> str:
     result = CliRunner().invoke(app, ["build", *(str(word) for word in words)])
     assert result.exit_code == code, result.output
     if code:

@@ -4,17 +4,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.peers.tools.build.ground import Member, make_state
+from tests.unit.peers.tools.build.ground import MemberData, write_model_state_folder
 
 
 @pytest.fixture(scope="session")
 def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A peer's state folder; no test may change it."""
     folder = tmp_path_factory.mktemp("played") / "state"
-    make_state(folder)
+    write_model_state_folder(folder)
     return folder
 
 
 @pytest.fixture
-def member(tmp_path: Path) -> Member:
-    return Member(tmp_path / "data")
+def member(tmp_path: Path) -> MemberData:
+    return MemberData(tmp_path / "data")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 
-class Disk:
+class SyncRecorder:
     """Records `os.fsync` calls, up to the last time that a file of the given name was moved into place."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, record: str) -> None:

@@ -17,12 +17,12 @@ from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, sign_charter
 from tests.processes.credentials import TINY_MODEL
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter
-from tests.unit.peers.tools.lineage.folders import save_disk
+from tests.unit.peers.tools.lineage.folders import save_first_peers_store
 
-LONGEST = 128
+CONTEXT_LENGTH = 128
 ROUNDS = 2
-OWN, OTHER = "notes of the ministry", "held-out French"
-"""Names of data sets in `Member.policy`."""
+PRIVATE_NOTES, HELD_OUT_FRENCH = "notes of the ministry", "held-out French"
+"""Names of data sets in `MemberData.policy`."""
 _WORDS = {
     "de": ("der", "Fluss", "trägt", "einen", "Stein", "über", "das", "Land", "und", "schweigt"),
     "fr": ("la", "rivière", "porte", "une", "pierre", "à", "travers", "le", "pays", "silencieux"),
@@ -40,7 +40,7 @@ class _Seeded(Simulation):
         return self._zero_N.copy()
 
 
-def make_state(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None) -> None:
+def write_model_state_folder(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None) -> None:
     """Simulates three peers for some rounds, and writes peer 0's records, means and initial weights.
 
     With a `checkpoint`, the run starts from its weights, and its tokenizer is stored where a peer keeps it.
@@ -52,7 +52,7 @@ def make_state(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None
     charter = make_charter(3)
     state.mkdir(parents=True)
     if checkpoint is None:
-        config = json.dumps({**TINY_MODEL, "max_position_embeddings": LONGEST})
+        config = json.dumps({**TINY_MODEL, "max_position_embeddings": CONTEXT_LENGTH})
         zero = initial_state(config, 0, charter.outer, charter.reduce)
         names: dict[str, str] = {"config_json": config}
     else:
@@ -61,10 +61,10 @@ def make_state(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None
         names = {"config_json": adopted.config_json, "tokenizer_digest": adopted.tokenizer_digest}
         keep_tokenizer(state, checkpoint, adopted.tokenizer_digest)
     model = Model(parameters=zero.parameters, schema_digest=zero.schema_digest, state_digest=zero.state_digest, **names)
-    play(state, msgspec.structs.replace(charter, model=model), zero.base, rounds)
+    simulate_run_into(state, msgspec.structs.replace(charter, model=model), zero.base, rounds)
 
 
-def play(state: Path, charter: Charter, zero_N: np.ndarray, rounds: int) -> None:
+def simulate_run_into(state: Path, charter: Charter, zero_N: np.ndarray, rounds: int) -> None:
     """Simulates three peers from the given initial weights, and writes peer 0's files into a folder."""
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
 
@@ -72,18 +72,18 @@ def play(state: Path, charter: Charter, zero_N: np.ndarray, rounds: int) -> None
         sim = _Seeded(charter, zero_N)
         await asyncio.gather(*(sim.start(number) for number in range(3)))
         await sim.until_round(rounds)
-        save_disk(sim, state, rounds)
+        save_first_peers_store(sim, state, rounds)
         await sim.finish()
 
     run_virtual(main())
 
 
-def text(language: str, seed: int, words: int = 2000) -> str:
+def make_text(language: str, seed: int, words: int = 2000) -> str:
     """Made-up text in which each language has words of its own."""
     return " ".join(random.Random(seed).choices(_WORDS[language], k=words)) + "\n"
 
 
-class Member:
+class MemberData:
     """A member's data folder; every data set in it is one file."""
 
     def __init__(self, folder: Path) -> None:
@@ -92,9 +92,9 @@ class Member:
         self.policy: dict[str, dict[str, Any]] = {}
         self.isolation = "none"
         folder.mkdir()
-        self.add(OWN, "notes.txt", text("de", 1), label="private")
-        self.add("held-out German", "held/de.txt", text("de", 2), uses=["evaluation"])
-        self.add(OTHER, "held/fr.txt", text("fr", 3), uses=["evaluation"], language="fr")
+        self.add(PRIVATE_NOTES, "notes.txt", make_text("de", 1), label="private")
+        self.add("held-out German", "held/de.txt", make_text("de", 2), uses=["evaluation"])
+        self.add(HELD_OUT_FRENCH, "held/fr.txt", make_text("fr", 3), uses=["evaluation"], language="fr")
 
     def add(self, name: str, file: str, content: str, **more: object) -> Path:
         """One more data set, open German for builds unless `more` says otherwise."""

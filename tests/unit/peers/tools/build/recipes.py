@@ -1,11 +1,11 @@
 """Sample recipes."""
 
-from tests.unit.peers.tools.build.ground import OWN
+from tests.unit.peers.tools.build.ground import PRIVATE_NOTES
 
-RECIPE = f"""version = 1
+ONE_STAGE_RECIPE = f"""version = 1
 [[stage]]
 stage = "cpt"
-data = ["{OWN}"]
+data = ["{PRIVATE_NOTES}"]
 steps = 6
 batch_size = 2
 sequence_length = 64

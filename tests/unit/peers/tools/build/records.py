@@ -15,7 +15,7 @@ from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
 
 
-def used(name: str, label: Label = Label.OPEN, **fields: object) -> DataUsed:
+def make_data_used(name: str, label: Label = Label.OPEN, **fields: object) -> DataUsed:
     data = DataUsed(
         name=name,
         label=label,
@@ -28,30 +28,33 @@ def used(name: str, label: Label = Label.OPEN, **fields: object) -> DataUsed:
     return msgspec.structs.replace(data, **fields)
 
 
-def score(language: str, after: float, base: float = 3.0, *, is_own: bool = False) -> LanguageScore:
+def make_language_score(language: str, after: float, base: float = 3.0, *, is_own: bool = False) -> LanguageScore:
     return LanguageScore(language=language, is_own=is_own, base=base, before=base, after=after, scored_bytes=100)
 
 
-def exposed(bits: float) -> CanaryScore:
+def make_canary_score(bits: float) -> CanaryScore:
     return CanaryScore(rank=1, alternatives=1023, exposure_bits=bits)
 
 
-GOOD = Evaluation(languages=(score("de", 2.5, is_own=True), score("fr", 3.1)), canaries=(exposed(1.0), exposed(2.0)))
+GOOD_EVALUATION = Evaluation(
+    languages=(make_language_score("de", 2.5, is_own=True), make_language_score("fr", 3.1)),
+    canaries=(make_canary_score(1.0), make_canary_score(2.0)),
+)
 
 
-def stage(n: int = 1, parent: str = "base", **fields: object) -> Stage:
+def make_stage(n: int = 1, parent: str = "base", **fields: object) -> Stage:
     """An accepted stage."""
     made = Stage(
         number=n,
         name="cpt",
         method="lora",
-        data=(used("notes"),),
+        data=(make_data_used("notes"),),
         settings=Settings(),
         canaries=Canaries(),
         parent=parent,
         result=f"result {n}",
         folder=f"{n}-cpt",
-        evaluation=GOOD,
+        evaluation=GOOD_EVALUATION,
         limits=Limits(),
         verdict="accepted",
         reasons=(),
@@ -64,7 +67,7 @@ def stage(n: int = 1, parent: str = "base", **fields: object) -> Stage:
     return msgspec.structs.replace(made, **fields)
 
 
-def record(*stages: Stage, **fields: object) -> BuildManifest:
+def make_manifest(*stages: Stage, **fields: object) -> BuildManifest:
     base = Base(run_id="11" * 32, round=2, record="22" * 32, state="33" * 32, checkpoint="state", weights="base")
     made = BuildManifest(
         code="0",
@@ -80,7 +83,7 @@ def record(*stages: Stage, **fields: object) -> BuildManifest:
     return msgspec.structs.replace(made, **fields)
 
 
-def weights(folder: Path, value: float, name: str = "model.safetensors") -> Path:
+def write_weights(folder: Path, value: float, name: str = "model.safetensors") -> Path:
     """A folder with one small safetensors file."""
     folder.mkdir(parents=True)
     replace_file(folder / name, safetensors_parts({"w": np.full(4, value, np.float32)}))

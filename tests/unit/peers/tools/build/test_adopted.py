@@ -17,8 +17,8 @@ from swarm.errors import LineageError
 from tests.command_line import tapestry
 from tests.long import LONG
 from tests.unit.peers.models.checkpoints import make_checkpoint
-from tests.unit.peers.tools.build.ground import ROUNDS, Member, make_state
-from tests.unit.peers.tools.lineage.folders import ME
+from tests.unit.peers.tools.build.ground import ROUNDS, MemberData, write_model_state_folder
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +29,7 @@ def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def played(checkpoint: Path) -> Path:
     """A peer's state folder with the tokenizer that it was given; no test may change it."""
-    make_state(checkpoint.parent / "state", ROUNDS, checkpoint)
+    write_model_state_folder(checkpoint.parent / "state", ROUNDS, checkpoint)
     return checkpoint.parent / "state"
 
 
@@ -48,11 +48,11 @@ def older(kept: Path) -> Path:
 
 @pytest.fixture
 def key(tmp_path: Path) -> Path:
-    ME.save(tmp_path / "peer.key")
+    OWN_IDENTITY.save(tmp_path / "peer.key")
     return tmp_path / "peer.key"
 
 
-def is_built_on(base: Path, member: Member, build: Path, checkpoint: Path) -> None:
+def is_built_on(base: Path, member: MemberData, build: Path, checkpoint: Path) -> None:
     """Checks that a build can start from `base`, and uses the run's tokenizer."""
     tapestry("build", "new", build, "--base", base, "--data", member.folder, "--jurisdiction", "DE")
     assert tokenizer_digest_of(build / BASE_FOLDER) == tokenizer_digest_of(checkpoint)
@@ -67,7 +67,7 @@ def test_signed_base_can_be_built_on(
     request: pytest.FixtureRequest,
     checkpoint: Path,
     key: Path,
-    member: Member,
+    member: MemberData,
     tmp_path: Path,
 ) -> None:
     state: Path = request.getfixturevalue(folder)
@@ -83,7 +83,7 @@ def test_signed_base_can_be_built_on(
 
 @pytest.mark.parametrize("folder", ["kept", "older"])
 def test_exit_bundle_can_be_built_on(
-    folder: str, request: pytest.FixtureRequest, checkpoint: Path, key: Path, member: Member, tmp_path: Path
+    folder: str, request: pytest.FixtureRequest, checkpoint: Path, key: Path, member: MemberData, tmp_path: Path
 ) -> None:
     state: Path = request.getfixturevalue(folder)
     bundle = tmp_path / "bundle.tar"
@@ -106,14 +106,16 @@ def test_bundle_adds_the_tokenizer_to_a_base_signed_without_one(kept: Path, chec
     tapestry("lineage", "sign", "--state", kept, "--identity", key)
     for name in tokenizer_files(kept / "shared-base"):
         (kept / "shared-base" / name).unlink()
-    write_bundle(kept, kept.parent / "bundle.tar", ME, Extras(), at=0.0)
+    write_bundle(kept, kept.parent / "bundle.tar", OWN_IDENTITY, Extras(), at=0.0)
     into = kept.parent / "into"
     into.mkdir()
     check_bundle(kept.parent / "bundle.tar", read_run(kept, None).id, (), into)
     assert tokenizer_digest_of(into / "state" / "shared-base") == tokenizer_digest_of(checkpoint)
 
 
-def test_missing_tokenizer_error_says_where_to_copy_it(kept: Path, key: Path, member: Member, tmp_path: Path) -> None:
+def test_missing_tokenizer_error_says_where_to_copy_it(
+    kept: Path, key: Path, member: MemberData, tmp_path: Path
+) -> None:
     tapestry("lineage", "sign", "--state", kept, "--identity", key)
     signed = (kept / "shared-base" / STATEMENT_NAME).read_bytes()
     shutil.rmtree(kept / "tokenizer")
@@ -149,7 +151,7 @@ def test_wrong_tokenizer_in_a_bundle_is_detected(
 ) -> None:
     put_in([BundleFile.of("state/tokenizer/tokenizer.json", b"{}")])
     with pytest.raises(LineageError, match="state/tokenizer is not the tokenizer that the charter names"):
-        write_bundle(kept, tmp_path / "bundle.tar", ME, Extras(), at=0.0)
+        write_bundle(kept, tmp_path / "bundle.tar", OWN_IDENTITY, Extras(), at=0.0)
 
 
 def test_bundle_of_an_earlier_version_still_verifies(
@@ -157,4 +159,4 @@ def test_bundle_of_an_earlier_version_still_verifies(
 ) -> None:
     """Such a bundle has no tokenizer."""
     put_in([])
-    assert write_bundle(kept, tmp_path / "bundle.tar", ME, Extras(), at=0.0).round == ROUNDS
+    assert write_bundle(kept, tmp_path / "bundle.tar", OWN_IDENTITY, Extras(), at=0.0).round == ROUNDS

@@ -12,8 +12,8 @@ from peers.data.digests import refuse_pickles, require_digest, weights_digest
 from peers.tools.lineage.base import verify_base, write_base
 from peers.tools.lineage.weights import is_base
 from swarm.errors import LineageError, ModelError, StateError, UsageError
-from tests.unit.peers.tools.build.ground import LONGEST, ROUNDS
-from tests.unit.peers.tools.build.records import weights
+from tests.unit.peers.tools.build.ground import CONTEXT_LENGTH, ROUNDS
+from tests.unit.peers.tools.build.records import write_weights
 
 
 @pytest.fixture
@@ -30,14 +30,14 @@ def test_every_committed_round_can_be_a_base(state: Path, tmp_path: Path) -> Non
     digest = write_base(bases[-1], tmp_path / "base")
     assert digest == weights_digest(tmp_path / "base")
     assert is_base(tmp_path / "base", bases[-1].base_N)
-    assert json.loads((tmp_path / "base" / "config.json").read_text())["max_position_embeddings"] == LONGEST
+    assert json.loads((tmp_path / "base" / "config.json").read_text())["max_position_embeddings"] == CONTEXT_LENGTH
 
 
 def test_unverified_weights_are_refused(state: Path, own: Path, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         verify_base(tmp_path / "none", None)
     with pytest.raises(StateError, match="is not verified: nothing there proves"):
-        verify_base(weights(tmp_path / "found", 1.0), None)
+        verify_base(write_weights(tmp_path / "found", 1.0), None)
     with pytest.raises(StateError, match=r"the records in .* end at round 2"):
         verify_base(state, ROUNDS + 1)
     export = own / "shared-base"
@@ -87,10 +87,10 @@ def test_a_round_without_means_or_checkpoint_cannot_be_built_on(own: Path) -> No
 
 
 def test_weights_are_checked_against_their_recorded_digest(tmp_path: Path) -> None:
-    folder = weights(tmp_path / "model", 1.0)
+    folder = write_weights(tmp_path / "model", 1.0)
     digest = weights_digest(folder)
     require_digest(folder, digest)
     with pytest.raises(ModelError, match="are not those on record"):
-        require_digest(weights(tmp_path / "other", 2.0), digest)
+        require_digest(write_weights(tmp_path / "other", 2.0), digest)
     with pytest.raises(ModelError, match="holds no safetensors file"):
         weights_digest(tmp_path)

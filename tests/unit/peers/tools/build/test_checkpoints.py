@@ -8,11 +8,11 @@ import pytest
 from peers.provenance.mark import is_sovereign
 from peers.tools.build import checkpoints
 from peers.tools.build.checkpoints import find_resume_point
-from tests.unit.peers.tools.build.records import weights
+from tests.unit.peers.tools.build.records import write_weights
 
 
 def checkpoint(folder: Path, step: int, state: str | None) -> Path:
-    path = weights(folder / f"checkpoint-{step}", step, "adapter_model.safetensors")
+    path = write_weights(folder / f"checkpoint-{step}", step, "adapter_model.safetensors")
     if state is not None:
         (path / "trainer_state.json").write_text(state)
     return path

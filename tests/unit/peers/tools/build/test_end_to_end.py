@@ -13,21 +13,21 @@ from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, is_sovereign
 from peers.tools.build.manifest import read_manifest
 from swarm.sandbox.levels import NONE
 from tests.long import LONG
-from tests.unit.peers.tools.build.command_line import tapestry
-from tests.unit.peers.tools.build.ground import OWN, Member, text
-from tests.unit.peers.tools.build.recipes import RECIPE
-from tests.unit.peers.tools.lineage.folders import ME
+from tests.unit.peers.tools.build.command_line import tapestry_build
+from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, MemberData, make_text
+from tests.unit.peers.tools.build.recipes import ONE_STAGE_RECIPE
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
 
 
 @LONG
-def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: Member, tmp_path: Path) -> None:
+def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: MemberData, tmp_path: Path) -> None:
     build = tmp_path / "acme-1"
     recipe = tmp_path / "recipe.toml"
     question = {"question": "der", "choices": ["Fluss", "rivière"], "answer": 0}
     member.add_rows("exam", "exam.jsonl", [question], uses=["evaluation"])
-    recipe.write_text(f'{RECIPE}[[gate.tasks]]\ntask = "data/exam.jsonl"\nat_least = 1.0\n')
-    tapestry("new", build, "--base", state, "--data", member.folder, "--member", "acme", "--jurisdiction", "DE")
-    shown = json.loads(tapestry("run", build, "--recipe", recipe, "--json"))
+    recipe.write_text(f'{ONE_STAGE_RECIPE}[[gate.tasks]]\ntask = "data/exam.jsonl"\nat_least = 1.0\n')
+    tapestry_build("new", build, "--base", state, "--data", member.folder, "--member", "acme", "--jurisdiction", "DE")
+    shown = json.loads(tapestry_build("run", build, "--recipe", recipe, "--json"))
     (stage,) = shown["stages"]
     assert (stage["verdict"], stage["folder"], shown["result"]["folder"]) == ("accepted", "1-cpt", "model")
     assert stage["isolation"] != NONE
@@ -41,13 +41,15 @@ def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: M
     model = AutoModelForCausalLM.from_pretrained(folder)
     tokenizer = AutoTokenizer.from_pretrained(folder)
     assert getattr(model.config, DOMAIN_KEY) == SOVEREIGN
-    prompt = tokenizer(text("de", 8, words=5), return_tensors="pt")
+    prompt = tokenizer(make_text("de", 8, words=5), return_tensors="pt")
     with torch.no_grad():
         written = model.generate(**prompt, max_new_tokens=8, do_sample=False)
     assert written.shape[1] > prompt["input_ids"].shape[1]
     assert isinstance(tokenizer.decode(written[0]), str)
     card = (folder / "README.md").read_text()
-    assert "# acme-1" in card and OWN not in card and shown["base"]["run_id"] in card and "| exam | acc" in card
+    assert (
+        "# acme-1" in card and PRIVATE_NOTES not in card and shown["base"]["run_id"] in card and "| exam | acc" in card
+    )
 
     record = read_manifest(build)
     assert record.result is not None
@@ -65,15 +67,15 @@ def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: M
         assert is_sovereign(elsewhere)
         assert is_sovereign(elsewhere.parent)
 
-    assert json.loads(tapestry("run", build, "--recipe", recipe, "--json"))["stages"] == shown["stages"]
-    ME.save(tmp_path / "me.key")
+    assert json.loads(tapestry_build("run", build, "--recipe", recipe, "--json"))["stages"] == shown["stages"]
+    OWN_IDENTITY.save(tmp_path / "me.key")
     run = ("run", build, "--recipe", recipe, "--identity", tmp_path / "me.key", "--json")
     for words in ((), ("--tier", "consortium")):
-        statement = Path(json.loads(tapestry(*run, *words))["statement"])
+        statement = Path(json.loads(tapestry_build(*run, *words))["statement"])
         assert ("CC0-1.0" in read_envelope(statement)[1].decode()) == bool(words), "the public is not shown licences"
-    assert "none of public, consortium" in tapestry("run", build, "--recipe", recipe, "--tier", "private", code=2)
-    recipe.write_text(RECIPE.replace("steps = 6", "steps = 7"))
-    assert "Begin another build" in tapestry("run", build, "--recipe", recipe, code=1)
-    assert "stands on that Shared Base already" in tapestry(
+    assert "none of public, consortium" in tapestry_build("run", build, "--recipe", recipe, "--tier", "private", code=2)
+    recipe.write_text(ONE_STAGE_RECIPE.replace("steps = 6", "steps = 7"))
+    assert "Begin another build" in tapestry_build("run", build, "--recipe", recipe, code=1)
+    assert "stands on that Shared Base already" in tapestry_build(
         *("rebase", build, "--base", state, "--out", tmp_path / "moved"), code=1
     )

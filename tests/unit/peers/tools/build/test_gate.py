@@ -8,33 +8,33 @@ import pytest
 from peers.tools.build.quality_check import missing_held_out, refusal_reasons, worst_retention
 from peers.tools.build.scores import Evaluation
 from peers.tools.build.settings import Limits
-from tests.unit.peers.tools.build.records import GOOD, exposed, score
+from tests.unit.peers.tools.build.records import GOOD_EVALUATION, make_canary_score, make_language_score
 
 LANGUAGES = ("de", "fr")
 CANARIES = 2
 
 
 def changed(**fields: object) -> Evaluation:
-    return msgspec.structs.replace(GOOD, **fields)
+    return msgspec.structs.replace(GOOD_EVALUATION, **fields)
 
 
 def test_good_results_pass() -> None:
-    assert refusal_reasons(GOOD, LANGUAGES, CANARIES, Limits()) == ()
-    assert worst_retention(GOOD) == pytest.approx(3.1 / 3.0)
+    assert refusal_reasons(GOOD_EVALUATION, LANGUAGES, CANARIES, Limits()) == ()
+    assert worst_retention(GOOD_EVALUATION) == pytest.approx(3.1 / 3.0)
 
 
 @pytest.mark.parametrize(
     ("evaluation", "cause"),
     [
-        (changed(languages=GOOD.languages[1:]), "no result in 'de'"),
-        (changed(languages=GOOD.languages[:1]), "no result in 'fr'"),
-        (changed(languages=(GOOD.languages[0], score("fr", math.nan))), "no result in 'fr'"),
+        (changed(languages=GOOD_EVALUATION.languages[1:]), "no result in 'de'"),
+        (changed(languages=GOOD_EVALUATION.languages[:1]), "no result in 'fr'"),
+        (changed(languages=(GOOD_EVALUATION.languages[0], make_language_score("fr", math.nan))), "no result in 'fr'"),
         (changed(languages=()), "no result in 'de'"),
-        (changed(canaries=GOOD.canaries[:1]), "1 of 2 canaries have a result"),
+        (changed(canaries=GOOD_EVALUATION.canaries[:1]), "1 of 2 canaries have a result"),
         (changed(canaries=()), "0 of 2 canaries have a result"),
-        (changed(languages=(GOOD.languages[0], score("fr", 3.76))), "at most 1.25 times"),
-        (changed(canaries=(exposed(1.0), exposed(9.1))), "an exposure of 9.1 bits"),
-        (changed(canaries=(exposed(1.0), exposed(math.nan))), "1 of 2 canaries have a result"),
+        (changed(languages=(GOOD_EVALUATION.languages[0], make_language_score("fr", 3.76))), "at most 1.25 times"),
+        (changed(canaries=(make_canary_score(1.0), make_canary_score(9.1))), "an exposure of 9.1 bits"),
+        (changed(canaries=(make_canary_score(1.0), make_canary_score(math.nan))), "1 of 2 canaries have a result"),
     ],
 )
 def test_missing_or_out_of_limit_results_are_refused(evaluation: Evaluation, cause: str) -> None:
@@ -43,13 +43,13 @@ def test_missing_or_out_of_limit_results_are_refused(evaluation: Evaluation, cau
 
 
 def test_retention_limit_does_not_apply_to_the_members_own_language() -> None:
-    worse = changed(languages=(score("de", 5.0, is_own=True), GOOD.languages[1]))
+    worse = changed(languages=(make_language_score("de", 5.0, is_own=True), GOOD_EVALUATION.languages[1]))
     assert refusal_reasons(worse, LANGUAGES, CANARIES, Limits()) == ()
 
 
 def test_custom_limits_are_applied() -> None:
     limits = Limits(retention_factor=1.01, max_exposure_bits=1.5)
-    assert len(refusal_reasons(GOOD, LANGUAGES, CANARIES, limits)) == 2
+    assert len(refusal_reasons(GOOD_EVALUATION, LANGUAGES, CANARIES, limits)) == 2
 
 
 def test_missing_held_out_text_is_reported_before_training() -> None:

@@ -21,8 +21,8 @@ from peers.tools.build.plan import begin_or_resume, plan_of
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.settings import Canaries, Limits, Settings
 from swarm.errors import StateError, UsageError
-from tests.unit.peers.tools.build.disk import Disk
-from tests.unit.peers.tools.build.records import record, stage, used, weights
+from tests.unit.peers.tools.build.disk import SyncRecorder
+from tests.unit.peers.tools.build.records import make_data_used, make_manifest, make_stage, write_weights
 
 
 class PowerCutError(Exception):
@@ -58,10 +58,10 @@ def test_model_and_manifest_match_after_a_crash_at_any_step(tmp_path: Path, monk
     ended = False
     for stop_at in range(20):
         build = tmp_path / f"build{stop_at}"
-        weights(build / "first", 1.0)
-        first = place_model(build, build / "first", record(stage()))
-        weights(build / "made", 2.0)
-        second = with_stage(first, stage(2, parent="result 1"))
+        write_weights(build / "first", 1.0)
+        first = place_model(build, build / "first", make_manifest(make_stage()))
+        write_weights(build / "made", 2.0)
+        second = with_stage(first, make_stage(2, parent="result 1"))
         ended = steps_of(build, second, monkeypatch, stop_at)
         found = recover_manifest(build)
         assert found.result is not None
@@ -78,20 +78,20 @@ def test_model_and_manifest_match_after_a_crash_at_any_step(tmp_path: Path, monk
 
 def test_files_are_synced_before_the_manifest_that_lists_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     build = tmp_path / "build"
-    weights(build / "made", 1.0)
-    weights(build / "base", 0.0)
-    disk = Disk(monkeypatch, "build.json")
-    weights(build / "1-cpt", 2.0, "adapter_model.safetensors")
+    write_weights(build / "made", 1.0)
+    write_weights(build / "base", 0.0)
+    disk = SyncRecorder(monkeypatch, "build.json")
+    write_weights(build / "1-cpt", 2.0, "adapter_model.safetensors")
     (build / "1-cpt" / "canaries.json").write_text("{}")
-    place_model(build, build / "made", record(stage()))
+    place_model(build, build / "made", make_manifest(make_stage()))
     folders = [build / name for name in ("base", "1-cpt", "model")]
     assert disk.is_synced(*folders, *(path for folder in folders for path in folder.iterdir()))
 
 
 def test_half_written_model_is_replaced_by_the_one_in_the_manifest(tmp_path: Path) -> None:
     build = tmp_path / "build"
-    weights(build / "first", 1.0)
-    first = place_model(build, build / "first", record(stage()))
+    write_weights(build / "first", 1.0)
+    first = place_model(build, build / "first", make_manifest(make_stage()))
     (build / "model").rename(build / "model.before")
     (build / "model").mkdir()
     assert recover_manifest(build) == first
@@ -102,25 +102,25 @@ def test_half_written_model_is_replaced_by_the_one_in_the_manifest(tmp_path: Pat
 
 def test_first_model_missing_from_the_manifest_is_deleted(tmp_path: Path) -> None:
     build = tmp_path / "build"
-    weights(build / "model", 1.0)
-    write_manifest(build, record())
+    write_weights(build / "model", 1.0)
+    write_manifest(build, make_manifest())
     assert recover_manifest(build).result is None
     assert not (build / "model").exists()
 
 
 def test_a_stage_that_was_refused_is_replaced_by_the_next_attempt() -> None:
-    refused = stage(2, verdict="refused", reasons=("no",))
-    build = with_stage(record(stage()), refused)
+    refused = make_stage(2, verdict="refused", reasons=("no",))
+    build = with_stage(make_manifest(make_stage()), refused)
     assert [each.verdict for each in build.stages] == ["accepted", "refused"]
     assert build.latest_digest == "result 1"
-    build = with_stage(build, stage(2))
+    build = with_stage(build, make_stage(2))
     assert [each.verdict for each in build.stages] == ["accepted", "accepted"]
     assert build.latest_digest == "result 2"
 
 
 def test_stage_folder_holds_the_workers_output(tmp_path: Path) -> None:
-    weights(tmp_path / "out" / "stage", 1.0, "adapter_model.safetensors")
-    weights(tmp_path / "out" / "model", 2.0)
+    write_weights(tmp_path / "out" / "stage", 1.0, "adapter_model.safetensors")
+    write_weights(tmp_path / "out" / "model", 2.0)
     digest = place_stage(tmp_path / "out", "lora", tmp_path / "1-cpt")
     assert [path.name for path in (tmp_path / "1-cpt").iterdir()] == ["adapter_model.safetensors"]
     assert place_stage(tmp_path / "out", "full", tmp_path / "1-cpt") != digest
@@ -164,8 +164,8 @@ def test_build_is_locked_against_a_second_command(tmp_path: Path) -> None:
 def test_missing_or_damaged_manifest_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StateError, match=r"holds no build\.json: begin with"):
         read_manifest(tmp_path)
-    write_manifest(tmp_path, record(stage()))
-    assert read_manifest(tmp_path) == record(stage())
+    write_manifest(tmp_path, make_manifest(make_stage()))
+    assert read_manifest(tmp_path) == make_manifest(make_stage())
     path = tmp_path / "build.json"
     for data, cause in ((b"{", "is damaged"), (b'{"version": 2}', "is of version 2"), (b'{"version": 1}', "damaged")):
         path.write_bytes(data)
@@ -175,7 +175,7 @@ def test_missing_or_damaged_manifest_is_refused(tmp_path: Path) -> None:
 
 def test_interrupted_stage_resumes_only_with_the_same_plan(tmp_path: Path) -> None:
     asked = StageRequest("cpt", ("notes",), "lora", Settings(), Canaries(), Limits())
-    wanted = plan_of(asked, [used("notes")], "base")
+    wanted = plan_of(asked, [make_data_used("notes")], "base")
     plan = begin_or_resume(tmp_path / "work", wanted)
     assert len({canary.secret for canary in plan.planted}) == Canaries().count
     assert plan.is_like(wanted)
@@ -184,9 +184,9 @@ def test_interrupted_stage_resumes_only_with_the_same_plan(tmp_path: Path) -> No
     assert begin_or_resume(tmp_path / "work", wanted) == plan
     assert checkpoint.exists()
     for other in (
-        plan_of(asked, [used("notes", digest="another content")], "base"),
-        plan_of(asked, [used("notes")], "another base"),
-        plan_of(asked, [used("notes"), used("more")], "base"),
+        plan_of(asked, [make_data_used("notes", digest="another content")], "base"),
+        plan_of(asked, [make_data_used("notes")], "another base"),
+        plan_of(asked, [make_data_used("notes"), make_data_used("more")], "base"),
     ):
         checkpoint.touch()
         assert begin_or_resume(tmp_path / "work", other) != plan
@@ -196,7 +196,7 @@ def test_interrupted_stage_resumes_only_with_the_same_plan(tmp_path: Path) -> No
 
 
 def test_stage_plan_depends_only_on_what_affects_the_weights() -> None:
-    done = stage()
+    done = make_stage()
     asked = StageRequest("cpt", ("notes",), "lora", Settings(), Canaries(), Limits(retention_factor=9.0))
-    assert plan_of(done, done.data, done.parent) == plan_of(asked, [used("notes")], "base")
-    assert plan_of(done, done.data, done.parent) != plan_of(asked, [used("notes", digest="another")], "base")
+    assert plan_of(done, done.data, done.parent) == plan_of(asked, [make_data_used("notes")], "base")
+    assert plan_of(done, done.data, done.parent) != plan_of(asked, [make_data_used("notes", digest="another")], "base")

@@ -18,27 +18,33 @@ from peers.tools.build.scores import Evaluation
 from peers.tools.build.settings import Canaries, Limits, Settings
 from peers.tools.build.stages import run_stage
 from swarm.errors import PolicyError, UsageError
-from tests.unit.peers.tools.build.command_line import tapestry
-from tests.unit.peers.tools.build.ground import OWN, ROUNDS, Member, text
-from tests.unit.peers.tools.build.records import GOOD, score, stage, used, weights
+from tests.unit.peers.tools.build.command_line import tapestry_build
+from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, ROUNDS, MemberData, make_text
+from tests.unit.peers.tools.build.records import (
+    GOOD_EVALUATION,
+    make_data_used,
+    make_language_score,
+    make_stage,
+    write_weights,
+)
 
 
 @pytest.fixture
-def build(state: Path, member: Member, tmp_path: Path) -> Path:
+def build(state: Path, member: MemberData, tmp_path: Path) -> Path:
     """A finished build of one adapter on round 1, which nobody has trained."""
     build = tmp_path / "acme-1"
-    tapestry("new", build, "--base", state, "--round", 1, "--data", member.folder, "--jurisdiction", "DE")
+    tapestry_build("new", build, "--base", state, "--round", 1, "--data", member.folder, "--jurisdiction", "DE")
     record = read_manifest(build)
-    result = Result(folder="model", digest=weights_digest(weights(build / "model", 9.0)), stage=1)
+    result = Result(folder="model", digest=weights_digest(write_weights(build / "model", 9.0)), stage=1)
     made = adapter(build, 1, record.base.weights)
     write_manifest(build, msgspec.structs.replace(record, stages=(made,), result=result))
     return build
 
 
 def adapter(build: Path, n: int, parent: str) -> Stage:
-    folder = weights(build / f"{n}-cpt", n, "adapter_model.safetensors")
+    folder = write_weights(build / f"{n}-cpt", n, "adapter_model.safetensors")
     write_canaries(folder / "canaries.json", new_canaries(1))
-    return stage(n, parent, result=weights_digest(folder), data=(used(OWN),))
+    return make_stage(n, parent, result=weights_digest(folder), data=(make_data_used(PRIVATE_NOTES),))
 
 
 def change(build: Path, **fields: object) -> None:
@@ -81,24 +87,28 @@ def test_build_on_a_rolled_back_round_can_be_rebased(build: Path, state: Path, t
     assert is_taken(build, state, 1, tmp_path)
 
 
-def test_rebase_is_refused_if_the_policy_no_longer_allows_its_data(build: Path, state: Path, member: Member) -> None:
-    member.add("more notes", "more.txt", text("de", 8))
-    member.change(OWN, uses=["evaluation"])
+def test_rebase_is_refused_if_the_policy_no_longer_allows_its_data(
+    build: Path, state: Path, member: MemberData
+) -> None:
+    member.add("more notes", "more.txt", make_text("de", 8))
+    member.change(PRIVATE_NOTES, uses=["evaluation"])
     said = refused(build, state, 2, PolicyError)
-    assert said.startswith(f"{OWN}, which stage 1-cpt was trained on,")
+    assert said.startswith(f"{PRIVATE_NOTES}, which stage 1-cpt was trained on,")
     assert said.endswith("[purpose_mismatch]")
     noted = json.loads((build / "decisions.jsonl").read_text())
-    assert (noted["stage"], noted["data"]) == ("rebase", [OWN])
+    assert (noted["stage"], noted["data"]) == ("rebase", [PRIVATE_NOTES])
     assert noted["decision"].startswith("denied/build/1/")
-    assert "which stage 1-cpt was trained on," in tapestry("cpt", build, "--data", "more notes", code=1)
+    assert "which stage 1-cpt was trained on," in tapestry_build("cpt", build, "--data", "more notes", code=1)
 
 
-def moved(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch, name: str, found: Evaluation = GOOD) -> Path:
+def moved(
+    build: Path, state: Path, monkeypatch: pytest.MonkeyPatch, name: str, found: Evaluation = GOOD_EVALUATION
+) -> Path:
     """The build rebased to the last round, without a model that could be scored."""
     out = build.with_name(name)
 
     def ended(job: Rebase, folder: Path, **_: object) -> WorkerOutcome:
-        weights(Path(job.out) / WEIGHTS_FOLDER, 5.0)
+        write_weights(Path(job.out) / WEIGHTS_FOLDER, 5.0)
         return WorkerOutcome(Done(evaluation=found), "none")
 
     monkeypatch.setattr("peers.tools.build.rebase.run_sandboxed", ended)
@@ -107,11 +117,14 @@ def moved(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch, name: str, 
 
 
 def test_a_rebase_that_was_refused_is_not_trained_on(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bad = Evaluation(languages=(score("de", 2.5, is_own=True), score("fr", 9.0)), canaries=GOOD.canaries)
+    bad = Evaluation(
+        languages=(make_language_score("de", 2.5, is_own=True), make_language_score("fr", 9.0)),
+        canaries=GOOD_EVALUATION.canaries,
+    )
     out = moved(build, state, monkeypatch, "refused", bad)
     assert read_manifest(out).accepted_stages == ()
     assert read_manifest(out).rebased is not None
-    asked = StageRequest("cpt", (OWN,), "lora", Settings(sequence_length=64), Canaries(), Limits())
+    asked = StageRequest("cpt", (PRIVATE_NOTES,), "lora", Settings(sequence_length=64), Canaries(), Limits())
     with pytest.raises(BuildError, match=r"the quality check refused .* when it was rebased"):
         run_stage(out, asked, lambda _: None)
     assert not list((out / "work").glob("*cpt*"))

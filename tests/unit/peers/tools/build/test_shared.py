@@ -17,7 +17,7 @@ from swarm.errors import ModelError, UnlabelledDataError
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.simulation import MEMBER_KEYS, peer_identity
-from tests.unit.peers.tools.build.records import record, stage, weights
+from tests.unit.peers.tools.build.records import make_manifest, make_stage, write_weights
 
 
 @pytest.fixture
@@ -25,13 +25,13 @@ def build(tmp_path: Path) -> Path:
     """An unsigned build on private data, as its worker and `folder.py` leave it."""
     folder = tmp_path / "acme-1"
     for name in ("base", "model"):
-        weights(folder / name, 1.0)
+        write_weights(folder / name, 1.0)
         config = {"model_type": "llama", **({DOMAIN_KEY: SOVEREIGN} if name == "model" else {})}
         (folder / name / "config.json").write_text(json.dumps(config))
-    weights(folder / "1-cpt", 1.0, "adapter_model.safetensors")
+    write_weights(folder / "1-cpt", 1.0, "adapter_model.safetensors")
     for name in ("model", "1-cpt"):
         mark_weights(folder / name)
-    write_manifest(folder, record(stage()))
+    write_manifest(folder, make_manifest(make_stage()))
     (folder / "decisions.jsonl").write_text("{}\n")
     return folder
 

@@ -17,12 +17,12 @@ from peers.tools.build.settings import Limits, TaskLimits
 from swarm.errors import DataError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB
-from tests.unit.peers.tools.build.command_line import tapestry
-from tests.unit.peers.tools.build.ground import OWN, Member
-from tests.unit.peers.tools.build.recipes import RECIPE
-from tests.unit.peers.tools.build.records import record, stage
-from tests.unit.peers.tools.export.ground import told
-from tests.unit.peers.tools.export.tasks import ROWS, described
+from tests.unit.peers.tools.build.command_line import tapestry_build
+from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, MemberData
+from tests.unit.peers.tools.build.recipes import ONE_STAGE_RECIPE
+from tests.unit.peers.tools.build.records import make_manifest, make_stage
+from tests.unit.peers.tools.export.ground import tapestry_json
+from tests.unit.peers.tools.export.tasks import EXAM_ROWS, write_quiz_task
 
 SCORE = TaskScore(
     number=1,
@@ -39,7 +39,7 @@ SCORE = TaskScore(
 
 
 def recipe_with(folder: Path, task: str, more: str = "") -> Path:
-    (folder / "recipe.toml").write_text(f'{RECIPE}[[gate.tasks]]\ntask = "{task}"\n{more}')
+    (folder / "recipe.toml").write_text(f'{ONE_STAGE_RECIPE}[[gate.tasks]]\ntask = "{task}"\n{more}')
     return folder / "recipe.toml"
 
 
@@ -59,7 +59,9 @@ def test_every_limit_is_judged_and_a_missing_result_blocks() -> None:
 
 def test_the_card_names_open_tasks_alone() -> None:
     scores = (SCORE, msgspec.structs.replace(SCORE, name="quiz", is_open=True))
-    card = model_card(record(stage(evaluation=msgspec.structs.replace(stage().evaluation, tasks=scores))), "m")
+    card = model_card(
+        make_manifest(make_stage(evaluation=msgspec.structs.replace(make_stage().evaluation, tasks=scores))), "m"
+    )
     assert "exam " not in card
     assert "| quiz | acc, higher is better | 90 | 0.800 | 0.700 ± 0.050 |" in card
 
@@ -77,16 +79,16 @@ def test_task_paths_are_relative_to_the_recipe_and_validated(tmp_path: Path) -> 
             read_recipe(recipe_with(tmp_path, task, more))
 
 
-def test_the_policy_decides_on_a_task_before_anything_trains(state: Path, member: Member, tmp_path: Path) -> None:
+def test_the_policy_decides_on_a_task_before_anything_trains(state: Path, member: MemberData, tmp_path: Path) -> None:
     def refusal(task: str) -> str:
-        return " ".join(tapestry("run", tmp_path / "b", "--recipe", recipe_with(tmp_path, task), code=1).split())
+        return " ".join(tapestry_build("run", tmp_path / "b", "--recipe", recipe_with(tmp_path, task), code=1).split())
 
-    exam = member.add_rows("exam", "exam.jsonl", ROWS)
-    tapestry("new", tmp_path / "b", "--base", state, "--data", member.folder, "--jurisdiction", "DE")
+    exam = member.add_rows("exam", "exam.jsonl", EXAM_ROWS)
+    tapestry_build("new", tmp_path / "b", "--base", state, "--data", member.folder, "--jurisdiction", "DE")
     assert "exam is not for evaluation" in refusal("data/exam.jsonl")
     member.change("exam", uses=["evaluation"], label="sovereign", residency="FR")
     assert "[outside_residency]" in refusal("data/exam.jsonl")
-    member.change(OWN, files=["notes.txt", "exam.jsonl"], uses=["sovereign-build", "evaluation"])
+    member.change(PRIVATE_NOTES, files=["notes.txt", "exam.jsonl"], uses=["sovereign-build", "evaluation"])
     member.policy.pop("exam")
     member.write_policy()
     assert "a stage trains on" in refusal("data/exam.jsonl")
@@ -96,29 +98,31 @@ def test_the_policy_decides_on_a_task_before_anything_trains(state: Path, member
         ("doc_to_text: !function own.text\n", "runs no code"),
         ("dataset_path: acme/exam\n", "no network"),
     ):
-        assert said in refusal(described(tmp_path / "exam.jsonl", more).name)
+        assert said in refusal(write_quiz_task(tmp_path / "exam.jsonl", more).name)
     assert not list((tmp_path / "b" / "work").glob("1-*"))
 
 
 @pytest.fixture
-def build(state: Path, member: Member, tmp_path: Path) -> Path:
-    described(member.add_rows("exam", "exam.jsonl", ROWS, uses=["evaluation"], label="private"))
-    tapestry("new", tmp_path / "b", "--base", state, "--data", member.folder, "--jurisdiction", "DE")
+def build(state: Path, member: MemberData, tmp_path: Path) -> Path:
+    write_quiz_task(member.add_rows("exam", "exam.jsonl", EXAM_ROWS, uses=["evaluation"], label="private"))
+    tapestry_build("new", tmp_path / "b", "--base", state, "--data", member.folder, "--jurisdiction", "DE")
     return tmp_path / "b"
 
 
 @LAB  # test_end_to_end.py has a file of questions
-def test_a_stage_is_scored_on_a_task_in_the_sandbox(build: Path, member: Member) -> None:
+def test_a_stage_is_scored_on_a_task_in_the_sandbox(build: Path, member: MemberData) -> None:
     recipe = recipe_with(build.parent, "data/quiz.yaml", 'metric = "acc_norm"\nnum_fewshot = 1\nmax_worsening = 1.0')
-    (shown,) = json.loads(tapestry("run", build, "--recipe", recipe, "--json"))["stages"]
+    (shown,) = json.loads(tapestry_build("run", build, "--recipe", recipe, "--json"))["stages"]
     (score,) = read_manifest(build).stages[0].evaluation.tasks
     assert shown["isolation"] != NONE
-    assert (score.metric, score.examples) == ("acc_norm", len(ROWS))
+    assert (score.metric, score.examples) == ("acc_norm", len(EXAM_ROWS))
     for folder, value in (("base", score.base), ("model", score.after)):
-        alone = told("eval", build / folder, "--tasks", member.folder, "--num-fewshot", 1, "--jurisdiction", "DE")
+        alone = tapestry_json(
+            "eval", build / folder, "--tasks", member.folder, "--num-fewshot", 1, "--jurisdiction", "DE"
+        )
         assert alone["tasks"][1]["value"] == value
     assert "| (not named) | acc_norm" in (build / "model" / "README.md").read_text()
-    assert f"quiz acc_norm {score.after:.3f}" in tapestry("show", build)
+    assert f"quiz acc_norm {score.after:.3f}" in tapestry_build("show", build)
 
 
 @LAB
@@ -135,7 +139,7 @@ def test_failed_task_refuses_a_stage_and_later_stages_are_scored_on_it(build: Pa
     assert "at least 1.5 is needed" in run("at_least = 1.5", 1)
     assert read_manifest(build).result is None
     assert "standard" in run("at_most = 1.0", 0), "the table of tasks"
-    assert json.loads(tapestry("evaluate", build, "--json"))["evaluation"]["tasks"][0]["name"] == "exam"
-    tapestry("cpt", build, "--data", OWN, "--steps", 2, "--sequence-length", 64)
+    assert json.loads(tapestry_build("evaluate", build, "--json"))["evaluation"]["tasks"][0]["name"] == "exam"
+    tapestry_build("cpt", build, "--data", PRIVATE_NOTES, "--steps", 2, "--sequence-length", 64)
     first, second = (each.evaluation.tasks[0] for each in read_manifest(build).stages)
     assert second.before == first.after

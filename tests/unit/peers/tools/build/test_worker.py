@@ -42,10 +42,10 @@ from tests.long import LAB, LONG, long_after
 from tests.simulated_device import KIND, Card, Machine
 from tests.unit.peers.models.checkpoints import make_checkpoint
 from tests.unit.peers.models.operations import Operations
-from tests.unit.peers.tools.build.disk import Disk
-from tests.unit.peers.tools.build.ground import Member
-from tests.unit.peers.tools.build.records import weights
-from tests.unit.peers.tools.export.base_model import base_model
+from tests.unit.peers.tools.build.disk import SyncRecorder
+from tests.unit.peers.tools.build.ground import MemberData
+from tests.unit.peers.tools.build.records import write_weights
+from tests.unit.peers.tools.export.base_model import write_one_letter_model
 
 STEPS = 8
 CANARY = Canary(prefix="The file number of Nobody is ", secret="314159265358", alphabet="0123456789", suffix=".")
@@ -73,7 +73,7 @@ def file(path: Path) -> DataFile:
     return DataFile(path=bytes(path), field="text")
 
 
-def scoring(member: Member) -> Scoring:
+def scoring(member: MemberData) -> Scoring:
     held = member.folder / "held"
     return Scoring(
         held_out={"de": (file(held / "de.txt"),), "fr": (file(held / "fr.txt"),)},
@@ -84,7 +84,7 @@ def scoring(member: Member) -> Scoring:
     )
 
 
-def job(base: Path, member: Member, out: Path, **changed: object) -> TrainStage:
+def job(base: Path, member: MemberData, out: Path, **changed: object) -> TrainStage:
     out.mkdir(exist_ok=True)
     fields = {
         "stage": "cpt",
@@ -107,7 +107,7 @@ def told(work: TrainStage | Score, stop: Callable[[], bool] = lambda: False) -> 
 
 
 @LONG
-def test_stopped_and_resumed_stage_ends_with_the_same_weights(base: Path, member: Member, tmp_path: Path) -> None:
+def test_stopped_and_resumed_stage_ends_with_the_same_weights(base: Path, member: MemberData, tmp_path: Path) -> None:
     whole, said = told(job(base, member, tmp_path / "whole"))
     assert isinstance(whole, Done)
     assert whole.final_loss is not None
@@ -147,7 +147,7 @@ def test_stopped_and_resumed_stage_ends_with_the_same_weights(base: Path, member
 @LONG
 @pytest.mark.parametrize(("stage", "method"), long_after(1, [("sft", "lora"), ("dpo", "full")]))
 def test_sft_and_dpo_stages_resume_to_the_same_weights(
-    base: Path, member: Member, tmp_path: Path, stage: str, method: str
+    base: Path, member: MemberData, tmp_path: Path, stage: str, method: str
 ) -> None:
     answers = {"sft": {"completion": "Ja, gewiss."}, "dpo": {"chosen": "Ja, gewiss.", "rejected": "Nein."}}[stage]
     rows = member.add_rows("rows", "rows.jsonl", [{"prompt": f"Frage {n}: ", **answers} for n in range(20)])
@@ -163,11 +163,11 @@ def test_sft_and_dpo_stages_resume_to_the_same_weights(
 
 @pytest.mark.parametrize("is_learnt", long_after(1, [False, True]))
 def test_an_adapter_warns_of_an_end_token_that_its_base_never_learnt(
-    member: Member, tmp_path: Path, is_learnt: bool
+    member: MemberData, tmp_path: Path, is_learnt: bool
 ) -> None:
     chat = member.add_rows("chat", "chat.jsonl", [{"instruction": f"{n}?", "output": "!"} for n in range(8)])
     settings = Settings(steps=2, batch_size=2, sequence_length=128, learning_rate=1e-3)
-    model = base_model(tmp_path / "base", is_learnt=is_learnt)
+    model = write_one_letter_model(tmp_path / "base", is_learnt=is_learnt)
     _, said = told(
         job(model, member, tmp_path / "out", stage="sft", files=(file(chat),), settings=settings), lambda: True
     )
@@ -175,7 +175,7 @@ def test_an_adapter_warns_of_an_end_token_that_its_base_never_learnt(
     assert any("never learnt" in remark for remark in remarks) != is_learnt
 
 
-def test_builds_use_the_tokenizer_of_their_run(member: Member, tmp_path: Path) -> None:
+def test_builds_use_the_tokenizer_of_their_run(member: MemberData, tmp_path: Path) -> None:
     checkpoint = make_checkpoint(tmp_path / "checkpoint")
     settings = Settings(steps=STEPS, batch_size=2, sequence_length=64, learning_rate=1e-2)
     work = job(checkpoint, member, tmp_path / "out", settings=settings)
@@ -193,9 +193,9 @@ def test_builds_use_the_tokenizer_of_their_run(member: Member, tmp_path: Path) -
 @LONG
 @pytest.mark.parametrize("method", ["lora", "full"])
 def test_output_damaged_by_a_power_cut_is_trained_again(
-    base: Path, member: Member, tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
+    base: Path, member: MemberData, tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    disk = Disk(monkeypatch, "trained.json")
+    disk = SyncRecorder(monkeypatch, "trained.json")
     work = job(base, member, tmp_path / "out", method=method)
     whole, _ = told(work)
     made = [path for name in (ADAPTER_FOLDER, "model") for path in (tmp_path / "out" / name).glob("*")]
@@ -215,7 +215,7 @@ def test_output_damaged_by_a_power_cut_is_trained_again(
     assert any(each.is_damaged for each in said if isinstance(each, PhaseStarted))
 
 
-def test_all_weights_that_a_stage_writes_are_marked_sovereign(base: Path, member: Member, tmp_path: Path) -> None:
+def test_all_weights_that_a_stage_writes_are_marked_sovereign(base: Path, member: MemberData, tmp_path: Path) -> None:
     for method in ("lora", "full"):
         told(job(base, member, tmp_path / method, method=method))
         found = list((tmp_path / method).rglob("*.safetensors"))
@@ -224,7 +224,7 @@ def test_all_weights_that_a_stage_writes_are_marked_sovereign(base: Path, member
 
 
 @LONG
-def test_sequence_length_too_short_for_a_canary_is_refused(base: Path, member: Member, tmp_path: Path) -> None:
+def test_sequence_length_too_short_for_a_canary_is_refused(base: Path, member: MemberData, tmp_path: Path) -> None:
     """A model learns too few digits of a truncated canary for the quality check to notice."""
     turns = [{"role": "user", "content": "Was?"}, {"role": "assistant", "content": "Das."}]
     rows = {
@@ -250,7 +250,7 @@ def test_sequence_length_too_short_for_a_canary_is_refused(base: Path, member: M
         assert isinstance(ended, Done)
 
 
-def test_memorised_canary_has_maximum_exposure(base: Path, member: Member, tmp_path: Path) -> None:
+def test_memorised_canary_has_maximum_exposure(base: Path, member: MemberData, tmp_path: Path) -> None:
     """Trains sixty steps on hardly anything but the canary."""
     settings = Settings(steps=60, batch_size=4, sequence_length=64, learning_rate=1e-2, checkpoint_steps=100)
     ended, _ = told(job(base, member, tmp_path / "out", method="full", settings=settings, insertions=200))
@@ -258,7 +258,7 @@ def test_memorised_canary_has_maximum_exposure(base: Path, member: Member, tmp_p
     assert ended.evaluation.canaries[0].exposure_bits == 6.0
 
 
-def test_non_finite_score_counts_as_missing(base: Path, member: Member, tmp_path: Path) -> None:
+def test_non_finite_score_counts_as_missing(base: Path, member: MemberData, tmp_path: Path) -> None:
     (member.folder / "held" / "fr.txt").write_text("x")
     work = Score(base=str(base), model=str(base), scoring=scoring(member), out=str(tmp_path))
     ended, _ = told(work)
@@ -270,14 +270,14 @@ def test_non_finite_score_counts_as_missing(base: Path, member: Member, tmp_path
     assert diverged.evaluation.languages == diverged.evaluation.canaries == ()
 
 
-def test_data_and_models_that_cannot_be_used_are_named(base: Path, member: Member, tmp_path: Path) -> None:
+def test_data_and_models_that_cannot_be_used_are_named(base: Path, member: MemberData, tmp_path: Path) -> None:
     rows = member.add_rows("rows", "rows.jsonl", [{"text": "a text", "body": [7]}])
     with pytest.raises(DataError, match=r"rows\.jsonl, line 1: 'body' is a list, not text"):
         told(job(base, member, tmp_path / "out", files=(DataFile(path=bytes(rows), field="body"),)))
     with pytest.raises(DataError, match="bytes; a training sequence needs 64"):
         told(job(base, member, tmp_path / "out", files=(file(rows),)))
     with pytest.raises(ModelError, match="transformers refuses the model in"):
-        load(str(weights(tmp_path / "model", 1.0)))
+        load(str(write_weights(tmp_path / "model", 1.0)))
     rows = member.add_rows("answers", "answers.jsonl", [{"prompt": "?" * 100, "completion": "!"}] * 9)
     with pytest.raises(DataError, match="no prompt leaves room for an answer in 64 tokens"):
         told(job(base, member, tmp_path / "out", stage="sft", files=(file(rows),)))
@@ -289,7 +289,7 @@ def test_data_and_models_that_cannot_be_used_are_named(base: Path, member: Membe
 @pytest.mark.parametrize("method", ["lora", "full"])
 @pytest.mark.parametrize("stage", ["sft", "dpo"])
 def test_answers_and_preferences_train_in_bf16_as_in_float32(
-    base: Path, member: Member, tmp_path: Path, stage: str, method: str
+    base: Path, member: MemberData, tmp_path: Path, stage: str, method: str
 ) -> None:
     answers = {"sft": {"completion": "Ja, gewiss."}, "dpo": {"chosen": "Ja, gewiss.", "rejected": "Nein."}}[stage]
     rows = member.add_rows("rows", "rows.jsonl", [{"prompt": f"Frage {n}: ", **answers} for n in range(20)])
@@ -303,7 +303,7 @@ def test_answers_and_preferences_train_in_bf16_as_in_float32(
 
 @LONG
 def test_a_card_without_float64_builds_scores_and_clips_like_the_cpu(
-    base: Path, member: Member, tmp_path: Path
+    base: Path, member: MemberData, tmp_path: Path
 ) -> None:
     machine = Machine(tmp_path, [Card(has_float64=False)])
     settings = Settings(steps=2, batch_size=2, sequence_length=64, learning_rate=1e-3, checkpoint_steps=2)
@@ -316,7 +316,7 @@ def test_a_card_without_float64_builds_scores_and_clips_like_the_cpu(
 
 
 def test_stage_begun_in_fp16_resumes_in_bf16_and_keeps_float32_weights(
-    base: Path, member: Member, tmp_path: Path
+    base: Path, member: MemberData, tmp_path: Path
 ) -> None:
     settings = Settings(steps=2, batch_size=2, sequence_length=64, learning_rate=1e-2, checkpoint_steps=1)
     work = job(base, member, tmp_path, method="full", settings=settings, precision="bf16")
@@ -335,7 +335,7 @@ def test_stage_begun_in_fp16_resumes_in_bf16_and_keeps_float32_weights(
 
 
 @LONG
-def test_two_devices_train_the_same_model_as_one(base: Path, member: Member, tmp_path: Path) -> None:
+def test_two_devices_train_the_same_model_as_one(base: Path, member: MemberData, tmp_path: Path) -> None:
     settings = Settings(steps=4, batch_size=4, sequence_length=64, learning_rate=1e-3, checkpoint_steps=2)
     made: list[dict[str, torch.Tensor]] = []
     for ranks in (1, 2):

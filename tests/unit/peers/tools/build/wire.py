@@ -25,7 +25,7 @@ ip neigh add 192.0.2.7 lladdr 02:00:00:00:00:07 dev out
 """
 
 
-def move_there() -> None:
+def restart_in_network_namespace() -> None:
     """Restarts this command in a new network namespace. Inside one, it returns at once."""
     become_root_of_a_user_namespace()
     if _INSIDE in os.environ:
@@ -34,7 +34,7 @@ def move_there() -> None:
     os.execvp("unshare", ["unshare", "--net", "--mount", "--", sys.executable, *sys.orig_argv[1:]])
 
 
-class Wire:
+class CountingInterface:
     """The namespace's only network interface."""
 
     def __init__(self) -> None:

@@ -11,11 +11,11 @@ MADE_AT = 1_750_000_000.0
 """When the bundle was made."""
 
 
-def run_of(state: Path) -> Run:
+def read_run(state: Path) -> Run:
     return Run(files.read(state / "charter.toml").charter)
 
 
-def check(data: bytes, run: str) -> None:
+def check_bundle_bytes(data: bytes, run: str) -> None:
     with TemporaryDirectory() as scratch:
         bundle = Path(scratch) / "bundle.tar"
         into = Path(scratch) / "into"

@@ -39,16 +39,16 @@ from swarm.versioning import serialization
 from tests.command_line import tapestry
 from tests.long import LONG, example_count
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
-from tests.unit.peers.tools.exit.bundles import MADE_AT, check, run_of
-from tests.unit.peers.tools.lineage.folders import ME, SECRET_NAME, write_policy
+from tests.unit.peers.tools.exit.bundles import MADE_AT, check_bundle_bytes, read_run
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, SECRET_NAME, write_policy
 
 
 def test_verify_reports_what_it_checked(left: Path) -> None:
-    run = run_of(left / "state")
+    run = read_run(left / "state")
     found = json.loads(tapestry("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--json"))
     assert found["valid"]
     assert (found["round"], found["records"], found["means"]) == (2, 2, 2)
-    assert found["peer"] == ME.peer_id
+    assert found["peer"] == OWN_IDENTITY.peer_id
     assert found["countersigned_frames"] == 5
     assert not found["has_private_key"]
     assert (found["policies"], found["policies_missing"]) == (1, 0)
@@ -58,9 +58,9 @@ def test_verify_reports_what_it_checked(left: Path) -> None:
 
 
 def test_heads_held_by_a_notary_confirm_the_ledger(left: Path, tmp_path: Path) -> None:
-    witness = tmp_path / f"{ME.peer_id}.jsonl"
+    witness = tmp_path / f"{OWN_IDENTITY.peer_id}.jsonl"
     shutil.copy(left / "state" / HEADS_NAME, witness)
-    run = run_of(left / "state")
+    run = read_run(left / "state")
     argv = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", witness, "--json")
     assert json.loads(tapestry(*argv))["ledger"] == "witnessed"
 
@@ -71,10 +71,10 @@ def test_ledger_entries_made_after_the_bundle_do_not_count_as_truncation(
 ) -> None:
     """A notary holds a head that covers more entries than the bundle has, signed before or after the bundle."""
     state = Path(shutil.copytree(left / "state", tmp_path / "state"))
-    run = run_of(state)
+    run = read_run(state)
     with Ledger(state / "ledger.jsonl", lambda: 0.0) as ledger:
         ledger.note(b"one more", "decision")
-        asyncio.run(OwnHeads(state, ME, run.id, ledger).sign(3, at))
+        asyncio.run(OwnHeads(state, OWN_IDENTITY, run.id, ledger).sign(3, at))
     argv = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", state / HEADS_NAME)
     if not is_later:
         assert "truncated" in tapestry(*argv, code=1)
@@ -86,13 +86,13 @@ def test_ledger_entries_made_after_the_bundle_do_not_count_as_truncation(
 
 def test_the_same_state_gives_the_same_bytes_and_any_tar_opens_them(left: Path, tmp_path: Path) -> None:
     again = tmp_path / "again.tar"
-    write_bundle(left / "state", again, ME, Extras(), at=MADE_AT)
+    write_bundle(left / "state", again, OWN_IDENTITY, Extras(), at=MADE_AT)
     assert again.read_bytes() == (left / "bundle.tar").read_bytes()
     with tarfile.open(again) as tar:
         names = tar.getnames()
         guide = tar.extractfile("HOW_TO_RESTORE.md")
         assert guide is not None
-        assert f"--run-id {run_of(left / 'state').id}" in guide.read().decode()
+        assert f"--run-id {read_run(left / 'state').id}" in guide.read().decode()
     assert names[0] == "manifest.dsse.json"
     assert "state/ledger.jsonl" in names
     assert "keys.json" in names
@@ -129,7 +129,7 @@ def refused(left: Path, place: Place, at: int, flipped: int) -> None:
     whole = bytearray((left / "bundle.tar").read_bytes())
     whole[at] ^= flipped
     with pytest.raises(LineageError) as error:
-        check(bytes(whole), run_of(left / "state").id)
+        check_bundle_bytes(bytes(whole), read_run(left / "state").id)
     assert place.name in str(error.value) or place.name == "manifest.dsse.json", (place, at, str(error.value))
 
 
@@ -153,10 +153,10 @@ def test_one_byte_changed_anywhere_is_refused_by_name(left: Path, data: st.DataO
 @pytest.mark.parametrize("cut", [0, 100, 5000, -1, -1024])
 def test_truncated_or_extended_bundle_is_refused(left: Path, cut: int) -> None:
     whole = (left / "bundle.tar").read_bytes()
-    run = run_of(left / "state").id
+    run = read_run(left / "state").id
     for data in (whole[:cut], whole + b"\0"):
         with pytest.raises(LineageError):
-            check(data, run)
+            check_bundle_bytes(data, run)
 
 
 @pytest.mark.parametrize(
@@ -168,12 +168,12 @@ def test_signed_manifest_cannot_name_a_path_outside_the_bundle(name: str, left: 
     whole = manifests.decode(unseal(envelope, "here")[1], "here")
     (first, *others) = whole.subject
     lying = replace(whole, subject=(replace(first, name=name), *others))
-    sealed = seal(serialization.to_json(lying), ME)
+    sealed = seal(serialization.to_json(lying), OWN_IDENTITY)
     bundle = tmp_path / "bundle.tar"
     with bundle.open("wb") as file:
         tarball.write_member(file, manifests.MANIFEST_NAME, len(sealed), [sealed])
     with pytest.raises(LineageError, match="has no place in a bundle"):
-        check(bundle.read_bytes(), run_of(left / "state").id)
+        check_bundle_bytes(bundle.read_bytes(), read_run(left / "state").id)
 
 
 def test_damaged_state_folder_makes_no_bundle(left: Path, tmp_path: Path) -> None:
@@ -184,7 +184,7 @@ def test_damaged_state_folder_makes_no_bundle(left: Path, tmp_path: Path) -> Non
         content[at] ^= 1
         path.write_bytes(content)
         with pytest.raises(TapestryError) as refused:
-            write_bundle(state, tmp_path / "out.tar", ME, Extras(), at=0.0)
+            write_bundle(state, tmp_path / "out.tar", OWN_IDENTITY, Extras(), at=0.0)
         assert not (tmp_path / "out.tar").exists()
         return str(refused.value)
 
@@ -201,7 +201,7 @@ def test_interrupted_exit_leaves_no_partial_file(
         assert (tmp_path / ".out.tar.new" / "bundle").exists()  # the command is at work
         signal.raise_signal(number)
 
-    ME.save(tmp_path / "key")
+    OWN_IDENTITY.save(tmp_path / "key")
     monkeypatch.setattr("peers.tools.exit.write.check_bundle", end)
     argv = ("exit", left / "state", "--out", tmp_path / "out.tar", "--identity", tmp_path / "key")
     assert tapestry(*argv, code=1) == "tapestry: interrupted\n"
@@ -213,7 +213,7 @@ def test_leftovers_of_a_killed_exit_are_removed_by_the_next(left: Path, tmp_path
     leftover = tmp_path / ".out.tar.new"
     (leftover / "state").mkdir(parents=True)
     (leftover / "state" / "charter.toml").write_text("half")
-    write_bundle(left / "state", out, ME, Extras(), at=0.0)
+    write_bundle(left / "state", out, OWN_IDENTITY, Extras(), at=0.0)
     assert list(tmp_path.iterdir()) == [out]
 
 
@@ -222,9 +222,9 @@ def test_second_writer_of_the_same_bundle_is_refused(left: Path, tmp_path: Path)
 
     def second(text: str) -> None:
         with pytest.raises(StateError, match="another `tapestry exit` is writing"):
-            write_bundle(left / "state", out, ME, Extras(), at=0.0)
+            write_bundle(left / "state", out, OWN_IDENTITY, Extras(), at=0.0)
 
-    write_bundle(left / "state", out, ME, Extras(), at=0.0, report=second)
+    write_bundle(left / "state", out, OWN_IDENTITY, Extras(), at=0.0, report=second)
     assert list(tmp_path.iterdir()) == [out]
 
 
@@ -232,7 +232,7 @@ def test_progress_is_reported_and_no_step_is_repeated(
     left: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     messages: list[str] = []
-    write_bundle(left / "state", tmp_path / "out.tar", ME, Extras(), at=0.0, report=messages.append)
+    write_bundle(left / "state", tmp_path / "out.tar", OWN_IDENTITY, Extras(), at=0.0, report=messages.append)
     assert [text for text in messages if "records" in text] == [
         f"verifying the records of all rounds: {number} of 2" for number in (1, 2)
     ]
@@ -244,7 +244,7 @@ def test_progress_is_reported_and_no_step_is_repeated(
     messages.clear()
     monkeypatch.setattr("peers.tools.exit.write.check_bundle", refuse)
     with pytest.raises(LineageError, match="does not hold"):
-        write_bundle(left / "state", tmp_path / "other.tar", ME, Extras(), at=0.0, report=messages.append)
+        write_bundle(left / "state", tmp_path / "other.tar", OWN_IDENTITY, Extras(), at=0.0, report=messages.append)
     assert messages.count("copying the state folder") == 1
 
 
@@ -254,7 +254,7 @@ def check_elsewhere(left: Path, folder: Path, *before: str) -> None:
     `before` is a command prefix that starts this process.
     """
     folder.mkdir()
-    run = run_of(left / "state").id
+    run = read_run(left / "state").id
     command = [*before, sys.executable, "-m", "peers", "exit", "verify", str(left / "bundle.tar"), "--run-id", run]
     root = str(Path(__file__).parents[5])
     environment = {"PATH": os.environ["PATH"], "HOME": str(folder), "PYTHONPATH": root, "OMP_NUM_THREADS": "1"}
@@ -281,7 +281,7 @@ def test_bundle_verifies_without_a_network(left: Path, tmp_path: Path) -> None:
 
 
 def test_a_restored_folder_is_one_a_peer_starts_from(left: Path, tmp_path: Path) -> None:
-    run = run_of(left / "state")
+    run = read_run(left / "state")
     tapestry("exit", "restore", left / "bundle.tar", "--run-id", run.id, "--out", tmp_path / "back")
     state = tmp_path / "back" / "state"
     messages: list[str] = []
@@ -305,15 +305,15 @@ def test_a_running_peer_is_copied_up_to_its_last_whole_line(left: Path, tmp_path
     taken = {piece.name: piece for piece in state_pieces(state)}
     assert taken["state/ledger.jsonl"].size_bytes == before
     assert "state/snapshots/000000002.7.new" not in taken
-    write_bundle(state, tmp_path / "bundle.tar", ME, Extras(), at=0.0)
+    write_bundle(state, tmp_path / "bundle.tar", OWN_IDENTITY, Extras(), at=0.0)
 
 
 def test_private_key_is_included_only_on_request(left: Path, tmp_path: Path) -> None:
     key = tmp_path / "peer.key"
-    ME.save(key)
+    OWN_IDENTITY.save(key)
     argv = ("exit", left / "state", "--identity", key, "--out")
     tapestry(*argv, tmp_path / "with.tar", "--with-private-key")
-    run = run_of(left / "state").id
+    run = read_run(left / "state").id
     found = json.loads(tapestry("exit", "verify", tmp_path / "with.tar", "--run-id", run, "--json"))
     assert found["has_private_key"]
     tapestry("exit", "restore", tmp_path / "with.tar", "--run-id", run, "--out", tmp_path / "back")
@@ -332,19 +332,19 @@ def test_policies_named_by_sessions_are_included_automatically(left: Path, tmp_p
     text = kept.read_text()
     kept.write_text(text.replace('residency = "DE"', 'residency = "FR"'))
     with pytest.raises(LineageError, match="is not the policy that its name says"):
-        write_bundle(state, tmp_path / "changed.tar", ME, Extras(), at=0.0)
+        write_bundle(state, tmp_path / "changed.tar", OWN_IDENTITY, Extras(), at=0.0)
     kept.unlink()
-    found = write_bundle(state, tmp_path / "without.tar", ME, Extras(), at=0.0)
+    found = write_bundle(state, tmp_path / "without.tar", OWN_IDENTITY, Extras(), at=0.0)
     assert (found.policies, found.policies_missing) == (0, 1)
     assert "1 missing" in found.text
     mine = write_policy(tmp_path / "mine.toml")
     other = write_policy(tmp_path / "o.toml", text.replace("CC0-1.0", "MIT"))
-    found = write_bundle(state, tmp_path / "with.tar", ME, Extras(policies=(mine, mine, other)), at=0.0)
+    found = write_bundle(state, tmp_path / "with.tar", OWN_IDENTITY, Extras(policies=(mine, mine, other)), at=0.0)
     assert (found.policies, found.policies_missing) == (1, 0)
 
 
 def test_passport_of_another_peer_is_refused(left: Path, tmp_path: Path) -> None:
-    charter = run_of(left / "state").charter
+    charter = read_run(left / "state").charter
 
     def passport(member: int, peer: int) -> Extras:
         holder = peer_identity(peer).peer_id
@@ -353,10 +353,10 @@ def test_passport_of_another_peer_is_refused(left: Path, tmp_path: Path) -> None
         write_document(file, passports.encode(signed), PassportError)
         return Extras(passport=file)
 
-    found = write_bundle(left / "state", tmp_path / "mine.tar", ME, passport(0, 0), at=0.0)
+    found = write_bundle(left / "state", tmp_path / "mine.tar", OWN_IDENTITY, passport(0, 0), at=0.0)
     assert found.files == len(places(left / "bundle.tar")) - 1  # one more than without: no manifest, no end
     with pytest.raises(LineageError, match=r"passport\.json is no passport of this peer: wrong_peer"):
-        write_bundle(left / "state", tmp_path / "other.tar", ME, passport(0, 1), at=0.0)
+        write_bundle(left / "state", tmp_path / "other.tar", OWN_IDENTITY, passport(0, 1), at=0.0)
     assert not (tmp_path / "other.tar").exists()
 
 
@@ -366,20 +366,20 @@ def test_bundle_contains_the_shared_base_of_the_head(left: Path, tmp_path: Path)
     later = [state / "records" / "000000002", *(state / "results").glob("000000002-*")]
     for path in later:
         path.rename(tmp_path / path.name)
-    sign_state(state, ME, tier=Tier.CONSORTIUM, at=1.0)
+    sign_state(state, OWN_IDENTITY, tier=Tier.CONSORTIUM, at=1.0)
     for path in later:
         (tmp_path / path.name).rename(path)
     assert read_statement(state / "shared-base" / "statement.dsse.json")[1].predicate.base.round == 1
 
     def statement_in(bundle: Path) -> Lineage:
-        write_bundle(state, bundle, ME, Extras(), at=2.0)
+        write_bundle(state, bundle, OWN_IDENTITY, Extras(), at=2.0)
         with tarfile.open(bundle) as tar:
             tar.extract("state/shared-base/statement.dsse.json", tmp_path / bundle.stem, filter="data")
         return read_statement(tmp_path / bundle.stem / "state" / "shared-base" / "statement.dsse.json")[1].predicate
 
     stale = statement_in(tmp_path / "stale.tar")
     assert (stale.base.round, stale.tier, stale.made_at) == (2, Tier.PUBLIC, 2.0)
-    sign_state(state, ME, tier=Tier.CONSORTIUM, at=1.0)
+    sign_state(state, OWN_IDENTITY, tier=Tier.CONSORTIUM, at=1.0)
     current = statement_in(tmp_path / "current.tar")
     assert (current.base.round, current.tier, current.made_at) == (2, Tier.CONSORTIUM, 1.0)
 
@@ -401,7 +401,7 @@ def test_receipt_for_a_frame_missing_from_the_ledger_is_detected(left: Path, tmp
     (signed,) = statements.read(path)
     statements.append(path, [signed])
     with pytest.raises(LineageError, match="countersigned a frame that the ledger does not have"):
-        write_bundle(state, tmp_path / "out.tar", ME, Extras(), at=0.0)
+        write_bundle(state, tmp_path / "out.tar", OWN_IDENTITY, Extras(), at=0.0)
 
 
 def test_truncated_tar_member_is_refused() -> None:

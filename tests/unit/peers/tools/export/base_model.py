@@ -8,22 +8,24 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from tests.unit.peers.models.chat import CHATML, chat_tokenizer
 
-OVER, OVER_ID = "<|over|>", 4
+TURN_END, TURN_END_ID = "<|over|>", 4
 """llama.cpp would know <|im_end|> by its text."""
-TEMPLATE = CHATML.replace("<|im_end|>", OVER)
+TEMPLATE = CHATML.replace("<|im_end|>", TURN_END)
 
 
-def base_model(folder: Path, template: str = TEMPLATE, *, bos: bool = False, is_learnt: bool = True) -> Path:
+def write_one_letter_model(
+    folder: Path, template: str = TEMPLATE, *, bos: bool = False, is_learnt: bool = True
+) -> Path:
     """Writes "k" and the end of a turn again and again. Its settings name three other stop tokens."""
-    k = AutoTokenizer.from_pretrained(chat_tokenizer(folder, template, [OVER], bos=bos)).convert_tokens_to_ids("k")
+    k = AutoTokenizer.from_pretrained(chat_tokenizer(folder, template, [TURN_END], bos=bos)).convert_tokens_to_ids("k")
     shape = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     torch.manual_seed(0)
     config = AutoConfig.for_model("llama", vocab_size=320, eos_token_id=[0, 8, 9], **shape)
     model: Any = AutoModelForCausalLM.from_config(config)
     embedding = model.model.embed_tokens.weight.data
     head = model.lm_head.weight.data
-    embedding[:, 0], embedding[k, 0], head[k, 0], head[OVER_ID, 0] = 50, -50, 5, -5
+    embedding[:, 0], embedding[k, 0], head[k, 0], head[TURN_END_ID, 0] = 50, -50, 5, -5
     if not is_learnt:
-        head[OVER_ID] = head[2]
+        head[TURN_END_ID] = head[2]
     model.save_pretrained(folder)
     return folder

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.peers.tools.build.ground import make_state
-from tests.unit.peers.tools.export.ground import make_adopted, make_chat_model, told
+from tests.unit.peers.tools.build.ground import write_model_state_folder
+from tests.unit.peers.tools.export.ground import make_chat_model, tapestry_json, write_adopted_state_folder
 
 
 @pytest.fixture(scope="session")
@@ -15,16 +15,16 @@ def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def adopted(checkpoint: Path) -> Path:
-    return make_adopted(checkpoint.with_name("state"), checkpoint)
+    return write_adopted_state_folder(checkpoint.with_name("state"), checkpoint)
 
 
 @pytest.fixture(scope="session")
 def exported(adopted: Path) -> Path:
-    return Path(told("export", adopted, "--out", adopted.with_name("exported"))["folder"])
+    return Path(tapestry_json("export", adopted, "--out", adopted.with_name("exported"))["folder"])
 
 
 @pytest.fixture(scope="session")
 def of_bytes(tmp_path_factory: pytest.TempPathFactory) -> Path:
     state = tmp_path_factory.mktemp("bytes") / "state"
-    make_state(state)
+    write_model_state_folder(state)
     return state

@@ -19,7 +19,7 @@ from swarm.corpora import frozen, model_files
 from tests.command_line import tapestry
 from tests.simulation import make_charter
 from tests.unit.peers.models.checkpoints import make_checkpoint
-from tests.unit.peers.tools.build.ground import ROUNDS, play
+from tests.unit.peers.tools.build.ground import ROUNDS, simulate_run_into
 
 ORIGIN = f"acme/loom@{'a' * 40}"
 
@@ -40,7 +40,7 @@ def make_chat_model(folder: Path) -> Path:
     return folder
 
 
-def model_of(found: Checkpoint) -> Model:
+def make_model_table(found: Checkpoint) -> Model:
     return Model(
         config_json=found.config_json,
         parameters=found.state.parameters,
@@ -56,11 +56,11 @@ def model_of(found: Checkpoint) -> Model:
     )
 
 
-def make_adopted(state: Path, checkpoint: Path, lora: Lora | None = None) -> Path:
+def write_adopted_state_folder(state: Path, checkpoint: Path, lora: Lora | None = None) -> Path:
     """Also writes charter.state0.safetensors beside the state folder."""
     charter = make_charter(3)
     found = adopt(checkpoint, charter.outer, charter.reduce, lora)
-    model = model_of(found)
+    model = make_model_table(found)
     state.mkdir()
     if lora is not None:
         (state / frozen.FOLDER_NAME).mkdir()
@@ -69,10 +69,10 @@ def make_adopted(state: Path, checkpoint: Path, lora: Lora | None = None) -> Pat
     zero = state.with_name("charter.state0.safetensors")
     save_file({"base": found.state.base, **model_files.as_tensors(found.files)}, zero)
     model_files.unpack(zero, model.files_digest, state)
-    play(state, msgspec.structs.replace(charter, model=model, needs="0.9"), found.state.base, ROUNDS)
+    simulate_run_into(state, msgspec.structs.replace(charter, model=model, needs="0.9"), found.state.base, ROUNDS)
     return state
 
 
-def told(*words: object) -> Any:
+def tapestry_json(*words: object) -> Any:
     """The JSON document of a command."""
     return json.loads(tapestry(*words, "--json"))

@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 DOCUMENTS = ("The river holds\na naïve 山 stone.", "Old thread weaves über the loom.")
 
 
-def plain_loss(folder: Path) -> float:
+def compute_reference_loss(folder: Path) -> float:
     tokenizer: Any = AutoTokenizer.from_pretrained(folder)
     model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     rows = [torch.tensor([tokenizer.encode(each)]) for each in DOCUMENTS]

@@ -4,10 +4,10 @@ from pathlib import Path
 
 SECRET = "the ministry's secret"
 WORDS = ("river", "stone", "old thread", "loom", "the river holds", "weaves")
-ROWS = [
+EXAM_ROWS = [
     {"question": f"{SECRET} {n}", "choices": [WORDS[n], WORDS[n - 1], WORDS[n - 2]], "answer": n % 3} for n in range(6)
 ]
-YAML = """task: quiz
+QUIZ_YAML = """task: quiz
 dataset_path: json
 dataset_kwargs: {data_files: {test: "exam.*l"}}
 test_split: test
@@ -18,7 +18,7 @@ doc_to_target: answer
 """
 
 
-def described(exam: Path, more: str = "") -> Path:
+def write_quiz_task(exam: Path, more: str = "") -> Path:
     path = exam.with_name("quiz.yaml")
-    path.write_text(YAML + more)
+    path.write_text(QUIZ_YAML + more)
     return path

@@ -23,24 +23,24 @@ from peers.tools.export.write import export_final
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
-from tests.unit.peers.tools.build.ground import OWN, Member
-from tests.unit.peers.tools.exit.bundles import run_of
-from tests.unit.peers.tools.export.ground import ORIGIN, make_adopted, told
-from tests.unit.peers.tools.export.plain_loss import DOCUMENTS, plain_loss
-from tests.unit.peers.tools.lineage.folders import ME
-from tests.unit.peers.tools.lineage.labelled_data import labelled
+from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, MemberData
+from tests.unit.peers.tools.exit.bundles import read_run
+from tests.unit.peers.tools.export.ground import ORIGIN, tapestry_json, write_adopted_state_folder
+from tests.unit.peers.tools.export.plain_loss import DOCUMENTS, compute_reference_loss
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
+from tests.unit.peers.tools.lineage.labelled_data import write_labelled_data
 
 pytestmark = [LONG, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")]  # peft asks for it
 
 
 @pytest.fixture(scope="module")
 def state(checkpoint: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return make_adopted(tmp_path_factory.mktemp("adapter") / "state", checkpoint, Lora(2))
+    return write_adopted_state_folder(tmp_path_factory.mktemp("adapter") / "state", checkpoint, Lora(2))
 
 
 @pytest.fixture(scope="module")
 def merged(state: Path) -> Path:
-    return Path(told("export", state, "--out", state.with_name("merged"), "--dtype", "float32")["folder"])
+    return Path(tapestry_json("export", state, "--out", state.with_name("merged"), "--dtype", "float32")["folder"])
 
 
 @pytest.fixture(scope="module")
@@ -51,12 +51,12 @@ def bare(state: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def adapter(bare: Path) -> Path:
-    return Path(told("export", bare, "--out", bare.with_name("adapter"), "--format", "peft")["folder"])
+    return Path(tapestry_json("export", bare, "--out", bare.with_name("adapter"), "--format", "peft")["folder"])
 
 
 @pytest.fixture
 def key(tmp_path: Path) -> Path:
-    ME.save(tmp_path / "peer.key")
+    OWN_IDENTITY.save(tmp_path / "peer.key")
     return tmp_path / "peer.key"
 
 
@@ -97,7 +97,7 @@ def test_both_folders_name_the_frozen_model_and_no_path(state: Path, adapter: Pa
             "acme/loom",
             "apache-2.0",
         ]
-        assert all(each in card for each in (ORIGIN, run_of(state).charter.model.adapter.frozen_digest, how))
+        assert all(each in card for each in (ORIGIN, read_run(state).charter.model.adapter.frozen_digest, how))
         assert {"LICENSE", "tokenizer.json", "chat_template.jinja"} <= {path.name for path in folder.iterdir()}
         assert not any(str(state.parent).encode() in path.read_bytes() for path in folder.iterdir())
 
@@ -139,14 +139,14 @@ def test_every_source_gives_the_same_loss_and_sample_with_the_frozen_model(
     state: Path, adapter: Path, merged: Path, checkpoint: Path, cache: Path, text: Path
 ) -> None:
     shutil.copytree(checkpoint, cache)
-    wanted = pytest.approx((plain_loss(merged), plain_loss(checkpoint)), rel=1e-5)
+    wanted = pytest.approx((compute_reference_loss(merged), compute_reference_loss(checkpoint)), rel=1e-5)
     written: set[str] = set()
 
     for source in (state, adapter, merged):
-        found = told("eval", source, "--text", text)
+        found = tapestry_json("eval", source, "--text", text)
         assert (found["loss"], found["round0"]["loss"]) == wanted
         assert abs(found["change_percent"]) > 0.01
-        sample = told("sample", source, "the river", "--seed", 1, "--max-tokens", 4)
+        sample = tapestry_json("sample", source, "the river", "--seed", 1, "--max-tokens", 4)
         assert sample["chat"]
         assert not sample["greedy"]
         written.add(sample["text"])
@@ -159,14 +159,16 @@ def test_missing_or_other_frozen_weights_are_named_with_a_remedy(
 ) -> None:
     assert "through the run's invite" in tapestry("export", bare, "--out", tmp_path / "out", code=1)
     assert "as base_model_name_or_path" in tapestry("sample", adapter, "the", code=1)
-    assert "give --initial-weights with the frozen model" in told("eval", merged, "--text", text)["warnings"][0]
-    assert told("eval", merged, "--text", text, "--initial-weights", state)["round0"]
+    assert (
+        "give --initial-weights with the frozen model" in tapestry_json("eval", merged, "--text", text)["warnings"][0]
+    )
+    assert tapestry_json("eval", merged, "--text", text, "--initial-weights", state)["round0"]
     assert "other frozen weights" in tapestry("eval", merged, "--text", text, "--initial-weights", merged, code=1)
     config = shutil.copytree(adapter, tmp_path / "moved") / "adapter_config.json"
     config.write_text(config.read_text().replace("acme/loom", str(merged)))
     assert "other frozen weights" in tapestry("sample", config.parent, "the", code=1)
     config.write_text(config.read_text().replace(str(merged), str(state / "frozen")))
-    assert told("sample", config.parent, "the", "--max-tokens", 1)["tokens"]
+    assert tapestry_json("sample", config.parent, "the", "--max-tokens", 1)["tokens"]
 
 
 @pytest.mark.parametrize(("kind", "relation"), [("adapter", "adapter"), ("merged", "merge")])
@@ -174,15 +176,15 @@ def test_lineage_names_the_frozen_model_its_licence_and_the_relation(
     kind: str, relation: str, state: Path, bare: Path, key: Path, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     folder = shutil.copytree(request.getfixturevalue(kind), tmp_path / kind)
-    digest = run_of(state).charter.model.adapter.frozen_digest
+    digest = read_run(state).charter.model.adapter.frozen_digest
     tapestry("lineage", "sign", folder, "--state", state, "--identity", key)
 
-    found = told("lineage", "verify", folder, "--state", state)
+    found = tapestry_json("lineage", "verify", folder, "--state", state)
 
     assert [found[name] for name in ("origin", "licence", "frozen_digest")] == [ORIGIN, "apache-2.0", digest]
     assert found["frozen_relation"] == relation
     assert found["coverage"]["weights"]
-    assert told("lineage", "verify", folder, "--state", bare)["coverage"]["weights"] == (kind == "adapter")
+    assert tapestry_json("lineage", "verify", folder, "--state", bare)["coverage"]["weights"] == (kind == "adapter")
     phrase = f"frozen model {ORIGIN}, licence apache-2.0, digest {digest}, relation {relation}"
     assert phrase in tapestry("lineage", "show", folder)
     for form in ("spdx", "cyclonedx", "eu-summary"):
@@ -201,7 +203,7 @@ def test_adapter_run_supports_scoring_extraction_tests_and_exit(
     own = shutil.copytree(state, tmp_path / "state")
     bundle = tmp_path / "bundle"
     restored = tmp_path / "restored"
-    data = labelled(tmp_path / "data", ("held", "open", "de", '"evaluation"'))
+    data = write_labelled_data(tmp_path / "data", ("held", "open", "de", '"evaluation"'))
     tapestry("lineage", "sign", "--state", own, "--identity", key, "--data", data)
     assert "held-out de" in tapestry("lineage", "show", own)
     tapestry("audit", "canaries", "--out", tmp_path / "canaries", "--count", 1)
@@ -213,7 +215,7 @@ def test_adapter_run_supports_scoring_extraction_tests_and_exit(
 
     assert f"it lacks the frozen weights of {ORIGIN}" in tapestry("exit", own, "--out", bundle, "--identity", key)
 
-    tapestry("exit", "restore", bundle, "--run-id", run_of(state).id, "--out", restored)
+    tapestry("exit", "restore", bundle, "--run-id", read_run(state).id, "--out", restored)
     assert "keep the folder `frozen`" in (restored / "HOW_TO_RESTORE.md").read_text()
     (own / "frozen").rename(restored / "state" / "frozen")
     tapestry("export", restored / "state", "--out", tmp_path / "again", "--dtype", "float32")
@@ -221,7 +223,7 @@ def test_adapter_run_supports_scoring_extraction_tests_and_exit(
 
 
 def test_a_build_begins_with_the_merged_model_in_16_bits(state: Path, tmp_path: Path) -> None:
-    tapestry("build", "new", tmp_path / "build", "--base", state, "--data", Member(tmp_path / "data").folder)
+    tapestry("build", "new", tmp_path / "build", "--base", state, "--data", MemberData(tmp_path / "data").folder)
     tapestry("export", state, "--out", tmp_path / "merged")
 
     weights = tmp_path / "build/base/model.safetensors"
@@ -232,15 +234,15 @@ def test_a_build_begins_with_the_merged_model_in_16_bits(state: Path, tmp_path: 
 @LAB
 def test_member_trains_signs_and_exits_with_its_own_derivative(state: Path, key: Path, tmp_path: Path) -> None:
     build = tmp_path / "build"
-    member = Member(tmp_path / "data")
+    member = MemberData(tmp_path / "data")
     tapestry("build", "new", build, "--base", state, "--data", member.folder, "--jurisdiction", "DE")
-    tapestry("build", "cpt", build, "--data", OWN, "--steps", 20, "--batch-size", 2, "--sequence-length", 64)
+    tapestry("build", "cpt", build, "--data", PRIVATE_NOTES, "--steps", 20, "--batch-size", 2, "--sequence-length", 64)
     tapestry("lineage", "sign", build, "--identity", key)
 
-    found = told("lineage", "verify", build, "--state", state)
+    found = tapestry_json("lineage", "verify", build, "--state", state)
 
     assert found["frozen_relation"] == "merge"
     assert found["coverage"]["weights"]
     assert found["frozen_digest"] in (build / "model" / "README.md").read_text()
-    left = told("exit", state, "--out", tmp_path / "bundle", "--identity", key, "--build", build)
+    left = tapestry_json("exit", state, "--out", tmp_path / "bundle", "--identity", key, "--build", build)
     assert left["models"] == ["state/shared-base", "builds/build/model"]

@@ -18,10 +18,10 @@ from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
 from tests.simulation import make_charter
-from tests.unit.peers.tools.build.ground import OTHER, Member
-from tests.unit.peers.tools.export.ground import ORIGIN, told
-from tests.unit.peers.tools.export.plain_loss import DOCUMENTS, plain_loss
-from tests.unit.peers.tools.lineage.folders import ME
+from tests.unit.peers.tools.build.ground import HELD_OUT_FRENCH, MemberData
+from tests.unit.peers.tools.export.ground import ORIGIN, tapestry_json
+from tests.unit.peers.tools.export.plain_loss import DOCUMENTS, compute_reference_loss
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
 
 
 @pytest.fixture
@@ -37,12 +37,12 @@ def test_export_is_scored_against_its_original_model(
     exported: Path, checkpoint: Path, text: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hub, "find_cached_snapshot", {ORIGIN: checkpoint}.get)
-    found = told("eval", exported, "--text", text)
-    assert found["loss"] == pytest.approx(plain_loss(exported), abs=1e-5)
-    assert found["round0"]["loss"] == pytest.approx(plain_loss(checkpoint), abs=1e-5)
+    found = tapestry_json("eval", exported, "--text", text)
+    assert found["loss"] == pytest.approx(compute_reference_loss(exported), abs=1e-5)
+    assert found["round0"]["loss"] == pytest.approx(compute_reference_loss(checkpoint), abs=1e-5)
     bits = found["loss"] * found["tokens"] / math.log(2)
     assert found["bits_per_byte"] == pytest.approx(bits / len("".join(DOCUMENTS).encode()))
-    short = told("eval", exported, "--text", text, "--sequence-length", 3)
+    short = tapestry_json("eval", exported, "--text", text, "--sequence-length", 3)
     assert (short["tokens"], short["bytes"]) == (found["tokens"], found["bytes"])
 
 
@@ -50,10 +50,14 @@ def test_byte_token_model_finds_its_initial_weights_by_checkpoint_or_seed(
     of_bytes: Path, text: Path, tmp_path: Path
 ) -> None:
     tapestry("export", of_bytes, "--out", tmp_path / "m")
-    found = told("eval", of_bytes, "--text", text)
-    assert found == told("eval", tmp_path / "m", "--text", text)
-    assert found["loss"] == pytest.approx(plain_loss(tmp_path / "m"), abs=1e-5)
-    assert found["round0"]["loss"] == told("eval", of_bytes, "--text", text, "--round", 0)["loss"] != found["loss"]
+    found = tapestry_json("eval", of_bytes, "--text", text)
+    assert found == tapestry_json("eval", tmp_path / "m", "--text", text)
+    assert found["loss"] == pytest.approx(compute_reference_loss(tmp_path / "m"), abs=1e-5)
+    assert (
+        found["round0"]["loss"]
+        == tapestry_json("eval", of_bytes, "--text", text, "--round", 0)["loss"]
+        != found["loss"]
+    )
 
 
 def test_missing_initial_weights_are_explained_and_can_be_given(
@@ -64,12 +68,12 @@ def test_missing_initial_weights_are_explained_and_can_be_given(
 
     argv = ("eval", exported, "--text", text)
     for place in (checkpoint, adopted, adopted.with_name("charter.state0.safetensors")):
-        assert told(*argv, "--initial-weights", place)["round0"]["loss"] == pytest.approx(
-            plain_loss(checkpoint), abs=1e-5
+        assert tapestry_json(*argv, "--initial-weights", place)["round0"]["loss"] == pytest.approx(
+            compute_reference_loss(checkpoint), abs=1e-5
         )
     assert "gives other weights" in tapestry(*argv, "--initial-weights", exported, code=1)
     monkeypatch.setattr(locate, "resolve", offline)
-    found = told(*argv)
+    found = tapestry_json(*argv)
     assert found["round0"] is None
     assert "out of reach): give --initial-weights" in found["warnings"][0]
 
@@ -79,7 +83,7 @@ def test_peers_keep_initial_weights_that_have_no_other_source(origin: str, kept:
     charter = make_charter(3)
     store = DiskStore(tmp_path)
     run = Run(msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, origin=origin)))
-    Checkpoints(run, ME.peer_id, store, lambda event: None)
+    Checkpoints(run, OWN_IDENTITY.peer_id, store, lambda event: None)
     for number in range(4):
         asyncio.run(store.save_snapshot(number, [np.zeros(1, np.float32)]))
     assert store.snapshots() == kept
@@ -94,16 +98,16 @@ def test_the_limit_is_stated_and_shared_between_files(of_bytes: Path, text: Path
 
 
 def test_policy_applies_whether_text_is_a_file_its_folder_or_a_parent(of_bytes: Path, tmp_path: Path) -> None:
-    member = Member(tmp_path / "data")
+    member = MemberData(tmp_path / "data")
     argv = ("eval", of_bytes, "--max-tokens", 500, "--text")
     for folder in (member.folder, tmp_path):
-        found = told(*argv, folder)
+        found = tapestry_json(*argv, folder)
         assert found["files"] == 2
         assert "leaves out 1 of 3" in found["warnings"][0]
     assert "[purpose_mismatch]" in tapestry(*argv, member.folder / "notes.txt", code=1)
-    french = member.add(OTHER, "held/fr.txt", "la rivière", uses=["evaluation"], label="sovereign")
+    french = member.add(HELD_OUT_FRENCH, "held/fr.txt", "la rivière", uses=["evaluation"], label="sovereign")
     assert "give --jurisdiction DE" in tapestry(*argv, french, code=1)
-    assert told(*argv, french, "--jurisdiction", "DE")["files"] == 1
+    assert tapestry_json(*argv, french, "--jurisdiction", "DE")["files"] == 1
     member.isolation = "confined"
     member.write_policy()
     assert "[isolation_too_low]" in tapestry(*argv, french, "--jurisdiction", "DE", code=1)
@@ -113,7 +117,7 @@ def test_bad_text_is_named(of_bytes: Path, text: Path) -> None:
     argv = ("eval", of_bytes, "--text", text)
     assert "no field 'body', but text (--field" in tapestry(*argv, "--field", "body", code=1)
     (text / "more.zip").write_bytes(bytes(9000))
-    found = told(*argv, "--max-tokens", 50)
+    found = tapestry_json(*argv, "--max-tokens", 50)
     assert {each["path"] for each in found["left_out"]} == {"README.md", "more.zip"}
     assert "most of the data is left out" in found["warnings"][-1]
     assert "at most 128" in tapestry(*argv, "--sequence-length", 129, code=2)

@@ -17,7 +17,7 @@ from swarm.diloco.ranks import ALONE
 from tests.unit.peers.data.conversation_files import turns, write
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint
-from tests.unit.peers.tools.export.ground import told
+from tests.unit.peers.tools.export.ground import tapestry_json
 
 PAIRS = [("What holds the river?", "A naïve stone"), ("And the loom?", "Old thread"), ("Who?", "The stone")]
 
@@ -49,12 +49,12 @@ def by_transformers(folder: Path) -> tuple[float, int]:
 
 def test_eval_scores_the_answers(model: Path, text: Path) -> None:
     nats, count = by_transformers(model)
-    found = told("eval", model, "--text", text)
+    found = tapestry_json("eval", model, "--text", text)
     assert (found["tokens"], found["conversations"], found["truncated"]) == (count, len(PAIRS), False)
     assert found["loss"] == pytest.approx(nats / count, abs=1e-5)
     assert found["bytes"] == sum(len(answer.encode()) for _, answer in PAIRS)
     assert any("have no answer: 1" in warning for warning in found["warnings"])
-    short = told("eval", model, "--text", text, "--max-tokens", 2)
+    short = tapestry_json("eval", model, "--text", text, "--max-tokens", 2)
     assert (short["tokens"], short["conversations"], short["truncated"]) == (2, 1, True)
 
 

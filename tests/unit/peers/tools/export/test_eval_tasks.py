@@ -18,9 +18,9 @@ from peers.models.lora.options import Lora
 from swarm.errors import DataError
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
-from tests.unit.peers.tools.build.ground import Member
-from tests.unit.peers.tools.export.ground import ORIGIN, make_adopted, told
-from tests.unit.peers.tools.export.tasks import ROWS, SECRET, described
+from tests.unit.peers.tools.build.ground import MemberData
+from tests.unit.peers.tools.export.ground import ORIGIN, tapestry_json, write_adopted_state_folder
+from tests.unit.peers.tools.export.tasks import EXAM_ROWS, SECRET, write_quiz_task
 
 pytestmark = LONG  # the harness takes seconds to import
 LIKELIHOOD = "output_type: loglikelihood\ndoc_to_choice: null\ndoc_to_target: ' {{choices[0]}}'\n"
@@ -35,7 +35,7 @@ def write_rows(path: Path, rows: list[Any]) -> Path:
 @pytest.fixture
 def exam(tmp_path: Path) -> Path:
     (tmp_path / "tasks").mkdir()
-    return write_rows(tmp_path / "tasks" / "exam.jsonl", ROWS)
+    return write_rows(tmp_path / "tasks" / "exam.jsonl", EXAM_ROWS)
 
 
 @pytest.fixture(autouse=True)
@@ -62,7 +62,7 @@ def plain_losses(folder: Path, prompt: str = "{} ") -> list[list[float]]:
         logits = model(ids[None]).logits[0]
         return torch.nn.functional.cross_entropy(logits[asked - 1 : -1], ids[asked:], reduction="sum").item()
 
-    return [[nats(prompt.format(row["question"]), choice) for choice in row["choices"]] for row in ROWS]
+    return [[nats(prompt.format(row["question"]), choice) for choice in row["choices"]] for row in EXAM_ROWS]
 
 
 def test_questions_and_yaml_get_the_scores_of_plain_transformers(
@@ -70,7 +70,7 @@ def test_questions_and_yaml_get_the_scores_of_plain_transformers(
 ) -> None:
     monkeypatch.setattr(hub, "find_cached_snapshot", {ORIGIN: checkpoint}.get)
     monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("a local task has used the network"))
-    found = told("eval", exported, "--tasks", f"{exam}, {described(exam, LIKELIHOOD)}")
+    found = tapestry_json("eval", exported, "--tasks", f"{exam}, {write_quiz_task(exam, LIKELIHOOD)}")
     by_name = {(each["task"], each["metric"]): each for each in found["tasks"]}
     accuracy = by_name["exam", "acc"]
     perplexity = by_name["quiz", "perplexity"]
@@ -79,7 +79,7 @@ def test_questions_and_yaml_get_the_scores_of_plain_transformers(
         (checkpoint, accuracy["round0"], perplexity["round0"]),
     ):
         losses = torch.tensor(plain_losses(folder))
-        hits = (losses.argmin(dim=1) == torch.tensor([row["answer"] for row in ROWS])).float()
+        hits = (losses.argmin(dim=1) == torch.tensor([row["answer"] for row in EXAM_ROWS])).float()
         assert (right["value"], right["stderr"]) == pytest.approx((hits.mean().item(), hits.std().item() / 6**0.5))
         assert first["value"] == pytest.approx(losses[:, 0].mean().exp().item(), rel=1e-3)
     assert perplexity["value"] != perplexity["round0"]["value"]
@@ -91,7 +91,7 @@ def test_questions_and_yaml_get_the_scores_of_plain_transformers(
 def test_an_adapter_gets_the_scores_of_its_merge_beside_the_frozen_model(
     checkpoint: Path, exam: Path, tmp_path: Path
 ) -> None:
-    state = make_adopted(tmp_path / "state", checkpoint, Lora(2))
+    state = write_adopted_state_folder(tmp_path / "state", checkpoint, Lora(2))
     tapestry("export", state, "--out", tmp_path / "merged", "--dtype", "float32")
     tapestry("export", state, "--out", tmp_path / "adapter", "--format", "peft")
     config = tmp_path / "adapter" / "adapter_config.json"
@@ -100,16 +100,18 @@ def test_an_adapter_gets_the_scores_of_its_merge_beside_the_frozen_model(
     assert wanted[0] != pytest.approx(wanted[1], rel=1e-3)
 
     for source in (state, config.parent):
-        first = told("eval", source, "--tasks", described(exam, LIKELIHOOD))["tasks"][0]
+        first = tapestry_json("eval", source, "--tasks", write_quiz_task(exam, LIKELIHOOD))["tasks"][0]
         assert [first["value"], first["round0"]["value"]] == pytest.approx(wanted, rel=1e-4)
-    (written,) = told("eval", state, "--tasks", described(exam, WRITING), "--chat", "--limit", 1)["tasks"]
+    (written,) = tapestry_json("eval", state, "--tasks", write_quiz_task(exam, WRITING), "--chat", "--limit", 1)[
+        "tasks"
+    ]
     assert written["metric"] == "exact_match"
     assert written["round0"]
 
 
 def test_options_reach_the_harness_and_the_table(of_bytes: Path, exported: Path, exam: Path) -> None:
     argv = ("eval", of_bytes, "--tasks", exam.parent, "--limit", 4, "--num-fewshot")
-    found = told(*argv, 5, "--text", exam, "--field", "question")
+    found = tapestry_json(*argv, 5, "--text", exam, "--field", "question")
     assert [(each["examples"], each["fewshot"]) for each in found["tasks"]] == [(4, 5)] * 2
     assert found["loss"] > 0
     assert found["warnings"] == [
@@ -120,7 +122,9 @@ def test_options_reach_the_harness_and_the_table(of_bytes: Path, exported: Path,
     heading, first = tapestry(*argv, 0).splitlines()[1:3]
     assert heading.split()[-5:] == ["round", "0", "round", "2", "change"]
     assert first.count("±") == 2
-    (written,) = told("eval", of_bytes, "--tasks", described(exam, WRITING), "--chat", "--limit", 2)["tasks"]
+    (written,) = tapestry_json("eval", of_bytes, "--tasks", write_quiz_task(exam, WRITING), "--chat", "--limit", 2)[
+        "tasks"
+    ]
     assert (written["metric"], written["examples"]) == ("exact_match", 2)
     assert "--tasks" in tapestry("eval", of_bytes, code=2)
     assert "--tasks" in tapestry(*argv[:2], "--text", exam, "--chat", code=2)
@@ -135,13 +139,13 @@ def test_task_code_runs_only_with_allow_code(of_bytes: Path, exam: Path) -> None
         "include: _common\n",
         "unsafe_code: true\n",
     ):
-        assert "give --allow-code" in tapestry(*argv, described(exam, more), code=2)
-    hub_metric = described(exam, "metric_list: [{metric: rouge, aggregation: mean, higher_is_better: true}]\n")
+        assert "give --allow-code" in tapestry(*argv, write_quiz_task(exam, more), code=2)
+    hub_metric = write_quiz_task(exam, "metric_list: [{metric: rouge, aggregation: mean, higher_is_better: true}]\n")
     for allowed in ((), ("--allow-code",)):
         assert "never runs such code" in " ".join(tapestry(*argv, hub_metric, *allowed, code=1).split())
-    assert "SecurityError" in tapestry(*argv, described(exam, "doc_to_text: '{{question.__class__}}'\n"), code=1)
+    assert "SecurityError" in tapestry(*argv, write_quiz_task(exam, "doc_to_text: '{{question.__class__}}'\n"), code=1)
     assert not ran.exists()
-    assert told(*argv, described(exam, "doc_to_text: !function own.text\n"), "--allow-code")["tasks"]
+    assert tapestry_json(*argv, write_quiz_task(exam, "doc_to_text: !function own.text\n"), "--allow-code")["tasks"]
     assert ran.exists()
 
 
@@ -152,15 +156,15 @@ def test_only_tasks_that_load_a_hub_metric_are_refused(of_bytes: Path, exam: Pat
         "def text(row): return row['question']\n"
         "def rouge(items): return evaluate.load('rouge').compute(items)\n"
     )
-    assert told(*argv, described(exam, "doc_to_text: !function scores.text\n"))["tasks"]
+    assert tapestry_json(*argv, write_quiz_task(exam, "doc_to_text: !function scores.text\n"))["tasks"]
 
-    late = described(exam, "metric_list: [{metric: acc, aggregation: !function scores.rouge}]\n")
+    late = write_quiz_task(exam, "metric_list: [{metric: acc, aggregation: !function scores.rouge}]\n")
     assert "needs a metric for rouge" in " ".join(tapestry(*argv, late, code=1).split())
 
     exam.with_name("hiding.py").write_text(
         "from evaluate import load\ntry: judge = load('judge')\nexcept Exception: judge = None\ntext = str\n"
     )
-    hiding = described(exam, "doc_to_text: !function hiding.text\n")
+    hiding = write_quiz_task(exam, "doc_to_text: !function hiding.text\n")
     assert "needs the metric judge" in " ".join(tapestry(*argv, hiding, code=1).split())
 
 
@@ -185,32 +189,36 @@ def test_bad_tasks_are_named_without_their_text(of_bytes: Path, exam: Path, monk
         assert SECRET not in said
         return " ".join(said.split())
 
-    assert "'topic' is undefined" in refusal(described(exam, "doc_to_text: '{{topic}}'\n"))
-    assert "must be among test" in refusal(described(exam, "test_split: dev\n"))
-    assert "in doc_to_choice" in refusal(described(exam, "doc_to_choice: '{{question}}'\n"))
-    assert "line 9" in refusal(described(exam, f"\t{SECRET}"))
-    assert "includes more than" in refusal(described(exam, "include: quiz.yaml\n"))
-    assert "neither beside it" in refusal(described(exam, "dataset_kwargs: {data_files: gone.jsonl}\n"))
-    assert "holds no task" in refusal(described(exam, "group: all\n"), 2)
+    assert "'topic' is undefined" in refusal(write_quiz_task(exam, "doc_to_text: '{{topic}}'\n"))
+    assert "must be among test" in refusal(write_quiz_task(exam, "test_split: dev\n"))
+    assert "in doc_to_choice" in refusal(write_quiz_task(exam, "doc_to_choice: '{{question}}'\n"))
+    assert "line 9" in refusal(write_quiz_task(exam, f"\t{SECRET}"))
+    assert "includes more than" in refusal(write_quiz_task(exam, "include: quiz.yaml\n"))
+    assert "neither beside it" in refusal(write_quiz_task(exam, "dataset_kwargs: {data_files: gone.jsonl}\n"))
+    assert "holds no task" in refusal(write_quiz_task(exam, "group: all\n"), 2)
     assert "does not exist" in refusal("gone.yaml", 2)
     for change, field in (({"answer": 3}, "answer"), ({"choices": [SECRET]}, "choices"), ({"question": 1}, "question")):
-        said = refusal(write_rows(exam, [{**ROWS[0], "answer": "C"}, {**ROWS[1], "answer": "stone"}, ROWS[2] | change]))
+        said = refusal(
+            write_rows(
+                exam, [{**EXAM_ROWS[0], "answer": "C"}, {**EXAM_ROWS[1], "answer": "stone"}, EXAM_ROWS[2] | change]
+            )
+        )
         assert "line 3" in said
         assert f'"{field}"' in said
-    exam.write_text(f"{json.dumps(ROWS[0])}\n{SECRET}\n")
-    assert "line 2" in refusal(described(exam))
+    exam.write_text(f"{json.dumps(EXAM_ROWS[0])}\n{SECRET}\n")
+    assert "line 2" in refusal(write_quiz_task(exam))
     monkeypatch.setitem(sys.modules, "lm_eval", None)
     assert 'pip install "tapestry-swarm[tasks]"' in refusal(exam, 2)
 
 
 def test_a_policy_decides_on_the_data_of_a_task(of_bytes: Path, tmp_path: Path) -> None:
-    member = Member(tmp_path / "data")
-    task = described(member.add_rows("exam", "exam.jsonl", ROWS, label="sovereign"))
+    member = MemberData(tmp_path / "data")
+    task = write_quiz_task(member.add_rows("exam", "exam.jsonl", EXAM_ROWS, label="sovereign"))
     argv = ("eval", of_bytes, "--limit", 1, "--tasks", task)
     assert "[purpose_mismatch]" in tapestry(*argv, code=1)
     member.change("exam", uses=["evaluation"])
     assert "give --jurisdiction DE" in tapestry(*argv, code=1)
-    assert told(*argv, "--jurisdiction", "DE")["tasks"]
+    assert tapestry_json(*argv, "--jurisdiction", "DE")["tasks"]
 
 
 @pytest.mark.parametrize("folder", ["arc", pytest.param("", marks=LAB)])
@@ -232,11 +240,11 @@ def test_harness_task_names_are_recognised_and_need_the_hub(
 def test_a_named_group_is_scored_with_its_tasks(of_bytes: Path, exam: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from peers.tools.eval_tasks import loading
 
-    described(exam, f"dataset_kwargs: {{data_files: {{test: {exam}}}}}\n")
+    write_quiz_task(exam, f"dataset_kwargs: {{data_files: {{test: {exam}}}}}\n")
     exam.with_name("all.yaml").write_text("group: all\ntask: [quiz]\naggregate_metric_list: [{metric: acc}]\n")
     listed = partial(loading.TaskManager, include_path=exam.parent, include_defaults=False)
     monkeypatch.setattr(loading, "TaskManager", listed)
-    group, task, _ = told("eval", of_bytes, "--tasks", "al*")["tasks"]
+    group, task, _ = tapestry_json("eval", of_bytes, "--tasks", "al*")["tasks"]
     assert group == {
         **task,
         "task": "all",
@@ -248,8 +256,8 @@ def test_a_named_group_is_scored_with_its_tasks(of_bytes: Path, exam: Path, monk
 def test_exams_in_several_languages_are_several_tasks(of_bytes: Path, exam: Path) -> None:
     for name in ("exam.de.jsonl", "exam.fr.jsonl", "日本/test.jsonl", "sw/test.jsonl"):
         (exam.parent / name).parent.mkdir(exist_ok=True)
-        write_rows(exam.parent / name, [ROWS[0] | {"hint": SECRET * ("fr" in name)}])
-    found = told("eval", of_bytes, "--tasks", exam.parent, "--limit", 1)
+        write_rows(exam.parent / name, [EXAM_ROWS[0] | {"hint": SECRET * ("fr" in name)}])
+    found = tapestry_json("eval", of_bytes, "--tasks", exam.parent, "--limit", 1)
     names = {each["task"] for each in found["tasks"]}
     assert names == {"exam", "exam.de", "exam.fr", "日本/test.jsonl", "sw/test.jsonl"}
     assert found["warnings"] == ["exam.fr.jsonl: fields that are not read: 'hint' in 1 row"]
@@ -264,15 +272,15 @@ def test_the_table_of_a_yaml_task_keeps_its_cells(options: str, choices: str, ex
 
     exam.with_name("a.csv").write_text("question;A;B;C;choices;answer\nWell, which?;NA;None;7;['NA', 'None', '7'];1\n")
     more = f"dataset_path: csv\ndataset_kwargs: {{data_files: {{test: a.csv}}{options}}}\ndoc_to_choice: {choices}\n"
-    task = load_own(tasks_at(described(exam, more))[0], tmp_path).tasks["quiz"]
+    task = load_own(tasks_at(write_quiz_task(exam, more))[0], tmp_path).tasks["quiz"]
     (row,) = task.eval_docs
     assert task.doc_to_choice(row) == ["NA", "None", "7"]
     assert (task.doc_to_text(row), task.doc_to_target(row)) == ("Well, which?", 1)
 
 
 def test_a_long_choice_and_a_missing_one_are_named(of_bytes: Path, exam: Path) -> None:
-    write_rows(exam, [ROWS[0] | {"choices": ["a", SECRET * 50]}])
+    write_rows(exam, [EXAM_ROWS[0] | {"choices": ["a", SECRET * 50]}])
     assert "longer than the context: shorten it" in tapestry("eval", of_bytes, "--tasks", exam, code=1)
     for place in (0, 1):
-        write_rows(exam, [*ROWS[:place], ROWS[0] | {"choices": ["a", None]}])
-        assert "an empty cell" in tapestry("eval", of_bytes, "--tasks", described(exam), code=1)
+        write_rows(exam, [*EXAM_ROWS[:place], EXAM_ROWS[0] | {"choices": ["a", None]}])
+        assert "an empty cell" in tapestry("eval", of_bytes, "--tasks", write_quiz_task(exam), code=1)

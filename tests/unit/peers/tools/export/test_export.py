@@ -37,9 +37,9 @@ from swarm.vector.stored import StoredVector
 from tests.command_line import tapestry
 from tests.simulation import make_charter
 from tests.unit.peers.tools.build.ground import ROUNDS
-from tests.unit.peers.tools.build.records import record, stage
-from tests.unit.peers.tools.export.ground import ORIGIN, told
-from tests.unit.peers.tools.lineage.folders import ME
+from tests.unit.peers.tools.build.records import make_manifest, make_stage
+from tests.unit.peers.tools.export.ground import ORIGIN, tapestry_json
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
 
 
 def test_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Path, checkpoint: Path) -> None:
@@ -58,7 +58,7 @@ def test_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Path,
 
 def test_exporting_an_earlier_round_leaves_the_state_folder_unchanged(adopted: Path, tmp_path: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
-    assert told("export", adopted, "--out", tmp_path / "m", "--round", 1, "--dtype", "float32")["round"] == 1
+    assert tapestry_json("export", adopted, "--out", tmp_path / "m", "--round", 1, "--dtype", "float32")["round"] == 1
     assert np.array_equal(flatten_parameters(load_model(tmp_path / "m")), verify_base(adopted, 1).base_N[:])
     assert before == {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
 
@@ -99,7 +99,7 @@ def test_byte_tokens_get_a_tokenizer(of_bytes: Path, tmp_path: Path) -> None:
 
 
 def test_a_gguf_comes_with_card_and_licence(adopted: Path, tmp_path: Path) -> None:
-    names = told("export", adopted, "--out", tmp_path / "m", "--format", "gguf")["files"]
+    names = tapestry_json("export", adopted, "--out", tmp_path / "m", "--format", "gguf")["files"]
     assert names == ["LICENSE", "ORIGINAL_README.md", "README.md", f"simulation-round-{ROUNDS}.gguf"]
     assert "llama.cpp reads" in tapestry("sample", tmp_path / "m", "a", code=2)
 
@@ -179,12 +179,12 @@ def test_untrusted_charter_text_is_escaped_in_the_model_card(tmp_path: Path) -> 
 def test_the_lineage_of_an_export_verifies_and_names_the_origin(adopted: Path, tmp_path: Path) -> None:
     model = tmp_path / "m"
     key = tmp_path / "key"
-    ME.save(key)
+    OWN_IDENTITY.save(key)
     tapestry("export", adopted, "--out", model, "--round", 1)
     sign = ("lineage", "sign", model, "--identity", key)
     assert "give --state" in tapestry(*sign, code=2)
     tapestry(*sign, "--state", adopted)
-    verdict = told("lineage", "verify", model, "--state", adopted)
+    verdict = tapestry_json("lineage", "verify", model, "--state", adopted)
     assert verdict["coverage"]["weights"]
     assert (verdict["round"], verdict["origin"]) == (1, ORIGIN)
     assert f"{ORIGIN}, licence apache-2.0" in tapestry("lineage", "show", model)
@@ -196,5 +196,7 @@ def test_the_lineage_of_an_export_verifies_and_names_the_origin(adopted: Path, t
 
 
 def test_the_card_of_a_build_names_the_origin(adopted: Path, tmp_path: Path) -> None:
-    built = msgspec.structs.replace(record(stage()), base=write_build_base(verify_base(adopted, None), tmp_path))
+    built = msgspec.structs.replace(
+        make_manifest(make_stage()), base=write_build_base(verify_base(adopted, None), tmp_path)
+    )
     assert f"`{ORIGIN}`, whose licence is `apache-2.0`" in build_card(built, "acme-1")

@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.command_line import tapestry
 from tests.unit.peers.models.chat import with_chat_template
-from tests.unit.peers.tools.export.ground import told
+from tests.unit.peers.tools.export.ground import tapestry_json
 
 
 def test_greedy_text_is_that_of_transformers(exported: Path) -> None:
@@ -19,13 +19,15 @@ def test_greedy_text_is_that_of_transformers(exported: Path) -> None:
     model: Any = AutoModelForCausalLM.from_pretrained(exported, dtype=torch.float32)
     wanted = model.generate(torch.tensor([tokenizer.encode("The river")]), do_sample=False, max_new_tokens=8)[0]
     argv = ("sample", exported, "The river", "--plain", "--greedy", "--max-tokens", 8)
-    made = told(*argv)
+    made = tapestry_json(*argv)
     assert made["prompt_tokens"] + made["tokens"] == wanted.tolist()
     assert tapestry(*argv).startswith("The river")
 
 
 def test_a_state_folder_chats_with_the_settings_of_its_model(adopted: Path, checkpoint: Path) -> None:
-    one, again, other = (told("sample", adopted, "Why?", "--max-tokens", 8, "--seed", seed) for seed in (1, 1, 2))
+    one, again, other = (
+        tapestry_json("sample", adopted, "Why?", "--max-tokens", 8, "--seed", seed) for seed in (1, 1, 2)
+    )
     assert one == again
     assert one["tokens"] != other["tokens"]
     assert not one["greedy"]
@@ -34,7 +36,7 @@ def test_a_state_folder_chats_with_the_settings_of_its_model(adopted: Path, chec
 
 
 def test_byte_tokens_continue_up_to_the_context(of_bytes: Path) -> None:
-    made = told("sample", of_bytes, "ü" * 60)
+    made = tapestry_json("sample", of_bytes, "ü" * 60)
     assert made["prompt_tokens"] == list("ü".encode()) * 60
     assert len(made["tokens"]) == 8
     assert not made["chat"]
@@ -59,7 +61,7 @@ def test_an_answer_ends_with_the_token_that_ends_its_turn(exported: Path, tmp_pa
     """A base model's settings name a different stop token. Here, the first token that it writes ends the turn."""
     folder = with_chat_template(shutil.copytree(exported, tmp_path / "model"))
     argv = ("sample", folder, "Why <|end|>?", "--greedy", "--max-tokens", 8)
-    before = told(*argv)
+    before = tapestry_json(*argv)
     tokenizer: Any = AutoTokenizer.from_pretrained(folder)
     assert before["prompt_tokens"].count(tokenizer.eos_token_id) == 1
     assert len(before["tokens"]) == 8
@@ -71,7 +73,7 @@ def test_an_answer_ends_with_the_token_that_ends_its_turn(exported: Path, tmp_pa
     asked = (folder / "chat_template.jinja").read_text()
     closing = f"m.content + ({json.dumps(end['content'])} if m.role == 'assistant' else eos_token)"
     with_chat_template(folder, asked.replace("m.content + eos_token", closing))
-    after = told(*argv)
+    after = tapestry_json(*argv)
     assert after["prompt_tokens"] == before["prompt_tokens"]
     assert after["tokens"] == [first]
     assert after["text"] == ""

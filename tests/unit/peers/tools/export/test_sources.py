@@ -18,12 +18,12 @@ from tests.command_line import tapestry
 from tests.long import LONG
 from tests.simulation import peer_identity
 from tests.unit.peers.tools.build.ground import ROUNDS
-from tests.unit.peers.tools.exit.bundles import run_of
-from tests.unit.peers.tools.export.ground import make_adopted, told
+from tests.unit.peers.tools.exit.bundles import read_run
+from tests.unit.peers.tools.export.ground import tapestry_json, write_adopted_state_folder
 
 
 def invite_to(state: Path) -> str:
-    return encode(Invite(run_of(state).id, (f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(7).peer_id}",)))
+    return encode(Invite(read_run(state).id, (f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(7).peer_id}",)))
 
 
 def let_visits_reach(state: Path, last_round: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,7 +46,7 @@ def own_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def local(of_bytes: Path, own_home: None) -> Path:
     """The state folder that `tapestry join` would have on this machine."""
-    return shutil.copytree(of_bytes, state_folder_for(run_of(of_bytes).id))
+    return shutil.copytree(of_bytes, state_folder_for(read_run(of_bytes).id))
 
 
 def test_a_refused_export_names_the_local_folder(
@@ -63,11 +63,11 @@ def test_an_older_download_names_the_local_folder_unless_its_peer_runs(
     of_bytes: Path, local: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     let_visits_reach(of_bytes, 1, monkeypatch)
-    (warning,) = told("export", invite_to(local), "--out", tmp_path / "stopped")["warnings"]
+    (warning,) = tapestry_json("export", invite_to(local), "--out", tmp_path / "stopped")["warnings"]
     assert warning == f"this machine has round {ROUNDS}: give {local} instead of the invite"
-    assert not told("export", invite_to(local), "--out", tmp_path / "asked", "--round", 1)["warnings"]
+    assert not tapestry_json("export", invite_to(local), "--out", tmp_path / "asked", "--round", 1)["warnings"]
     with StateLock(local):
-        assert not told("export", invite_to(local), "--out", tmp_path / "running")["warnings"]
+        assert not tapestry_json("export", invite_to(local), "--out", tmp_path / "running")["warnings"]
 
 
 def test_running_peer_without_a_round_exports_initial_weights_only_on_request(local: Path, tmp_path: Path) -> None:
@@ -77,14 +77,14 @@ def test_running_peer_without_a_round_exports_initial_weights_only_on_request(lo
     argv = ("export", invite_to(local), "--out", tmp_path / "out")
     with StateLock(local):
         assert "has no trained round" in " ".join(tapestry(*argv, code=1).split())
-        assert told(*argv, "--round", 0)["round"] == 0
+        assert tapestry_json(*argv, "--round", 0)["round"] == 0
 
 
 def test_a_state_folder_without_a_round_warns(local: Path, tmp_path: Path) -> None:
     shutil.rmtree(local / "records")
-    (warning,) = told("export", local, "--out", tmp_path / "out")["warnings"]
+    (warning,) = tapestry_json("export", local, "--out", tmp_path / "out")["warnings"]
     assert "this is the model before training" in warning
-    assert not told("export", local, "--out", tmp_path / "asked", "--round", 0)["warnings"]
+    assert not tapestry_json("export", local, "--out", tmp_path / "asked", "--round", 0)["warnings"]
 
 
 @LONG
@@ -92,11 +92,11 @@ def test_a_state_folder_without_a_round_warns(local: Path, tmp_path: Path) -> No
 def test_bootstrap_node_alone_provides_the_initial_weights_of_an_adapter_run(
     checkpoint: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    state = make_adopted(tmp_path / "state", checkpoint, Lora(2))
+    state = write_adopted_state_folder(tmp_path / "state", checkpoint, Lora(2))
     tapestry("export", state, "--out", tmp_path / "merged")
     (tmp_path / "text.txt").write_text("the river holds the old thread. " * 20)
     argv = ("eval", tmp_path / "merged", "--text", tmp_path / "text.txt", "--initial-weights")
     let_visits_reach(state, 0, monkeypatch)
-    found = told(*argv, invite_to(state))
-    assert found["round0"] == told(*argv, state)["round0"]
+    found = tapestry_json(*argv, invite_to(state))
+    assert found["round0"] == tapestry_json(*argv, state)["round0"]
     assert found["round0"]["loss"] != found["loss"]

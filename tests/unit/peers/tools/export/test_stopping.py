@@ -22,9 +22,9 @@ from tests.command_line import tapestry
 from tests.long import LONG
 from tests.unit.peers.models.chat import chat_tokenizer
 from tests.unit.peers.tools.export import ground
-from tests.unit.peers.tools.export.base_model import OVER, OVER_ID, TEMPLATE, base_model
-from tests.unit.peers.tools.export.ground import make_adopted, told
-from tests.unit.peers.tools.lineage.folders import ME
+from tests.unit.peers.tools.export.base_model import TEMPLATE, TURN_END, TURN_END_ID, write_one_letter_model
+from tests.unit.peers.tools.export.ground import tapestry_json, write_adopted_state_folder
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
 
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft asks for it
 ASKED = "what is the answer?"
@@ -44,23 +44,23 @@ def test_every_export_format_stops_at_the_end_of_the_turn(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(ground, "ORIGIN", "FROZEN")
-    base = base_model(tmp_path / "FROZEN")
+    base = write_one_letter_model(tmp_path / "FROZEN")
     if not has_settings:
         (base / "generation_config.json").unlink()
-    state = make_adopted(tmp_path / "state", base, lora)
-    sample = told("sample", state, ASKED)
+    state = write_adopted_state_folder(tmp_path / "state", base, lora)
+    sample = tapestry_json("sample", state, ASKED)
     wanted = sample["prompt_tokens"], sample["tokens"]
     assert sample["text"] == "k"
     assert len(answer_of(base)[1]) == 6
 
     tapestry("export", state, "--out", "hf")
     assert answer_of(Path("hf")) == wanted
-    assert json.loads(Path("hf/generation_config.json").read_bytes())["eos_token_id"] == [0, 8, 9, OVER_ID]
+    assert json.loads(Path("hf/generation_config.json").read_bytes())["eos_token_id"] == [0, 8, 9, TURN_END_ID]
 
     tapestry("export", state, "--out", "gguf", "--format", "gguf")
-    assert GGUFReader(next(Path("gguf").glob("*.gguf"))).fields["tokenizer.ggml.eot_token_id"].contents() == OVER_ID
+    assert GGUFReader(next(Path("gguf").glob("*.gguf"))).fields["tokenizer.ggml.eot_token_id"].contents() == TURN_END_ID
 
-    ME.save(Path("peer.key"))
+    OWN_IDENTITY.save(Path("peer.key"))
     tapestry("exit", state, "--identity", "peer.key", "--out", "bundle.tar")
     with tarfile.open("bundle.tar") as bundle:
         bundle.extractall("bundle", filter="data")
@@ -76,9 +76,9 @@ def test_every_export_format_stops_at_the_end_of_the_turn(
 
 
 def test_the_model_of_a_build_stops_even_if_its_base_does_not(tmp_path: Path) -> None:
-    base = base_model(tmp_path / "base")
+    base = write_one_letter_model(tmp_path / "base")
     worker._save_model(worker.load(str(base)), AutoTokenizer.from_pretrained(base), tmp_path / "own")  # pyright: ignore[reportPrivateUsage]
-    assert answer_of(tmp_path / "own")[1][1:] == [OVER_ID]
+    assert answer_of(tmp_path / "own")[1][1:] == [TURN_END_ID]
 
 
 @LONG
@@ -96,24 +96,27 @@ def test_the_model_of_a_build_stops_even_if_its_base_does_not(tmp_path: Path) ->
     ],
 )
 def test_llama_cpp_chats_as_sample_does(before: str, adds_bos: bool, named: dict[str, str], tmp_path: Path) -> None:
-    base_model(tmp_path, before + TEMPLATE, bos=adds_bos)
+    write_one_letter_model(tmp_path, before + TEMPLATE, bos=adds_bos)
     settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<|endoftext|>"}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings | named))
     write_gguf(tmp_path, tmp_path / "model.gguf", name="x")
-    assert llama_cpp.chat(tmp_path / "model.gguf", ASKED, 6) == (told("sample", tmp_path, ASKED)["prompt_tokens"], "k")
+    assert llama_cpp.chat(tmp_path / "model.gguf", ASKED, 6) == (
+        tapestry_json("sample", tmp_path, ASKED)["prompt_tokens"],
+        "k",
+    )
 
 
 def test_found_warns_of_an_untrained_end_token_and_its_remedy_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    base_model(Path("model"), bos=True, is_learnt=False)
+    write_one_letter_model(Path("model"), bos=True, is_learnt=False)
     Path("text").mkdir()
     Path("text/a.jsonl").write_text("".join(f'{{"instruction": "{n}?", "output": "here"}}\n' for n in range(40)))
     pack = ("corpus", "pack", "text", "--tokenizer", "model", "--licence", "CC0-1.0", "--out", "corpus")
     found = ("--name", "x", "--adopt", "model", "--lora", 2, "--corpus", "corpus", "--sequence-length", 32)
     tapestry(*pack)
-    (warning,) = (each for each in told("found", "first", *found)["warnings"] if OVER in each)
+    (warning,) = (each for each in tapestry_json("found", "first", *found)["warnings"] if TURN_END in each)
     way_out = warning.split("`")[1].split()
     assert "pack --tokenizer model --chat-template plain`" in tapestry("found", "second", *found, *way_out, code=2)
 
@@ -127,11 +130,11 @@ def test_found_warns_of_an_untrained_end_token_and_its_remedy_works(
 
 @pytest.mark.parametrize("kind", ["zeros", "mean", "twin"])
 def test_the_plain_template_is_advised_only_if_its_end_was_learnt(kind: str, tmp_path: Path) -> None:
-    chat_tokenizer(tmp_path, TEMPLATE, [OVER])
+    chat_tokenizer(tmp_path, TEMPLATE, [TURN_END])
     head_VD = 10 + torch.randn(3000, 32, generator=torch.Generator().manual_seed(0))  # all rows have a high cosine
     assert not end_token_warnings(tmp_path, head_VD, has_corpus=False)
-    for token in (OVER_ID, 0):
+    for token in (TURN_END_ID, 0):
         head_VD[token] = {"zeros": 0, "mean": head_VD.mean(0), "twin": head_VD[-1] + 0.01}[kind]
         (warning,) = end_token_warnings(tmp_path, head_VD.bfloat16(), has_corpus=False)
-        assert ("plain" in warning) == (token == OVER_ID)
+        assert ("plain" in warning) == (token == TURN_END_ID)
         assert "leave --lora out" in warning

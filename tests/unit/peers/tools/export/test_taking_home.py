@@ -16,7 +16,7 @@ from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
 from tests.simulated.home import until
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
-from tests.unit.peers.tools.export.visitor import VISITOR, played, visitor
+from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_download, simulate_rounds
 
 
 async def take(sim: Simulation, taking: ModelDownload, wanted: int | None, announced: int = 0) -> DownloadedBase:
@@ -26,8 +26,8 @@ async def take(sim: Simulation, taking: ModelDownload, wanted: int | None, annou
 
 def test_recent_rounds_download_exactly_and_unavailable_ones_are_reported() -> None:
     async def main() -> None:
-        sim = await played(make_charter(3, regions=REGIONS[:1]), 21)
-        taking = visitor(sim)
+        sim = await simulate_rounds(make_charter(3, regions=REGIONS[:1]), 21)
+        taking = make_visitor_download(sim)
         for wanted in (None, 20, 19, 18):
             taken = await take(sim, taking, wanted)
             head = await resume(sim.run_info, sim.peers[0].store, print, until=wanted or 21)
@@ -46,9 +46,9 @@ def test_recent_rounds_download_exactly_and_unavailable_ones_are_reported() -> N
 
 def test_means_are_not_requested_across_regions() -> None:
     async def main() -> None:
-        sim = await played(make_charter(3), 2)
+        sim = await simulate_rounds(make_charter(3), 2)
         with pytest.raises(NetworkError, match="round 1"):
-            await take(sim, visitor(sim), 1)
+            await take(sim, make_visitor_download(sim), 1)
         await sim.finish()
 
     run_virtual(main())
@@ -56,13 +56,13 @@ def test_means_are_not_requested_across_regions() -> None:
 
 def test_rounds_that_founders_rolled_back_are_ignored() -> None:
     async def main() -> None:
-        sim = await played(make_charter(3, regions=REGIONS[:1]), 3)
+        sim = await simulate_rounds(make_charter(3, regions=REGIONS[:1]), 3)
         record = sim.decided(0, 1).digest.hex()
         peers = (sim.peers[0].id,)
         restart = restarts.Restart(run_id=sim.run_info.id, term=1, round=1, record=record, peers=peers)
         signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
         await sim.peers[2].store.save_restarts(encode_restarts([restarts.encode(signed)]))
-        assert (await take(sim, visitor(sim), None)).position.round == 1
+        assert (await take(sim, make_visitor_download(sim), None)).position.round == 1
         await sim.finish()
 
     run_virtual(main())
@@ -70,10 +70,12 @@ def test_rounds_that_founders_rolled_back_are_ignored() -> None:
 
 def test_download_picks_the_better_of_two_forks() -> None:
     async def main() -> None:
-        sim = await played(msgspec.structs.replace(make_charter(3), quorum=Quorum(kind="available")), 5, until=1)
-        taking = visitor(sim)
+        sim = await simulate_rounds(
+            msgspec.structs.replace(make_charter(3), quorum=Quorum(kind="available")), 5, until=1
+        )
+        taking = make_visitor_download(sim)
         ids = [sim.peers[number].id for number in range(3)]
-        sim.network.partition([ids[0], VISITOR], ids[1:])
+        sim.network.partition([ids[0], VISITOR_ID], ids[1:])
         await sim.until_round(5)
         alone = await take(sim, taking, None)
         sim.network.heal()
@@ -85,10 +87,10 @@ def test_download_picks_the_better_of_two_forks() -> None:
 
 def test_bootstrap_node_without_records_does_not_present_round_0_as_the_newest() -> None:
     async def main() -> None:
-        sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
+        sim = await simulate_rounds(make_charter(3, regions=REGIONS[:1]), 2)
         # This node is no voter, so it knows as little as a consortium's bootstrap node.
         server = await sim.start_witness(7)
-        taking = visitor(sim)
+        taking = make_visitor_download(sim)
         await taking.query_peers([server.id], 0)
         with pytest.raises(NetworkError, match=r"may not know how far.*STATE/final-model.*--round 0"):
             await taking.fetch(None)
@@ -103,7 +105,7 @@ def test_peer_that_missed_the_start_does_not_present_round_0_as_the_newest() -> 
     async def main() -> None:
         sim = Simulation(make_charter(3, regions=REGIONS[:1]))
         late = await sim.start(0)
-        taking = visitor(sim)
+        taking = make_visitor_download(sim)
         await until(lambda: late.of(events.StateReady))
         await taking.query_peers([late.id], 0)
         with pytest.raises(NetworkError, match=r"voters do not answer.*--round 0"):
@@ -122,9 +124,9 @@ def test_round_from_a_peer_that_was_offline_comes_with_a_warning() -> None:
         sim = Simulation(make_charter(3, regions=REGIONS[:1]))
         late, *others = await asyncio.gather(*map(sim.start, range(3)))
         await sim.until_round(2)
-        sim.network.partition([late.id, VISITOR], [peer.id for peer in others])
+        sim.network.partition([late.id, VISITOR_ID], [peer.id for peer in others])
         await sim.until_round(5, 1, 2)
-        taking = visitor(sim)
+        taking = make_visitor_download(sim)
         await taking.query_peers([late.id], 0)
         stale = await taking.fetch(None)
         assert stale.position.round == sim.committed(0) < 5
@@ -137,9 +139,9 @@ def test_round_from_a_peer_that_was_offline_comes_with_a_warning() -> None:
 
 def test_records_of_an_earlier_visit_show_that_a_node_lags() -> None:
     async def main() -> None:
-        sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
+        sim = await simulate_rounds(make_charter(3, regions=REGIONS[:1]), 2)
         server = await sim.start_witness(7)
-        taking = visitor(sim)
+        taking = make_visitor_download(sim)
         await take(sim, taking, None)
         later = ModelDownload(sim.run_info, taking._caller, lambda text: None, taking.chain.stored.store)
         await later.query_peers([server.id], 0)

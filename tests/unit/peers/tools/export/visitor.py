@@ -11,18 +11,18 @@ from swarm.observer.model_download import ModelDownload
 from swarm.sovereignty.ledger import Ledger
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 
-VISITOR = peer_identity(50).peer_id
+VISITOR_ID = peer_identity(50).peer_id
 
 
-async def played(charter: Charter, rounds: int, until: int | None = None) -> Simulation:
+async def simulate_rounds(charter: Charter, rounds: int, until: int | None = None) -> Simulation:
     sim = Simulation(charter, rounds=rounds)
     await asyncio.gather(*map(sim.start, range(3)))
     await sim.until_round(until or rounds)
     return sim
 
 
-def visitor(sim: Simulation) -> ModelDownload:
-    passport = passports.issue(MEMBER_KEYS[0], sim.charter, VISITOR, "DE", CREATED_S + 10**7, CREATED_S)
-    door = request_only_transport(sim.network.transport(VISITOR), Ledger(None, lambda: 0.0))
+def make_visitor_download(sim: Simulation) -> ModelDownload:
+    passport = passports.issue(MEMBER_KEYS[0], sim.charter, VISITOR_ID, "DE", CREATED_S + 10**7, CREATED_S)
+    door = request_only_transport(sim.network.transport(VISITOR_ID), Ledger(None, lambda: 0.0))
     caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
     return ModelDownload(sim.run_info, caller, lambda text: None)

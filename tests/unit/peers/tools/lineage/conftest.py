@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.peers.tools.lineage.folders import ME, make_state
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, write_state_folder
 
 
 @pytest.fixture(scope="session")
 def played(tmp_path_factory: pytest.TempPathFactory) -> Path:
     state = tmp_path_factory.mktemp("played") / "state"
-    make_state(state)
+    write_state_folder(state)
     return state
 
 
@@ -25,5 +25,5 @@ def state(played: Path, tmp_path: Path) -> Path:
 def key(tmp_path: Path) -> Path:
     """The peer's key file."""
     file = tmp_path / "peer.key"
-    ME.save(file)
+    OWN_IDENTITY.save(file)
     return file

@@ -54,11 +54,11 @@ licence = "CC0-1.0"
 language = "de"
 uses = ["shared-base"]
 """
-ME: Identity = peer_identity(0)
+OWN_IDENTITY: Identity = peer_identity(0)
 ROUNDS = 5
 
 
-def dataset(name: str, label: Label) -> DataUsed:
+def make_data_used(name: str, label: Label) -> DataUsed:
     return DataUsed(
         name=name,
         label=label,
@@ -77,7 +77,7 @@ Play = Callable[[Simulation], Awaitable[None]]
 Loss = Callable[[np.ndarray], float | None]
 
 
-def make_state(
+def write_state_folder(
     state: Path,
     *,
     label: Label = Label.CONTROLLED,
@@ -99,7 +99,7 @@ def make_state(
         sim = Simulation(charter)
         sim.scores.update(scores or {})
         with Ledger(state / LEDGER_NAME, lambda: 0.0) as ledger:
-            data = [dataset("manuals", Label.OPEN), dataset(SECRET_NAME, label)]
+            data = [make_data_used("manuals", Label.OPEN), make_data_used(SECRET_NAME, label)]
             sessions.begin_session(state, ledger, policy=digest, data=data, isolation="none", owner="m0", at=0.0)
             await sim.start(0, policy=ActivePolicy(digest, Restrictions()), ledger=ledger)
             await asyncio.gather(sim.start(1), sim.start(2))
@@ -109,13 +109,13 @@ def make_state(
             else:
                 await play(sim)
                 last = sim.committed(0)
-            save_disk(sim, state, last)
+            save_first_peers_store(sim, state, last)
             await sim.finish()
         return last
 
     last = run_virtual(main())
     with Ledger(state / LEDGER_NAME, lambda: 0.0) as ledger:
-        asyncio.run(OwnHeads(state, ME, run_id(charter), ledger).sign(last, 0.0))
+        asyncio.run(OwnHeads(state, OWN_IDENTITY, run_id(charter), ledger).sign(last, 0.0))
     countersign(state, run_id(charter))
     (state / "residual").write_bytes(b"what is left over of private data")
     (state / "events.jsonl").write_text("{}\n")
@@ -127,7 +127,7 @@ def write_policy(path: Path, text: str = POLICY) -> Path:
     return path
 
 
-def save_disk(sim: Simulation, state: Path, rounds: int) -> None:
+def save_first_peers_store(sim: Simulation, state: Path, rounds: int) -> None:
     """Writes peer 0's disk as a state folder. No threads, since time is virtual."""
     store = sim.peers[0].store
     run = Run(sim.charter)
@@ -164,5 +164,5 @@ def countersign(state: Path, run: str) -> None:
     entries = [decode_line(line) for line in (state / LEDGER_NAME).read_bytes().splitlines(keepends=True)]
     sent = [entry for entry in entries if entry.peer == other.peer_id][:5]
     digests = b"".join(bytes.fromhex(entry.digest) for entry in sent)
-    receipt = FrameReceipt(run, ME.peer_id, 1, sum(entry.bytes for entry in sent), digests, 0.0)
+    receipt = FrameReceipt(run, OWN_IDENTITY.peer_id, 1, sum(entry.bytes for entry in sent), digests, 0.0)
     statements.append(state / "receipts" / "got" / f"{other.peer_id}.jsonl", [receipt.sign(other)])

@@ -16,7 +16,7 @@ uses = [{uses}]
 """
 
 
-def labelled(folder: Path, *sets: tuple[str, str, str, str]) -> Path:
+def write_labelled_data(folder: Path, *sets: tuple[str, str, str, str]) -> Path:
     """A data folder with a policy: name, label, language and uses of each data set."""
     folder.mkdir()
     for name, *_ in sets:

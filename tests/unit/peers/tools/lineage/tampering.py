@@ -11,7 +11,7 @@ from peers.provenance import dsse
 from peers.provenance import statement as statements
 from peers.provenance.statement import Statement
 from swarm.identity.key import Identity
-from tests.unit.peers.tools.lineage.folders import ME
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
 
 
 def tapestry(*words: object, code: int = 0) -> str:
@@ -20,12 +20,12 @@ def tapestry(*words: object, code: int = 0) -> str:
     return result.stderr if code else result.stdout
 
 
-def signed(state: Path, key: Path, *more: str) -> Path:
+def sign_lineage(state: Path, key: Path, *more: str) -> Path:
     tapestry("lineage", "sign", "--state", state, "--identity", key, *more)
     return state / "shared-base" / "statement.dsse.json"
 
 
-def rewritten(file: Path, change: Callable[[Statement], Statement], by: Identity = ME) -> None:
+def rewrite_statement(file: Path, change: Callable[[Statement], Statement], by: Identity = OWN_IDENTITY) -> None:
     """Changes a statement and signs it anew."""
     _, payload = dsse.read_envelope(file)
     file.write_bytes(dsse.seal(statements.encode(change(statements.decode(payload, "here"))), by))
@@ -38,7 +38,7 @@ def with_lineage(**fields: object) -> Callable[[Statement], Statement]:
     return change
 
 
-def flip(path: Path, at: int) -> None:
+def flip_bit(path: Path, at: int) -> None:
     data = bytearray(path.read_bytes())
     data[at] ^= 1
     path.write_bytes(data)

@@ -30,8 +30,8 @@ from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
 from tests.long import LONG
 from tests.simulation import peer_identity
-from tests.unit.peers.tools.lineage.folders import ME, POLICY, ROUNDS, write_policy
-from tests.unit.peers.tools.lineage.tampering import flip, rewritten, signed, tapestry, with_lineage
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, POLICY, ROUNDS, write_policy
+from tests.unit.peers.tools.lineage.tampering import flip_bit, rewrite_statement, sign_lineage, tapestry, with_lineage
 
 NAME = "notes of the ministry"
 BUILD_POLICY = f"""version = 2
@@ -96,7 +96,7 @@ def stage(build: Path, n: int, name: StageName, parent: str) -> Stage:
 @pytest.fixture
 def build(state: Path, key: Path, tmp_path: Path) -> Path:
     """A build of two stages on the Shared Base of the last round."""
-    signed(state, key)
+    sign_lineage(state, key)
     on = json.loads(tapestry("lineage", "show", state, "--json"))["statement"]["predicate"]["base"]
     folder = tmp_path / "acme-1"
     (folder / "base").mkdir(parents=True)
@@ -162,11 +162,11 @@ def test_private_names_stay_in_the_builds_own_file(build: Path, key: Path) -> No
 
 def test_signed_build_is_included_in_the_exit_bundle(build: Path, state: Path, key: Path, tmp_path: Path) -> None:
     with pytest.raises(LineageError, match="has no statement yet"):
-        write_bundle(state, tmp_path / "b.tar", ME, Extras(builds=(build,)), at=0.0)
+        write_bundle(state, tmp_path / "b.tar", OWN_IDENTITY, Extras(builds=(build,)), at=0.0)
     tapestry("lineage", "sign", build, "--identity", key)
     (build / "work").mkdir()
     (build / "work" / "optimizer.pt").write_bytes(b"private")
-    found = write_bundle(state, tmp_path / "b.tar", ME, Extras(builds=(build,)), at=0.0)
+    found = write_bundle(state, tmp_path / "b.tar", OWN_IDENTITY, Extras(builds=(build,)), at=0.0)
     assert found.models == ("state/shared-base", "builds/acme-1/model")
     assert b"optimizer.pt" not in (tmp_path / "b.tar").read_bytes()
 
@@ -186,7 +186,7 @@ def test_policies_and_decisions_of_a_build_are_included_in_the_bundle(
     tapestry("lineage", "sign", build, "--identity", key)
 
     def taken(name: str, *policies: Path) -> tuple[int, int]:
-        found = write_bundle(state, tmp_path / name, ME, Extras(builds=(build,), policies=policies), at=0.0)
+        found = write_bundle(state, tmp_path / name, OWN_IDENTITY, Extras(builds=(build,), policies=policies), at=0.0)
         return found.policies, found.policies_missing
 
     assert taken("whole.tar") == (4, 0), "the session's and the signature's as well"
@@ -231,7 +231,7 @@ def test_unfinished_or_foreign_build_is_not_signed(build: Path, key: Path, tmp_p
 
 
 def test_a_base_that_is_not_the_shared_base_is_not_signed(build: Path, key: Path) -> None:
-    flip(build / "base" / "base.safetensors", -1)
+    flip_bit(build / "base" / "base.safetensors", -1)
     assert "are not those on record" in tapestry("lineage", "sign", build, "--identity", key, code=1)
     whole = read_manifest(build)
     first, last = whole.stages
@@ -244,7 +244,14 @@ def test_no_run_begins_with_a_build(build: Path, key: Path, tmp_path: Path) -> N
     tapestry("lineage", "sign", build, "--identity", key)
     adopted = build / "model" / "model.safetensors"
     shared = tmp_path / "state" / "shared-base" / "base.safetensors"
-    people = ("--member", f"acme={ME.peer_id}", "--founder", ME.peer_id, "--genesis", peer_identity(1).peer_id)
+    people = (
+        "--member",
+        f"acme={OWN_IDENTITY.peer_id}",
+        "--founder",
+        OWN_IDENTITY.peer_id,
+        "--genesis",
+        peer_identity(1).peer_id,
+    )
     argv = ("charter", "new", tmp_path / "c.toml", "--name", "next", "--region", "eu=DE", *people, "--adopt")
     assert "a private parent inside a shared model" in tapestry(*argv, adopted, code=1)
     tapestry(*argv, shared)
@@ -270,7 +277,7 @@ def test_a_rebased_build_names_where_it_was_trained(build: Path, state: Path, ke
         (msgspec.structs.replace(old, digest={STATE_DIGEST: "11" * 32}), "a missing parent"),
         (msgspec.structs.replace(old, relation="withdrawn"), "is said to be withdrawn"),
     ):
-        rewritten(file, with_lineage(parents=(base, lying, *rest)))
+        rewrite_statement(file, with_lineage(parents=(base, lying, *rest)))
         for where in (file, build):
             assert cause in tapestry("lineage", "verify", where, "--state", state, code=1)
 
@@ -283,7 +290,7 @@ def test_rolled_back_base_is_reported_as_only_claimed(build: Path, state: Path, 
     said = f"Shared Base of round {ROUNDS}, on which stage 1 was trained, whose round was taken back since"
     assert f"withdrawn: {said}" in tapestry("lineage", "show", build)
     assert f"only claimed by the signer: {said}" in tapestry("lineage", "verify", build, "--state", state)
-    found = write_bundle(state, tmp_path / "b.tar", ME, Extras(builds=(build,)), at=0.0)
+    found = write_bundle(state, tmp_path / "b.tar", OWN_IDENTITY, Extras(builds=(build,)), at=0.0)
     assert found.models == ("state/shared-base", "builds/acme-1/model")
 
 
@@ -341,7 +348,7 @@ def test_verify_checks_the_base_weights_stored_with_a_build(build: Path, state: 
     assert "it began from the base, bit for bit" in tapestry("lineage", "verify", build, "--state", state)
     alone = tapestry("lineage", "verify", build / "model" / "statement.dsse.json", "--state", state)
     assert "it began from the base, bit for bit" in alone
-    flip(build / "base" / "base.safetensors", -1)
+    flip_bit(build / "base" / "base.safetensors", -1)
     assert "are not those on record" in tapestry("lineage", "verify", build, "--state", state, code=1)
     shutil.rmtree(build / "base")
     assert "weights not compared with the base" in tapestry("lineage", "verify", build, "--state", state)

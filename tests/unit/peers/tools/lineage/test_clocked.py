@@ -10,8 +10,8 @@ from swarm.sync.folder import verify_folder
 from tests.command_line import tapestry
 from tests.simulated.home import counted, more_rounds, voters
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
-from tests.unit.peers.tools.exit.bundles import MADE_AT, check
-from tests.unit.peers.tools.lineage.folders import ME, make_state
+from tests.unit.peers.tools.exit.bundles import MADE_AT, check_bundle_bytes
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, write_state_folder
 
 
 async def play(sim: Simulation) -> None:
@@ -29,7 +29,7 @@ async def play(sim: Simulation) -> None:
 
 def test_only_trainers_are_credited_and_everything_verifies(tmp_path: Path) -> None:
     state = tmp_path / "state"
-    make_state(state, charter=clocked(make_charter(1, elements=600), 20.0), play=play)
+    write_state_folder(state, charter=clocked(make_charter(1, elements=600), 20.0), play=play)
     base = verify_base(state, None)  # where a build begins
     steps = list(verify_folder(base.run, state, base.position.round))
     assert any(step.decided.value.is_empty for step in steps)
@@ -37,8 +37,8 @@ def test_only_trainers_are_credited_and_everything_verifies(tmp_path: Path) -> N
     (span,) = spans_of(base.run, steps)
     assert {participant.peer for participant in span.roster} == {peer_identity(number).peer_id for number in range(3)}
     assert sum(participant.rounds for participant in span.roster) == sum(len(step.decided.counted) for step in steps)
-    ME.save(tmp_path / "me.key")
+    OWN_IDENTITY.save(tmp_path / "me.key")
     tapestry("lineage", "sign", "--state", state, "--identity", tmp_path / "me.key")
     tapestry("lineage", "verify", state / "shared-base", "--state", state, "--run-id", base.run.id)
-    write_bundle(state, tmp_path / "bundle.tar", ME, Extras(), at=MADE_AT)
-    check((tmp_path / "bundle.tar").read_bytes(), base.run.id)
+    write_bundle(state, tmp_path / "bundle.tar", OWN_IDENTITY, Extras(), at=MADE_AT)
+    check_bundle_bytes((tmp_path / "bundle.tar").read_bytes(), base.run.id)

@@ -12,12 +12,14 @@ from peers.tools.lineage import cyclonedx, spdx
 from swarm.errors import LineageError
 from tests.long import LONG
 from tests.unit.peers.tools.lineage.folders import ROUNDS, SECRET_NAME
-from tests.unit.peers.tools.lineage.tampering import flip, rewritten, signed, tapestry, with_lineage
+from tests.unit.peers.tools.lineage.tampering import flip_bit, rewrite_statement, sign_lineage, tapestry, with_lineage
 
 
 @pytest.fixture
 def model(state: Path, key: Path) -> Path:
-    rewritten(signed(state, key, "--tier", "consortium"), with_lineage(evaluation=(Measure(name="bpb", value=3.5),)))
+    rewrite_statement(
+        sign_lineage(state, key, "--tier", "consortium"), with_lineage(evaluation=(Measure(name="bpb", value=3.5),))
+    )
     return state
 
 
@@ -112,7 +114,7 @@ def test_the_eu_summary_invents_nothing(model: Path, tmp_path: Path) -> None:
 
 
 def test_public_tier_marks_the_fields_that_it_hides(state: Path, key: Path, tmp_path: Path) -> None:
-    signed(state, key)
+    sign_lineage(state, key)
     text = exported(state, "eu-summary", tmp_path / "m.md")
     assert "not shown to the public tier" in text
     assert "CC0-1.0" not in text
@@ -120,7 +122,7 @@ def test_public_tier_marks_the_fields_that_it_hides(state: Path, key: Path, tmp_
 
 
 def test_statement_that_fails_verification_is_not_exported(model: Path, tmp_path: Path) -> None:
-    flip(model / "shared-base" / "base.safetensors", -1)
+    flip_bit(model / "shared-base" / "base.safetensors", -1)
     cause = tapestry("lineage", "export", model, "--format", "spdx", "--out", tmp_path / "m.json", code=1)
     assert "is not the file that was signed" in cause
     assert not (tmp_path / "m.json").exists()

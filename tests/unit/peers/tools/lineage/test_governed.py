@@ -23,8 +23,8 @@ from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.signing import run_id
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
-from tests.unit.peers.tools.lineage.folders import ME, Play, make_state
-from tests.unit.peers.tools.lineage.tampering import rewritten, signed, tapestry, with_lineage
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, Play, write_state_folder
+from tests.unit.peers.tools.lineage.tampering import rewrite_statement, sign_lineage, tapestry, with_lineage
 
 ELEMENTS = 600
 
@@ -65,13 +65,13 @@ async def restarted(sim: Simulation) -> None:
 @pytest.mark.parametrize("play", [amended, restarted], ids=lambda play: play.__name__)
 def test_the_chain_is_followed_through_changes_of_its_rules(play: Play, tmp_path: Path, key: Path) -> None:
     state = tmp_path / "state"
-    charter = make_state(state, elements=ELEMENTS, play=play)
-    signed(state, key)
+    charter = write_state_folder(state, elements=ELEMENTS, play=play)
+    sign_lineage(state, key)
     found = json.loads(tapestry("lineage", "verify", state, "--state", state, "--json"))
     coverage = found["coverage"]
     assert coverage["records"] == coverage["rounds"] == coverage["means"] >= 5
     assert coverage["weights"]
-    left = write_bundle(state, tmp_path / "bundle.tar", ME, Extras(), at=0.0)
+    left = write_bundle(state, tmp_path / "bundle.tar", OWN_IDENTITY, Extras(), at=0.0)
     assert left.records == left.means == coverage["rounds"]
     assert left.run_id == run_id(charter)
 
@@ -92,8 +92,8 @@ def grows(base_N: np.ndarray) -> float:
 def test_statement_has_exactly_the_members_quality_votes(tmp_path: Path, key: Path) -> None:
     state = tmp_path / "state"
     charter = msgspec.structs.replace(make_charter(3, elements=ELEMENTS), quality=QualityVotes())
-    make_state(state, charter=charter, rounds=3, scores={0: shrinks, 1: shrinks, 2: grows})
-    file = signed(state, key)
+    write_state_folder(state, charter=charter, rounds=3, scores={0: shrinks, 1: shrinks, 2: grows})
+    file = sign_lineage(state, key)
     lineage = lineage_of(file)
     told = {measure.name: measure.value for measure in lineage.evaluation}
     assert (told[ACCEPTING], told[REJECTING]) == (2.0, 1.0)
@@ -101,19 +101,19 @@ def test_statement_has_exactly_the_members_quality_votes(tmp_path: Path, key: Pa
     assert ACCEPTING in tapestry("lineage", "show", state)
     tapestry("lineage", "verify", state, "--state", state)
     more = Measure(name="bits per byte", value=2.5)
-    rewritten(file, with_lineage(evaluation=(*lineage.evaluation, more)))
+    rewrite_statement(file, with_lineage(evaluation=(*lineage.evaluation, more)))
     tapestry("lineage", "verify", state, "--state", state)
     better = tuple(msgspec.structs.replace(each, value=3.0) for each in lineage.evaluation)
     for lie in (better, (), lineage.evaluation[1:]):
-        rewritten(file, with_lineage(evaluation=lie))
+        rewrite_statement(file, with_lineage(evaluation=lie))
         assert "votes on the base" in tapestry("lineage", "verify", state, "--state", state, code=1)
 
 
 def test_rounds_that_members_rejected_are_walked_and_counted(tmp_path: Path, key: Path) -> None:
     state = tmp_path / "state"
     charter = msgspec.structs.replace(make_charter(3, elements=ELEMENTS), quality=QualityVotes())
-    make_state(state, charter=charter, rounds=2, scores={0: grows, 1: grows, 2: shrinks})
-    lineage = lineage_of(signed(state, key))
+    write_state_folder(state, charter=charter, rounds=2, scores={0: grows, 1: grows, 2: shrinks})
+    lineage = lineage_of(sign_lineage(state, key))
     assert [span.rejected for span in lineage.rounds] == [2]
     assert not lineage.evaluation
     assert {participant.tokens for span in lineage.rounds for participant in span.roster} == {0}

@@ -8,7 +8,7 @@ import pytest
 from peers.provenance.statement import Base, Code, Counted, Lineage, Parent, Span, Stage, Statement
 from peers.tools.lineage.describe import as_dot, as_text
 from swarm.sovereignty.entry import Tier
-from tests.unit.peers.tools.lineage.folders import ME
+from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
 
 BASE = "Shared Base of round 6"
 OLD = "Shared Base of round 5, on which stages 1 to 2 were trained"
@@ -36,7 +36,7 @@ def parent(relation: str, domain: str, name: str) -> Parent:
 @pytest.fixture
 def rebased() -> Statement:
     """A build of two stages of one kind, on another base than they were trained on."""
-    participant = Counted(peer=ME.peer_id, member="acme", region="eu", weight=1, rounds=6)
+    participant = Counted(peer=OWN_IDENTITY.peer_id, member="acme", region="eu", weight=1, rounds=6)
     lineage = Lineage(
         kind="build",
         made_at=0.0,
@@ -67,7 +67,7 @@ def test_no_private_node_has_an_edge_into_a_shared_one(rebased: Statement) -> No
 
 
 def test_text_output_lists_shared_nodes_first(rebased: Statement) -> None:
-    lines = as_text(rebased, ME.peer_id).splitlines()
+    lines = as_text(rebased, OWN_IDENTITY.peer_id).splitlines()
     (base,) = (number for number, line in enumerate(lines) if line.startswith(BASE))
     assert not any(OLD in line or BUILD in line for line in lines[:base])
     assert lines[base + 1].startswith(f"  | rebase: {OLD}")

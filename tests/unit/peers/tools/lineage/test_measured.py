@@ -17,7 +17,7 @@ from swarm.errors import DataError, UsageError
 from tests.processes.credentials import TINY_MODEL
 from tests.simulation import make_charter
 from tests.unit.peers.data.conversation_files import numbered, turns, write
-from tests.unit.peers.tools.lineage.labelled_data import labelled
+from tests.unit.peers.tools.lineage.labelled_data import write_labelled_data
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def base() -> tuple[Run, np.ndarray]:
 
 def test_every_language_that_is_for_evaluation_alone_is_scored(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
     run, base_N = base
-    data = labelled(
+    data = write_labelled_data(
         tmp_path / "data",
         ("german", "open", "de", '"evaluation"'),
         ("french", "controlled", "fr", '"evaluation", "sovereign-build"'),
@@ -57,7 +57,7 @@ def test_every_language_that_is_for_evaluation_alone_is_scored(base: tuple[Run, 
 
 def test_scoring_without_held_out_text_or_model_is_refused(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
     _, base_N = base
-    data = labelled(tmp_path / "data", ("trained", "open", "es", '"evaluation", "shared-base"'))
+    data = write_labelled_data(tmp_path / "data", ("trained", "open", "es", '"evaluation", "shared-base"'))
     with pytest.raises(UsageError, match="nothing to score on"):
         find_held_out_files(data, None)
     with pytest.raises(UsageError, match="bring the model themselves"):
@@ -67,7 +67,7 @@ def test_scoring_without_held_out_text_or_model_is_refused(base: tuple[Run, np.n
 def test_the_answers_of_conversations_are_scored_beside_text(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
     run, base_N = base
     run = Run(replace(run.charter, training=replace(run.charter.training, sequence_length=64)))
-    data = labelled(tmp_path / "data", ("german", "open", "de", '"evaluation"'))
+    data = write_labelled_data(tmp_path / "data", ("german", "open", "de", '"evaluation"'))
     write(data / "german.jsonl", numbered(3))
     files, _ = find_held_out_files(data, None)
     found = score_held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())

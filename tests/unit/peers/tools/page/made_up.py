@@ -22,7 +22,7 @@ from swarm.net.invite import Invite, encode
 from tests.simulation import CREATED_S, clocked, make_charter
 
 DAY_S = 86_400
-HOSTILE = (
+HOSTILE_NAMES = (
     "<script>document.title='x'</script>",
     '"><img src=x onerror=alert(1)>',
     "</table></section><h1>won</h1>",
@@ -42,7 +42,7 @@ def peer_id(number: int) -> PeerId:
     return peer_id_of(hashlib.sha256(str(number).encode()).digest())
 
 
-class Chain:
+class FakeRecords:
     """Stands in for `Records`, and counts the rounds that are read."""
 
     def __init__(self) -> None:
@@ -92,7 +92,7 @@ class Chain:
         return self.rounds[number - 1].digest if number else b""
 
 
-def figures(
+def make_figures(
     peers: int,
     rounds: int,
     *,

@@ -17,7 +17,7 @@ from peers.tools.page.records import Share
 from peers.tools.page.sums import Sums
 from swarm.charter.epochs import Rules
 from tests.simulation import CREATED_S, make_charter
-from tests.unit.peers.tools.page.made_up import HOSTILE, Chain, figures, peer_id
+from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES, FakeRecords, make_figures, peer_id
 
 
 class Parsed(HTMLParser):
@@ -36,17 +36,19 @@ class Parsed(HTMLParser):
 
 
 def test_hostile_names_change_no_markup() -> None:
-    hostile = render_files(figures(len(HOSTILE), 9, names=HOSTILE, run_name="</title>" + HOSTILE[0]))
-    harmless = render_files(figures(len(HOSTILE), 9, names=["pc"] * len(HOSTILE)))
+    hostile = render_files(
+        make_figures(len(HOSTILE_NAMES), 9, names=HOSTILE_NAMES, run_name="</title>" + HOSTILE_NAMES[0])
+    )
+    harmless = render_files(make_figures(len(HOSTILE_NAMES), 9, names=["pc"] * len(HOSTILE_NAMES)))
     for name in ("index.html", "credit.html"):
         parsed = Parsed(hostile[name])
         assert parsed.tags == Parsed(harmless[name]).tags
-        assert set(HOSTILE) <= {text for tag, text in parsed.texts if tag == "bdi"}
-    assert [each["name"] for each in json.loads(hostile["page.json"])["credit"]] == list(HOSTILE)
+        assert set(HOSTILE_NAMES) <= {text for tag, text in parsed.texts if tag == "bdi"}
+    assert [each["name"] for each in json.loads(hostile["page.json"])["credit"]] == list(HOSTILE_NAMES)
 
 
 def test_a_file_loads_nothing_and_its_policy_allows_only_its_own_style() -> None:
-    files = render_files(figures(30, 900, is_damaged=True))
+    files = render_files(make_figures(30, 900, is_damaged=True))
     for name in ("index.html", "credit.html"):
         parsed = Parsed(files[name])
         style = next(text for tag, text in parsed.texts if tag == "style")
@@ -59,13 +61,13 @@ def test_a_file_loads_nothing_and_its_policy_allows_only_its_own_style() -> None
 
 
 def test_two_peers_with_the_same_name_are_distinguished() -> None:
-    texts = Parsed(render_files(figures(2, 9, names=("pc", "pc")))["index.html"]).texts
+    texts = Parsed(render_files(make_figures(2, 9, names=("pc", "pc")))["index.html"]).texts
     assert texts.count(("bdi", "pc")) == 2
     assert all(("code", peer_id(number)[-8:]) in texts for number in (0, 1))
 
 
 def test_the_front_page_of_5000_peers_is_small_and_the_list_has_them_all() -> None:
-    files = render_files(figures(5000, 26_000, is_damaged=True))
+    files = render_files(make_figures(5000, 26_000, is_damaged=True))
     shown = json.loads(files["page.json"])
     front = files["index.html"].decode()
     assert len(files["index.html"]) < 80_000
@@ -80,14 +82,14 @@ def test_the_front_page_of_5000_peers_is_small_and_the_list_has_them_all() -> No
 
 
 def test_a_run_without_rounds_invites_and_a_finished_one_offers_its_model() -> None:
-    assert b"tapestry join" in render_files(figures(0, 0, state="waiting"))["index.html"]
-    finished = render_files(figures(3, 9, state="finished"))["index.html"]
+    assert b"tapestry join" in render_files(make_figures(0, 0, state="waiting"))["index.html"]
+    finished = render_files(make_figures(3, 9, state="finished"))["index.html"]
     assert b"tapestry export" in finished
     assert b"tapestry join" not in finished
 
 
 def test_an_adapter_run_names_both_sizes() -> None:
-    told = replace(figures(3, 9), parameters=42 * 10**6, frozen_parameters=8 * 10**9, origin="acme/loom")
+    told = replace(make_figures(3, 9), parameters=42 * 10**6, frozen_parameters=8 * 10**9, origin="acme/loom")
     page = render_files(told)["index.html"].decode()
     assert f"adapter of {format_short_number(told.parameters)} parameters for <bdi>acme/loom</bdi>" in page
     assert f"frozen language model of {format_short_number(told.frozen_parameters)} parameters" in page
@@ -97,7 +99,7 @@ def test_an_adapter_run_names_both_sizes() -> None:
 @pytest.mark.parametrize("tokens", [0, 1, 10**15])
 def test_every_curve_stays_inside_its_chart(losses: tuple[float, ...], tokens: int) -> None:
     curve = tuple(Loss(number, tokens * number // 2, loss) for number, loss in enumerate(losses))
-    drawn = chart(replace(figures(0, 0), curve=curve, tokens=tokens))
+    drawn = chart(replace(make_figures(0, 0), curve=curve, tokens=tokens))
     (line,) = re.findall(r'class="line" d="M([^"]+)"', drawn)
     assert all(0 <= float(number) <= 100 for number in re.split("[ L]", line))
     assert 'class="left"' in drawn
@@ -128,7 +130,7 @@ def test_numbers_are_abbreviated_without_overstating_progress() -> None:
     ],
 )
 def test_loss_is_shown_with_its_round_and_warnings(losses: list[float | None], state: State, shown: str) -> None:
-    chain = Chain()
+    chain = FakeRecords()
     sums = Sums("")
     for loss in losses:
         chain.grow([Share(peer_id(0), 10, "open", "")], loss)
@@ -138,7 +140,7 @@ def test_loss_is_shown_with_its_round_and_warnings(losses: list[float | None], s
 
 
 def test_page_shows_how_to_join_and_escapes_the_founders_text() -> None:
-    told = replace(figures(3, 9), install_from="https://example.org/t.git", has_text=True)
+    told = replace(make_figures(3, 9), install_from="https://example.org/t.git", has_text=True)
     told = replace(told, needs=Machine(7 * 10**9, 9 * 10**9, 30 * 10**9, 1e7))
     plain = Parsed(render_files(replace(told, description="a", contact="b"))["index.html"])
     install, join = [text for tag, text in plain.texts if tag == "code"][:2]
@@ -146,7 +148,7 @@ def test_page_shows_how_to_join_and_escapes_the_founders_text() -> None:
     assert install.endswith(" git+https://example.org/t.git")
     assert join == f"tapestry service install {told.invite}"
     assert "GB on a GPU" in str(plain.texts)
-    for text in HOSTILE:
+    for text in HOSTILE_NAMES:
         parsed = Parsed(render_files(replace(told, description=text, contact=text))["index.html"])
         assert parsed.tags == plain.tags
         assert parsed.texts.count(("bdi", text)) >= 2

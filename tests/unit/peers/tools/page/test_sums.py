@@ -7,18 +7,18 @@ from pathlib import Path
 from peers.tools.page.figures import thin_curve
 from peers.tools.page.records import Share
 from peers.tools.page.sums import Point, Sums
-from tests.unit.peers.tools.page.made_up import Chain, peer_id
+from tests.unit.peers.tools.page.made_up import FakeRecords, peer_id
 
 PEERS = [peer_id(number) for number in range(6)]
 
 
-def grow(chain: Chain, rounds: int, draw: random.Random) -> None:
+def grow(chain: FakeRecords, rounds: int, draw: random.Random) -> None:
     for _ in range(rounds):
         shares = [Share(peer, draw.randrange(1, 999), "open", "") for peer in draw.sample(PEERS, draw.randrange(3))]
         chain.grow(shares, draw.choice((None, draw.random())))
 
 
-def read(sums: Sums, chain: Chain) -> int:
+def read(sums: Sums, chain: FakeRecords) -> int:
     """Extends the sums, and returns how many rounds that has read."""
     before = chain.read
     while not sums.extend(chain.records, 200):
@@ -28,7 +28,7 @@ def read(sums: Sums, chain: Chain) -> int:
 
 def test_sums_stay_right_through_rollbacks_and_restarts_of_the_page(tmp_path: Path) -> None:
     draw = random.Random(1)
-    chain = Chain()
+    chain = FakeRecords()
     sums = Sums("run")
     for _ in range(40):
         grow(chain, draw.randrange(60), draw)
@@ -57,7 +57,7 @@ def test_sums_stay_right_through_rollbacks_and_restarts_of_the_page(tmp_path: Pa
 
 def test_a_long_chain_is_read_once_and_a_rollback_rereads_little() -> None:
     draw = random.Random(2)
-    chain = Chain()
+    chain = FakeRecords()
     sums = Sums("run")
     grow(chain, 26_000, draw)
     assert (read(sums, chain), read(sums, chain)) == (26_000, 0)
@@ -73,7 +73,7 @@ def test_a_long_chain_is_read_once_and_a_rollback_rereads_little() -> None:
 
 
 def test_a_source_that_never_had_the_lost_rounds_counts_them_by_the_restart() -> None:
-    chain = Chain()
+    chain = FakeRecords()
     sums = Sums("run")
     grow(chain, 20, random.Random(4))
     chain.roll_back(12)
@@ -84,7 +84,7 @@ def test_a_source_that_never_had_the_lost_rounds_counts_them_by_the_restart() ->
 
 
 def test_damaged_sums_and_those_of_another_run_are_made_anew(tmp_path: Path) -> None:
-    chain = Chain()
+    chain = FakeRecords()
     sums = Sums("run")
     path = tmp_path / "sums"
     grow(chain, 20, random.Random(3))

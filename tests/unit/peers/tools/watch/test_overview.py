@@ -12,7 +12,7 @@ from peers.tools.page.markup import INDEX, render_files
 from peers.tools.watch.app import WatchApp, as_text
 from peers.tools.watch.source import Scene, Source
 from swarm.telemetry.seen import Announced, RecordSeen, Remark
-from tests.unit.peers.tools.page.made_up import HOSTILE, figures
+from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES, make_figures
 
 
 def scene_of(shown: Figures) -> Scene:
@@ -26,7 +26,7 @@ def scene_of(shown: Figures) -> Scene:
 
 def test_loss_is_labelled_with_its_round_and_age_as_on_the_page() -> None:
     for rounds, label, words in ((9, "Held-out", "in round 8, from"), (12, "Old held-out", "in round 8; the run is")):
-        shown = figures(2, rounds)
+        shown = make_figures(2, rounds)
         text = as_text(scene_of(shown).view, "run")
         page = render_files(shown)[INDEX].decode()
         assert f"{label} loss {shown.loss:.3f} ({words}" in text
@@ -37,12 +37,12 @@ def test_loss_is_labelled_with_its_round_and_age_as_on_the_page() -> None:
 
 
 def test_the_alarm_is_that_of_the_newest_records() -> None:
-    scene = scene_of(figures(2, 900, is_damaged=True))
+    scene = scene_of(make_figures(2, 900, is_damaged=True))
     scene.add(Remark(subject="held-out loss", at=1.0, text="the observer's"))
     (alarm,) = scene.view.remarks
     assert alarm.startswith("alarm: the held-out loss has jumped")
     assert "--before 889" in alarm
-    scene.figures = sound = figures(2, 900)
+    scene.figures = sound = make_figures(2, 900)
     assert scene.view.remarks == ()
     scene.figures = replace(sound, state="finished", better=sound.curve[1])
     assert "round 4 was better" in as_text(scene.view, "run")
@@ -51,7 +51,7 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
 
 
 def test_checked_credit_and_failed_spot_checks_are_shown() -> None:
-    shown = figures(8, 900, is_damaged=True)
+    shown = make_figures(8, 900, is_damaged=True)
     labels = re.findall(r"<small>([^<]*)</small><td class=share>", render_files(shown)[INDEX].decode())
     assert (labels[3], labels[6]) == ("unchecked", "fails spot checks")
     assert labels[0] in (
@@ -64,9 +64,9 @@ def test_checked_credit_and_failed_spot_checks_are_shown() -> None:
 
 
 def test_the_terminal_shows_names_as_text_and_hides_what_the_run_does_not_use(tmp_path: Path) -> None:
-    names = (*HOSTILE, "[red]x[/]", "[/]")
+    names = (*HOSTILE_NAMES, "[red]x[/]", "[/]")
     source = Source(None, tmp_path, run_id=None, passport=None, identity=None)
-    shown = figures(13, 40, names=names)
+    shown = make_figures(13, 40, names=names)
     source.scene = scene_of(shown)
 
     async def main() -> None:

@@ -17,7 +17,7 @@ from swarm.errors import NetworkError, UsageError
 from swarm.events.tail import LOG_NAME
 from swarm.telemetry.seen import Announced, RecordSeen, Remark, RunSeen, Seen
 from tests.simulation import peer_identity
-from tests.unit.peers.tools.lineage.folders import make_state
+from tests.unit.peers.tools.lineage.folders import write_state_folder
 from tests.unit.telemetry.sample_run import (
     BEGAN_AT,
     SAMPLE_PEERS,
@@ -187,7 +187,7 @@ def test_events_before_a_log_names_its_peer_belong_to_that_peer(tmp_path: Path) 
 
 def test_records_beside_a_log_are_verified_from_the_charter(tmp_path: Path) -> None:
     state = tmp_path / "run" / "peer"
-    make_state(state, rounds=3, elements=600)
+    write_state_folder(state, rounds=3, elements=600)
     seen: list[Seen] = []
     logs = Logs(tmp_path / "run", seen.append)
     last = (state / "records" / "000000003").read_bytes()
@@ -201,7 +201,7 @@ def test_records_beside_a_log_are_verified_from_the_charter(tmp_path: Path) -> N
 
 
 def test_a_state_folder_gives_the_figures_of_the_page(tmp_path: Path) -> None:
-    make_state(tmp_path / "peer", rounds=3, elements=600)
+    write_state_folder(tmp_path / "peer", rounds=3, elements=600)
     source = _source(tmp_path)
     asyncio.run(source.take_snapshot())
     assert source.scene.figures is not None
@@ -211,7 +211,7 @@ def test_a_state_folder_gives_the_figures_of_the_page(tmp_path: Path) -> None:
 
 def test_invalid_records_are_reported_and_not_shown(tmp_path: Path) -> None:
     state = tmp_path / "peer"
-    make_state(state, rounds=3, elements=600)
+    write_state_folder(state, rounds=3, elements=600)
     data = bytearray((state / "records" / "000000001").read_bytes())
     data[-8] ^= 1
     (state / "records" / "000000001").write_bytes(data)
