@@ -16,7 +16,7 @@ from pathlib import Path
 from benchmarks.harness import current_commit, fingerprint
 from swarm import events
 from tests.lab.languages.updates import fortunes
-from tests.processes.processes import run_json
+from tests.processes.commands import run_json
 from tests.processes.spot_checked_run import start_spot_checked_run
 from tests.summary import write_summary
 

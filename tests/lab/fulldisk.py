@@ -31,11 +31,11 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.storage.store import KEPT_SNAPSHOTS, snapshot_rounds
+from tests.processes.commands import Peer, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import TINY_MODEL, Credentials
 from tests.processes.founded_run import FoundedRun
-from tests.processes.on_files import VECTORS_IN_FILES
-from tests.processes.processes import Peer, wait_for
+from tests.processes.vector_files import VECTORS_IN_FILES
 
 SMALL = "cy"
 OTHERS = ("ada", "bo")

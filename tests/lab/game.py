@@ -21,9 +21,9 @@ from benchmarks.harness import fingerprint, print_progress
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
+from tests.processes.commands import Peer, command_line, descendants, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.credentials import TINY_MODEL, Credentials
-from tests.processes.processes import Peer, command_line, descendants, wait_for
 from tests.simulated_device import Card, Machine
 from tests.simulated_device.machine import reserved_bytes
 from tests.simulated_device.nvml import NvmlCard, SimulatedNvml

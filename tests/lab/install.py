@@ -25,8 +25,8 @@ from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.pages import commands_on_page
 from tests.paths import ROOT
+from tests.processes.commands import ENVIRONMENT, Peer, digests_by_round, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import ENVIRONMENT, Peer, digests_by_round, wait_for, wait_for_bootstrap
 
 README = ROOT / "README.md"
 MEMBERS = {"berlin": "DE", "paris": "FR", "madrid": "ES"}

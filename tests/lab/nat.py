@@ -19,8 +19,8 @@ from swarm.errors import TapestryError
 from swarm.identity.key import Identity
 from tests.lab.screens.swarm import observer_credentials
 from tests.processes import watching
+from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.credentials import Credentials
-from tests.processes.processes import Peer, RunningCommand, wait_for
 
 _MBIT = 1_000_000
 _PORT = 31337

@@ -18,8 +18,7 @@ from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from benchmarks.wan.topology import NAT_NETWORK, Host, Topology, host_outer
 from swarm import events
 from swarm.net.router.gateway import Gateway
-from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import (
+from tests.processes.commands import (
     COMMAND,
     STAND_IN_TRAINER,
     Peer,
@@ -28,6 +27,7 @@ from tests.processes.processes import (
     wait_for,
     wait_for_bootstrap,
 )
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
 from tests.stand_in_router import StandInRouter
 
 SERVER, ADA, BO, IPV6_ONLY = range(4)

@@ -18,9 +18,9 @@ from xml.etree import ElementTree
 from benchmarks.harness import fingerprint, print_progress, to_json
 from swarm import events
 from tests.paths import ROOT
+from tests.processes.commands import COMMAND, Peer, digests_by_round, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import COMMAND, Peer, digests_by_round, wait_for, wait_for_bootstrap
 
 ROUNDS = 5
 TESTS = (

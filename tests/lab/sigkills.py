@@ -31,9 +31,9 @@ from swarm.chain.records import Record, value_digest
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from tests.processes.commands import Peer, command_line, descendants, is_alive, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import Credentials
-from tests.processes.processes import Peer, command_line, descendants, is_alive, wait_for
 from tests.summary import write_summary
 
 NAMES = ("ada", "bo", "cy", "dee")

@@ -21,8 +21,8 @@ from swarm import events
 from tests.faulty_owner import RealFault
 from tests.lab.continued.peers import typed
 from tests.lab.continued.texts import LICENCES, write_texts
+from tests.processes.commands import Peer, run_as_process, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, run_as_process, wait_for, wait_for_bootstrap
 from tests.summary import report_bars
 
 LIMIT_S = 1200.0

@@ -14,9 +14,9 @@ from benchmarks.harness import fingerprint, print_progress
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
+from tests.processes.commands import Peer
 from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.credentials import TINY_MODEL, Credentials
-from tests.processes.processes import Peer
 from tests.simulated_device import Card, Machine
 from tests.summary import report_bars
 

@@ -17,10 +17,10 @@ from peers.demo.settings import PILOT_MODEL
 from swarm import events
 from swarm.charter import manifest
 from swarm.net.invite import Invite, encode
+from tests.processes.commands import Peer, descendants, is_alive, run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import Credentials, write_labelled_text
 from tests.processes.namespace_support import used_capacity_share
-from tests.processes.processes import Peer, descendants, is_alive, run_as_process, wait_for
 
 BEYOND_IMPORTS_S = 10.0
 """Seconds to join beside imports and one round."""

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from swarm import events
+from tests.processes.commands import COMMAND, STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for
 from tests.processes.credentials import Credentials
-from tests.processes.processes import COMMAND, STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 

@@ -5,9 +5,9 @@ import shlex
 from contextlib import ExitStack
 from pathlib import Path
 
+from tests.processes.commands import STAND_IN_TRAINER, Peer, run_json, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import STAND_IN_TRAINER, Peer, run_json, wait_for_bootstrap
 
 
 class FoundedRun:

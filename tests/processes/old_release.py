@@ -12,7 +12,7 @@ import pytest
 
 from tests.compat.released.stored import FIRST
 from tests.extensions import CAN_COMPILE, compile_into
-from tests.processes.processes import COMMAND
+from tests.processes.commands import COMMAND
 
 ROOT = Path(__file__).parents[2]
 KERNELS = Path("swarm/vector/_kernels.c")

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from swarm.identity.key import Identity
+from tests.processes.commands import Peer, run_json
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, run_json
 
 ROUNDS = 2
 SCRIPT = """

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.paths import ROOT
-from tests.processes.processes import Peer, RunningCommand
+from tests.processes.commands import Peer, RunningCommand
 
 PEER_SBATCH = ROOT / "deploy/slurm/peer.sbatch"
 

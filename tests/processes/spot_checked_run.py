@@ -4,9 +4,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
 
+from tests.processes.commands import Peer, run_json
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
 from tests.processes.founded_run import FoundedRun
-from tests.processes.processes import Peer, run_json
 
 
 def start_spot_checked_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:

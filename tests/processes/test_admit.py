@@ -6,9 +6,9 @@ from pathlib import Path
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
+from tests.processes.commands import STAND_IN_TRAINER, Peer, run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK, Fleet
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import STAND_IN_TRAINER, Peer, run_as_process, wait_for
 
 
 def test_member_admits_a_waiting_peer(shared_fleet: Fleet, tmp_path: Path) -> None:

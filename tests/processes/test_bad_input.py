@@ -18,9 +18,9 @@ from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
+from tests.processes.commands import ENVIRONMENT, RunningCommand, run_as_process, run_in_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.credentials import TINY_MODEL, Credentials, write_labelled_text
-from tests.processes.processes import ENVIRONMENT, RunningCommand, run_as_process, run_in_process, wait_for
 
 NOBODY = "12D3KooWGRUVh6ZEBGRKcqDWYFX2bmMjxDjwCjYyLYRpFvQSm3rR"
 WRONG_USAGE = 2

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from swarm import events
 from tests.pages import START_PAGES, code_blocks
-from tests.processes.processes import run_json
-from tests.processes.reader import PageReader
+from tests.processes.commands import run_json
+from tests.processes.page_reader import PageReader
 
 PAGE = START_PAGES / "cluster.md"
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.processes.processes import ENVIRONMENT
+from tests.processes.commands import ENVIRONMENT
 
 # glibc would map and clear the 50 MB of logits anew in every step.
 KEEP_FREED = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**30)}

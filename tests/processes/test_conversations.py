@@ -9,9 +9,9 @@ import pytest
 from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB
+from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import Peer, RunningCommand, wait_for
 from tests.unit.peers.data.conversation_files import numbered, turns, write
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint

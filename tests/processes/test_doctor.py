@@ -3,9 +3,9 @@
 import json
 from pathlib import Path
 
+from tests.processes.commands import RunningCommand, run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.own_script import OwnScriptRun
-from tests.processes.processes import RunningCommand, run_as_process, wait_for
 
 NOBODY = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"
 

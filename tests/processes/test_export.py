@@ -13,9 +13,9 @@ from swarm.identity.key import Identity
 from swarm.net.invite import decode
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from tests.command_line import tapestry
+from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for_bootstrap
 from tests.unit.peers.tools.export.ground import make_chat_model, tapestry_json
 
 

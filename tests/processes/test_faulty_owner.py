@@ -8,10 +8,10 @@ import pytest
 from swarm import events
 from tests.faulty_owner import RealFault
 from tests.long import LAB
+from tests.processes.commands import STAND_IN_TRAINER, Peer, digests_by_round, run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.founded_run import FoundedRun
-from tests.processes.processes import STAND_IN_TRAINER, Peer, digests_by_round, run_as_process, wait_for
 
 
 def said(peer: Peer) -> str:

@@ -10,9 +10,9 @@ import pytest
 from swarm import events
 from tests.long import LAB
 from tests.pages import START_PAGES
+from tests.processes.commands import LIMIT_S, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import LIMIT_S, run_json, wait_for
-from tests.processes.reader import PageReader
+from tests.processes.page_reader import PageReader
 from tests.unit.peers.models.architectures import make_model
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -14,8 +14,8 @@ from swarm import events
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.storage.name_registry import load_names
 from tests.long import LAB
+from tests.processes.commands import ENVIRONMENT, Peer, digests_by_round, run_in_process, run_json, wait_for
 from tests.processes.founded_run import FoundedRun
-from tests.processes.processes import ENVIRONMENT, Peer, digests_by_round, run_in_process, run_json, wait_for
 
 
 @pytest.fixture

@@ -20,9 +20,9 @@ from swarm import events
 from tests.long import LAB
 from tests.pages import code_blocks, runnable_commands
 from tests.paths import ROOT
+from tests.processes.commands import Peer, RunningCommand, run_json, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, RunningCommand, run_json, wait_for, wait_for_bootstrap
-from tests.processes.reader import PageReader
+from tests.processes.page_reader import PageReader
 
 PAGE = ROOT / "docs/guides/frameworks.md"
 PAGE_MODEL = "EleutherAI/pythia-14m"

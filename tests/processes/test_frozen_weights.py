@@ -16,9 +16,9 @@ from swarm import events
 from swarm.charter import files
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
+from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import Peer, RunningCommand, wait_for
 from tests.unit.corpora.frozen_weights import flip_first_bit
 from tests.unit.peers.models.checkpoints import make_checkpoint
 

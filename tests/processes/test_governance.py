@@ -13,9 +13,9 @@ from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from tests.governing import amendment, changed, revocation
 from tests.lab.screens.swarm import Dashboard
+from tests.processes.commands import run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import DAY_S, Credentials
-from tests.processes.processes import run_as_process, wait_for
 
 
 def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from datetime import datetime
 from pathlib import Path
 
 from swarm import events
+from tests.processes.commands import STAND_IN_TRAINER, Peer, run_in_process, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.founded_run import FoundedRun
-from tests.processes.processes import STAND_IN_TRAINER, Peer, run_in_process, run_json, wait_for
 
 
 def close_terminal_after(kind: type[events.Event], state: Path, command: str, *words: object) -> Peer:

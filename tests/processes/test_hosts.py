@@ -15,9 +15,9 @@ from swarm import events
 from swarm.sandbox import levels
 from tests.hosts.table import HERE, HOSTS, STAND_IN_DRIVER, Host, imitation_prefix
 from tests.long import LAB
+from tests.processes.commands import COMMAND, Peer, descendants, is_alive, run_json, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import COMMAND, Peer, descendants, is_alive, run_json, wait_for, wait_for_bootstrap
 from tests.simulated_device import KIND, Card, Machine
 
 WITHOUT_TORCH = (sys.executable, "-c", f"{STAND_IN_DRIVER}import runpy; runpy.run_module('peers', run_name='__main__')")

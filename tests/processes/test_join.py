@@ -10,9 +10,9 @@ import pytest
 
 from swarm import events
 from swarm.net.invite import Invite, encode
+from tests.processes.commands import STAND_IN_TRAINER, Peer, descendants, is_alive, run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import Credentials, write_labelled_text
-from tests.processes.processes import STAND_IN_TRAINER, Peer, descendants, is_alive, run_as_process, wait_for
 
 
 class Open:

@@ -19,10 +19,10 @@ from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
 from tests.pages import START_PAGES
+from tests.processes.commands import LIMIT_S, RunningCommand, run_in_process, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import LIMIT_S, RunningCommand, run_in_process, run_json, wait_for
-from tests.processes.reader import PageReader
+from tests.processes.page_reader import PageReader
 from tests.processes.vision_example import VISION
 
 EXAMPLE = str(Path(__file__).parents[2] / "examples" / "plain_pytorch.py")

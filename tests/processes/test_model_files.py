@@ -12,9 +12,9 @@ from peers.data.shards.layout import Shard
 from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB
+from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import Peer, RunningCommand, wait_for
 from tests.unit.peers.models.architectures import BOS, make_model
 
 Train = Callable[..., Peer]

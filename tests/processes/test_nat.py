@@ -10,8 +10,8 @@ import msgspec
 from swarm import events
 from swarm.telemetry.view import View
 from tests.lab.nat import GUESTS, PUBLIC, Natted, natted, together
+from tests.processes.commands import STAND_IN_TRAINER, wait_for
 from tests.processes.namespace_support import refusal_expected_where_impossible
-from tests.processes.processes import STAND_IN_TRAINER, wait_for
 
 _ROUNDS = 3
 

@@ -7,9 +7,9 @@ import pytest
 
 from swarm import events
 from swarm.sandbox import levels
+from tests.processes.commands import RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.own_script import ROUNDS, OwnScriptRun
-from tests.processes.processes import RunningCommand, wait_for
 
 COMPILED = """
 import torch

@@ -7,9 +7,9 @@ from transformers import AutoTokenizer
 
 from peers.data.shards.manifest import read_manifest
 from swarm import events
+from tests.processes.commands import Peer, RunningCommand, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import Peer, RunningCommand, digests_by_round, run_json, wait_for
 
 
 def test_two_peers_train_on_packed_text_and_resume(tmp_path: Path) -> None:

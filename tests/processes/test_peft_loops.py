@@ -14,9 +14,9 @@ from peers.tools.lineage.weights import holds_base
 from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
+from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import Peer, RunningCommand, wait_for
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "peft_lora.py"

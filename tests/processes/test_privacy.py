@@ -27,9 +27,9 @@ from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.sovereignty.ledger import read_totals
 from swarm.vector.grid import Grid
+from tests.processes.commands import LIMIT_S, RunningCommand, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import TRAINING, Credentials
-from tests.processes.processes import LIMIT_S, RunningCommand, wait_for
 
 AFFORDED_STEPS = 3 * TRAINING.inner_steps
 NOISE = 1.0

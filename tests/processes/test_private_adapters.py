@@ -16,9 +16,9 @@ from swarm.charter import files
 from swarm.identity.key import Identity
 from swarm.vector.secure_codes import UINT16
 from tests.long import LAB
+from tests.processes.commands import Peer, RunningCommand, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import Peer, RunningCommand, digests_by_round, run_json, wait_for
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint, sentences
 

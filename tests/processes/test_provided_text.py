@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from swarm import events
+from tests.processes.commands import Peer, RunningCommand, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import Peer, RunningCommand, digests_by_round, run_json, wait_for
 
 
 @pytest.fixture

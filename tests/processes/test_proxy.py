@@ -12,8 +12,8 @@ from swarm import events
 from swarm.sandbox.start import SHARED_VARIABLE
 from tests.lab.proxy.squid import has_password
 from tests.lab.proxy.world import CAMPUS, NAME, OPEN, PROXY_AT, WITH_LOGIN, World, leave, screen_of, sent_bytes
+from tests.processes.commands import descendants, digests_by_round, wait_for
 from tests.processes.namespace_support import refusal_expected_where_impossible
-from tests.processes.processes import descendants, digests_by_round, wait_for
 
 
 def test_a_peer_behind_squid_trains_with_an_owner_that_the_proxy_refuses(tmp_path: Path) -> None:

@@ -4,8 +4,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from swarm import events
+from tests.processes.commands import run_in_process, run_json
 from tests.processes.founded_run import FoundedRun
-from tests.processes.processes import run_in_process, run_json
 
 
 def test_founder_recovers_the_run_after_losing_the_server(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 from peers.training.state.files import STATE_FILE
 from swarm import events
 from swarm.identity.key import Identity
+from tests.processes.commands import digests_by_round, run_in_process, run_json
 from tests.processes.founded_run import FoundedRun
-from tests.processes.processes import digests_by_round, run_in_process, run_json
 
 PAST = 6
 """A checkpoint that only the auxiliary peer still has in round 20."""

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from swarm import events
 from swarm.net.invite import decode
+from tests.processes.commands import STAND_IN_TRAINER, Peer, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import STAND_IN_TRAINER, Peer, digests_by_round, run_json, wait_for
 
 
 def printed(peer: Peer, pattern: str) -> str:

@@ -8,8 +8,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_model
 
+from tests.processes.commands import RunningCommand, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import RunningCommand, run_json, wait_for
 
 STEPS = {"ada": 5, "bo": 5, "cy": 8}
 """A round has three steps, so only cy has steps for a third one."""

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from swarm import events
+from tests.processes.commands import Peer, digests_by_round, run_json, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.member_texts import COUNTRIES, PRIVATE, write_member_text
-from tests.processes.processes import Peer, digests_by_round, run_json, wait_for_bootstrap
 
 AUXILIARY = "helper"
 """A second machine of Berlin, without a trainer."""

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from swarm import events
+from tests.processes.commands import Peer, descendants, digests_by_round
 from tests.processes.conftest import Fleet
 from tests.processes.credentials import TRAINING, Credentials
-from tests.processes.processes import Peer, descendants, digests_by_round
 
 TWO = ("--device", "cpu", "--devices", 2)
 

@@ -11,9 +11,9 @@ from swarm import events
 from swarm.charter.signing import run_id
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
+from tests.processes.commands import Peer, digests_by_round
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import TINY_MODEL, TRAINING, Credentials
-from tests.processes.processes import Peer, digests_by_round
 from tests.simulated_device import KIND, Card, Machine
 
 

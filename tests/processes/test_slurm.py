@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from swarm import events
+from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
 from tests.processes.founded_run import FoundedRun
-from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for
 from tests.processes.slurm_job import PEER_SBATCH, SlurmJob
 
 WARNING = signal.Signals["SIG" + re.findall(r"^#SBATCH --signal=B:(\w+)@", PEER_SBATCH.read_text(), re.MULTILINE)[0]]

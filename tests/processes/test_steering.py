@@ -13,10 +13,10 @@ from swarm import events
 from swarm.clock import unix_s
 from swarm.sovereignty.sessions import read_sessions
 from tests.long import LAB
+from tests.processes.commands import Peer, digests_by_round, run_in_process, run_json, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
 from tests.processes.founded_run import FoundedRun
-from tests.processes.processes import Peer, digests_by_round, run_in_process, run_json, wait_for, wait_for_bootstrap
 
 
 @LAB

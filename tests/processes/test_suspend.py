@@ -6,9 +6,9 @@ from pathlib import Path
 
 from swarm import events
 from tests.mock_bus import KDE, MockBus
+from tests.processes.commands import STAND_IN_TRAINER, Peer, descendants, is_alive, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import Credentials
-from tests.processes.processes import STAND_IN_TRAINER, Peer, descendants, is_alive, wait_for
 
 
 def test_a_voter_leaves_before_a_suspend_and_returns_after_it(

@@ -17,8 +17,8 @@ from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.ledger import read_totals
 from tests.long import LONG, long_after
+from tests.processes.commands import PEER_SUBPROCESSES, STAND_IN_TRAINER, digests_by_round, is_alive, wait_for
 from tests.processes.conftest import Fleet, free_port
-from tests.processes.processes import PEER_SUBPROCESSES, STAND_IN_TRAINER, digests_by_round, is_alive, wait_for
 
 
 def scraped(port: int) -> dict[str, float]:

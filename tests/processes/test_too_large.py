@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 
 from swarm import events
+from tests.processes.commands import Peer
 from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.credentials import Credentials
-from tests.processes.processes import Peer
 
 PARAMETERS = 10**11
 """More than any machine here has memory for."""

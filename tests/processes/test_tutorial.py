@@ -13,7 +13,7 @@ from swarm.governance.invitations import fingerprint
 from tests.lab.consortium.fourth_member import REAL_ROUND_S, Terminals, add_a_fourth_member
 from tests.lab.consortium.tutorial import PAGE, Tutorial
 from tests.long import LAB
-from tests.processes.processes import LIMIT_S, digests_by_round, run_json
+from tests.processes.commands import LIMIT_S, digests_by_round, run_json
 from tests.unit.peers.models.architectures import make_model
 
 Follow = Callable[[dict[str, object]], dict[str, Any]]

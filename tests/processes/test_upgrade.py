@@ -24,10 +24,7 @@ from tests.compat.released.stored import FIRST
 from tests.compat.released.stored_runs import INVITE, SERVER, StoredRun
 from tests.lab.screens.swarm import Dashboard, observer_credentials
 from tests.long import LAB
-from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
-from tests.processes.credentials import Credentials
-from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, install_release
-from tests.processes.processes import (
+from tests.processes.commands import (
     COMMAND,
     STAND_IN_TRAINER,
     Peer,
@@ -37,6 +34,9 @@ from tests.processes.processes import (
     wait_for,
     wait_for_bootstrap,
 )
+from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
+from tests.processes.credentials import Credentials
+from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, install_release
 
 RELEASE_0_10 = "ba25376"
 FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")

@@ -21,8 +21,8 @@ from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import Border, Host, Topology
 from swarm.errors import NetworkError
 from swarm.sandbox.kernel import system_call
+from tests.processes.commands import LIMIT_S
 from tests.processes.namespace_support import can_build_network, refusal_expected_where_impossible, used_capacity_share
-from tests.processes.processes import LIMIT_S
 
 _MBIT = 1_000_000
 _ROUND_TRIP_S = 0.04

@@ -7,9 +7,9 @@ from pathlib import Path
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.sovereignty.sessions import read_sessions
+from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, run_json, wait_for
 
 POLICY = "version = 2\n"
 DATASET = """

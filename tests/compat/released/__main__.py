@@ -20,8 +20,8 @@ from swarm.chain.run import KEPT_ROUNDS
 from swarm.round.acceptor import Acceptor
 from swarm.storage.store import DiskStore
 from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, Stored
+from tests.processes.commands import Peer, run_as_process
 from tests.processes.conftest import Bootstrap, Fleet
-from tests.processes.processes import Peer, run_as_process
 
 LIMIT_S = 600.0
 MODEL = {

@@ -28,8 +28,8 @@ from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.processes.commands import Peer, RunningCommand, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, RunningCommand, wait_for_bootstrap
 
 RUNS = Path(__file__).with_name("runs")
 SUFFIX = ".tar.xz"

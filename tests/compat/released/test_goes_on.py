@@ -18,9 +18,9 @@ from swarm import events
 from swarm.sovereignty.auditing.audit import audit
 from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
 from tests.long import LONG, lab_after
+from tests.processes.commands import run_in_process, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
-from tests.processes.on_files import VECTORS_IN_FILES, vector_files
-from tests.processes.processes import run_in_process, wait_for
+from tests.processes.vector_files import VECTORS_IN_FILES, vector_files
 
 pytestmark = LONG
 

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from tests.compat.released.stored import PEERS, Stored
-from tests.processes.processes import run_json
+from tests.processes.commands import run_json
 
 
 def test_a_released_run_gets_its_credit_and_countries(stored: Stored, tmp_path: Path) -> None:

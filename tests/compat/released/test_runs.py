@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 from swarm import events
 from tests.compat.released.stored_runs import CHARTER, SERVER, StoredRun, stored_runs
 from tests.long import LONG, lab_after
-from tests.processes.processes import STAND_IN_TRAINER, digests_by_round, run_json
+from tests.processes.commands import STAND_IN_TRAINER, digests_by_round, run_json
 
 
 @pytest.fixture(params=stored_runs())

@@ -20,8 +20,8 @@ from swarm.storage.store import DiskStore
 from tests.compat.released.__main__ import LIMIT_S, MODEL, commit_at_work, pack, run
 from tests.compat.released.stored_runs import CHARTER, INVITE, JOB, RUNS, SERVER, SUFFIX, StoredRun, relink
 from tests.paths import ROOT
+from tests.processes.commands import ENVIRONMENT, Peer, is_alive, wait_for, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import ENVIRONMENT, Peer, is_alive, wait_for, wait_for_bootstrap
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 DAYS = 36_500

@@ -31,8 +31,7 @@ from swarm.sovereignty.receipts import FrameInbox, Receipts
 from swarm.sovereignty.signed import TreeHead
 from swarm.storage.store import DiskStore
 from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
-from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import (
+from tests.processes.commands import (
     STAND_IN_TRAINER,
     Peer,
     RunningCommand,
@@ -41,6 +40,7 @@ from tests.processes.processes import (
     wait_for,
     wait_for_bootstrap,
 )
+from tests.processes.credentials import write_labelled_text
 from tests.summary import write_summary
 
 SHORT = 100

@@ -32,9 +32,9 @@ from swarm import events
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from tests.lab.billion.watch import Watch
+from tests.processes.commands import Peer, RunningCommand, digests_by_round, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import Peer, RunningCommand, digests_by_round, wait_for
 
 BARS_GB = {"bootstrap": 2, "join": 10}
 ROUNDS = 2

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from tests.processes.processes import command_line, descendants
+from tests.processes.commands import command_line, descendants
 
 _EVERY_S = 0.1
 _PARTS = {"swarm.node": "node", "peers.training.trainer": "trainer", "p2pd": "p2pd"}

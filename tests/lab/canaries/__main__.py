@@ -19,7 +19,7 @@ from swarm import events
 from tests.lab.canaries.overfit import overfit
 from tests.lab.canaries.search import search
 from tests.lab.canaries.tapped import NAMES, Tapped, everything_in, export_all, tapped
-from tests.processes.processes import run_as_process
+from tests.processes.commands import run_as_process
 
 _CANARIES = 9
 _ROUNDS = 5

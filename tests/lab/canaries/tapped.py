@@ -17,8 +17,8 @@ from peers.privacy.extraction import Canary, new_canaries
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from tests.lab.canaries import sniff, tap
+from tests.processes.commands import Peer, RunningCommand, run_as_process, wait_for
 from tests.processes.credentials import TINY_MODEL, Credentials
-from tests.processes.processes import Peer, RunningCommand, run_as_process, wait_for
 
 _PORT = 31337
 _LISTEN = f"/ip4/0.0.0.0/tcp/{_PORT}"

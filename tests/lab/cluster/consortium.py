@@ -28,10 +28,7 @@ from swarm.charter import files
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import Archive
 from tests.lab.continued.texts import LICENCES
-from tests.processes.cluster_example import CLUSTER_JOB_EXAMPLE
-from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import TINY_MODEL
-from tests.processes.processes import (
+from tests.processes.commands import (
     Peer,
     RunningCommand,
     descendants,
@@ -40,6 +37,9 @@ from tests.processes.processes import (
     wait_for,
     wait_for_bootstrap,
 )
+from tests.processes.conftest import LOOPBACK
+from tests.processes.credentials import TINY_MODEL
+from tests.processes.examples import CLUSTER_JOB_EXAMPLE
 from tests.summary import report_bars
 
 COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES", "rome": "IT"}

@@ -31,9 +31,7 @@ from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.identity.key import Identity
 from tests.lab.billion.__main__ import config_of
 from tests.lab.billion.watch import Watch
-from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import (
+from tests.processes.commands import (
     STAND_IN_TRAINER,
     Peer,
     digests_by_round,
@@ -41,6 +39,8 @@ from tests.processes.processes import (
     wait_for,
     wait_for_bootstrap,
 )
+from tests.processes.conftest import LOOPBACK
+from tests.processes.credentials import write_labelled_text
 from tests.summary import write_summary
 
 WITHIN = 0.2

@@ -13,8 +13,8 @@ from typing import Any
 from benchmarks.wan import namespace
 from swarm import events
 from tests.lab.consortium.tutorial import Tutorial
+from tests.processes.commands import LIMIT_S, Peer, Terminal, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import LIMIT_S, Peer, Terminal, digests_by_round, run_json, wait_for
 
 REAL_ROUND_S = 1800.0
 """Four trainers of the real model may share two cores."""

@@ -16,7 +16,7 @@ from benchmarks.wan.topology import Host, Topology
 from tests.hosts import table
 from tests.lab.consortium.tutorial import PATH, value_of
 from tests.lab.proxy.world import CAMPUS, ON_443, OPEN, SERVER, WITH_LOGIN, Network
-from tests.processes.processes import COMMAND, Peer
+from tests.processes.commands import COMMAND, Peer
 from tests.processes.slurm_job import PEER_SBATCH, SlurmJob
 
 _CLUSTER = OPEN + 1

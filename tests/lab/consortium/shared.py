@@ -9,7 +9,7 @@ from peers.tools.lineage.base import verify_base
 from swarm import events
 from tests.lab.consortium.machines import IMITATIONS, Institutions
 from tests.lab.consortium.tutorial import Tutorial
-from tests.processes.processes import Peer, digests_by_round, run_in_process
+from tests.processes.commands import Peer, digests_by_round, run_in_process
 
 
 def train(tutorial: Tutorial, model: str) -> dict[str, Any]:

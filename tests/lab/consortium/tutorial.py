@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.pages import START_PAGES, runnable_commands
 from tests.paths import ROOT
-from tests.processes.processes import ENVIRONMENT, Peer, run_json, wait_for, wait_for_bootstrap
+from tests.processes.commands import ENVIRONMENT, Peer, run_json, wait_for, wait_for_bootstrap
 
 PAGE = START_PAGES / "consortium.md"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

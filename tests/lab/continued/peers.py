@@ -16,7 +16,7 @@ from typing import Any
 
 from swarm import events
 from swarm.charter import files
-from tests.processes.processes import COMMAND, Peer, RunningCommand, digests_by_round, run_json, wait_for
+from tests.processes.commands import COMMAND, Peer, RunningCommand, digests_by_round, run_json, wait_for
 
 LIMIT_S = 3600.0
 _SIOCSIFFLAGS = 0x8914

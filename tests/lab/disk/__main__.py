@@ -22,7 +22,7 @@ from swarm.storage.store import snapshot_rounds
 from swarm.storage.write_budget import DAY_S
 from tests.lab.disk import steady
 from tests.lab.disk.real import BEHIND_NAT, DIALABLE, KEPT, OTHER, OWNER, Reading, Swarm
-from tests.processes.processes import Peer, run_in_process, wait_for
+from tests.processes.commands import Peer, run_in_process, wait_for
 
 ROUNDS = 31
 """About the pause between two saves of the inner optimizer, and two checkpoints."""

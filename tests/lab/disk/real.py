@@ -14,8 +14,8 @@ from typing import Any
 from benchmarks.wan import inside, lab, namespace
 from benchmarks.wan.topology import Host, Topology
 from swarm import events
+from tests.processes.commands import COMMAND, STAND_IN_TRAINER, Peer, descendants, run_json, wait_for_bootstrap
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import COMMAND, STAND_IN_TRAINER, Peer, descendants, run_json, wait_for_bootstrap
 
 LINK_MBIT = 20
 SERVER_MBIT = 1000

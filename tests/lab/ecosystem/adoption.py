@@ -15,7 +15,7 @@ from peers.data.tokens import boundary_of, read_tokenizer
 from peers.models.scoring import bits_per_byte_of_tokens
 from swarm import events
 from tests.lab.ecosystem.pair import NAMES, Pair
-from tests.processes.processes import run_as_process
+from tests.processes.commands import run_as_process
 from tests.unit.peers.models.checkpoints import make_checkpoint, sentences
 
 ROUNDS = 3

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarm.identity.key import Identity
+from tests.processes.commands import Peer, RunningCommand, run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, RunningCommand, run_as_process, wait_for
 
 NAMES = ("ada", "bo")
 _POLICY = """version = 2

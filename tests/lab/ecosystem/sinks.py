@@ -20,9 +20,9 @@ from swarm.sovereignty.ledger import read_totals
 from swarm.telemetry.figures import Figures
 from tests.lab.ecosystem.pair import NAMES, Pair
 from tests.lab.ecosystem.stand_in import Received, StandIn
-from tests.processes import processes
+from tests.processes import commands
+from tests.processes.commands import run_as_process
 from tests.processes.credentials import TINY_MODEL
-from tests.processes.processes import run_as_process
 
 ROUNDS = 3
 KEY = "k" * 40
@@ -34,9 +34,9 @@ FIGURES = {field.name for field in msgspec.structs.fields(Figures)}
 def stand_in(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandIn]:
     """The peers' environment names it as the address of both services."""
     with StandIn() as server:
-        monkeypatch.setitem(processes.ENVIRONMENT, "WANDB_API_KEY", KEY)
-        monkeypatch.setitem(processes.ENVIRONMENT, "WANDB_BASE_URL", server.address)
-        monkeypatch.setitem(processes.ENVIRONMENT, "TRACKIO_SERVER_URL", f"{server.address}/?write_token={KEY}")
+        monkeypatch.setitem(commands.ENVIRONMENT, "WANDB_API_KEY", KEY)
+        monkeypatch.setitem(commands.ENVIRONMENT, "WANDB_BASE_URL", server.address)
+        monkeypatch.setitem(commands.ENVIRONMENT, "TRACKIO_SERVER_URL", f"{server.address}/?write_token={KEY}")
         yield server
 
 

@@ -30,8 +30,8 @@ from swarm import events
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from swarm.sovereignty.auditing.audit import on_wire_bytes
+from tests.processes.commands import Peer, RunningCommand, command_line, descendants, wait_for
 from tests.processes.credentials import TINY_MODEL, Credentials
-from tests.processes.processes import Peer, RunningCommand, command_line, descendants, wait_for
 
 LIMIT = 0.05
 _PORT = 31337

@@ -10,7 +10,7 @@ from typing import Any
 from benchmarks.wan import inside
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.topology import Host, Topology
-from tests.processes.processes import COMMAND, Peer, RunningCommand, wait_for_bootstrap
+from tests.processes.commands import COMMAND, Peer, RunningCommand, wait_for_bootstrap
 
 NAMES = ("server", "ada", "bo", "cy", "founder")
 TOPOLOGY = Topology(

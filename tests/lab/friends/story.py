@@ -7,7 +7,7 @@ from typing import Any
 
 from swarm import events
 from tests.lab.friends.machines import Machines
-from tests.processes.processes import Peer, digests_by_round, wait_for
+from tests.processes.commands import Peer, digests_by_round, wait_for
 
 LIMIT_S = 900.0
 _REST_ROUNDS = 3

@@ -256,7 +256,7 @@ def rounds(found: Device) -> dict[str, Any]:
     """Two peers with the built-in trainer share all devices. With several, one has replicas and one FSDP."""
     from swarm import events
     from tests.lab.gpu.papers import LargeRun
-    from tests.processes.processes import digests_by_round
+    from tests.processes.commands import digests_by_round
 
     names = ("ada", "bo")
     last = 3

@@ -4,8 +4,8 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.processes.commands import Peer, RunningCommand, run_as_process, wait_for
 from tests.processes.credentials import write_labelled_text
-from tests.processes.processes import Peer, RunningCommand, run_as_process, wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 LIMIT_S = 900.0

@@ -26,8 +26,8 @@ from swarm import events
 from swarm.errors import TapestryError
 from tests.lab.partitions.cable import Cable
 from tests.lab.partitions.split_swarm import Swarm, members_credentials, volunteers_credentials
+from tests.processes.commands import Peer, wait_for
 from tests.processes.credentials import Credentials
-from tests.processes.processes import Peer, wait_for
 
 WEST = ("ada", "bo")
 EAST = ("cy", "dee", "eve")

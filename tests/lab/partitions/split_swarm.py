@@ -14,8 +14,8 @@ from swarm.charter import manifest
 from swarm.charter.signing import run_id
 from swarm.identity.key import Identity
 from tests.lab.partitions.cable import HOSTS, Cable
+from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.credentials import Credentials
-from tests.processes.processes import Peer, RunningCommand, wait_for
 
 PORT = 4801
 TRAINING = manifest.Training(inner_steps=600, batch_size=4, sequence_length=32)

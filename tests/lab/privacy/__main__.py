@@ -32,7 +32,7 @@ from swarm.sovereignty.privacy import Spent
 from swarm.vector.flatten import gather
 from tests.lab.consortium.conversations import MEMBERS, Member, Pair, fetch_conversations, write_rows
 from tests.lab.privacy.study import Study
-from tests.processes.processes import run_json
+from tests.processes.commands import run_json
 from tests.summary import write_summary
 from tests.unit.peers.models.chat import with_chat_template
 

@@ -31,7 +31,7 @@ from tests.lab.proxy.world import (
     sent_bytes,
 )
 from tests.processes import watching
-from tests.processes.processes import RunningCommand, digests_by_round, run_json, wait_for
+from tests.processes.commands import RunningCommand, digests_by_round, run_json, wait_for
 
 _AS_A_USER = ("setpriv", "--securebits=+noroot", "--no-new-privs")
 """Root without its capabilities has an ordinary user's ports."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from peers.demo.text.debian import unpack
-from tests.processes.processes import RunningCommand, wait_for
+from tests.processes.commands import RunningCommand, wait_for
 
 PORT = 3128
 USER, PASSWORD = "ada", "s3cret/@#word"

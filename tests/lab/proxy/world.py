@@ -13,8 +13,7 @@ from benchmarks.wan import inside, lab
 from benchmarks.wan.topology import Host, Topology, host_network, host_outer
 from swarm import events
 from tests.lab.proxy.squid import LOGIN, PORT, Squid
-from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import (
+from tests.processes.commands import (
     COMMAND,
     STAND_IN_TRAINER,
     Peer,
@@ -23,6 +22,7 @@ from tests.processes.processes import (
     wait_for,
     wait_for_bootstrap,
 )
+from tests.processes.credentials import TINY_MODEL, write_labelled_text
 
 SERVER, PROXY, CAMPUS, OPEN, SECOND_CAMPUS, HOME = range(6)
 NAME = "run.test"

@@ -12,9 +12,9 @@ import msgspec
 from peers.tools.page.figures import Figures
 from swarm import events
 from tests.lab.continued.texts import LICENCES, write_texts
+from tests.processes.commands import Peer, RunningCommand, run_json, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL
-from tests.processes.processes import Peer, RunningCommand, run_json, wait_for, wait_for_bootstrap
 
 MACHINES = (("attic-tower", "DE"), ("kitchen-laptop", "BR"), ("ящик-под-столом", "KZ"))
 TOY = TINY_MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2, "max_position_embeddings": 128}

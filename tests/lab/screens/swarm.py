@@ -15,9 +15,9 @@ from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.telemetry.view import View
 from tests.processes import credentials
+from tests.processes.commands import COMMAND, RunningCommand, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import Credentials
-from tests.processes.processes import COMMAND, RunningCommand, wait_for
 
 MODEL = credentials.TINY_MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2}
 TRAINING = Training(inner_steps=24, batch_size=4, sequence_length=64)

@@ -23,9 +23,9 @@ from benchmarks.harness import fingerprint, print_progress, to_json
 from swarm import events
 from tests.lab.service.container import UID, USER, Container, Done, call
 from tests.paths import ROOT
+from tests.processes.commands import COMMAND, Peer, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import COMMAND, Peer, wait_for, wait_for_bootstrap
 
 DESCRIPTION = '<script>alert("x")</script> [red]A toy[/red] & **more**'
 SOURCE = "srv/tapestry.git"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.processes.processes import wait_for
+from tests.processes.commands import wait_for
 
 USER = "volunteer"
 UID = 47_113

@@ -11,7 +11,7 @@ import tracemalloc
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from tests.processes.processes import wait_for
+from tests.processes.commands import wait_for
 
 FRAMES = 3
 _SHOWN = 14

@@ -16,8 +16,8 @@ from swarm.clock import unix_s
 from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from tests.processes.commands import run_as_process
 from tests.processes.credentials import DAY_S, TINY_MODEL, write_labelled_text
-from tests.processes.processes import run_as_process
 from tests.state0 import write_state0
 
 REGIONS = {"eu": "DE", "asia": "JP"}

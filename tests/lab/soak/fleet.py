@@ -19,8 +19,8 @@ from tests.lab.soak.credentials import Credentials
 from tests.lab.soak.family import NODE, STDERR, TRAINER
 from tests.lab.soak.schedule import PARTS
 from tests.lab.soak.template import Ended, Ready, Start, Started, Template
+from tests.processes.commands import descendants, is_alive
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.processes import descendants, is_alive
 
 READY_LIMIT_S = 600.0
 _COMM = dict(zip(PARTS, (NODE, TRAINER, "p2pd"), strict=True))

@@ -33,7 +33,7 @@ from swarm.reduce.judge import Judge
 from swarm.storage.residual import Residual
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.secure_codes import SecureCodes
-from tests.processes.processes import run_in_process, run_json
+from tests.processes.commands import run_in_process, run_json
 from tests.unit.diloco.fake_node import FakeNode
 from tests.unit.peers.models.architectures import CONFIGS
 

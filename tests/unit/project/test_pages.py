@@ -6,7 +6,7 @@ import pytest
 
 from tests.pages import COVERED_ELSEWHERE, RUN_BY, START_PAGES, code_blocks, runnable_commands
 from tests.paths import ROOT
-from tests.processes.reader import PageReader
+from tests.processes.page_reader import PageReader
 
 README = ROOT / "README.md"
 

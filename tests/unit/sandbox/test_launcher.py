@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarm.sandbox import launcher, levels
-from tests.processes.processes import is_alive, wait_for
+from tests.processes.commands import is_alive, wait_for
 from tests.unit.sandbox.launch import HERE, start_one
 
 LIMIT_S = 30.0

@@ -12,7 +12,7 @@ from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
 from swarm.storage.name_registry import MAX_NAME_BYTES, NAMES_FILE, NameRegistry, NameVerifier, load_names, read_name
 from swarm.text import display_names
-from tests.processes.processes import run_in_process
+from tests.processes.commands import run_in_process
 from tests.simulation import peer_identity
 from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES
 

@@ -30,7 +30,7 @@ from swarm.sovereignty.permit import Kind
 from tests.lab.ecosystem.stand_in import StandIn
 from tests.long import LONG
 from tests.paths import ROOT
-from tests.processes.processes import is_alive
+from tests.processes.commands import is_alive
 from tests.unit.chain.samples import small_charter
 
 LIMIT_S = 30.0

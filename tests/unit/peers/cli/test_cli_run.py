@@ -18,7 +18,7 @@ from swarm.net.invite import Invite, encode
 from swarm.node.discovery.charters import apply_documents
 from swarm.storage.memory_store import MemoryStore
 from tests.governing import amendment, changed
-from tests.processes.processes import run_in_process
+from tests.processes.commands import run_in_process
 from tests.simulation import MEMBER_KEYS, clocked, make_charter
 
 CHARTER = clocked(make_charter(1))

@@ -10,7 +10,7 @@ from typer.main import get_command
 
 from peers.cli.app import app
 from peers.terminal.wrapping import wrap_for_terminal
-from tests.processes.processes import run_in_process
+from tests.processes.commands import run_in_process
 
 
 def test_the_help_fits_one_screen_and_names_every_command() -> None:

@@ -7,7 +7,7 @@ import typer
 from typer.main import get_command
 
 from peers.cli.old_spellings import add_old_spellings
-from tests.processes.processes import run_in_process
+from tests.processes.commands import run_in_process
 
 
 def _example(

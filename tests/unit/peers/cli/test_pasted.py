@@ -13,7 +13,7 @@ from swarm.diloco import library
 from swarm.errors import UsageError
 from swarm.net.addresses import parse_listen_address
 from swarm.net.invite import Invite, decode, encode, expand_invites
-from tests.processes.processes import run_in_process
+from tests.processes.commands import run_in_process
 from tests.unit.charter import samples
 
 RUN = "ab" * 32

@@ -21,9 +21,9 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules, read_policy
+from tests.processes.commands import run_in_process, run_json
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.member_texts import write_member_text
-from tests.processes.processes import run_in_process, run_json
 from tests.simulation import make_charter
 from tests.unit.peers.models.architectures import make_model
 

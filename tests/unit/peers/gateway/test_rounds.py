@@ -40,8 +40,8 @@ from swarm.node.training.messages import (
     UpdateMade,
     Warned,
 )
+from tests.processes.commands import wait_for
 from tests.processes.credentials import TINY_MODEL
-from tests.processes.processes import wait_for
 from tests.unit.peers.gateway.site import LIMIT_S, Job, Site, tensors_of
 
 TENSORS = tensors_of({"bias": (30,), "weight": (30, 7)})

@@ -25,7 +25,7 @@ from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
 from swarm.node.training.messages import TrainerHello
 from tests.long import LONG
-from tests.processes.processes import run_json
+from tests.processes.commands import run_json
 from tests.unit.diloco.fake_node import FakeNode
 from tests.unit.peers.gateway.site import Job, Site
 from tests.unit.peers.models.architectures import CONFIGS, make_model

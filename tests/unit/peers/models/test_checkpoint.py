@@ -17,7 +17,7 @@ from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
 from swarm.errors import ModelError, UsageError
 from tests.long import LONG
-from tests.processes.processes import run_as_process
+from tests.processes.commands import run_as_process
 
 OUTER = Nesterov()
 REDUCE = Reduce()

@@ -15,7 +15,7 @@ from peers.running.power.transition import SUSPEND
 from peers.running.schedule import Schedule
 from swarm.errors import UsageError
 from swarm.node.lifecycle.data_cap import DataCap
-from tests.processes.processes import run_in_process
+from tests.processes.commands import run_in_process
 
 
 @pytest.mark.parametrize(

@@ -21,12 +21,12 @@ from peers.running.power.transition import SUSPEND
 from peers.running.schedule import Schedule
 from tests.mock_bus import GNOME, KDE, LOGIND, MUTTER, MockBus
 from tests.no_buses import NO_BUSES
-from tests.processes import processes
+from tests.processes import commands
 
 LIMIT_S = 20.0
 BOTH_LOCKS = [("sleep:shutdown", "delay")]
 WSL_KERNEL = "6.6.87.2-microsoft-standard-WSL2"
-wait_for = partial(processes.wait_for, limit_s=LIMIT_S)
+wait_for = partial(commands.wait_for, limit_s=LIMIT_S)
 
 
 class Peer:
@@ -128,7 +128,7 @@ def wait_for_more(mock: MockBus, method: str) -> None:
 
 
 def test_other_tests_cannot_reach_the_real_buses() -> None:
-    for environment in (os.environ, processes.ENVIRONMENT):
+    for environment in (os.environ, commands.ENVIRONMENT):
         assert {name: environment[name] for name in NO_BUSES} == NO_BUSES
 
 
@@ -259,8 +259,8 @@ def test_a_mac_runs_caffeinate_while_the_peer_works(tmp_path: Path, monkeypatch:
         wait_for("caffeinate", record.exists)
         pid, *arguments = record.read_text().split()
         assert arguments == ["cat"], "without options it prevents only idle sleep"
-        assert processes.is_alive(int(pid))
-    wait_for("its end", lambda: not processes.is_alive(int(pid)))
+        assert commands.is_alive(int(pid))
+    wait_for("its end", lambda: not commands.is_alive(int(pid)))
 
 
 def test_every_suspend_waits_for_the_peer_which_returns_after_it(

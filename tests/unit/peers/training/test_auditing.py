@@ -25,8 +25,8 @@ from swarm.node.spot_checks.trainer_side import SpotCheck, SpotCheckFiles, chunk
 from swarm.node.spot_checks.verdicts import PASSING_T, SEQUENCES, t_statistics
 from swarm.vector.flatten import gather, named_parameters
 from tests.long import LONG
+from tests.processes.commands import run_json
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import run_json
 
 TRAINING = Training(batch_size=8, sequence_length=32, fragments=2)
 

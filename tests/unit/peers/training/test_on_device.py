@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.long import LONG, lab_after
+from tests.processes.commands import wait_for
 from tests.processes.conftest import free_port
-from tests.processes.processes import wait_for
 from tests.simulated_device import Card, Machine
 
 MACHINES = {

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.hosts.table import imitation_prefix
 from tests.long import LAB, LONG
-from tests.processes.processes import COMMAND, run_json
+from tests.processes.commands import COMMAND, run_json
 from tests.simulated_device import Card, Machine
 from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, MemberData
 

@@ -10,7 +10,7 @@ from swarm.charter import files
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
-from tests.processes.processes import run_in_process, run_json
+from tests.processes.commands import run_in_process, run_json
 from tests.simulation import MEMBER_KEYS, clocked, make_charter
 from tests.unit.peers.tools.page.made_up import peer_id
 

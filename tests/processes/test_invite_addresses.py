@@ -5,9 +5,9 @@ from pathlib import Path
 
 from swarm import events
 from swarm.net.invite import Invite, decode
+from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import Credentials
-from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, wait_for
 
 
 def _bootstrap(credentials: Credentials, folder: Path, *words: str) -> RunningCommand:

@@ -14,10 +14,10 @@ from safetensors.torch import load_file, save_model
 
 from swarm import events
 from tests.long import LAB
+from tests.processes.commands import Peer, run_in_process, run_json, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.member_texts import COUNTRIES, write_member_text
-from tests.processes.processes import Peer, run_in_process, run_json, wait_for, wait_for_bootstrap
 from tests.processes.vision_example import VISION
 
 Start = Callable[..., Peer]

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from pathlib import Path
 
-from tests.processes.processes import Peer, descendants
+from tests.processes.commands import Peer, descendants
 
 VECTORS_IN_FILES = ("--memory-gb", 0.1, "--anyway")
 """Options of a peer. They leave no memory for any vector."""

@@ -18,8 +18,8 @@ from swarm.charter import files
 from swarm.net.invite import decode
 from tests.pages import runnable_commands
 from tests.paths import ROOT
+from tests.processes.commands import ENVIRONMENT, LIMIT_S, Peer, RunningCommand, Terminal, run_in_process, wait_for
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import ENVIRONMENT, LIMIT_S, Peer, RunningCommand, Terminal, run_in_process, wait_for
 
 _PYDOC_LINE = re.compile(r"python3? -m pydoc (?P<modules>[\w ]+) > (?P<file>\S+)")
 _CHARACTERS_PER_MODULE = 40_000

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pyte
 
-from tests.processes.processes import LIMIT_S
+from tests.processes.commands import LIMIT_S
 from tests.unit.telemetry.sample_run import make_privacy_spent_event, make_run_events, write_logs
 
 COLUMNS = 150

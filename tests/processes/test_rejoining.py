@@ -11,8 +11,7 @@ from swarm import events
 from swarm.net import wire
 from swarm.storage.store import KEPT_SNAPSHOTS
 from tests.lab.screens.swarm import Dashboard, observer_credentials
-from tests.processes.conftest import Fleet
-from tests.processes.processes import (
+from tests.processes.commands import (
     PEER_SUBPROCESSES,
     STAND_IN_TRAINER,
     Peer,
@@ -23,6 +22,7 @@ from tests.processes.processes import (
     is_alive,
     wait_for,
 )
+from tests.processes.conftest import Fleet
 
 
 def test_observer_sees_verified_rounds_without_being_a_peer(fleet: Fleet, tmp_path: Path) -> None:

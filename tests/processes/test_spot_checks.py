@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.python_reference import reference_pages
 from swarm import events
-from tests.processes.processes import digests_by_round
+from tests.processes.commands import digests_by_round
 from tests.processes.spot_checked_run import start_spot_checked_run
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from swarm import events
+from tests.processes.commands import ENVIRONMENT, Peer, digests_by_round, wait_for
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.founded_run import FoundedRun
-from tests.processes.on_files import VECTORS_IN_FILES, vector_files
-from tests.processes.processes import ENVIRONMENT, Peer, digests_by_round, wait_for
+from tests.processes.vector_files import VECTORS_IN_FILES, vector_files
 
 _WIDE = TINY_MODEL | {
     "hidden_size": 128,

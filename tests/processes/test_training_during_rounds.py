@@ -5,9 +5,9 @@ import signal
 from pathlib import Path
 
 from swarm import events
+from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.processes.processes import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, run_json, wait_for
 
 FRAGMENTS = 4
 
