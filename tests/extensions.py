@@ -27,18 +27,18 @@ def compile_into(folder: Path, source: Path, *flags: str) -> Path:
     return built
 
 
-def built_for(target: str, name: str, folder: Path) -> Any:
+def build_extension(target: str, name: str, folder: Path) -> Any:
     """The module `swarm.vector.NAME` for one of `TARGETS`. Skips the test where this machine cannot have it."""
     if not CAN_COMPILE or platform.system() != "Linux":
         pytest.skip("needs Linux with a C compiler and Python's headers")
     flags = ("-mavx2", "-mfma") if target == "fused" and platform.machine() == "x86_64" else ()
     if flags and not {"avx2", "fma"} <= set(Path("/proc/cpuinfo").read_text().split()):
         pytest.skip("this CPU has no AVX2 with multiply-add")
-    built = compile_into(folder, source_of(name), "-DVECTORISED=", *flags)
+    built = compile_into(folder, extension_source(name), "-DVECTORISED=", *flags)
     spec = importlib.util.spec_from_file_location(name, built)
     assert spec is not None
     return importlib.util.module_from_spec(spec)
 
 
-def source_of(name: str) -> Path:
+def extension_source(name: str) -> Path:
     return Path(swarm.vector.__file__).with_name(f"{name}.c")

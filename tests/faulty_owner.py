@@ -1,6 +1,6 @@
 """Stands in for a machine whose means as an owner come out wrong: scaled, negated, zero or NaN.
 
-In a simulation, use `faulty_owners`. For a real `tapestry join` or `bootstrap`, use `RealFault`.
+In a simulation, use `faulty_owners`. For a real `tapestry join` or `bootstrap`, use `RealOwnerFault`.
 """
 
 import shutil
@@ -32,7 +32,7 @@ sys.meta_path.insert(0, WhenRoundsLoad())
 
 
 @dataclass
-class Fault:
+class OwnerFault:
     """A test may change it at any time."""
 
     factors: dict[str, float] = field(default_factory=dict[str, float])
@@ -46,7 +46,7 @@ class Fault:
 
 
 @dataclass
-class FaultByFile(Fault):
+class FaultByFile(OwnerFault):
     """Takes its factor from a file beside this module's copy, whenever that exists."""
 
     def factor_of(self, peer: str) -> float:
@@ -57,9 +57,9 @@ class FaultByFile(Fault):
 
 
 @contextmanager
-def faulty_owners(fault: Fault | None = None) -> Generator[Fault]:
+def faulty_owners(fault: OwnerFault | None = None) -> Generator[OwnerFault]:
     """While this lasts, owners multiply their means by their factors before they encode them."""
-    fault = fault or Fault()
+    fault = fault or OwnerFault()
     encode = Owner._encode
 
     def wrong(self: Owner, chunk: int, taken: ClosedSum, codec: Codec) -> Encoded:
@@ -75,7 +75,7 @@ def faulty_owners(fault: Fault | None = None) -> Generator[Fault]:
         yield fault
 
 
-class RealFault:
+class RealOwnerFault:
     """Start a real peer with `environment`. It is sound until `set` gives it a factor, such as 1000 or -1."""
 
     def __init__(self, folder: Path) -> None:

@@ -14,7 +14,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
 
-def changed(charter: Charter, **tables: Any) -> Charter:
+def change_charter(charter: Charter, **tables: Any) -> Charter:
     """A charter with whole tables replaced, or, given a dict, some of a table's keys."""
     made = {
         name: msgspec.structs.replace(getattr(charter, name), **value) if isinstance(value, dict) else value
@@ -23,7 +23,7 @@ def changed(charter: Charter, **tables: Any) -> Charter:
     return msgspec.structs.replace(charter, **made)
 
 
-def amendment(
+def make_amendment(
     rules: Rules, signers: Sequence[Identity], *, from_round: int = 1, reason: str = "as agreed", **tables: Any
 ) -> bytes:
     """The next epoch after `rules`, with some of the charter changed."""
@@ -32,7 +32,7 @@ def amendment(
         epoch=rules.epoch + 1,
         previous=rules.digest,
         from_round=from_round,
-        charter=changed(rules.charter, **tables),
+        charter=change_charter(rules.charter, **tables),
         reason=reason,
     )
     return signed_amendment(payload, signers)
@@ -46,7 +46,7 @@ def signed_amendment(payload: Amendment, signers: Sequence[Identity]) -> bytes:
     return encode(made)
 
 
-def revocation(
+def make_revocation(
     run_id: str, key: PeerId, signers: Sequence[Identity], *, peer: PeerId | None = None, passport: str = ""
 ) -> bytes:
     """Withdraws what `key` has signed: all of it, one peer's, or one passport."""

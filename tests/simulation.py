@@ -73,7 +73,7 @@ MEMBER_KEYS = tuple(Identity.from_seed(bytes([200, n]) + bytes(30)) for n in ran
 REGIONS = (Region(name="eu", jurisdictions=("DE",)), Region(name="asia", jurisdictions=("JP",)))
 
 
-PLAIN = Mean()
+PLAIN_MEAN = Mean()
 
 
 def peer_identity(number: int) -> Identity:
@@ -91,12 +91,12 @@ def make_charter(
     min_contributors: int = 1,
     ceiling_s: float = 30.0,
     regions: tuple[Region, ...] = REGIONS,
-    aggregation: Aggregation = PLAIN,
+    aggregation: Aggregation = PLAIN_MEAN,
 ) -> Charter:
     """A charter over `elements` parameters, one member per peer, everybody in one region or two."""
     grid = Grid(elements, chunk_elements)
     zeros = np.zeros(elements, np.float32)
-    digest = state_digest(grid, base_zero(elements), (zeros,)).hex()
+    digest = state_digest(grid, initial_weights(elements), (zeros,)).hex()
     return Charter(
         run=RunTable(name="simulation", created=CREATED_S, expires=CREATED_S + 10**8),
         model=Model(parameters=elements, schema_digest="a" * 64, state_digest=digest),
@@ -118,7 +118,7 @@ def make_charter(
     )
 
 
-def clocked(
+def with_timed_rounds(
     charter: Charter, round_seconds: float = 5.0, *, kind: str = "committee", is_guarded: bool = False
 ) -> Charter:
     """The charter with rounds by the clock. A committee has one member, which has the genesis peers, and volunteers."""
@@ -135,17 +135,17 @@ def clocked(
     return with_needs(made)
 
 
-def adaptive(charter: Charter, decay: RateDecay | None = None) -> Charter:
+def with_adaptive_outer_step(charter: Charter, decay: RateDecay | None = None) -> Charter:
     """The charter with the outer step of `tapestry found`."""
     run = Run(msgspec.structs.replace(charter, outer=FROM_SCRATCH_OUTER, lr_decay=decay or charter.lr_decay))
     digest = state_digest(
-        run.grid, base_zero(run.grid.elements), run.outer_optimizer.zero_state(run.grid.elements)
+        run.grid, initial_weights(run.grid.elements), run.outer_optimizer.zero_state(run.grid.elements)
     ).hex()
     model = msgspec.structs.replace(charter.model, state_digest=digest)
     return with_needs(msgspec.structs.replace(run.charter, model=model))
 
 
-def base_zero(elements: int) -> np.ndarray:
+def initial_weights(elements: int) -> np.ndarray:
     return np.random.default_rng(7).standard_normal(elements).astype(np.float32)
 
 
@@ -163,7 +163,7 @@ class FakeTrainer:
         self._coming: asyncio.Future[Update] | None = None
         self.is_prompt = False
         """Whether its steps are short, so that it hands over its update at once when it is asked."""
-        self.goes_on = False
+        self.overlaps_rounds = False
         """Whether it begins the next step as soon as it has handed over an update."""
         self.scoring_s: Callable[[], float] = lambda: 0.0
         self.scores: Callable[[np.ndarray], float | None] | None = None
@@ -178,7 +178,7 @@ class FakeTrainer:
         coming = self._coming = asyncio.get_running_loop().create_future()
         if seconds == 0.0 or (keeps_steps and self._has_stepped):
             self._hand_over()
-        elif not (self.goes_on and self._is_stepping):
+        elif not (self.overlaps_rounds and self._is_stepping):
             self._step = asyncio.create_task(self._make_step())
         return coming
 
@@ -195,12 +195,12 @@ class FakeTrainer:
     def _hand_over(self) -> None:
         if self._coming is not None and not self._coming.done():
             assert self._head is not None
-            self._coming.set_result(self.made(self._head))
+            self._coming.set_result(self.make_update(self._head))
             self._has_stepped = False
-            if self.goes_on and not self._is_stepping:
+            if self.overlaps_rounds and not self._is_stepping:
                 self._step = asyncio.create_task(self._make_step())
 
-    def made(self, head: Head) -> Update:
+    def make_update(self, head: Head) -> Update:
         """The update of a round after a head."""
         noise_N = self._random.standard_normal(head.base_N.size).astype(np.float32)
         update_N = head.base_N[:] * np.float32(0.1) + noise_N * np.float32(0.01)
@@ -213,7 +213,7 @@ class FakeTrainer:
         return Update(update_N, 1000, pace, step_s=0.0 if charter.training.due == "steps" else self._step_s)
 
     async def release(self) -> None:
-        is_beside = self.goes_on and not self.is_at_work
+        is_beside = self.overlaps_rounds and not self.is_at_work
         if self._head is None or not self._head.rules.charter.training.round_seconds:
             self._coming = None  # by the clock an update is overdue, and is handed over at the end of the step
         if is_beside:
@@ -255,8 +255,8 @@ class SimPeer:
     mount: Mount | None = None
     engine: Engine | None = None
     task: asyncio.Task[None] | None = None
-    seen: list[events.AnyEvent] = field(default_factory=list)
-    show: Callable[[events.AnyEvent], None] | None = None
+    event_log: list[events.AnyEvent] = field(default_factory=list)
+    on_event: Callable[[events.AnyEvent], None] | None = None
     trains: bool = True
     starts: int = 0
 
@@ -268,13 +268,13 @@ class SimPeer:
     def store(self) -> MemoryStore:
         return self.disk.files
 
-    def see(self, event: events.AnyEvent) -> None:
-        self.seen.append(event)
-        if self.show is not None:
-            self.show(event)
+    def log_event(self, event: events.AnyEvent) -> None:
+        self.event_log.append(event)
+        if self.on_event is not None:
+            self.on_event(event)
 
-    def of(self, kind: type[events.Event]) -> list:
-        return [event for event in self.seen if isinstance(event, kind)]
+    def events_of(self, kind: type[events.Event]) -> list:
+        return [event for event in self.event_log if isinstance(event, kind)]
 
 
 class Simulation:
@@ -294,7 +294,7 @@ class Simulation:
         """Whether a newcomer may end because no peer could give it a state, as after half a minute of trying."""
         self.errors: list[BaseException] = []
         """Errors that ended engines; a death that no test ordered is a bug."""
-        self._base_N = base_zero(charter.model.parameters)
+        self._base_N = initial_weights(charter.model.parameters)
         self.on_write: Callable[[int], None] | None = None
         """Runs with a peer's number before and after each of its writes to disk: tests inject deaths there."""
         self.write_s: Callable[[], float] = lambda: 0.0
@@ -308,9 +308,9 @@ class Simulation:
         self.skipped_s = 0.0
         """Is added to the wall clocks of all peers: a test lets weeks pass."""
         self.prompt_trainers = False
-        self.draws_anew = False
+        self.reseeds_restarted_trainers = False
         """Whether a restarted trainer makes other updates than before, like one whose sampler goes on."""
-        self.trainers_go_on = charter.training.round_seconds > 0 and not charter.training.waits
+        self.trainers_overlap_rounds = charter.training.round_seconds > 0 and not charter.training.waits
         self.training_s: Callable[[], float] = lambda: self.random.uniform(0.5, 1.5)
 
     async def start(
@@ -336,7 +336,7 @@ class Simulation:
         peer = self._machine(number)
         ledger = ledger or Ledger(None, lambda: 0.0)
         if number < len(self.charter.genesis.peers) and not peer.store.snapshots():
-            base_N = self.base_zero()
+            base_N = self.initial_weights()
             assert initial_state_leaves(self.run_info, base_N)
             await peer.store.save_snapshot(0, (base_N, *initial_outer_state(self.run_info)))
         expires_s = CREATED_S + expires_in_s
@@ -363,7 +363,7 @@ class Simulation:
             ledger=ledger,
             gate=gate,
             store=self._mount(peer),
-            sink=peer.see,
+            sink=peer.log_event,
             wall_clock=lambda: CREATED_S + 1000 + skew_s + self.skipped_s + asyncio.get_running_loop().time(),
             is_dialable=dialable,
             is_part_time=is_part_time,
@@ -413,7 +413,7 @@ class Simulation:
             run_id=self.run_info.id,
             charter_bytes=b"",
             dispatch=dispatch,
-            sink=peer.seen.append,
+            sink=peer.event_log.append,
             wall_clock=lambda: CREATED_S + 1000 + asyncio.get_running_loop().time(),
         )
         await transport.serve(server.handle)
@@ -445,16 +445,16 @@ class Simulation:
         if not peer.trains:
             await peer.engine.run(None, self.rounds)
             return
-        trainer = FakeTrainer(peer.number + 1000 * peer.starts * self.draws_anew, training_s)
+        trainer = FakeTrainer(peer.number + 1000 * peer.starts * self.reseeds_restarted_trainers, training_s)
         peer.starts += 1
         trainer.scores = self.scores.get(peer.number)
         trainer.scoring_s = self.scoring_s
         trainer.is_prompt = self.prompt_trainers
-        trainer.goes_on = self.trainers_go_on
+        trainer.overlaps_rounds = self.trainers_overlap_rounds
         self.trainers[peer.number] = trainer
         await peer.engine.run(trainer, self.rounds)
 
-    def base_zero(self) -> np.ndarray:
+    def initial_weights(self) -> np.ndarray:
         """State 0 as a fresh array."""
         return self._base_N.copy()
 

@@ -27,7 +27,7 @@ from peers.models.model import load_vector
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Vector
 from tests.lab.languages.updates import MODEL, fortunes
-from tests.simulated.lengths import FOREIGNER, STEP_TOKENS, Fleet, Phase, Story, spoilt_copies
+from tests.simulated.lengths import RARE_TOKENS_PEER, STEP_TOKENS, EventfulRun, Fleet, Phase, spoilt_copies
 from tests.summary import write_summary
 
 _SIZES = {"intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}
@@ -62,7 +62,7 @@ class Transformer:
             parameters = self._model.parameters()
             self._inners[number] = torch.optim.AdamW(parameters, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
         inner = self._inners[number]
-        text_T = self._texts[2 if number == FOREIGNER else number % 2]
+        text_T = self._texts[2 if number == RARE_TOKENS_PEER else number % 2]
         load_vector(self._model, weights_N)
         for rate in rates:
             start = int(torch.randint(len(text_T) - STEP_TOKENS, ()))
@@ -80,7 +80,7 @@ class Transformer:
 def measure(learner: Transformer, chunk_elements: int) -> dict[str, Any]:
     async def play() -> list[Phase]:
         fleet = Fleet(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH_OUTER)
-        return await Story(fleet, _CROWD, lambda phase: print(phase, flush=True)).play()
+        return await EventfulRun(fleet, _CROWD, lambda phase: print(phase, flush=True)).play()
 
     with memoised(), spoilt_copies() as found:
         phases = run_virtual(play())

@@ -18,7 +18,7 @@ from typing import Any
 
 from benchmarks.harness import fingerprint
 from swarm import events
-from tests.faulty_owner import RealFault
+from tests.faulty_owner import RealOwnerFault
 from tests.lab.continued.peers import typed
 from tests.lab.continued.texts import LICENCES, write_texts
 from tests.processes.commands import Peer, run_as_process, wait_for, wait_for_bootstrap
@@ -47,7 +47,7 @@ RATES = (0.039, 0.38)
 class Story:
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
-        self.fault = RealFault(Path("fault").absolute())
+        self.fault = RealOwnerFault(Path("fault").absolute())
         self.server = self.start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
         self.invite: str = wait_for_bootstrap(self.server)["invite"]
         self.honest = [self.start(name, "join", self.invite) for name in ("first", "second")]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from swarm import events
-from tests.faulty_owner import RealFault
+from tests.faulty_owner import RealOwnerFault
 from tests.long import LAB
 from tests.processes.commands import STAND_IN_TRAINER, Peer, digests_by_round, run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK
@@ -23,7 +23,7 @@ def test_faulty_volunteer_is_reported_and_barred(tmp_path: Path, monkeypatch: py
     monkeypatch.setitem(TINY_MODEL, "intermediate_size", 8192)  # four chunks, so that every peer owns one
     with ExitStack() as stack:
         run = FoundedRun(tmp_path, stack)
-        fault = RealFault(tmp_path / "fault")
+        fault = RealOwnerFault(tmp_path / "fault")
         server = run.bootstrap()
         ada = run.train("ada")
         fault.set(1000)

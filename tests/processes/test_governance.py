@@ -11,7 +11,7 @@ from swarm.charter.manifest import Member, Region
 from swarm.clock import unix_s
 from swarm.errors import PassportError
 from swarm.identity.key import Identity
-from tests.governing import amendment, changed, revocation
+from tests.governing import change_charter, make_amendment, make_revocation
 from tests.lab.screens.swarm import Dashboard
 from tests.processes.commands import run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
@@ -28,7 +28,7 @@ def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_pat
     try:
         fleet.start_all()
         with_di = (*credentials.charter.members, Member(name="di", key=di.peer_id))
-        admits = amendment(genesis, members, members=with_di, reason="di joins the consortium")
+        admits = make_amendment(genesis, members, members=with_di, reason="di joins the consortium")
         (fleet["ada"].state / "governance" / "di joins.json").write_bytes(admits)
         for name in credentials.members:
             fleet[name].wait_for(events.RulesInForce, lambda event: event.epoch == 1)
@@ -49,7 +49,7 @@ def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_pat
         finally:
             shown.close()
 
-        gone = revocation(credentials.run_id, di.peer_id, [di], passport=passports.digest(of_di))
+        gone = make_revocation(credentials.run_id, di.peer_id, [di], passport=passports.digest(of_di))
         (fleet["bo"].state / "governance" / "stolen.json").write_bytes(gone)
         assert newcomer.end() == 1
         assert "no longer admits this peer (revoked)" in newcomer.stderr
@@ -71,11 +71,11 @@ def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_pat
 def test_doctor_and_dashboard_respect_an_extended_expiry(tmp_path: Path) -> None:
     credentials = Credentials(tmp_path / "papers")
     created = credentials.charter.run.created
-    credentials.charter = changed(credentials.charter, run={"expires": created + 5})
+    credentials.charter = change_charter(credentials.charter, run={"expires": created + 5})
     credentials.sign(credentials.charter, credentials.charter_path)
     africa = Region(name="africa", jurisdictions=("KE",))
     amended = {"run": {"expires": created + DAY_S}, "regions": (*credentials.charter.regions, africa)}
-    extends = amendment(Rules.genesis(credentials.charter), list(credentials.members.values()), **amended)
+    extends = make_amendment(Rules.genesis(credentials.charter), list(credentials.members.values()), **amended)
     governance = tmp_path / "bootstrap" / "governance"
     governance.mkdir(parents=True)
     (governance / "longer.json").write_bytes(extends)

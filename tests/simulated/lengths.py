@@ -1,7 +1,7 @@
 """An honest run whose updates change their lengths as much as they can. Measures its means against their limits.
 
 Real engines run in virtual time, with guards, int2, error feedback and four fragments. A `Learner` makes the steps:
-`Walker` in CI, and a transformer in `tests/lab/lengths.py`.
+`ModelFreeLearner` in CI, and a transformer in `tests/lab/lengths.py`.
 
 Shape letters: N elements of the model, n of a chunk.
 """
@@ -34,16 +34,16 @@ from swarm.reduce.open_sums import ClosedSum
 from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid, Vector
-from tests.governing import amendment
-from tests.simulated.home import ROUND_S, context, counted, until
-from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, clocked, make_charter
+from tests.governing import make_amendment
+from tests.simulated.home import ROUND_S, counted_peers, round_context, wait_until
+from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, make_charter, with_timed_rounds
 
 SERVERS = 3
 """The member's auxiliary peers. They hold all votes, so trainers may come and go at once."""
 FRAGMENTS = 4
 STEP_TOKENS = 32
 INNER_LR = 1e-3
-LAPTOP, GPU, FOREIGNER, CROWD = 3, 4, 5, 6
+LAPTOP, GPU, RARE_TOKENS_PEER, CROWD = 3, 4, 5, 6
 """Numbers of peers; the crowd's begin at `CROWD`."""
 
 
@@ -55,7 +55,7 @@ class Learner(Protocol):
         """Makes one step of a peer for each rate, in place."""
 
 
-class Walker:
+class ModelFreeLearner:
     """Steps like AdamW's without a model: towards a goal, with noise. Only the foreigner trains the last quarter."""
 
     def __init__(self, elements: int) -> None:
@@ -66,7 +66,7 @@ class Walker:
     def train(self, number: int, weights_N: Vector, rates: Sequence[float]) -> None:
         noise_N = self._random.standard_normal(weights_N.size, np.float32) * float(np.linalg.norm(rates))
         moved_N = self._sizes_N * (np.sign(self.goal_N - weights_N) * (0.4 * sum(rates)) + noise_N)
-        moved_N[weights_N.size * 3 // 4 :] *= 1 if number == FOREIGNER else 1e-4
+        moved_N[weights_N.size * 3 // 4 :] *= 1 if number == RARE_TOKENS_PEER else 1e-4
         weights_N += moved_N
 
 
@@ -74,7 +74,7 @@ def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers:
     """The settings of `tapestry found` for home links, with so small a model."""
     made = make_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
     made = replace(
-        with_codec(clocked(made, ROUND_S), "int2"), outer=outer, aggregation=Mean(guarded=True, checked=True)
+        with_codec(with_timed_rounds(made, ROUND_S), "int2"), outer=outer, aggregation=Mean(guarded=True, checked=True)
     )
     outer_VN = Run(made).outer_optimizer.zero_state(base_N.size)
     digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN).hex()
@@ -115,7 +115,7 @@ class Fleet:
         def made(trainer: FakeTrainer, head: Head) -> Update:
             return self.update(next(number for number, each in self.sim.trainers.items() if each is trainer), head)
 
-        with patch.object(FakeTrainer, "made", made):
+        with patch.object(FakeTrainer, "make_update", made):
             yield
 
     def update(self, number: int, head: Head) -> Update:
@@ -134,7 +134,7 @@ class Fleet:
             update_N[here], unsent_N[there] = unsent_N[there], 0
         return Update(update_N, steps * STEP_TOKENS, step_s=0.1)
 
-    async def participant(self, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
+    async def set_trainers(self, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
         """From now on exactly these peers train."""
         for number in self.steps.keys() - steps.keys():
             self.sim.kill(number)
@@ -148,12 +148,14 @@ class Fleet:
         for number in range(len(self.sim.charter.genesis.peers)):
             await self.sim.start(number, trains=False)
 
-    async def rounds(self, count: int) -> None:
+    async def run_rounds(self, count: int) -> None:
         await self.sim.until_round(self.sim.committed(0) + count, 0, within_s=120 + 12 * ROUND_S * count)
 
     async def amend(self, **tables: Any) -> None:
-        ctx = context(self.sim, 0)
-        await ctx.replica.store.save_document(f"{ctx.round}.json", amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables))
+        ctx = round_context(self.sim, 0)
+        await ctx.replica.store.save_document(
+            f"{ctx.round}.json", make_amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables)
+        )
 
     async def roll_back(self) -> int:
         """Restarts the run from the servers' newest checkpoint, and returns its round."""
@@ -169,8 +171,8 @@ class Fleet:
         )
         signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
         for server in range(SERVERS):
-            context(sim, server).replica.receive_restarts((restarts.encode(signed),))
-        await until(lambda: context(sim, 0).voter_set.term > 0)
+            round_context(sim, server).replica.receive_restarts((restarts.encode(signed),))
+        await wait_until(lambda: round_context(sim, 0).voter_set.term > 0)
         return number
 
 
@@ -179,7 +181,7 @@ class Phase:
     """Some rounds of the run."""
 
     name: str
-    rounds: int = 0
+    run_rounds: int = 0
     most_counted: int = 0
     """Peers in one round."""
     failed_attempts: int = 0
@@ -230,7 +232,7 @@ def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
 
 
 @dataclass
-class Story:
+class EventfulRun:
     """Plays the run. `crowd` is the largest number of trainers."""
 
     fleet: Fleet
@@ -270,7 +272,7 @@ class Story:
         await self._phase("one of them", once + 1, {CROWD: 2})
         await self._phase(f"{self.crowd} peers again", once, crowd, hidden)
         few = dict.fromkeys(range(CROWD, CROWD + 2), 2)
-        await self._phase("a peer with rare tokens joins two", once + 1, few | {FOREIGNER: 8})
+        await self._phase("a peer with rare tokens joins two", once + 1, few | {RARE_TOKENS_PEER: 8})
         await fleet.amend(training={"inner_lr": 10 * INNER_LR})
         await self._phase("ten times the rate", once + 2, few)
         await fleet.amend(training={"inner_lr": INNER_LR, "round_seconds": 10 * ROUND_S})
@@ -287,15 +289,15 @@ class Story:
         sim = self.fleet.sim
         phase = Phase(name, rounds)
         for peer in sim.peers.values():
-            peer.seen.clear()
+            peer.event_log.clear()
         self._shares.clear()
-        await self.fleet.participant(steps, behind_nat)
+        await self.fleet.set_trainers(steps, behind_nat)
         for _ in range(rounds):
-            await self.fleet.rounds(1)
-            phase.most_counted = max(phase.most_counted, len(counted(sim, 0)))
+            await self.fleet.run_rounds(1)
+            phase.most_counted = max(phase.most_counted, len(counted_peers(sim, 0)))
         await asyncio.sleep(1)
-        seen = [event for peer in sim.peers.values() for event in peer.seen]
-        phase.failed_attempts = len(sim.peers[0].of(events.RoundAborted))
+        seen = [event for peer in sim.peers.values() for event in peer.event_log]
+        phase.failed_attempts = len(sim.peers[0].events_of(events.RoundAborted))
         phase.refused = sum(isinstance(event, events.OwnerRefused) for event in seen)
         notes = [event.text for event in seen if isinstance(event, events.Note)]
         phase.refused += sum("too long for" in text or "averaged another update" in text for text in notes)

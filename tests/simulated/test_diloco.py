@@ -20,7 +20,7 @@ from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.vector.flatten import named_parameters, tensor_spans, write_spans
-from tests.simulation import ELEMENTS, FakeTrainer, Simulation, base_zero, make_charter
+from tests.simulation import ELEMENTS, FakeTrainer, Simulation, initial_weights, make_charter
 
 PEERS = 3
 ROUNDS = 6
@@ -52,10 +52,10 @@ class Learning(FakeTrainer):
         self._fragments = run.fragments
         self._delay_steps = delay_steps
         self._speed = SPEEDS[number]
-        self._weights = InnerSteps(tensor_spans(named_parameters(model)), base_zero(ELEMENTS), run.fragments)
-        self._weights.begin(base_zero(ELEMENTS))
+        self._weights = InnerSteps(tensor_spans(named_parameters(model)), initial_weights(ELEMENTS), run.fragments)
+        self._weights.begin(initial_weights(ELEMENTS))
 
-    def made(self, head: Head) -> Update:
+    def make_update(self, head: Head) -> Update:
         update_N = np.empty(ELEMENTS, np.float32)
         for step in range(STEPS):
             if head.round and step == self._delay_steps:
@@ -108,7 +108,7 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
         sim.check()
         return peers[0].engine.head.base_N[:].copy()
 
-    base_N = base_zero(ELEMENTS)
+    base_N = initial_weights(ELEMENTS)
     steps: dict[Replica, Callable[[], None]] = {}
     for number, speed in enumerate(SPEEDS):
         model, step = learner(number)
@@ -124,5 +124,5 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
     for number in range(1, ROUNDS + 1):
         diloco.round(number, replicas)
     diloco.outer_step()
-    moved = np.linalg.norm(base_N - base_zero(ELEMENTS))
+    moved = np.linalg.norm(base_N - initial_weights(ELEMENTS))
     assert np.linalg.norm(run_virtual(of_swarm()) - base_N) < share * moved

@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulated.acceptance.papers import Office, open_office
+from tests.simulated.acceptance.papers import GatedPeer, open_gated_peer
 
-Opener = Callable[..., Office]
+Opener = Callable[..., GatedPeer]
 
 
 @pytest.fixture
 def opened() -> Iterator[Opener]:
-    """`open_office`, closed at the end."""
+    """`open_gated_peer`, closed at the end."""
     with ExitStack() as stack:
 
-        def open_one(data: Path, state: Path, *, min_contributors: int = 3) -> Office:
-            office = open_office(data, state, min_contributors=min_contributors)
+        def open_one(data: Path, state: Path, *, min_contributors: int = 3) -> GatedPeer:
+            office = open_gated_peer(data, state, min_contributors=min_contributors)
             stack.callback(office.ledger.close)
             return office
 

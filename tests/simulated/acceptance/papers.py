@@ -34,14 +34,14 @@ LETTERS = {
 }
 
 
-def table(**changed: str) -> str:
+def dataset_table(**changed: str) -> str:
     """Return one `[[dataset]]` table, by default for open letters that may be used for the Shared Base."""
     fields = {**LETTERS, **changed}
     lines = [f"{key} = {value if value.startswith('[') else repr(value)}" for key, value in fields.items()]
     return "\n".join(("[[dataset]]", *lines, ""))
 
 
-def write_data(folder: Path, *tables: str, texts: Mapping[str, str] | None = None) -> Path:
+def write_data_folder(folder: Path, *tables: str, texts: Mapping[str, str] | None = None) -> Path:
     """A data folder with a policy of version 2 over these tables."""
     for name, text in (texts or {"letters/one.txt": "Sehr geehrte Damen und Herren"}).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -51,7 +51,7 @@ def write_data(folder: Path, *tables: str, texts: Mapping[str, str] | None = Non
 
 
 @dataclass
-class Office:
+class GatedPeer:
     """One peer with its gate, its ledger and its state folder."""
 
     state: Path
@@ -84,7 +84,7 @@ class Office:
         return sum(self.ledger.totals.values())
 
 
-def open_office(data: Path, state: Path, *, min_contributors: int) -> Office:
+def open_gated_peer(data: Path, state: Path, *, min_contributors: int) -> GatedPeer:
     """Puts together what `tapestry peer` and its node make of a data folder, without processes."""
     rules = read_policy(find_policy(data, None))
     labelled = label_folder(data, rules)
@@ -108,10 +108,10 @@ def open_office(data: Path, state: Path, *, min_contributors: int) -> Office:
         policy=policy,
         on_decision=lambda decision: ledger.note(decision.reason.encode(), decision.line),
     )
-    return Office(state, policy, gate, ledger)
+    return GatedPeer(state, policy, gate, ledger)
 
 
-class Wire:
+class RecordingStream:
     """A stream to a peer that keeps the frames sent on it."""
 
     def __init__(self, remote: PeerId) -> None:
@@ -125,7 +125,7 @@ class Wire:
         """Nothing to close."""
 
 
-async def send_part(office: Office, stream: Wire, permit: Permit) -> None:
+async def send_part(office: GatedPeer, stream: RecordingStream, permit: Permit) -> None:
     """One chunk of an update through the audited transport."""
     audited = AuditedStream(stream, office.ledger, office.gate.protocol_permit)  # pyright: ignore[reportArgumentType]
     await audited.send(wire.Part(0, b"codes"), permit)

@@ -19,7 +19,7 @@ from swarm.sovereignty.permit import Decision, Denied
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.privacy import Receipt, Spent, budget_of
 from swarm.vector.grid import Grid
-from tests.simulated.acceptance.papers import NEAR, table, write_data
+from tests.simulated.acceptance.papers import NEAR, dataset_table, write_data_folder
 from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger, forge_ledger
 
 JOIN = f"/ip4/127.0.0.1/tcp/1/p2p/{NEAR}"
@@ -45,7 +45,7 @@ def test_faulty_policy_file_is_refused_with_its_code(
     name: str, bend: Callable[[str], str], code: str, tmp_path: Path
 ) -> None:
     """The policy is refused before anything starts: there is not even a state folder, so nothing was sent."""
-    data = write_data(tmp_path / "data", table())
+    data = write_data_folder(tmp_path / "data", dataset_table())
     text = (data / "policy.toml").read_text()
     assert bend(text) != text
     (data / "policy.toml").write_text(bend(text))
@@ -108,7 +108,7 @@ def test_gate_denies_updates_once_the_privacy_budget_is_exhausted(
     epsilon: float, update_steps: int, code: str, tmp_path: Path
 ) -> None:
     """The gate gives no permit, so nothing can be sent. The denial is on record before anybody is told."""
-    data = write_data(tmp_path / "data", table(privacy="dp", label="sovereign"))
+    data = write_data_folder(tmp_path / "data", dataset_table(privacy="dp", label="sovereign"))
     (data / "policy.toml").write_text((data / "policy.toml").read_text() + DP)
     rules = read_policy(data / "policy.toml")
     assert rules.dp is not None

@@ -23,7 +23,7 @@ from swarm.reduce.secure.parts import MaskedParts
 from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
 from swarm.vector.secure_codes import Uint16Vector
-from tests.governing import amendment, revocation
+from tests.governing import make_amendment, make_revocation
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 
 FROM_TRAINING = {"Part", "Sum", "ChunkResult", "SelfMaskIs", "StateIs", "StateChunk", "CastQuality"}
@@ -56,7 +56,7 @@ def context(sim: Simulation, number: int) -> Context:
 
 
 def causes(sim: Simulation, numbers: Iterable[int]) -> set[str]:
-    return {event.reason for number in numbers for event in sim.peers[number].of(events.FrameRefused)}
+    return {event.reason for number in numbers for event in sim.peers[number].events_of(events.FrameRefused)}
 
 
 def test_peer_is_refused_after_its_passport_expires_mid_round() -> None:
@@ -97,7 +97,7 @@ def test_chunk_owner_of_a_revoked_member_receives_no_more_training_data() -> Non
         gone = sim.peers[4]
         assert "Part" in tap.kinds_to(gone.id), "it owned a chunk"
         run_id = sim.run_info.id
-        document = revocation(run_id, MEMBER_KEYS[4].peer_id, MEMBER_KEYS[:4])
+        document = make_revocation(run_id, MEMBER_KEYS[4].peer_id, MEMBER_KEYS[:4])
         await sim.peers[2].store.save_document("revoked.json", document)
         at = sim.committed(0)
         await sim.until_round(at + 2, 0, 1, 2, 3)
@@ -119,17 +119,17 @@ def forged(sim: Simulation) -> dict[str, bytes]:
     rules = sim.run_info.rules
     loose = {"reduce": {"min_contributors": 1, "single_update_may_cross": True}}
     strangers = [Identity.from_seed(bytes([77, n]) + bytes(30)) for n in range(3)]
-    good = decode(amendment(rules, MEMBER_KEYS[:3]))
-    unsigned = decode(amendment(rules, (), **loose))
+    good = decode(make_amendment(rules, MEMBER_KEYS[:3]))
+    unsigned = decode(make_amendment(rules, (), **loose))
     assert isinstance(good, SignedAmendment)
     assert isinstance(unsigned, SignedAmendment)
     return {
-        "too few": amendment(rules, MEMBER_KEYS[:2], **loose),
-        "one member twice": amendment(rules, (MEMBER_KEYS[0], MEMBER_KEYS[0], MEMBER_KEYS[1]), **loose),
-        "strangers": amendment(rules, strangers, **loose),
+        "too few": make_amendment(rules, MEMBER_KEYS[:2], **loose),
+        "one member twice": make_amendment(rules, (MEMBER_KEYS[0], MEMBER_KEYS[0], MEMBER_KEYS[1]), **loose),
+        "strangers": make_amendment(rules, strangers, **loose),
         "signatures of another one": encode(msgspec.structs.replace(unsigned, signatures=good.signatures)),
-        "a fixed rule": amendment(rules, MEMBER_KEYS[:3], training={"mode": "gradient"}),
-        "a region moved": amendment(rules, MEMBER_KEYS[:3], regions=REGIONS[:1]),
+        "a fixed rule": make_amendment(rules, MEMBER_KEYS[:3], training={"mode": "gradient"}),
+        "a region moved": make_amendment(rules, MEMBER_KEYS[:3], regions=REGIONS[:1]),
     }
 
 
@@ -149,7 +149,7 @@ def test_forged_amendment_is_refused_and_not_forwarded() -> None:
         await context(sim, 2).peer.push([sim.peers[0].id], wire.PushDocuments(tuple(documents.values())))
         await sim.until_round(sim.committed(0) + 3)
         for number in (0, 1):
-            reported = sim.peers[number].of(events.DocumentRefused)
+            reported = sim.peers[number].events_of(events.DocumentRefused)
             assert [event.code for event in reported] == ["refused"] * len(reported)
             assert len(reported) >= 4
         pushed = [(source, target) for _, source, target, kind in tap.seen if kind == "PushDocuments"]
@@ -188,7 +188,9 @@ def test_leader_that_signs_conflicting_rosters_gets_no_quorum(monkeypatch: pytes
             await sim.start(number)
         await sim.until_round(3)
         assert len(deceived) == 3, "the leader of round 2's first attempt has lied to half of the peers"
-        ended = [event for peer in sim.peers.values() for event in peer.of(events.RoundCommitted) if event.round == 2]
+        ended = [
+            event for peer in sim.peers.values() for event in peer.events_of(events.RoundCommitted) if event.round == 2
+        ]
         assert len(ended) == 6
         assert all(event.attempt > 1 for event in ended)
         lied_to = [peer.number for peer in sim.peers.values() if peer.id in deceived]
@@ -229,9 +231,9 @@ def test_wrong_mask_that_passes_the_range_check_is_rejected_by_quality_votes(mon
         assert values[1].state_digest == values[0].state_digest
         assert len(values[1].quality) == 6
         for peer in sim.peers.values():
-            (reported,) = peer.of(events.RoundRejected)
+            (reported,) = peer.events_of(events.RoundRejected)
             assert (reported.round, reported.rejecting) == (2, 6.0)
-            assert not peer.of(events.SecureSumEnded), "the range check saw nothing"
+            assert not peer.events_of(events.SecureSumEnded), "the range check saw nothing"
         sim.check()
         await sim.finish()
 

@@ -27,7 +27,16 @@ from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
 from tests.simulated.acceptance.conftest import Opener
-from tests.simulated.acceptance.papers import AT_S, FAR, NEAR, Office, Wire, send_part, table, write_data
+from tests.simulated.acceptance.papers import (
+    AT_S,
+    FAR,
+    NEAR,
+    GatedPeer,
+    RecordingStream,
+    dataset_table,
+    send_part,
+    write_data_folder,
+)
 from tests.simulation import make_charter, peer_identity
 
 CHARTER = make_charter(3)
@@ -45,11 +54,11 @@ def code_of(verdict: Permit | Denied | None) -> str:
 
 def test_allowed_open_data_request(tmp_path: Path, opened: Opener) -> None:
     """Open data for a permitted use: the update is permitted, sent, and on record with the policy that allowed it."""
-    office = opened(write_data(tmp_path / "data", table()), tmp_path / "state")
+    office = opened(write_data_folder(tmp_path / "data", dataset_table()), tmp_path / "state")
     assert check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "FR", CHARTER)) is None
     permit = office.ask({NEAR: "eu"})
     assert isinstance(permit, Permit)
-    stream = Wire(NEAR)
+    stream = RecordingStream(NEAR)
     asyncio.run(send_part(office, stream, permit))
     assert len(stream.sent) == 1
     assert office.sent_bytes == len(stream.sent[0])
@@ -60,7 +69,7 @@ def test_allowed_open_data_request(tmp_path: Path, opened: Opener) -> None:
 
 def test_denied_purpose_mismatch(tmp_path: Path, opened: Opener) -> None:
     """Data for evaluation only is refused before anything starts. The gate would refuse it, too."""
-    data = write_data(tmp_path / "data", table(uses='["evaluation"]'))
+    data = write_data_folder(tmp_path / "data", dataset_table(uses='["evaluation"]'))
     rules = read_policy(data / "policy.toml")
     with pytest.raises(PolicyError, match=r"not for shared-base \[purpose_mismatch\]") as caught:
         files_for(label_folder(data, rules), Use.SHARED_BASE)
@@ -81,7 +90,7 @@ def test_denied_purpose_mismatch(tmp_path: Path, opened: Opener) -> None:
 
 def test_local_only_dispatch(tmp_path: Path, opened: Opener) -> None:
     """Sovereign data is used at home and nowhere else. Its single updates go to its own region only."""
-    data = write_data(tmp_path / "data", table(label="sovereign"))
+    data = write_data_folder(tmp_path / "data", dataset_table(label="sovereign"))
     office = opened(data, tmp_path / "state", min_contributors=1)
     assert check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", CHARTER)) is None
     abroad = check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "FR", CHARTER))
@@ -94,7 +103,7 @@ def test_local_only_dispatch(tmp_path: Path, opened: Opener) -> None:
     assert isinstance(at_home, Permit)
     assert code_of(office.ask({FAR: "asia"}, ("eu", "asia"))) == "label_forbids_crossing"
     with pytest.raises(AssertionError):  # a permit for one region opens no stream to another
-        asyncio.run(send_part(office, Wire(FAR), at_home))
+        asyncio.run(send_part(office, RecordingStream(FAR), at_home))
     assert [decision.code for decision in office.decisions()] == [Reason.ALLOWED, Reason.LABEL_FORBIDS_CROSSING]
     assert office.sent_bytes == 0
 
@@ -102,11 +111,13 @@ def test_local_only_dispatch(tmp_path: Path, opened: Opener) -> None:
 def test_restriction_preserving_transformation(tmp_path: Path) -> None:
     """The pilot's text from a member's folder keeps all limits of that folder, in its new policy."""
     tables = (
-        table(),
-        table(name="court files", files='["court/*.txt"]', label="sovereign", licence="DL-DE-BY-2.0", privacy="dp"),
+        dataset_table(),
+        dataset_table(
+            name="court files", files='["court/*.txt"]', label="sovereign", licence="DL-DE-BY-2.0", privacy="dp"
+        ),
     )
     texts = {"letters/one.txt": "Guten Tag", "court/one.txt": "Urteil"}
-    data = write_data(tmp_path / "data", *tables, texts=texts)
+    data = write_data_folder(tmp_path / "data", *tables, texts=texts)
     (data / "policy.toml").write_text(
         (data / "policy.toml").read_text().replace("version = 2", 'version = 2\nisolation = "namespaces"')
         + "[dp]\nepsilon = 3.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
@@ -127,29 +138,32 @@ def test_restriction_preserving_transformation(tmp_path: Path) -> None:
             assert msgspec.structs.asdict(made)["isolation"] == "namespaces"
             licensed = type(output)(**{**vars(output), "licences": terms})
             assert licensed.join(given) == licensed
-    elsewhere = [table(name="archives", residency="FR", label="sovereign")]
-    other = read_policy(write_data(tmp_path / "fr", *elsewhere) / "policy.toml")
+    elsewhere = [dataset_table(name="archives", residency="FR", label="sovereign")]
+    other = read_policy(write_data_folder(tmp_path / "fr", *elsewhere) / "policy.toml")
     both = join_all([*inputs, restrictions_of(other.datasets[0], "none")])
     with pytest.raises(PolicyError, match="nowhere"):
         write_region_folder(corpus, REGIONS[0], tmp_path / "mixed", both, rules.dp)
 
 
 @pytest.fixture
-def office(tmp_path: Path, opened: Opener) -> Office:
+def office(tmp_path: Path, opened: Opener) -> GatedPeer:
     """A peer that has sent one update from two data sets, was denied another, and has signed its ledger's head."""
-    tables = (table(name="secret letters"), table(name="sermons", files='["sermons/*.txt"]', licence="CC-BY-4.0"))
+    tables = (
+        dataset_table(name="secret letters"),
+        dataset_table(name="sermons", files='["sermons/*.txt"]', licence="CC-BY-4.0"),
+    )
     texts = {"letters/one.txt": "Lieber Otto", "sermons/one.txt": "Amen"}
-    made = opened(write_data(tmp_path / "data", *tables, texts=texts), tmp_path / "state")
+    made = opened(write_data_folder(tmp_path / "data", *tables, texts=texts), tmp_path / "state")
     permit = made.ask({NEAR: "eu"})
     assert isinstance(permit, Permit)
-    asyncio.run(send_part(made, Wire(NEAR), permit))
+    asyncio.run(send_part(made, RecordingStream(NEAR), permit))
     assert isinstance(made.ask({FAR: "asia"}, ("eu", "asia"), round_number=2), Denied)
     heads = OwnHeads(made.state, peer_identity(0), "c" * 64, made.ledger)
     assert asyncio.run(heads.sign(1, AT_S)) is not None
     return made
 
 
-def test_visibility_filtered_audit_export(office: Office, tmp_path: Path) -> None:
+def test_visibility_filtered_audit_export(office: GatedPeer, tmp_path: Path) -> None:
     """Each tier sees its own entries, all exports match one signed head, and the ledger stays as it was."""
     before = {path.name: path.read_bytes() for path in office.state.iterdir() if path.is_file()}
     roots: set[str] = set()

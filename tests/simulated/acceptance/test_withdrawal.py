@@ -145,7 +145,7 @@ def test_withdrawal_impact_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         assert engine is not None
         engine.restart((document,))
         async with asyncio.timeout(600):
-            while not all(sim.peers[number].of(events.Restarted) for number in range(3)):  # noqa: ASYNC110
+            while not all(sim.peers[number].events_of(events.Restarted) for number in range(3)):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
         await sim.until_round(clean["round"] + 4)
         first = {sim.decided(number, clean["round"] + 1).value.base_digest.hex() for number in range(3)}

@@ -32,17 +32,17 @@ from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from tests.simulated.chaos import checks
-from tests.simulated.chaos.faults import MORE_ROUNDS, WITNESS, ClockedSchedule
+from tests.simulated.chaos.faults import MORE_ROUNDS, WITNESS, TimedSchedule
 from tests.simulated.chaos.seeds import Outcome
 from tests.simulated.chaos.shapes import Shape
 from tests.simulated.steering import roll_back
-from tests.simulation import Simulation, adaptive
+from tests.simulation import Simulation, with_adaptive_outer_step
 
 _ROUND_TOKENS = 3000
 
 
-class AnyRulesSchedule(ClockedSchedule):
-    """It has the faults of `ClockedSchedule`. All peers return at the end, since a secure sum needs three."""
+class AnyRulesSchedule(TimedSchedule):
+    """It has the faults of `TimedSchedule`. All peers return at the end, since a secure sum needs three."""
 
     def draw_shape(self) -> Shape:
         draw = self.random
@@ -137,7 +137,7 @@ class AnyRulesSchedule(ClockedSchedule):
         return False
 
     async def run(self) -> Outcome:
-        self.sim.draws_anew = True
+        self.sim.reseeds_restarted_trainers = True
         seeded = partial(SecurePeerState, random=random.Random(f"masks {self.seed}").randbytes)  # for replays
         with _each_mask_once(), patch("swarm.round.aggregation.SecurePeerState", seeded):
             return await super().run()
@@ -145,7 +145,7 @@ class AnyRulesSchedule(ClockedSchedule):
     async def recover(self, live: list[int]) -> int:
         """Waits until all peers are on one chain, and its last rounds have counted every trainer that can count."""
         sim = self.sim
-        began = {number: len(self.sim.peers[number].seen) for number in live}
+        began = {number: len(self.sim.peers[number].event_log) for number in live}
         while not (_has_rounds(sim, began) and len({_head(sim, number) for number in live}) == 1):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
         return sim.committed(live[0])
@@ -174,7 +174,9 @@ class AdaptiveSchedule(AnyRulesSchedule):
 
     def for_release(self, charter: Charter) -> Charter:
         tokens = self.random.choice((0, 100_000, 400_000))
-        return adaptive(charter, RateDecay(from_round=self.random.randrange(12), rounds=100, tokens=tokens))
+        return with_adaptive_outer_step(
+            charter, RateDecay(from_round=self.random.randrange(12), rounds=100, tokens=tokens)
+        )
 
 
 def _head(sim: Simulation, number: int) -> bytes | int:
@@ -186,7 +188,7 @@ def _has_rounds(sim: Simulation, began: dict[int, int]) -> bool:
     """Return whether each peer has since committed a few rounds of updates, and been in one's roster."""
     for number, first in began.items():
         peer = sim.peers[number]
-        rounds = [event for event in peer.seen[first:] if isinstance(event, events.RoundCommitted)]
+        rounds = [event for event in peer.event_log[first:] if isinstance(event, events.RoundCommitted)]
         if len(rounds) < MORE_ROUNDS or not any(peer.id in event.peers for event in rounds):
             return False
     return True

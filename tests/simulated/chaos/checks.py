@@ -50,7 +50,7 @@ def check_bugs(sim: "Simulation") -> None:
 def check_heads(sim: "Simulation") -> None:
     by_round: dict[int, set[str]] = {}
     for peer in sim.peers.values():
-        for event in (*peer.of(events.RoundCommitted), *peer.of(events.RoundRejected)):
+        for event in (*peer.events_of(events.RoundCommitted), *peer.events_of(events.RoundRejected)):
             by_round.setdefault(event.round, set()).add(event.state_digest)
         if peer.engine is not None and peer.engine.ctx is not None:
             head = peer.engine.ctx.head
@@ -109,7 +109,7 @@ def _chain(sim: "Simulation", peer: "SimPeer") -> Iterator[Decided]:
 
 def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
     run = sim.run_info
-    vectors = (sim.base_zero(), *run.outer_optimizer.zero_state(run.grid.elements))
+    vectors = (sim.initial_weights(), *run.outer_optimizer.zero_state(run.grid.elements))
     written = {digest: data for peer in sim.peers.values() for digest, data in peer.disk.results.items()}
     for decided in chain:
         if decided.value.keeps_base:

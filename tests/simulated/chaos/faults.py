@@ -31,10 +31,10 @@ from tests.faulty_owner import faulty_owners
 from tests.simulated.chaos.chains import is_whole, last_round, voter_set_after
 from tests.simulated.chaos.checks import check_bugs, check_slots
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
-from tests.simulated.chaos.seeds import Outcome, chained
+from tests.simulated.chaos.seeds import Outcome, extend_digest
 from tests.simulated.chaos.shapes import JURISDICTIONS, Shape
-from tests.simulated.home import flip_bit, narrow_tree
-from tests.simulation import Simulation, clocked, peer_identity
+from tests.simulated.home import flip_bit, narrow_broadcast_tree
+from tests.simulation import Simulation, peer_identity, with_timed_rounds
 
 WITNESS = 9
 LAID_OUT_FROM = 700
@@ -94,7 +94,7 @@ class Schedule:
         self.sim.write_s = lambda: self.random.uniform(0.0, 0.004)
         self.sim.may_give_up = True
         self.sim.placement = IN_FILES if self.seed % 5 == 4 else IN_MEMORY  # the events are the same
-        self.sim.trainers_go_on = not self.shape.waits
+        self.sim.trainers_overlap_rounds = not self.shape.waits
         self.slow_trainers: dict[int, float] = {}
         self.at_frame: list[Trap] = []
         self.at_write: list[Trap] = []
@@ -175,7 +175,7 @@ class Schedule:
         refused = Counter(
             event.reason
             for peer in self.sim.peers.values()
-            for event in peer.of(events.FrameRefused)
+            for event in peer.events_of(events.FrameRefused)
             if not any(cause in event.reason for cause in self.causes_of_refusals())
         )
         assert not refused, f"honest peers refused each other's frames: {dict(refused)}"
@@ -189,7 +189,7 @@ class Schedule:
         self._tell(text)
 
     def _tell(self, text: str) -> None:
-        self.events_digest = chained(self.events_digest, text)
+        self.events_digest = extend_digest(self.events_digest, text)
         self.notify(text)
 
     def strike(self, kind: str, whom: str) -> None:
@@ -209,7 +209,7 @@ class Schedule:
             trains=number not in self.auxiliary,
             is_part_time=number in self.part_time,
         )
-        peer.show = lambda event: self._tell(f"{asyncio.get_running_loop().time():8.3f}    {number} {event}")
+        peer.on_event = lambda event: self._tell(f"{asyncio.get_running_loop().time():8.3f}    {number} {event}")
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -404,7 +404,7 @@ class Schedule:
         ) and any(last_round(sim, source.number) == head for source in sources)
 
 
-class ClockedSchedule(Schedule):
+class TimedSchedule(Schedule):
     """A schedule with timed rounds, mostly under a committee.
 
     It adds auxiliary peers, clean departures, flipped bits and faulty owners. Committees with one region use compact
@@ -413,14 +413,14 @@ class ClockedSchedule(Schedule):
 
     async def run(self) -> Outcome:
         """Half of the seeds pass all frames along a tree, as large runs do."""
-        tree = narrow_tree(1 + self.seed // 2 % 2) if self.seed % 2 else nullcontext()
+        tree = narrow_broadcast_tree(1 + self.seed // 2 % 2) if self.seed % 2 else nullcontext()
         with tree, faulty_owners() as self.fault:
             spoiling = asyncio.create_task(self.spoil_means())
             try:
                 outcome = await super().run()
             finally:
                 spoiling.cancel()
-        named = {event.peer for peer in self.sim.peers.values() for event in peer.of(events.OwnerRefused)}
+        named = {event.peer for peer in self.sim.peers.values() for event in peer.events_of(events.OwnerRefused)}
         assert named <= self.fault.struck, f"honest owners were blamed: {named - self.fault.struck}"
         return outcome
 
@@ -452,7 +452,7 @@ class ClockedSchedule(Schedule):
         self.has_witness &= kind == "majority"
         genesis = self.genesis if kind == "majority" else self.random.choice((1, 1, self.genesis))
         made = self.shape.charter(genesis, witnesses if self.has_witness else ())
-        return clocked(made, self.random.choice((1.0, 3.0, 6.0, 6.0)), kind=kind)
+        return with_timed_rounds(made, self.random.choice((1.0, 3.0, 6.0, 6.0)), kind=kind)
 
     def _can_count(self, alive: set[int]) -> bool:
         """Whether some trainer has a dialable peer in its region. Single updates go to no other region."""

@@ -3,16 +3,16 @@
 from swarm import events
 from swarm.reduce.mean_limiting import rms_of
 from swarm.storage.stored_chain import Archive
-from tests.simulated.home import context
+from tests.simulated.home import round_context
 from tests.simulation import Simulation
 
 
-def named(sim: Simulation, number: int) -> set[str]:
-    return {event.peer for event in sim.peers[number].of(events.OwnerRefused)}
+def refused_owners(sim: Simulation, number: int) -> set[str]:
+    return {event.peer for event in sim.peers[number].events_of(events.OwnerRefused)}
 
 
-def warned(sim: Simulation, number: int, words: str) -> bool:
-    return any(note.is_warning and words in note.text for note in sim.peers[number].of(events.Note))
+def has_warned(sim: Simulation, number: int, words: str) -> bool:
+    return any(note.is_warning and words in note.text for note in sim.peers[number].events_of(events.Note))
 
 
 def result_lengths(sim: Simulation, number: int, round_number: int) -> list[float]:
@@ -24,7 +24,7 @@ def result_lengths(sim: Simulation, number: int, round_number: int) -> list[floa
     return [rms_of(run.result_codec.decode(data, run.grid.length(chunk))) for chunk, data in enumerate(results)]
 
 
-def owned(sim: Simulation, number: int) -> int:
-    reduction = context(sim, number).aggregator.reduction
+def count_owned_chunks(sim: Simulation, number: int) -> int:
+    reduction = round_context(sim, number).aggregator.reduction
     assert reduction is not None
     return reduction.plan.root.owned[reduction.index]

@@ -20,18 +20,18 @@ from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from tests.hash_seed import hold_hash_seed, replay
 from tests.simulated.chaos.any_rules import AdaptiveSchedule, AnyRulesSchedule
-from tests.simulated.chaos.faults import ClockedSchedule, Schedule
+from tests.simulated.chaos.faults import Schedule, TimedSchedule
 from tests.simulated.chaos.late_threads import late_threads
-from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all
+from tests.simulated.chaos.seeds import Outcome, OverdueError, play_all, processor_time_limit
 from tests.simulated.chaos.upgraded import UpgradedSchedule
 from tests.summary import write_summary
 
-CLOCKED = 10_000_000
+TIMED = 10_000_000
 ANY_RULES = 20_000_000
 UPGRADED = 30_000_000
 ADAPTIVE = 40_000_000
 THREADED = 50_000_000
-_KINDS = (Schedule, ClockedSchedule, AnyRulesSchedule, UpgradedSchedule, AdaptiveSchedule)
+_KINDS = (Schedule, TimedSchedule, AnyRulesSchedule, UpgradedSchedule, AdaptiveSchedule)
 TIME_LIMIT_S = 120.0
 """Processor seconds. A schedule takes about two."""
 
@@ -39,11 +39,11 @@ TIME_LIMIT_S = 120.0
 def play(seed: int, notify: Callable[[str], None] = lambda text: None) -> Outcome:
     """Runs one schedule. If a check fails, the AssertionError says how to replay it."""
     try:
-        with memoised(), at_most(TIME_LIMIT_S):
+        with memoised(), processor_time_limit(TIME_LIMIT_S):
             if seed >= THREADED:
                 with late_threads(seed):
                     return run_virtual(_KINDS[seed % 3](seed, notify).run())
-            return run_virtual(_KINDS[min(seed, ADAPTIVE) // CLOCKED](seed, notify).run())
+            return run_virtual(_KINDS[min(seed, ADAPTIVE) // TIMED](seed, notify).run())
     except (Exception, OverdueError) as error:
         raise AssertionError(f"seed {seed}: {error}\nreplay: {command(seed)} -v") from error
 

@@ -21,7 +21,7 @@ class Tag(msgspec.Struct):
 
 
 @dataclass
-class Tap:
+class SecureSumTap:
     """Sees every frame, judges those of secure sums, and kills a peer at its n-th frame of a kind."""
 
     sim: Simulation
@@ -68,7 +68,7 @@ def context(peer: SimPeer) -> Context:
     return peer.engine.ctx
 
 
-def watch_spending(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]:
+def track_spent_updates(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]:
     """The updates whose self-mask went out, filled as a simulation runs; none of them may enter another sum."""
     spent: set[tuple[PeerId, bytes]] = set()
     stage = Masking.make_driver

@@ -36,7 +36,7 @@ class Outcome:
     """Of all faults and events with their times. A change that only moves code keeps it."""
 
 
-def chained(digest: str, text: str) -> str:
+def extend_digest(digest: str, text: str) -> str:
     """The digest of a series of texts, after one more."""
     return hashlib.sha256(f"{digest}{text}".encode()).hexdigest()[:16]
 
@@ -46,7 +46,7 @@ class OverdueError(KeyboardInterrupt):
 
 
 @contextmanager
-def at_most(limit_s: float) -> Generator[None]:
+def processor_time_limit(limit_s: float) -> Generator[None]:
     """Raises OverdueError in work that takes longer than that.
 
     The limit is in processor seconds. Virtual time never waits, so an endless loop uses them up, and a busy machine
@@ -95,7 +95,7 @@ class Tally:
         if isinstance(outcome, AssertionError):
             self.failed.append(seed)
             return
-        self.events_digest = chained(self.events_digest, outcome.events_digest)
+        self.events_digest = extend_digest(self.events_digest, outcome.events_digest)
         self.rounds += outcome.rounds
         self.faults += outcome.kinds
         self.recoveries_s.append(outcome.recovery_s)

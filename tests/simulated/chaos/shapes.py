@@ -19,7 +19,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.attempt import WINDOW_CHUNKS
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from swarm.vector.digest import state_digest
-from tests.simulation import base_zero, make_charter
+from tests.simulation import initial_weights, make_charter
 
 JURISDICTIONS = ("DE", "JP", "US")
 REGIONS = tuple(Region(name=code.lower(), jurisdictions=(code,)) for code in JURISDICTIONS)
@@ -102,7 +102,7 @@ class Shape:
             # The initial state includes the outer rule's vectors, and that rule has changed.
             run = Run(made)
             zeros_VN = run.outer_optimizer.zero_state(self.elements)
-            digest = state_digest(run.grid, base_zero(self.elements), zeros_VN).hex()
+            digest = state_digest(run.grid, initial_weights(self.elements), zeros_VN).hex()
             return msgspec.structs.replace(made, model=msgspec.structs.replace(made.model, state_digest=digest))
         training = msgspec.structs.replace(made.training, fragments=self.fragments, waits=self.waits)
         return with_needs(msgspec.structs.replace(made, training=training))

@@ -137,11 +137,11 @@ def test_invalid_part_is_refused_and_the_round_continues_without_it(name: str, m
     async def main() -> None:
         sim = await four(codec)
         await sim.until_round(4, *HONEST, within_s=120)
-        refused = [event for number in HONEST for event in sim.peers[number].of(events.FrameRefused)]
+        refused = [event for number in HONEST for event in sim.peers[number].events_of(events.FrameRefused)]
         assert refused
         assert {event.peer for event in refused} == {rogue}
         assert all(reason in event.reason for event in refused), {event.reason for event in refused}
-        lost = [event for number in HONEST for event in sim.peers[number].of(events.PeerLost)]
+        lost = [event for number in HONEST for event in sim.peers[number].events_of(events.PeerLost)]
         assert any(event.peer == rogue and event.role == "sender" for event in lost)
         await check_without_rogue(sim)
 
@@ -214,10 +214,10 @@ def test_peer_that_joins_but_never_sends_parts_costs_one_deadline(monkeypatch: p
     async def main() -> None:
         sim = await four()
         await sim.until_round(3, *HONEST, within_s=120)
-        late = [event for number in HONEST for event in sim.peers[number].of(events.PeerLost)]
+        late = [event for number in HONEST for event in sim.peers[number].events_of(events.PeerLost)]
         assert {event.peer for event in late if "did not come within" in event.reason} == {peer_identity(ROGUE).peer_id}
         for number in HONEST:
-            for event in sim.peers[number].of(events.Reduced):  # the first guess of the deadline is the longest
+            for event in sim.peers[number].events_of(events.Reduced):  # the first guess of the deadline is the longest
                 assert (
                     event.reduce_s <= AdaptiveDeadlines().limit_for_run(sim.run_info, Phase.REDUCE, event.attempt) + 1
                 )
@@ -253,7 +253,7 @@ def test_silence_costs_no_more_in_the_fortieth_round_than_in_the_first(
         silent.lasts, since = True, max(map(sim.committed, HONEST)) + 1
         await sim.until_round(since + 40, *HONEST, within_s=1000)
         for number in HONEST:
-            took_s = [event.reduce_s for event in sim.peers[number].of(events.Reduced) if event.round > since]
+            took_s = [event.reduce_s for event in sim.peers[number].events_of(events.Reduced) if event.round > since]
             # An owner that does not answer is given up half a deadline later than a sender; latencies are random.
             assert max(took_s) <= 1.5 * took_s[0] + 0.05, took_s
         await sim.finish()
@@ -349,10 +349,10 @@ def test_announced_peer_that_never_joins_costs_a_deadline_and_is_reported(floor_
         await sim.until_round(began + 5, within_s=60)
         deadline_s = max(ctx_of(sim, number).limit_s(Phase.JOIN, 1) for number in HONEST)
         for number in HONEST:
-            seconds = [e.seconds for e in sim.peers[number].of(events.RoundCommitted) if e.round > began]
+            seconds = [e.seconds for e in sim.peers[number].events_of(events.RoundCommitted) if e.round > began]
             assert max(seconds) <= 2 * 0.5 + deadline_s + 2.0, seconds  # two probes a second apart end the wait
-            assert not sim.peers[number].of(events.RoundAborted)
-        lost = [event for number in HONEST for event in sim.peers[number].of(events.PeerLost)]
+            assert not sim.peers[number].events_of(events.RoundAborted)
+        lost = [event for number in HONEST for event in sim.peers[number].events_of(events.PeerLost)]
         assert 1 <= len(lost) <= 2
         assert {(event.peer, event.role) for event in lost} == {(absent.peer_id, "expected")}
         stop.set()
@@ -379,14 +379,14 @@ def test_peer_that_joins_twice_appears_once_in_the_roster() -> None:
                 await rogue.send(leader, join)
             await asyncio.sleep(0.2)
             assert sim.committed(0) < 50
-        rosters = [event.peers for peer in sim.peers.values() for event in peer.of(events.RosterReady)]
+        rosters = [event.peers for peer in sim.peers.values() for event in peer.events_of(events.RosterReady)]
         assert all(peers.count(peer_identity(5).peer_id) <= 1 for peers in rosters)
         await sim.until_round(max(map(sim.committed, HONEST)) + 3, within_s=120)
         await sim.finish()
         sim.check()
 
     def rogue_is_in(peer: SimPeer) -> bool:
-        return any(peer_identity(5).peer_id in event.peers for event in peer.of(events.RosterReady))
+        return any(peer_identity(5).peer_id in event.peers for event in peer.events_of(events.RosterReady))
 
     with memoised():
         run_virtual(main())
@@ -403,8 +403,8 @@ def test_frames_of_another_round_change_nothing() -> None:
         rogue = Rogue(sim)
         ctx = ctx_of(sim, 0)
         await rogue.send(0, wire.OpenReduce(ctx.round + 5, ctx.ballot(1)))
-        await until(lambda: bool(sim.peers[0].of(events.FrameRefused)))
-        assert "not near" in sim.peers[0].of(events.FrameRefused)[-1].reason
+        await until(lambda: bool(sim.peers[0].events_of(events.FrameRefused)))
+        assert "not near" in sim.peers[0].events_of(events.FrameRefused)[-1].reason
         over = await rogue.send(0, wire.OpenReduce(1, ctx.ballot(1)))
         await over.send(wire.encode(wire.Part(0, memoryview(bytes(100)))))
         outside = await rogue.send(1, wire.OpenReduce(ctx_of(sim, 1).round, ctx_of(sim, 1).ballot(1)))
@@ -413,8 +413,8 @@ def test_frames_of_another_round_change_nothing() -> None:
         for number in range(1, 4):
             assert peer_identity(5).peer_id not in sim.decided(0, number).roster.peers
         stranger = peer_identity(5).peer_id
-        assert [(event.peer, event.role) for event in sim.peers[0].of(events.PeerLost)] == [(stranger, "sender")]
-        assert "not in the roster" in sim.peers[1].of(events.FrameRefused)[-1].reason
+        assert [(event.peer, event.role) for event in sim.peers[0].events_of(events.PeerLost)] == [(stranger, "sender")]
+        assert "not in the roster" in sim.peers[1].events_of(events.FrameRefused)[-1].reason
         await sim.finish()
         sim.check()
 
@@ -428,7 +428,7 @@ def test_frames_of_another_round_change_nothing() -> None:
 @pytest.mark.parametrize(("value", "code"), [(np.nan, "out_of_range"), (np.inf, "out_of_range"), (1e6, "norm_bound")])
 def test_diverged_update_is_stopped_by_its_own_gate(value: float, code: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its next sound updates are counted, since nothing of the bad ones is carried on."""
-    honest = FakeTrainer.made
+    honest = FakeTrainer.make_update
     rogues = list[FakeTrainer]()
 
     def update(self: FakeTrainer, head: Head) -> Update:
@@ -445,19 +445,19 @@ def test_diverged_update_is_stopped_by_its_own_gate(value: float, code: str, mon
             rogues.append(self)
 
     monkeypatch.setattr(FakeTrainer, "__init__", init)
-    monkeypatch.setattr(FakeTrainer, "made", update)
+    monkeypatch.setattr(FakeTrainer, "make_update", update)
 
     async def main() -> None:
         sim = await four()
         await sim.until_round(8, within_s=120)
-        denied = sim.peers[ROGUE].of(events.UpdateDenied)
+        denied = sim.peers[ROGUE].events_of(events.UpdateDenied)
         assert denied
         assert {event.code for event in denied} == {code}
         rogue = peer_identity(ROGUE).peer_id
-        counted = {e.round for e in sim.peers[0].of(events.RoundCommitted) if rogue in e.contributors}
+        counted = {e.round for e in sim.peers[0].events_of(events.RoundCommitted) if rogue in e.contributors}
         assert counted
         assert min(counted) > max(event.round for event in denied)
-        assert not any(sim.peers[number].of(events.FrameRefused) for number in HONEST)
+        assert not any(sim.peers[number].events_of(events.FrameRefused) for number in HONEST)
         await sim.finish()
         sim.check()
 
@@ -469,13 +469,13 @@ def test_diverged_update_is_stopped_by_its_own_gate(value: float, code: str, mon
 def test_claim_of_a_billion_tokens_gets_no_more_weight_than_the_cap(
     policy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    honest = FakeTrainer.made
+    honest = FakeTrainer.make_update
 
     def update(self: FakeTrainer, head: Head) -> Update:
         made = honest(self, head)
         return replace(made, tokens=10**9) if self._seconds() == 0.25 else made
 
-    monkeypatch.setattr(FakeTrainer, "made", update)
+    monkeypatch.setattr(FakeTrainer, "make_update", update)
 
     async def main() -> None:
         charter = make_charter(4)
@@ -494,7 +494,9 @@ def test_claim_of_a_billion_tokens_gets_no_more_weight_than_the_cap(
         assert share == 0.25 if policy == "uniform" else share <= 0.4
         capped = () if policy == "uniform" else (decided.roster.participants[mine].member,)
         for number in HONEST:
-            assert all(event.capped == capped for event in sim.peers[number].of(events.RosterReady) if event.round > 1)
+            assert all(
+                event.capped == capped for event in sim.peers[number].events_of(events.RosterReady) if event.round > 1
+            )
         await sim.finish()
         sim.check()
 

@@ -19,7 +19,7 @@ from tests.simulation import Simulation, make_charter, peer_identity
 
 def refused_by(sim: Simulation) -> set[tuple[str, str]]:
     """Return each peer whose frames an honest peer refused, together with the reason."""
-    return {(event.peer, event.reason) for n in HONEST for event in sim.peers[n].of(events.FrameRefused)}
+    return {(event.peer, event.reason) for n in HONEST for event in sim.peers[n].events_of(events.FrameRefused)}
 
 
 async def open_lane(reduction: Reduction, owner: int) -> AuditedStream:
@@ -94,7 +94,7 @@ def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_ov
         refused = refused_by(sim)
         assert refused, refused
         assert all(peer == rogue and "its owner has signed" in why for peer, why in refused), refused
-        lost = [event for n in HONEST for event in sim.peers[n].of(events.PeerLost)]
+        lost = [event for n in HONEST for event in sim.peers[n].events_of(events.PeerLost)]
         assert any(event.peer == rogue and event.role == "owner" for event in lost)
         await sim.finish()
         sim.check()

@@ -113,7 +113,7 @@ def test_bytes_over_the_border_grow_with_regions_and_not_with_peers(regions: int
         assert border.crossed["Part"] == 0
         assert border.crossed["Sum"] == (regions - 1) * 18 * ROUNDS
         assert border.smallest == 3
-        assert not any(peer.of(events.FrameRefused) for peer in sim.peers.values())
+        assert not any(peer.events_of(events.FrameRefused) for peer in sim.peers.values())
         for code in CODES[:regions]:
             assert border.chunk_bytes[code] <= 1.05 * ideal, border.chunk_bytes[code] / ideal
             assert border.frame_bytes[code] <= 1.08 * ideal, border.frame_bytes[code] / ideal
@@ -157,7 +157,7 @@ def test_two_peers_of_one_member_are_one_member_at_the_border() -> None:
         sim.check()
         assert border.crossed["Part"] == border.left["Sum from JP"] == 0
         inside = {sim.peers[number].id for number in (1, 2, 3)}
-        for event in sim.peers[1].of(events.RoundCommitted):
+        for event in sim.peers[1].events_of(events.RoundCommitted):
             assert set(event.contributors) == inside
             assert event.crossed == "members"
 
@@ -178,7 +178,7 @@ def test_commit_event_reports_when_the_charter_let_a_small_sum_cross(codes: tupl
         await sim.until_round(2)
         await sim.finish()
         sim.check()
-        for event in sim.peers[0].of(events.RoundCommitted):
+        for event in sim.peers[0].events_of(events.RoundCommitted):
             assert len(event.contributors) == len(codes)
             assert event.crossed == crossed
 
@@ -213,7 +213,7 @@ def test_small_region_keeps_its_updates_in_the_residual_until_it_has_grown(monke
         border.region_of[sim._machine(5).id] = "JP"
         third = await sim.start(5, jurisdiction="JP")
         async with asyncio.timeout(60):
-            while not any(third.id in event.contributors for event in third.of(events.RoundCommitted)):  # noqa: ASYNC110
+            while not any(third.id in event.contributors for event in third.events_of(events.RoundCommitted)):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         for peer, before in zip(small, waiting, strict=True):
             assert left[peer] < before / 10
@@ -254,6 +254,6 @@ def test_no_chunk_is_sent_twice_on_one_lane_however_unevenly_frames_arrive() -> 
         await sim.until_round(6)
         await sim.finish()
         sim.check()
-        assert not any(peer.of(events.FrameRefused) for peer in sim.peers.values())
+        assert not any(peer.events_of(events.FrameRefused) for peer in sim.peers.values())
 
     run_virtual(main())

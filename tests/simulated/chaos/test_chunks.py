@@ -16,8 +16,8 @@ from swarm.vector import chunk_store
 from swarm.vector.digest import state_digest
 from tests.simulated.chaos.checks import check_slots
 from tests.simulated.chaos.chunks import StrictStores
-from tests.simulated.home import ROUND_S, context, end, flip_bit, more_rounds, until
-from tests.simulation import REGIONS, Simulation, clocked, make_charter
+from tests.simulated.home import ROUND_S, finish_and_check, flip_bit, round_context, run_more_rounds, wait_until
+from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
 
 CHUNKS = 8
 FRAGMENTS = 4
@@ -25,7 +25,9 @@ FRAGMENTS = 4
 
 async def swarm(placement: Placement) -> Simulation:
     """An auxiliary peer and two trainers, after every fragment had its round."""
-    charter = clocked(make_charter(1, elements=256 * CHUNKS, chunk_elements=256, regions=REGIONS[:1]), ROUND_S)
+    charter = with_timed_rounds(
+        make_charter(1, elements=256 * CHUNKS, chunk_elements=256, regions=REGIONS[:1]), ROUND_S
+    )
     sim = Simulation(replace(charter, training=replace(charter.training, fragments=FRAGMENTS)))
     sim.placement = placement
     for number in range(3):
@@ -48,22 +50,22 @@ def test_peer_keeps_space_for_the_state_and_at_most_one_more_fragment(
 
     async def main() -> None:
         sim = await swarm(placement)
-        flip_bit(sim, 0, context(sim, 0).run.fragments.of_round(sim.committed(0) + 2) * 256)
+        flip_bit(sim, 0, round_context(sim, 0).run.fragments.of_round(sim.committed(0) + 2) * 256)
         sim.kill(2)
-        await more_rounds(sim, FRAGMENTS)
-        assert [fault.is_repaired for fault in sim.peers[0].of(events.HardwareFault)] == [True]
+        await run_more_rounds(sim, FRAGMENTS)
+        assert [fault.is_repaired for fault in sim.peers[0].events_of(events.HardwareFault)] == [True]
         await sim.start(2)
         await sim.start(3)
-        await more_rounds(sim, 2)
+        await run_more_rounds(sim, 2)
         sim.kill(1)
         sim.kill(2)
-        await more_rounds(sim, 4)
+        await run_more_rounds(sim, 4)
         for number in (0, 3):
             for store in stores(sim, number).of_state:
                 assert store.slots.is_on_disk == (placement is IN_FILES)
                 assert CHUNKS <= store.used_slots + store.spare_slots <= CHUNKS + CHUNKS // FRAGMENTS
         check_slots(sim)
-        await end(sim)
+        await finish_and_check(sim)
 
     run_virtual(main())
 
@@ -85,7 +87,7 @@ def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(monkeypa
         sim = await swarm(IN_MEMORY)
         assert grown
         assert max(grown) <= 0
-        await end(sim)
+        await finish_and_check(sim)
 
     monkeypatch.setattr("swarm.round.round.adopt", after_other_values)
     run_virtual(main())
@@ -98,7 +100,7 @@ def test_peer_resumes_after_a_fault_in_the_middle_of_an_outer_step(
 ) -> None:
     async def main() -> None:
         sim = await swarm(IN_FILES)
-        ctx = context(sim, number)
+        ctx = round_context(sim, number)
         write_all = chunk_store.write_all
         writes = list[int]()
         files = {store.slots._fd for store in stores(sim, number).of_state}
@@ -115,7 +117,7 @@ def test_peer_resumes_after_a_fault_in_the_middle_of_an_outer_step(
             write_all(fd, data, offset)
 
         monkeypatch.setattr(chunk_store, "write_all", write)
-        await until(sim.peers[number].task.done)
+        await wait_until(sim.peers[number].task.done)
         if fault == "full disk":
             error = sim.errors.pop()
             assert isinstance(error, StateError)
@@ -124,8 +126,8 @@ def test_peer_resumes_after_a_fault_in_the_middle_of_an_outer_step(
         assert state_digest(sim.run_info.grid, ctx.head.base_N, ctx.head.outer_VN) == ctx.head.state_digest
         files.clear()
         await sim.start(number, trains=number > 0)
-        await more_rounds(sim, 3)
-        assert sim.peers[number].of(events.StateReady)[-1].source in ("disk", "replay")
-        await end(sim)
+        await run_more_rounds(sim, 3)
+        assert sim.peers[number].events_of(events.StateReady)[-1].source in ("disk", "replay")
+        await finish_and_check(sim)
 
     run_virtual(main())

@@ -25,7 +25,7 @@ from swarm.storage.head import Head
 from swarm.vector.grid import Fragments
 from tests.long import LONG, lab_after
 from tests.simulated.chaos.interrupt import interrupt
-from tests.simulation import ELEMENTS, Simulation, clocked, make_charter, peer_identity
+from tests.simulation import ELEMENTS, Simulation, make_charter, peer_identity, with_timed_rounds
 
 PEERS = 4
 PLANNED = 5
@@ -146,7 +146,7 @@ async def swarm(way: tuple[bool, int], seed: int, monkeypatch: pytest.MonkeyPatc
     training = Training(inner_steps=PLANNED * count, waits=waits, fragments=count)
     charter = needs.with_needs(msgspec.structs.replace(charter, training=training))
     if round_s:  # with a fixed outer rate no peer scales its steps, so that they can be counted
-        charter = msgspec.structs.replace(clocked(charter, round_s, kind="majority"), outer=charter.outer)
+        charter = msgspec.structs.replace(with_timed_rounds(charter, round_s, kind="majority"), outer=charter.outer)
     sim = Simulation(charter, seed=seed, link=Link())
     monkeypatch.setattr(SteppingTrainer, "waits", waits, raising=False)
     monkeypatch.setattr(SteppingTrainer, "fragments", sim.run_info.fragments, raising=False)
@@ -175,7 +175,7 @@ def test_without_faults_every_step_is_counted(
             last = PLANNED * (rounds - way[1] + 1)  # each fragment had its round since
             assert (counted_N[:last] == 1).all()
             assert counted_N.max() == 1
-            assert not sim.peers[number].of(events.UpdateLate)
+            assert not sim.peers[number].events_of(events.UpdateLate)
         await sim.finish()
         sim.check()
 
@@ -212,7 +212,9 @@ def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(
             if number not in killed:
                 last = int(counted_N.nonzero()[0].max()) - 2 * PLANNED * way[1]  # others are still to come
                 missing = int((counted_N[:last] == 0).sum())
-                dropped_tokens = [event.tokens for event in sim.peers[number].of(events.UpdateLate) if not event.kept]
+                dropped_tokens = [
+                    event.tokens for event in sim.peers[number].events_of(events.UpdateLate) if not event.kept
+                ]
                 assert missing * STEP_TOKENS <= sum(dropped_tokens), "steps are lost without a word"
         await sim.finish()
         sim.check()

@@ -19,8 +19,8 @@ def test_run_continues_after_every_update_of_a_round_diverges(
     class Diverging(FakeTrainer):
         has_diverged = False
 
-        def made(self, head: Head) -> Update:
-            update = super().made(head)
+        def make_update(self, head: Head) -> Update:
+            update = super().make_update(head)
             if head.round == 2 and not self.has_diverged:
                 update.update_N[7], self.has_diverged = value, True
             return update
@@ -33,10 +33,10 @@ def test_run_continues_after_every_update_of_a_round_diverges(
             await sim.start(number, training_s=lambda: 1.0)
         await sim.until_round(5, within_s=60)
         for peer in sim.peers.values():
-            assert [(late.round, late.kept, late.reason) for late in peer.of(events.UpdateLate)] == [
+            assert [(late.round, late.kept, late.reason) for late in peer.events_of(events.UpdateLate)] == [
                 (3, False, TOO_LARGE)
             ]
-            assert len(peer.of(events.RoundCommitted)[-1].contributors) == peers
+            assert len(peer.events_of(events.RoundCommitted)[-1].contributors) == peers
         await sim.finish()
         sim.check()
 

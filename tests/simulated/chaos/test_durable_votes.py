@@ -11,7 +11,7 @@ from swarm.chain.records import value_digest
 from swarm.net import wire
 from swarm.round.acceptor import Acceptor
 from swarm.round.lead import Leader
-from tests.simulated.home import context
+from tests.simulated.home import round_context
 from tests.simulation import Simulation, make_charter
 
 PEERS = 3
@@ -65,7 +65,7 @@ def test_results_are_on_disk_before_the_vote_for_them(monkeypatch: pytest.Monkey
         sim = await start_swarm()
 
         async def accept(acceptor: Acceptor, round_number: int, ballot: wire.Ballot, value: bytes) -> Any:
-            (voter,) = (number for number in range(PEERS) if context(sim, number).replica.acceptor is acceptor)
+            (voter,) = (number for number in range(PEERS) if round_context(sim, number).replica.acceptor is acceptor)
             had_results.append(value_digest(value) in sim.peers[voter].disk.results)
             return await real_accept(acceptor, round_number, ballot, value)
 
@@ -73,7 +73,7 @@ def test_results_are_on_disk_before_the_vote_for_them(monkeypatch: pytest.Monkey
         monkeypatch.setattr(Acceptor, "accept", accept)
         await sim.until_round(3)
         await sim.finish()
-        assert len(sim.peers[0].of(events.RoundCommitted)) >= 3
+        assert len(sim.peers[0].events_of(events.RoundCommitted)) >= 3
 
     run_virtual(main())
     assert len(had_results) >= PEERS

@@ -116,7 +116,9 @@ class Strike:
         """Whether a peer has seen the heir take over."""
         assert self.victim is not None
         heir = self.sim.peers[self.victim].id
-        return any(event.owner == heir for peer in self.sim.peers.values() for event in peer.of(events.ChunkTakenOver))
+        return any(
+            event.owner == heir for peer in self.sim.peers.values() for event in peer.events_of(events.ChunkTakenOver)
+        )
 
 
 def participants_of(plan: ReducePlan, leader: int, chunks: int) -> dict[str, int]:
@@ -209,7 +211,7 @@ async def _strike(fault: str, levels: int, role: str) -> float:
         allowed_s = 2 * undisturbed_s + max(context(sim, number).limit_s(Phase.REDUCE, 1) for number in survivors)
     assert took_s <= allowed_s, f"took {took_s:.3f} s, {allowed_s:.3f} s are allowed; undisturbed {undisturbed_s:.3f} s"
     sim.check()
-    refused = {event.reason for peer in sim.peers.values() for event in peer.of(events.FrameRefused)}
+    refused = {event.reason for peer in sim.peers.values() for event in peer.events_of(events.FrameRefused)}
     assert all("no hello and request within" in reason for reason in refused), refused  # of a frozen peer's streams
     for number in {strike.victim, strike.dead_before} - {None}:
         assert number is not None
@@ -247,7 +249,9 @@ async def _leave(sim: Simulation, peer: SimPeer) -> None:
 
 def _seconds_of(sim: Simulation, number: int, round_number: int) -> float:
     """Seconds from a peer's update to its new base; 0 for a peer that heard of the round from others."""
-    return max((e.seconds for e in sim.peers[number].of(events.RoundCommitted) if e.round == round_number), default=0.0)
+    return max(
+        (e.seconds for e in sim.peers[number].events_of(events.RoundCommitted) if e.round == round_number), default=0.0
+    )
 
 
 def _undisturbed_s(sim: Simulation) -> float:
@@ -289,5 +293,5 @@ async def _come_back(sim: Simulation, victim: int) -> None:
 
 
 def _is_in_a_roster(peer: SimPeer, since: int) -> bool:
-    mine = [event for event in peer.of(events.RoundCommitted) if event.round > since]
+    mine = [event for event in peer.events_of(events.RoundCommitted) if event.round > since]
     return any(peer.id in event.peers for event in mine)

@@ -12,7 +12,7 @@ from swarm.charter.epochs import Rules
 from swarm.errors import PassportError
 from swarm.identity.peer_id import PeerId
 from swarm.round.polling import receive_documents
-from tests.governing import amendment, revocation
+from tests.governing import make_amendment, make_revocation
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 
 
@@ -37,7 +37,7 @@ def test_amendment_and_revocation_apply_between_rounds_and_verify_from_the_chart
         for number in range(5):
             await sim.start(number, jurisdiction="DE")
         await sim.until_round(2)
-        changed = amendment(genesis, MEMBER_KEYS[:4], from_round=5, reduce={"min_contributors": 2})
+        changed = make_amendment(genesis, MEMBER_KEYS[:4], from_round=5, reduce={"min_contributors": 2})
         await drop(sim, 1, changed)
         await sim.until_round(6)
         assert {sim.decided(0, number).value.epoch for number in (1, 2, 3, 4)} == {0}
@@ -48,7 +48,7 @@ def test_amendment_and_revocation_apply_between_rounds_and_verify_from_the_chart
         assert [in_force(sim, number).charter.reduce.min_contributors for number in range(5)] == [2] * 5
 
         gone = peer_identity(4).peer_id
-        await drop(sim, 3, revocation(genesis.run_id, MEMBER_KEYS[4].peer_id, [MEMBER_KEYS[4]], peer=gone))
+        await drop(sim, 3, make_revocation(genesis.run_id, MEMBER_KEYS[4].peer_id, [MEMBER_KEYS[4]], peer=gone))
         at = sim.committed(0)
         await sim.until_round(at + 4, 0, 1, 2, 3)
         last = sim.decided(0, at + 4)
@@ -59,7 +59,7 @@ def test_amendment_and_revocation_apply_between_rounds_and_verify_from_the_chart
         assert keeping is not None
         ended = [task.exception() for task in keeping.background_tasks if task.done()]
         assert any(isinstance(error, PassportError) and "revoked" in str(error) for error in ended)
-        refused = [event for number in range(4) for event in sim.peers[number].of(events.FrameRefused)]
+        refused = [event for number in range(4) for event in sim.peers[number].events_of(events.FrameRefused)]
         assert {event.reason for event in refused if event.peer == gone} >= {"not admitted: revoked"}
         assert len({sim.decided(n, at + 4).value.state_digest for n in range(4)}) == 1
 
@@ -82,10 +82,10 @@ def test_peers_that_come_late_or_come_back_learn_the_rules_from_records() -> Non
         genesis = sim.run_info.rules
         for number in range(3):
             await sim.start(number)
-        await drop(sim, 0, amendment(genesis, MEMBER_KEYS[:3], deadlines={"floor_s": 0.5}))
+        await drop(sim, 0, make_amendment(genesis, MEMBER_KEYS[:3], deadlines={"floor_s": 0.5}))
         await sim.until_round(3)
         sim.kill(2)
-        await drop(sim, 1, amendment(in_force(sim, 1), MEMBER_KEYS[:3], deadlines={"floor_s": 0.6}))
+        await drop(sim, 1, make_amendment(in_force(sim, 1), MEMBER_KEYS[:3], deadlines={"floor_s": 0.6}))
         await sim.until_round(sim.committed(0) + 3, 0, 1)
         await sim.start(2)
         await sim.start(3)
@@ -104,12 +104,12 @@ def test_a_second_amendment_of_one_epoch_is_refused_and_its_signers_are_named() 
         genesis = sim.run_info.rules
         for number in range(3):
             await sim.start(number)
-        await drop(sim, 0, amendment(genesis, MEMBER_KEYS[:3], deadlines={"floor_s": 0.5}))
+        await drop(sim, 0, make_amendment(genesis, MEMBER_KEYS[:3], deadlines={"floor_s": 0.5}))
         await sim.until_round(4)
-        await drop(sim, 2, amendment(genesis, MEMBER_KEYS[:3], deadlines={"floor_s": 0.9}))
+        await drop(sim, 2, make_amendment(genesis, MEMBER_KEYS[:3], deadlines={"floor_s": 0.9}))
         await sim.until_round(7)
         assert {in_force(sim, number).charter.deadlines.floor_s for number in range(3)} == {0.5}
-        (reported,) = sim.peers[2].of(events.MembersEquivocated)
+        (reported,) = sim.peers[2].events_of(events.MembersEquivocated)
         assert reported.epoch == 1
         assert set(reported.signers) == {key.peer_id for key in MEMBER_KEYS[:3]}
         sim.check()
@@ -130,7 +130,7 @@ def test_amendment_held_by_only_one_peer_spreads_when_a_round_forms(first: int) 
         engine = sim.peers[first].engine
         assert engine is not None
         assert engine.ctx is not None
-        receive_documents(engine.ctx, [amendment(sim.run_info.rules, MEMBER_KEYS[:3], deadlines={"floor_s": 0.5})])
+        receive_documents(engine.ctx, [make_amendment(sim.run_info.rules, MEMBER_KEYS[:3], deadlines={"floor_s": 0.5})])
         await sim.until_round(6, within_s=60)
         assert [in_force(sim, number).epoch for number in range(3)] == [1] * 3
         sim.check()
@@ -175,7 +175,7 @@ def test_passport_that_expires_mid_round_is_refused_in_later_rounds() -> None:
         assert short.id not in sim.decided(0, at + 2).roster.peers
         assert any(
             "expired" in event.reason
-            for event in sim.peers[0].of(events.FrameRefused) + sim.peers[1].of(events.FrameRefused)
+            for event in sim.peers[0].events_of(events.FrameRefused) + sim.peers[1].events_of(events.FrameRefused)
         )
         assert short.engine is not None
         ended = [task.exception() for task in short.engine.background_tasks if task.done()]
@@ -218,7 +218,7 @@ def test_a_value_that_has_votes_is_judged_by_the_rules_it_was_made_under() -> No
         async with asyncio.timeout(60):
             await voted.wait()
         leader, third = proposed
-        stricter = amendment(genesis, MEMBER_KEYS[:3], reduce={"max_rms": 1e-9})
+        stricter = make_amendment(genesis, MEMBER_KEYS[:3], reduce={"max_rms": 1e-9})
         for number in proposed:
             await drop(sim, number, stricter)
             await sim.start(number)

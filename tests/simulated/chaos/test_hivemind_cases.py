@@ -64,7 +64,7 @@ class GivenTrainer(FakeTrainer):
         self._tokens = tokens
         self.update_N = np.random.default_rng(number).standard_normal(ELEMENTS).astype(np.float32)
 
-    def made(self, head: Head) -> Update:
+    def make_update(self, head: Head) -> Update:
         return Update(self.update_N.copy(), self._tokens)
 
 
@@ -115,7 +115,7 @@ def test_allreduce_protocol(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
             assert data is not None
             mean = run.result_codec.decode(data, run.grid.length(chunk))
             np.testing.assert_allclose(mean, dense[run.grid.bounds(chunk)], rtol=0, atol=2e-6)
-        assert not any(peer.of(events.FrameRefused) for peer in sim.peers.values())
+        assert not any(peer.events_of(events.FrameRefused) for peer in sim.peers.values())
 
     with memoised():
         run_virtual(main())
@@ -126,7 +126,7 @@ def test_auxiliaries_alone_average_nothing_and_do_not_freeze(monkeypatch: pytest
         sim, _ = await begin(AUXILIARIES_ALONE, monkeypatch)
         with pytest.raises(TimeoutError):
             await sim.until_round(1, within_s=30)
-        reasons = {event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)}
+        reasons = {event.reason for peer in sim.peers.values() for event in peer.events_of(events.RoundAborted)}
         assert "nobody gave an update" in reasons
         await sim.finish()
         sim.check()

@@ -62,7 +62,7 @@ def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypat
         await sim.until_round(6)
         slow.add(sim.peers[SLOW].id)
         await sim.until_round(12, within_s=200)
-        left_out = [event for event in sim.peers[0].of(events.PeerLost) if event.peer == sim.peers[SLOW].id]
+        left_out = [event for event in sim.peers[0].events_of(events.PeerLost) if event.peer == sim.peers[SLOW].id]
         assert left_out
         assert late
         assert compared >= 30

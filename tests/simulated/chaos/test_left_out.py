@@ -27,7 +27,7 @@ from swarm.round.scorer import Scorer
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
-from tests.simulated.chaos.quality_votes import charter, falls, rises
+from tests.simulated.chaos.quality_votes import falling_loss, quality_charter, rising_loss
 from tests.simulated.chaos.rogue import ctx_of, three_peers
 from tests.simulation import Simulation, peer_identity
 
@@ -84,7 +84,7 @@ def hurried(made: Charter) -> Charter:
 
 
 def refusals(sim: Simulation, *numbers: int) -> set[str]:
-    return {event.reason for number in numbers for event in sim.peers[number].of(events.FrameRefused)}
+    return {event.reason for number in numbers for event in sim.peers[number].events_of(events.FrameRefused)}
 
 
 WAYS: dict[str, tuple[dict[str, bool], str]] = {
@@ -98,13 +98,13 @@ WAYS: dict[str, tuple[dict[str, bool], str]] = {
 def test_candidate_is_rejected_even_if_the_leader_omits_the_rejections(
     way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made, (options, reason) = hurried(charter(3)), WAYS[way]
+    made, (options, reason) = hurried(quality_charter(3)), WAYS[way]
     rogue = Rogue(made, monkeypatch, **options)
     others = [number for number in range(3) if number != rogue.number]
 
     async def main() -> None:
         sim = Simulation(made, seed=3)
-        sim.scores.update({rogue.number: falls} | dict.fromkeys(others, rises))
+        sim.scores.update({rogue.number: falling_loss} | dict.fromkeys(others, rising_loss))
         sim.scoring_s = lambda: 0.2  # twice, for the base and the candidate: less than the least deadline
         for number in range(3):
             await sim.start(number)
@@ -120,13 +120,13 @@ def test_candidate_is_rejected_even_if_the_leader_omits_the_rejections(
 
 def test_non_scoring_peers_of_a_member_respect_its_rejection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two of three members reject, each through one of its two peers. Those two peers alone could not block it."""
-    made = hurried(charter(6, members=3))  # peers n and n + 3 are of one member
+    made = hurried(quality_charter(6, members=3))  # peers n and n + 3 are of one member
     rogue = Rogue(made, monkeypatch)
     others = [number for number in range(6) if number % 3 != rogue.number % 3]
 
     async def main() -> None:
         sim = Simulation(made, seed=4)
-        sim.scores.update({rogue.number: falls} | dict.fromkeys(others[:2], rises))
+        sim.scores.update({rogue.number: falling_loss} | dict.fromkeys(others[:2], rising_loss))
         assert {number % 3 for number in others[:2]} == {number % 3 for number in others}
         for number in range(6):
             await sim.start(number)
@@ -143,13 +143,13 @@ def test_non_scoring_peers_of_a_member_respect_its_rejection(monkeypatch: pytest
 def test_witnesses_make_no_quorum_for_a_value_without_the_rejections(monkeypatch: pytest.MonkeyPatch) -> None:
     """With two witnesses, the rogue would have three of five votes if they trusted it when it leads again."""
     watching = (peer_identity(8).peer_id, peer_identity(9).peer_id)
-    made = hurried(charter(3, witnesses=watching))
+    made = hurried(quality_charter(3, witnesses=watching))
     rogue = Rogue(made, monkeypatch)
     others = [number for number in range(3) if number != rogue.number]
 
     async def main() -> None:
         sim = Simulation(made, seed=3)
-        sim.scores.update({rogue.number: falls} | dict.fromkeys(others, rises))
+        sim.scores.update({rogue.number: falling_loss} | dict.fromkeys(others, rising_loss))
         sim.training_s = lambda: 1.0  # without a late member, since one rejection of two is no majority
         for number in (8, 9):
             await sim.start_witness(number)
@@ -168,8 +168,8 @@ def test_dead_member_costs_the_leader_only_the_minimum_deadline() -> None:
     """The member dies while it scores. The others wait for its vote as long as every leader waits for it."""
 
     async def main() -> None:
-        sim = Simulation(charter(4), seed=3)
-        sim.scores.update(dict.fromkeys(range(4), falls))
+        sim = Simulation(quality_charter(4), seed=3)
+        sim.scores.update(dict.fromkeys(range(4), falling_loss))
         for number in range(4):
             await sim.start(number)
         await sim.until_round(2)
@@ -186,7 +186,7 @@ def test_dead_member_costs_the_leader_only_the_minimum_deadline() -> None:
         at = sim.committed(0)
         await sim.until_round(at + 2, 0, 1, 2)
         assert not sim.is_alive(3)
-        assert not any(sim.peers[number].of(events.FrameRefused) for number in range(3))
+        assert not any(sim.peers[number].events_of(events.FrameRefused) for number in range(3))
         await sim.finish()
         sim.check()
 
@@ -219,8 +219,8 @@ def test_private_member_votes_only_if_its_policy_allows_and_reveals_no_figure(la
     """The member's training and held-out text are private. It gives no update, and no figure with its verdict."""
 
     async def main() -> None:
-        sim = Simulation(charter(3, QualityVotes(tolerance_percent=1.0)), seed=3)
-        sim.scores.update({0: falls, 1: falls, 2: rises})
+        sim = Simulation(quality_charter(3, QualityVotes(tolerance_percent=1.0)), seed=3)
+        sim.scores.update({0: falling_loss, 1: falling_loss, 2: rising_loss})
         for number in range(3):
             peer = await sim.start(number)
             if number == 2 and peer.engine is not None:
@@ -237,6 +237,6 @@ def test_private_member_votes_only_if_its_policy_allows_and_reveals_no_figure(la
             assert (vote.change_percent is None) == (label is Label.PRIVATE)
         else:
             assert set(cast_votes) == {sim.peers[0].id, sim.peers[1].id}
-            assert any("private_data" in event.text for event in sim.peers[2].of(events.Note))
+            assert any("private_data" in event.text for event in sim.peers[2].events_of(events.Note))
 
     run_virtual(main())

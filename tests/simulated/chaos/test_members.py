@@ -29,7 +29,7 @@ def test_member_with_most_peers_is_no_quorum_but_two_small_members_are() -> None
         for number in (3, 6, 9):  # three more peers of member 0
             await sim.start(number)
         async with asyncio.timeout(60):
-            while not any(len(event.peers) == 6 for event in sim.peers[1].of(events.RoundCommitted)):  # noqa: ASYNC110
+            while not any(len(event.peers) == 6 for event in sim.peers[1].events_of(events.RoundCommitted)):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         minted = (0, 3, 6, 9)
         sim.network.partition([sim.peers[number].id for number in minted], [sim.peers[number].id for number in (1, 2)])
@@ -39,7 +39,7 @@ def test_member_with_most_peers_is_no_quorum_but_two_small_members_are() -> None
             "four peers of one member are no quorum"
         )
         assert min(sim.committed(number) for number in (1, 2)) > last_committed + 2, "and two peers of two members are"
-        began = sim.peers[0].of(events.IslandBegan)[-1]
+        began = sim.peers[0].events_of(events.IslandBegan)[-1]
         assert (began.present, began.needed) == (1, 1.5)
         sim.network.heal()
         await sim.until_round(max(sim.committed(number) for number in (1, 2)) + 2, within_s=60)

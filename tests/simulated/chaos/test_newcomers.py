@@ -36,7 +36,7 @@ async def three_trained(rounds: int) -> Simulation:
 async def end(sim: Simulation, more: int) -> None:
     """Everybody, the newcomer too, commits some rounds more on one base."""
     await sim.until_round(sim.committed(0) + more, 0, LATE, within_s=200)
-    joined = sim.peers[LATE].of(events.RoundCommitted)
+    joined = sim.peers[LATE].events_of(events.RoundCommitted)
     assert any(sim.peers[LATE].id in event.contributors for event in joined)
     assert sim.errors == []
     assert sim.network.errors == []
@@ -63,7 +63,7 @@ def test_a_kill_does_not_lose_an_update_that_a_round_was_committed_without() -> 
         await sim.until_round(2, 0, within_s=30)
         await asyncio.sleep(5)
         before = sim.peers[0].engine.training.updates  # type: ignore[union-attr]
-        assert [event.kept for event in sim.peers[0].of(events.UpdateLate)] == [True, True]
+        assert [event.kept for event in sim.peers[0].events_of(events.UpdateLate)] == [True, True]
         assert before is not None
         assert before.carried_tokens == 1000
         residual_N = await before._residual.values(0)
@@ -76,7 +76,7 @@ def test_a_kill_does_not_lose_an_update_that_a_round_was_committed_without() -> 
         assert np.array_equal(await after._residual.values(0), residual_N)
         assert np.abs(residual_N).max() > 0.01
         await sim.until_round(3)
-        assert sim.peers[0].id in sim.peers[1].of(events.RoundCommitted)[-1].contributors
+        assert sim.peers[0].id in sim.peers[1].events_of(events.RoundCommitted)[-1].contributors
         await sim.finish()
         sim.check()
 
@@ -95,9 +95,9 @@ def test_newcomer_that_is_ready_minutes_early_waits_for_the_others(fast_s: float
         await sim.until_round(1)
         await sim.start(LATE, training_s=lambda: fast_s)
         await sim.until_round(4, 0)
-        rounds = sim.peers[0].of(events.RoundCommitted)[1:]
+        rounds = sim.peers[0].events_of(events.RoundCommitted)[1:]
         assert all(sim.peers[LATE].id in event.contributors and event.attempt == 1 for event in rounds)
-        assert sim.peers[LATE].of(events.UpdateLate) == []
+        assert sim.peers[LATE].events_of(events.UpdateLate) == []
         await sim.finish()
         sim.check()
 
@@ -115,8 +115,8 @@ def test_voting_peers_that_are_ready_early_report_nobody_as_missing(seed: int) -
             await sim.start(number, training_s=partial(float, 120 if number > 1 else 10))
         await sim.until_round(4)
         for number in range(5):
-            assert sim.peers[number].of(events.QuorumMissing) == []
-            assert all(event.attempt == 1 for event in sim.peers[number].of(events.RoundCommitted))
+            assert sim.peers[number].events_of(events.QuorumMissing) == []
+            assert all(event.attempt == 1 for event in sim.peers[number].events_of(events.RoundCommitted))
         asked_s = asyncio.get_running_loop().time()
         await asyncio.sleep(60)
         sim.kill(2)
@@ -146,11 +146,11 @@ def test_one_slow_peer_shortens_nobodys_rounds() -> None:
             await sim.start(number, training_s=slow_from_the_fifth if number == 1 else partial(float, 60 + number / 5))
         await sim.until_round(16, within_s=16 * 66)
         ids = [sim.peers[number].id for number in range(3)]
-        given = [set(event.contributors) for event in sim.peers[0].of(events.RoundCommitted)]
+        given = [set(event.contributors) for event in sim.peers[0].events_of(events.RoundCommitted)]
         assert all({ids[0], ids[2]} <= peers for peers in given)
         assert sum(ids[1] in peers for peers in given) >= 5
-        assert not sim.peers[0].of(events.UpdateLate)
-        assert not sim.peers[2].of(events.UpdateLate)
+        assert not sim.peers[0].events_of(events.UpdateLate)
+        assert not sim.peers[2].events_of(events.UpdateLate)
         await sim.finish()
         sim.check()
 
@@ -176,7 +176,7 @@ async def unequal(times_s: list[float], charter: Charter, rounds: int, within_s:
 def test_leader_with_a_quorum_closes_the_roster_at_its_deadline() -> None:
     async def main() -> None:
         sim = await unequal([10.0, 60.0, 100.0], make_charter(3, ceiling_s=30.0), 1, 95.0)
-        assert [event.attempt for event in sim.peers[0].of(events.RoundCommitted)] == [1]
+        assert [event.attempt for event in sim.peers[0].events_of(events.RoundCommitted)] == [1]
         await sim.finish()
         sim.check()
 
@@ -189,11 +189,11 @@ def test_a_death_among_slow_peers_makes_no_attempt_fail_and_nobody_late() -> Non
         sim = await unequal([10.0, 10.0, 100.0, 100.0, 100.0], make_charter(5, ceiling_s=30.0), 2, 230.0)
         sim.kill(4)
         await sim.until_round(3, 0, 1, 2, 3, within_s=110.0)
-        last = sim.peers[0].of(events.RoundCommitted)[-1]
+        last = sim.peers[0].events_of(events.RoundCommitted)[-1]
         assert last.attempt == 1
         assert len(last.contributors) == 4
         for number in range(4):
-            assert not sim.peers[number].of(events.QuorumMissing)
+            assert not sim.peers[number].events_of(events.QuorumMissing)
         await sim.finish()
         sim.check()
 
@@ -241,7 +241,7 @@ def test_a_newcomer_killed_in_its_download_comes_back_and_takes_part() -> None:
         async with asyncio.timeout(60):
             while sim.is_alive(LATE):  # noqa: ASYNC110 (virtual time)
                 await asyncio.sleep(0.05)
-        assert sim.peers[LATE].of(events.StateReady) == []
+        assert sim.peers[LATE].events_of(events.StateReady) == []
         before = pieces  # pieces on their way to the dead peer included
         await sim.start(LATE)
         await end(sim, 3)
@@ -272,9 +272,9 @@ def test_source_that_corrupts_every_piece_is_dropped_from_the_download(
         monkeypatch.setattr(rogue._state_server, "give_state", lie)
         late = await sim.start(LATE)
         await end(sim, 2)
-        lost = [event for event in late.of(events.PeerLost) if event.role == "donor"]
+        lost = [event for event in late.events_of(events.PeerLost) if event.role == "donor"]
         assert [event.peer for event in lost if "not what its digest says" in event.reason] == [sim.peers[liar].id]
-        assert late.of(events.StateReady)[0].source == "download"
+        assert late.events_of(events.StateReady)[0].source == "download"
 
     with memoised():
         run_virtual(main())

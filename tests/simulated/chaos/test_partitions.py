@@ -19,7 +19,7 @@ from swarm.node.training.update_states import PARTITIONED
 from swarm.sync.forks import weight_of
 from tests.long import LONG, lab_after
 from tests.simulated.chaos.checks import check_bugs
-from tests.simulated.home import until
+from tests.simulated.home import wait_until
 from tests.simulation import Simulation, make_charter, peer_identity
 
 IDS = tuple(peer_identity(number).peer_id for number in range(8))
@@ -95,19 +95,19 @@ def test_side_without_a_quorum_commits_nothing_and_reports_the_partition() -> No
         last_committed = sim.committed(0)
         went = sim.committed(2)
         assert went > last_committed + 3
-        began = [sim.peers[number].of(events.IslandBegan) for number in (0, 1)]
+        began = [sim.peers[number].events_of(events.IslandBegan) for number in (0, 1)]
         for found in began:
             assert (found[-1].present, found[-1].needed) == (2, 2.5)
             assert found[-1].trains
             assert set(found[-1].missing) == {IDS[number] for number in (2, 3, 4)}
-        assert not any(sim.peers[number].of(events.IslandBegan) for number in (2, 3, 4))
+        assert not any(sim.peers[number].events_of(events.IslandBegan) for number in (2, 3, 4))
         sim.network.heal()
         healed = max(tops(sim).values())
         await sim.until_round(healed + 2, within_s=60)
         heads = {sim.peers[number].engine.ctx.head.round for number in range(5)}  # type: ignore[union-attr]
         assert max(heads) <= healed + 4
         for number in (0, 1):
-            assert [event.updates > 0 for event in sim.peers[number].of(events.IslandEnded)] == [True]
+            assert [event.updates > 0 for event in sim.peers[number].events_of(events.IslandEnded)] == [True]
         await sim.until_round(healed + 4)
         latest = sim.decided(2, healed + 4)
         assert {IDS[0], IDS[1]} <= set(latest.roster.peers)
@@ -122,21 +122,21 @@ def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
     async def main() -> None:
         sim = await started(make_charter(4, ceiling_s=6.0), 4)
         closed = asyncio.Event()
-        sim.peers[0].show = lambda event: closed.set() if isinstance(event, events.RosterReady) else None
+        sim.peers[0].on_event = lambda event: closed.set() if isinstance(event, events.RosterReady) else None
         await asyncio.wait_for(closed.wait(), 60)
         split(sim, (0,), (1, 2, 3))
         opened = sim.committed(0) + 1
         await asyncio.sleep(60)
         assert sim.committed(0) == opened - 1
         assert sim.committed(1) > opened + 3
-        (began,) = sim.peers[0].of(events.IslandBegan)
+        (began,) = sim.peers[0].events_of(events.IslandBegan)
         assert began.trains
         sim.network.heal()
         healed = sim.committed(1)
         await sim.until_round(healed + 5, within_s=60)
-        (caught_up,) = sim.peers[0].of(events.CaughtUp)
-        assert [event.updates for event in sim.peers[0].of(events.IslandEnded)] == [1]
-        late = [(event.round, event.kept, event.reason) for event in sim.peers[0].of(events.UpdateLate)]
+        (caught_up,) = sim.peers[0].events_of(events.CaughtUp)
+        assert [event.updates for event in sim.peers[0].events_of(events.IslandEnded)] == [1]
+        late = [(event.round, event.kept, event.reason) for event in sim.peers[0].events_of(events.UpdateLate)]
         assert IDS[0] in sim.decided(1, opened).roster.peers, "it may have been counted"
         assert late == [(opened, True, PARTITIONED)], "what was made beside it, and nothing twice"
         assert caught_up.to_round <= healed + 3
@@ -157,7 +157,7 @@ def test_undialable_voting_peers_are_reported_missing_once_they_stop_announcing(
             sim.kill(number)
         await asyncio.sleep(60)
         for number in (0, 1):
-            reported = sim.peers[number].of(events.IslandBegan)
+            reported = sim.peers[number].events_of(events.IslandBegan)
             assert reported
             assert set(reported[-1].missing) == {IDS[2], IDS[3], IDS[4]}
         await sim.start(3, dialable=False)
@@ -203,10 +203,10 @@ def test_both_sides_continue_and_the_heavier_chain_wins() -> None:
         assert all(heavier[number] == digest for number, digest in before[2].items()), "the heavier side keeps its own"
         assert any(heavier.get(number) != digest for number, digest in lighter.items())
         for number in (0, 1):
-            (switched,) = sim.peers[number].of(events.ChainSwitched)
+            (switched,) = sim.peers[number].events_of(events.ChainSwitched)
             assert switched.rounds_lost > 0
             assert 0 < switched.weight_lost < switched.weight_won
-        assert not any(sim.peers[number].of(events.ChainSwitched) for number in (2, 3, 4))
+        assert not any(sim.peers[number].events_of(events.ChainSwitched) for number in (2, 3, 4))
         await sim.finish()
         check_bugs(sim)
 
@@ -244,7 +244,7 @@ def test_two_members_outweigh_three_peers_of_one() -> None:
         await healed_to_one(sim)
         assert all(records_of(sim, 0)[number] == digest for number, digest in before.items())
         for number in (0, 3, 6):
-            (switched,) = sim.peers[number].of(events.ChainSwitched)
+            (switched,) = sim.peers[number].events_of(events.ChainSwitched)
             assert switched.weight_lost == switched.rounds_lost, "one a round: whose peers they are is one member"
             assert switched.weight_lost < switched.weight_won
         await sim.finish()
@@ -270,10 +270,10 @@ def test_volunteers_that_stay_together_outweigh_one_that_is_quicker_alone() -> N
         sim.network.heal()
         await healed_to_one(sim)
         assert all(records_of(sim, 0)[number] == digest for number, digest in before.items())
-        (switched,) = sim.peers[0].of(events.ChainSwitched)
+        (switched,) = sim.peers[0].events_of(events.ChainSwitched)
         assert switched.weight_lost == switched.rounds_lost
         assert switched.weight_won > switched.weight_lost
-        assert not any(sim.peers[number].of(events.ChainSwitched) for number in (1, 2, 3))
+        assert not any(sim.peers[number].events_of(events.ChainSwitched) for number in (1, 2, 3))
         await sim.finish()
         check_bugs(sim)
 
@@ -291,7 +291,7 @@ def test_lighter_chain_is_abandoned_even_after_a_long_partition() -> None:
         await healed_to_one(sim)
         now = records_of(sim, 0)
         assert all(now[number] == digest for number, digest in before.items())
-        apart = sim.peers[0].of(events.ChainsApart)
+        apart = sim.peers[0].events_of(events.ChainsApart)
         assert apart
         assert "--state" in apart[0].reason
         await sim.finish()
@@ -339,9 +339,11 @@ def test_heavier_chain_with_a_withheld_state_pauses_nobody_permanently(monkeypat
         for number in (1, 2):
             sim.trainers[number]._seconds = lambda: 1000.0
         sim.network.heal()
-        await until(lambda: sum("asks again later" in note.text for note in sim.peers[0].of(events.Note)) == 2)
+        await wait_until(
+            lambda: sum("asks again later" in note.text for note in sim.peers[0].events_of(events.Note)) == 2
+        )
         await sim.until_round(sim.committed(0) + 1, 0, within_s=120)
-        assert not sim.peers[0].of(events.ChainSwitched)
+        assert not sim.peers[0].events_of(events.ChainSwitched)
         await sim.finish()
         check_bugs(sim)
 

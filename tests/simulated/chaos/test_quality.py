@@ -17,13 +17,13 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from tests.long import LONG
-from tests.simulated.chaos.quality_votes import RULE, charter, falls, rises, swarm
+from tests.simulated.chaos.quality_votes import RULE, falling_loss, quality_charter, rising_loss, start_scoring_swarm
 from tests.simulation import Simulation, make_charter, peer_identity
 
 
 def test_rejected_candidate_keeps_the_base_and_uses_up_its_round_number() -> None:
     async def main() -> None:
-        sim = await swarm({0: rises, 1: rises, 2: falls}, charter(3))
+        sim = await start_scoring_swarm({0: rising_loss, 1: rising_loss, 2: falling_loss}, quality_charter(3))
         await sim.until_round(3)
         await sim.finish()
         sim.check()
@@ -36,8 +36,8 @@ def test_rejected_candidate_keeps_the_base_and_uses_up_its_round_number() -> Non
             assert value.state_digest == value.base_digest == position.state_digest != value.candidate
             position = ChainPosition.after(sim.run_info, decided)
         for peer in sim.peers.values():
-            assert not peer.of(events.RoundCommitted)
-            reported = peer.of(events.RoundRejected)
+            assert not peer.events_of(events.RoundCommitted)
+            reported = peer.events_of(events.RoundRejected)
             assert [event.round for event in reported[:3]] == [1, 2, 3]
             assert (reported[0].rejecting, reported[0].accepting, reported[0].silent) == (2, 1, 0)
 
@@ -46,7 +46,7 @@ def test_rejected_candidate_keeps_the_base_and_uses_up_its_round_number() -> Non
 
 def test_candidate_accepted_by_half_of_the_members_is_committed_with_the_votes() -> None:
     async def main() -> None:
-        sim = await swarm({0: falls, 1: rises}, charter(2))
+        sim = await start_scoring_swarm({0: falling_loss, 1: rising_loss}, quality_charter(2))
         await sim.until_round(3)
         await sim.finish()
         sim.check()
@@ -66,7 +66,7 @@ def test_candidate_accepted_by_half_of_the_members_is_committed_with_the_votes()
 def test_silence_counts_as_the_charter_says(silence: str) -> None:
     async def main() -> None:
         rule = QualityVotes(silence="accept" if silence == "accept" else "reject")
-        sim = await swarm({0: falls}, charter(3, rule))
+        sim = await start_scoring_swarm({0: falling_loss}, quality_charter(3, rule))
         await sim.until_round(2)
         await sim.finish()
         sim.check()
@@ -79,9 +79,9 @@ def test_silence_counts_as_the_charter_says(silence: str) -> None:
 def test_a_model_that_diverged_is_rejected() -> None:
     async def main() -> None:
         def diverges(base_N: np.ndarray) -> float:
-            return 1.0 if np.array_equal(base_N, sim.base_zero()) else float("inf")
+            return 1.0 if np.array_equal(base_N, sim.initial_weights()) else float("inf")
 
-        sim = Simulation(charter(3), seed=1)
+        sim = Simulation(quality_charter(3), seed=1)
         sim.scores.update({0: diverges, 1: diverges})
         for number in range(3):
             await sim.start(number)
@@ -97,12 +97,14 @@ def test_members_are_counted_and_not_their_peers() -> None:
     """Three of five peers reject, but once each member's vote is split among its peers, the members are tied."""
 
     async def main() -> None:
-        made = charter(5, members=3)  # peer n is of member n mod 3: 0 and 3, 1 and 4, 2
-        sim = await swarm({0: rises, 3: rises, 2: falls, 1: falls, 4: rises}, made)
+        made = quality_charter(5, members=3)  # peer n is of member n mod 3: 0 and 3, 1 and 4, 2
+        sim = await start_scoring_swarm(
+            {0: rising_loss, 3: rising_loss, 2: falling_loss, 1: falling_loss, 4: rising_loss}, made
+        )
         await sim.until_round(2)
         await sim.finish()
         sim.check()
-        reported = sim.peers[0].of(events.RoundCommitted)
+        reported = sim.peers[0].events_of(events.RoundCommitted)
         assert reported
         assert not sim.decided(0, 1).value.is_rejected
 
@@ -114,7 +116,7 @@ def test_a_newcomer_follows_a_chain_with_rejections_and_kills_lose_none() -> Non
     """Peers die by SIGKILL and come back while some rounds are rejected: one chain, one base, and it replays."""
 
     async def main(seed: int) -> None:
-        sim = Simulation(charter(4), seed=seed)
+        sim = Simulation(quality_charter(4), seed=seed)
         numbers = sim.random.sample(range(10_000), 50)
 
         def moody(base_N: np.ndarray) -> float:
@@ -149,8 +151,8 @@ def test_a_rejection_that_was_voted_for_is_proposed_again() -> None:
     """The leader dies once a quorum has voted for a rejection. The next leader decides the same value."""
 
     async def main() -> None:
-        sim = Simulation(charter(3), seed=5)
-        sim.scores.update({0: rises, 1: rises, 2: rises})
+        sim = Simulation(quality_charter(3), seed=5)
+        sim.scores.update({0: rising_loss, 1: rising_loss, 2: rising_loss})
         died: list[int] = []
 
         def dies_when_a_follower_has_voted(number: int) -> None:
@@ -193,7 +195,7 @@ def _values(promises: list) -> list[bytes]:
 
 def test_a_value_that_does_not_follow_from_its_votes_is_refused() -> None:
     async def main() -> None:
-        sim = await swarm({0: rises, 1: rises, 2: falls}, charter(3))
+        sim = await start_scoring_swarm({0: rising_loss, 1: rising_loss, 2: falling_loss}, quality_charter(3))
         await sim.until_round(1)
         await sim.finish()
         value = sim.decided(0, 1).value
@@ -221,7 +223,7 @@ def test_a_value_that_does_not_follow_from_its_votes_is_refused() -> None:
 
 def test_without_a_floor_a_value_carries_no_votes() -> None:
     async def main() -> None:
-        sim = await swarm({0: rises, 1: rises, 2: rises}, make_charter(3))
+        sim = await start_scoring_swarm({0: rising_loss, 1: rising_loss, 2: rising_loss}, make_charter(3))
         await sim.until_round(1)
         await sim.finish()
         sim.check()

@@ -85,7 +85,7 @@ def test_run_that_lost_its_majority_resumes_only_after_a_founders_restart() -> N
         assert head_of(sim, 0) == (last_committed, record), "a minority has committed"
         give(sim.peers[0], document(sim.charter, last_committed, record, (0, 1)))
         await sim.until_round(last_committed + 3, 0, 1)
-        assert [event.term for event in sim.peers[1].of(events.Restarted)] == [1], "handed over by the protocol"
+        assert [event.term for event in sim.peers[1].events_of(events.Restarted)] == [1], "handed over by the protocol"
         await sim.start(5)
         await sim.until_round(last_committed + 6)
         await sim.start(2)  # the dead come back, and their term is over
@@ -163,7 +163,7 @@ def test_the_higher_term_wins_over_a_majority_that_was_only_away() -> None:
         sim.network.heal()
         await asyncio.sleep(20)
         await sim.until_round(max(sim.committed(number) for number in range(5)) + 2)
-        switched = [sim.peers[number].of(events.ChainSwitched) for number in (2, 3, 4)]
+        switched = [sim.peers[number].events_of(events.ChainSwitched) for number in (2, 3, 4)]
         assert all(len(found) == 1 and found[0].fork_round == last_committed for found in switched)
         digests = {sim.decided(number, last_committed + 1).digest for number in range(5)}
         assert len(digests) == 1
@@ -260,7 +260,7 @@ def test_invalid_restarts_are_refused_with_a_reason() -> None:
                 give(peer, bad)
         give(peer, document(rules, last_committed, bytes(32), (0, 1)))
         await asyncio.sleep(10)
-        assert any("waits for a peer with that chain" in note.text for note in peer.of(events.Note))
+        assert any("waits for a peer with that chain" in note.text for note in peer.events_of(events.Note))
         assert sim.committed(0) == last_committed
         good = document(rules, last_committed, record, (0, 1), term=2)
         give(peer, good)

@@ -161,14 +161,14 @@ def check_unchanged(target: SimPeer, abandoned: list[FakeTrainer]) -> None:
     assert target.engine.ctx is not None
     assert target.task is not None
     moved = (events.AttemptStarted, events.RoundAborted, events.RoundCommitted, events.CaughtUp, events.UpdateLate)
-    assert not any(isinstance(event, moved) for event in target.seen)
+    assert not any(isinstance(event, moved) for event in target.event_log)
     assert target.engine.ctx.replica.acceptor.state == AcceptorState(0)
     assert abandoned == []
     assert not target.task.done()
 
 
 def refusals(target: SimPeer) -> int:
-    return sum(event.peer == ROGUE.peer_id for event in target.of(events.FrameRefused))
+    return sum(event.peer == ROGUE.peer_id for event in target.events_of(events.FrameRefused))
 
 
 @pytest.mark.parametrize("request_of", each(REFUSED))

@@ -61,7 +61,7 @@ def test_vote_reported_by_a_newcomer_is_not_proposed(is_readable: bool) -> None:
         opened = ctx.round
         await sim.until_round(opened, 0, 1, 2, within_s=10)
         assert {peer.id for peer in map(sim.peers.get, range(3)) if peer} <= set(sim.decided(0, opened).roster.peers)
-        assert not any(sim.peers[number].of(events.RoundAborted) for number in range(3))
+        assert not any(sim.peers[number].events_of(events.RoundAborted) for number in range(3))
         await sim.finish()
         sim.check()
 
@@ -96,7 +96,7 @@ def test_only_the_leader_can_call_an_attempt_and_the_jump_is_bounded() -> None:
         await asyncio.sleep(5)
         ctx = ctx_of(sim, 0)
         await Rogue(sim).send(0, wire.CallToAttempt(ctx.round, ctx.ballot(5)))
-        await until(lambda: bool(sim.peers[0].of(events.FrameRefused)))
+        await until(lambda: bool(sim.peers[0].events_of(events.FrameRefused)))
         assert ctx.inbox.called_attempt <= 1
         ctx.receive_status(sim.peers[1].id, wire.Status(0, b"", MAX_ATTEMPT * 2, ""))
         assert ctx.inbox.called_attempt == ctx.open_round.attempt + MAX_ATTEMPT_SKIP
@@ -137,7 +137,7 @@ def test_live_but_hanging_leader_is_abandoned(monkeypatch: pytest.MonkeyPatch) -
         sim = await three_peers()
         await sim.until_round(3, within_s=90)
         assert hung
-        reasons = {event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)}
+        reasons = {event.reason for peer in sim.peers.values() for event in peer.events_of(events.RoundAborted)}
         assert "the leader is alive, but no proposal came from it in time" in reasons
         await sim.finish()
         sim.check()
@@ -209,7 +209,7 @@ def test_a_mean_of_too_few_members_is_not_committed_where_states_cross_borders()
         await sim.start(1)
         with pytest.raises(TimeoutError):
             await sim.until_round(1, within_s=60)
-        reasons = {event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)}
+        reasons = {event.reason for peer in sim.peers.values() for event in peer.events_of(events.RoundAborted)}
         assert "nobody gave an update" in reasons  # its owners made no mean of the two that could cross
         await sim.start(2)
         await sim.until_round(3, within_s=120)

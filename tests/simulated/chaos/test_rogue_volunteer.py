@@ -16,7 +16,14 @@ from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
 from swarm.sovereignty.privacy import Spent
 from tests.long import LONG
-from tests.simulated.home import context, counted, end, home_run, more_rounds, voters
+from tests.simulated.home import (
+    counted_peers,
+    finish_and_check,
+    round_context,
+    run_more_rounds,
+    start_timed_run,
+    voting_peers,
+)
 from tests.simulation import Simulation
 
 SPENT = Spent("sequence", 1.0, 1e-6, 1.0, 1.0, 3, "made up")
@@ -24,8 +31,8 @@ SPENT = Spent("sequence", 1.0, 1e-6, 1.0, 1.0, 3, "made up")
 
 
 async def with_rogue() -> tuple[Simulation, int]:
-    sim = await home_run(3, rounds=2)
-    (rogue,) = {1, 2, 3} - voters(sim, 0)
+    sim = await start_timed_run(3, rounds=2)
+    (rogue,) = {1, 2, 3} - voting_peers(sim, 0)
     return sim, rogue
 
 
@@ -56,10 +63,10 @@ def test_join_that_would_invalidate_the_roster_is_left_out(fault: str, monkeypat
             return ctx.peer.seal(replace(wire.decode(sealed.payload, wire.Join), privacy=SPENT, **JOINS[fault](ctx)))
 
         monkeypatch.setattr(follow, "make_signed_join", changed)
-        await more_rounds(sim, 2, *voters(sim, 0))
-        assert counted(sim, 0) == {1, 2, 3} - {rogue}
+        await run_more_rounds(sim, 2, *voting_peers(sim, 0))
+        assert counted_peers(sim, 0) == {1, 2, 3} - {rogue}
         assert sim.decided(0, sim.committed(0)).roster.ballot.attempt == 1
-        await end(sim)
+        await finish_and_check(sim)
 
     run_virtual(main())
 
@@ -67,13 +74,13 @@ def test_join_that_would_invalidate_the_roster_is_left_out(fault: str, monkeypat
 def test_a_statement_of_an_impossible_round_stops_no_peer() -> None:
     async def main() -> None:
         sim, rogue = await with_rogue()
-        ctx = context(sim, rogue)
+        ctx = round_context(sim, rogue)
         proof = ctx.peer.seal(wire.MeanMade(ctx.run.id, -1, b"", 0, False, b"", 9.0, 0.0, 1.0))
         join = follow.make_signed_join(ctx, ctx.ballot(1), None)
-        await ctx.peer.push([sim.peers[number].id for number in voters(sim, 0)], wire.JoinRound(join, (proof,)))
-        await more_rounds(sim, 2)
-        assert any("impossible round" in event.reason for event in sim.peers[0].of(events.FrameRefused))
-        await end(sim)
+        await ctx.peer.push([sim.peers[number].id for number in voting_peers(sim, 0)], wire.JoinRound(join, (proof,)))
+        await run_more_rounds(sim, 2)
+        assert any("impossible round" in event.reason for event in sim.peers[0].events_of(events.FrameRefused))
+        await finish_and_check(sim)
 
     run_virtual(main())
 
@@ -83,8 +90,8 @@ def test_a_voter_that_reports_a_vote_for_a_made_up_value_stops_no_round(monkeypa
     """Nobody has that value's results. The other two voters show that it was not decided."""
 
     async def main() -> None:
-        sim = await home_run(2, rounds=2)
-        ctx = context(sim, 1)
+        sim = await start_timed_run(2, rounds=2)
+        ctx = round_context(sim, 1)
         proposed = dict[int, wire.Accepted]()
         honest_vote = shared_steps.vote
         honest_report = joining._reported_vote
@@ -108,9 +115,9 @@ def test_a_voter_that_reports_a_vote_for_a_made_up_value_stops_no_round(monkeypa
         monkeypatch.setattr(follow, "vote", vote)
         monkeypatch.setattr(joining, "_reported_vote", report)
         monkeypatch.setattr(Leader, "form", form)
-        await more_rounds(sim, 2)
+        await run_more_rounds(sim, 2)
         assert proposed
-        assert counted(sim, 0) == {1, 2}
-        await end(sim)
+        assert counted_peers(sim, 0) == {1, 2}
+        await finish_and_check(sim)
 
     run_virtual(main())

@@ -16,7 +16,7 @@ from tests.long import LONG, lab_after, long_after
 from tests.simulated.chaos import faults, schedules
 from tests.simulated.chaos.faults import Schedule
 from tests.simulated.chaos.schedules import play
-from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all
+from tests.simulated.chaos.seeds import Outcome, OverdueError, play_all, processor_time_limit
 from tests.simulated.chaos.upgraded import has_history
 from tests.summary import Spread
 
@@ -48,7 +48,7 @@ def test_a_schedule_that_once_failed_does_not_fail_again(seed: int) -> None:
 
 @pytest.mark.parametrize("offset", long_after(1, (0, 3, 5, 31, 48, 662)))
 def test_schedules_with_timed_rounds_keep_one_state_and_recover(offset: int) -> None:
-    assert play(schedules.CLOCKED + offset).rounds >= faults.MORE_ROUNDS
+    assert play(schedules.TIMED + offset).rounds >= faults.MORE_ROUNDS
 
 
 @pytest.mark.parametrize("offset", long_after(2, [*range(8), 48]))
@@ -119,7 +119,7 @@ def test_endless_schedule_fails_with_its_command(monkeypatch: pytest.MonkeyPatch
 
 
 def test_timeout_is_reported_even_if_its_alarm_causes_another_error() -> None:
-    with pytest.raises(OverdueError, match=r"no end after 0\.1 s"), at_most(0.1):
+    with pytest.raises(OverdueError, match=r"no end after 0\.1 s"), processor_time_limit(0.1):
         try:
             while True:
                 pass
@@ -164,7 +164,7 @@ def _fail_at_three(seed: int) -> Outcome:
     return Outcome((), Counter(kill=1), rounds=seed, recovery_s=float(seed))
 
 
-@pytest.mark.parametrize("seed", long_after(0, (703, schedules.CLOCKED + 705, schedules.ANY_RULES + 744)))
+@pytest.mark.parametrize("seed", long_after(0, (703, schedules.TIMED + 705, schedules.ANY_RULES + 744)))
 def test_schedules_with_contiguous_fragments_recover(seed: int) -> None:
     """The last one has secure sums."""
     assert play(seed).rounds >= faults.MORE_ROUNDS

@@ -49,7 +49,7 @@ class Marking(FakeTrainer):
         self._round = 0
         self._fragments = swarm.run_info.fragments
         self._z_N = torch.zeros(ELEMENTS)
-        self._weights = InnerSteps(tensor_spans({"z": self._z_N}), swarm.base_zero(), self._fragments)
+        self._weights = InnerSteps(tensor_spans({"z": self._z_N}), swarm.initial_weights(), self._fragments)
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
@@ -61,7 +61,7 @@ class Marking(FakeTrainer):
         self._round = head.round + 1
         return super().begin(head, seconds, keeps_steps=keeps_steps, is_fresh=is_fresh)
 
-    def made(self, head: Head) -> Update:
+    def make_update(self, head: Head) -> Update:
         self._z_N[self._number * BATCHES + self._swarm.position[self._number] :: CHUNK] -= MOVE
         self._swarm.position[self._number] += 1
         update_N = np.zeros(ELEMENTS, np.float32)
@@ -233,7 +233,7 @@ def test_a_restart_fetches_damaged_ranges_from_before_the_checkpoint_again() -> 
             await swarm.start(2)
             await swarm.until_round(7, within_s=60)
         assert swarm.batches(7, 2)
-        assert any("round 4 is damaged" in note.text for note in peer.of(events.Note))
+        assert any("round 4 is damaged" in note.text for note in peer.events_of(events.Note))
         swarm.check()
 
     run_virtual(main())

@@ -22,7 +22,7 @@ from swarm.sovereignty.privacy import Receipt
 from swarm.sovereignty.reasons import Reason
 from swarm.vector.secure_codes import Uint16Vector
 from tests.long import long_after
-from tests.simulated.chaos.secure_tap import Tap, context, watch_spending
+from tests.simulated.chaos.secure_tap import SecureSumTap, context, track_spent_updates
 from tests.simulation import SimPeer, Simulation, make_charter
 
 PEERS = 6
@@ -67,8 +67,8 @@ def test_the_committed_mean_is_that_of_everybodys_codes_exactly(across: bool) ->
 
         await started(sim)
         for peer in sim.peers.values():
-            peer.show = lambda event, peer=peer: watch(peer, event)
-        tap = Tap(sim)
+            peer.on_event = lambda event, peer=peer: watch(peer, event)
+        tap = SecureSumTap(sim)
         sim.network.on_frame = tap.on_frame
         await sim.until_round(3)
         run = sim.run_info
@@ -108,18 +108,18 @@ def test_a_death_in_any_phase_costs_at_most_an_update(
     kind: str, nth: int, across: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The survivors end that sum with a code, train anew if they had revealed, and commit without the dead peer."""
-    spent = watch_spending(monkeypatch)
+    spent = track_spent_updates(monkeypatch)
 
     async def main() -> None:
         sim = Simulation(wide_charter(across), seed=5, rounds=3)  # four peers a region, so three survivors suffice
         await started(sim, WIDE_PEERS)
         await sim.until_round(1)
-        tap = Tap(sim, kind, sim.peers[1].id, nth)
+        tap = SecureSumTap(sim, kind, sim.peers[1].id, nth)
         sim.network.on_frame = tap.on_frame
         survivors = [number for number in range(WIDE_PEERS) if number != 1]
         await sim.until_round(3, *survivors)
         assert tap.has_struck
-        ended = [event for number in survivors for event in sim.peers[number].of(events.SecureSumEnded)]
+        ended = [event for number in survivors for event in sim.peers[number].events_of(events.SecureSumEnded)]
         assert {event.code for event in ended} <= {"member_lost", "too_late", "incomplete"}
         for number in (2, 3):
             assert len(set(sim.decided(survivors[0], number).value.contributors)) == 1
@@ -132,7 +132,7 @@ def test_a_death_in_any_phase_costs_at_most_an_update(
 
 @pytest.mark.parametrize("seed", long_after(1, [11, 12]))
 def test_random_deaths_and_restarts_never_reuse_a_spent_update(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    watch_spending(monkeypatch)
+    track_spent_updates(monkeypatch)
 
     async def main() -> None:
         sim = Simulation(wide_charter(seed % 2 == 0), seed=seed, rounds=6)
@@ -152,7 +152,7 @@ def test_random_deaths_and_restarts_never_reuse_a_spent_update(seed: int, monkey
 
 
 def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    spent = watch_spending(monkeypatch)
+    spent = track_spent_updates(monkeypatch)
     masked = MaskedParts.masked
     liars = set[bytes]()
 
@@ -172,7 +172,7 @@ def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch
         monkeypatch.setattr(MaskedParts, "masked", lying)
         await started(sim)
         await sim.until_round(2)
-        ended = [event for peer in sim.peers.values() for event in peer.of(events.SecureSumEnded)]
+        ended = [event for peer in sim.peers.values() for event in peer.events_of(events.SecureSumEnded)]
         assert "out_of_range" in {event.code for event in ended}
         assert any(event.is_spent for event in ended)
         assert len(spent) >= 2 * PEERS + 3, "those who had revealed made other updates"
@@ -197,7 +197,7 @@ def test_update_denied_by_its_gate_is_not_waited_for(monkeypatch: pytest.MonkeyP
         await started(sim, WIDE_PEERS)
         await sim.until_round(3)
         kept = sim.peers[1]
-        assert [(event.round, event.code) for event in kept.of(events.UpdateDenied)] == [
+        assert [(event.round, event.code) for event in kept.events_of(events.UpdateDenied)] == [
             (number, "privacy_budget_spent") for number in (1, 2, 3)
         ]
         for number in (1, 2, 3):
@@ -208,7 +208,7 @@ def test_update_denied_by_its_gate_is_not_waited_for(monkeypatch: pytest.MonkeyP
                     participant for participant, peer in enumerate(decided.roster.peers) if peer != kept.id
                 )
             }
-        assert not any(peer.of(events.SecureSumEnded) for peer in sim.peers.values())
+        assert not any(peer.events_of(events.SecureSumEnded) for peer in sim.peers.values())
         sim.check()
         await sim.finish()
 
@@ -242,11 +242,11 @@ def test_a_leader_that_signs_two_rosters_gets_no_self_mask(monkeypatch: pytest.M
 
         monkeypatch.setattr(FollowerConnection, "send", equivocate)
         await started(sim, WIDE_PEERS)
-        tap = Tap(sim)
+        tap = SecureSumTap(sim)
         sim.network.on_frame = tap.on_frame
         await sim.until_round(2)
         assert lies, "the leader of attempt 1 has lied"
-        ended = [event for peer in sim.peers.values() for event in peer.of(events.SecureSumEnded)]
+        ended = [event for peer in sim.peers.values() for event in peer.events_of(events.SecureSumEnded)]
         assert ended
         assert not any(event.is_spent for event in ended)
         assert all(len(groups) == 2 for groups in tap.revealed.values()), "one sum a round was opened, and no other"
@@ -261,7 +261,7 @@ def test_region_with_too_few_members_contributes_nothing_and_the_others_continue
         sim = Simulation(charter(False), seed=7, rounds=2)
         for number in range(PEERS):
             await sim.start(number, jurisdiction="DE" if number < 4 else "JP")
-        tap = Tap(sim)
+        tap = SecureSumTap(sim)
         sim.network.on_frame = tap.on_frame
         await sim.until_round(2)
         decided = sim.decided(0, 2)
@@ -273,7 +273,7 @@ def test_region_with_too_few_members_contributes_nothing_and_the_others_continue
         lonely = {sim.peers[4].id, sim.peers[5].id}
         assert not lonely & {source for source, _ in tap.parts}
         assert not lonely & tap.revealed.keys()
-        assert {event.code for event in sim.peers[4].of(events.UpdateDenied)} == {"not_masked"}
+        assert {event.code for event in sim.peers[4].events_of(events.UpdateDenied)} == {"not_masked"}
         sim.check()
         await sim.finish()
 

@@ -105,6 +105,6 @@ async def _noticed_s(sim: SizedSimulation, number: int) -> float:
     """When a peer has given up the victim as an owner."""
     peer = sim.peers[number]
     victim = sim.peers[VICTIM].id
-    while (victim, "owner") not in {(event.peer, event.role) for event in peer.of(events.PeerLost)}:  # noqa: ASYNC110
+    while (victim, "owner") not in {(event.peer, event.role) for event in peer.events_of(events.PeerLost)}:  # noqa: ASYNC110
         await asyncio.sleep(0.5)
     return asyncio.get_running_loop().time()

@@ -79,7 +79,7 @@ def test_early_sum_from_a_non_owner_changes_nothing(word: Word, monkeypatch: pyt
             everyone = set(range(len(WHERE)))
             counted = [set(decided.roster.contributors(bitmap)) for bitmap in decided.value.contributors]
             assert all(participants == everyone for participants in counted), (number, counted)
-        assert not any(peer.of(events.PeerLost) for peer in sim.peers.values())
+        assert not any(peer.events_of(events.PeerLost) for peer in sim.peers.values())
         await sim.finish()
         sim.check()
 

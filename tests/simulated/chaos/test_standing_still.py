@@ -51,7 +51,7 @@ class IdleTrainer(FakeTrainer):
 
     _update_N = np.zeros(0, np.float32)
 
-    def made(self, head: Head) -> Update:
+    def make_update(self, head: Head) -> Update:
         if not self._update_N.size:
             self._update_N = np.full(head.base_N.size, 0.01, np.float32)
         return Update(self._update_N, 1000)

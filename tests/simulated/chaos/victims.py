@@ -1,9 +1,9 @@
 """Chooses the peer that a fault strikes."""
 
-from tests.simulated.home import context
+from tests.simulated.home import round_context
 from tests.simulation import Simulation
 
 
 def victim(sim: Simulation, *, leads: bool) -> int:
-    leader = context(sim, 0).ballot(1).leader
+    leader = round_context(sim, 0).ballot(1).leader
     return next(number for number, peer in sim.peers.items() if (peer.id == leader) == leads)

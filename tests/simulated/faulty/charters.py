@@ -16,7 +16,7 @@ from swarm.charter.rules import check_charter
 from swarm.compat.charters import without_older_peers
 from swarm.governance.draft import membership_tables
 from swarm.vector.digest import state_digest
-from tests.simulation import CREATED_S, MEMBER_KEYS, base_zero, peer_identity
+from tests.simulation import CREATED_S, MEMBER_KEYS, initial_weights, peer_identity
 
 CHUNK_ELEMENTS = 256
 CHUNKS = 8
@@ -76,7 +76,7 @@ def shrink_charter(charter: Charter) -> Charter:
     charter = changed(charter, model=model, reduce=changed(charter.reduce, chunk_elements=CHUNK_ELEMENTS))
 
     run = Run(charter)
-    digest = state_digest(run.grid, base_zero(elements), run.outer_optimizer.zero_state(elements))
+    digest = state_digest(run.grid, initial_weights(elements), run.outer_optimizer.zero_state(elements))
     charter = with_needs(changed(run.charter, model=changed(model, state_digest=digest.hex())))
     check_charter(charter)
     return charter

@@ -24,7 +24,7 @@ from swarm.round.lead import Leader
 from swarm.storage.head import Head
 from tests.simulated.chaos.checks import check_bugs
 from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter, shrink_charter
-from tests.simulated.home import context, voters
+from tests.simulated.home import round_context, voting_peers
 from tests.simulation import FakeTrainer, Simulation
 
 UPDATE_RMS = 0.01
@@ -82,7 +82,7 @@ class Scenario:
         self.first_round = 0
         self.spoil_update: Callable[[Update], Update] = lambda update: update
         self._commit_times_s: list[float] = []
-        patch.setattr(FakeTrainer, "made", lambda trainer, head: self._make_update(trainer, head))
+        patch.setattr(FakeTrainer, "make_update", lambda trainer, head: self._make_update(trainer, head))
 
     def _make_update(self, trainer: FakeTrainer, head: Head) -> Update:
         noise_N = trainer._random.standard_normal(DIRECTION_N.size)
@@ -105,12 +105,12 @@ class Scenario:
             await self.sim.start(number, trains=not is_server, dialable=number < 5)
         await self.sim.until_round(3)
 
-        self.faulty = min(voters(self.sim, 0) & {1, 2, 3, 4}, default=1)
-        self.ctx = context(self.sim, self.faulty)
+        self.faulty = min(voting_peers(self.sim, 0) & {1, 2, 3, 4}, default=1)
+        self.ctx = round_context(self.sim, self.faulty)
         self.first_round = self.sim.committed(0) + 1
         self.honest = [number for number in self.sim.peers if number != self.faulty]
         self._commit_times_s.append(asyncio.get_running_loop().time())
-        self.sim.peers[0].show = self._on_event
+        self.sim.peers[0].on_event = self._on_event
 
     def _on_event(self, event: events.AnyEvent) -> None:
         if isinstance(event, events.RoundCommitted):
@@ -221,7 +221,7 @@ class Scenario:
         accusations: set[str] = set()
         false_accusations: set[str] = set()
         for number in self.honest:
-            for event in self.sim.peers[number].seen:
+            for event in self.sim.peers[number].event_log:
                 is_blame = isinstance(event, events.OwnerRefused | events.OwnerBarred | events.HardwareFault)
                 is_remark = isinstance(event, events.FrameRefused | events.Note | events.SecureSumEnded)
                 names_faulty_peer = (is_blame or is_remark) and self.ctx.me[-8:] in repr(event)

@@ -19,7 +19,7 @@ from swarm.round.outcome import AttemptError
 from swarm.storage.tokens import count_tokens
 from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter
 from tests.simulated.faulty.scenario import KINDS, UNSOLVED, Play, Scenario, unsolved
-from tests.simulated.home import voters
+from tests.simulated.home import voting_peers
 from tests.simulation import peer_identity
 
 
@@ -116,11 +116,11 @@ def test_a_leader_cannot_gain_a_veto_by_leaving_members_out(play: Play) -> None:
 def test_a_volunteer_with_two_keys_cannot_gain_a_quorum_by_leaving_the_server_out(play: Play) -> None:
     async def story(scenario: Scenario) -> None:
         second_key = await scenario.sim.start(9)
-        admit_only(scenario, lambda: {9} | (voters(scenario.sim, 0) - {0}))
+        admit_only(scenario, lambda: {9} | (voting_peers(scenario.sim, 0) - {0}))
         await scenario.observe(rounds=5)
 
         own_keys = {scenario.ctx.me, second_key.id}
-        for change in scenario.sim.peers[0].of(events.VotersChanged):
+        for change in scenario.sim.peers[0].events_of(events.VotersChanged):
             assert 2 * len(own_keys.intersection(change.voters)) <= len(change.voters), "two keys hold a quorum"
 
     play("open", story)
@@ -163,7 +163,7 @@ def test_one_roster_cannot_use_up_the_tokens_of_a_full_size_public_run() -> None
 def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(kind: str, play: Play) -> None:
     async def story(scenario: Scenario) -> None:
         withheld_records: list[bytes] = []
-        dialable_voters = voters(scenario.sim, 0) & {0, 1, 2, 3, 4}
+        dialable_voters = voting_peers(scenario.sim, 0) & {0, 1, 2, 3, 4}
         victim = scenario.sim.peers[max(dialable_voters - {scenario.faulty})]
         honest_reduce = lead.reduce
 
@@ -234,7 +234,7 @@ def test_fresh_identities_cannot_come_to_hold_the_committee(play: Play) -> None:
         scenario.honest = [0]
         await scenario.observe(restart_volunteers_in_turn(), rounds=10)
 
-        for change in scenario.sim.peers[0].of(events.VotersChanged):
+        for change in scenario.sim.peers[0].events_of(events.VotersChanged):
             assert 2 * len(new_keys.intersection(change.voters)) <= len(change.voters), "three keys hold a quorum"
 
     play("open", story)

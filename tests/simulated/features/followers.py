@@ -6,7 +6,7 @@ from collections.abc import Callable
 from swarm.chain.restarts import ballot_term
 from swarm.charter.restart import Restart
 from swarm.storage.history import History
-from tests.simulated.home import counted
+from tests.simulated.home import counted_peers
 from tests.simulation import Simulation
 
 _PLENTY_BYTES = 10**9
@@ -17,7 +17,7 @@ async def start_auxiliary(
 ) -> None:
     peer = sim._machine(number)
     peer.store.kept_snapshots, peer.store.keeps_initial_state = 2, True
-    history = History(sim.run_info, peer.store, states * sim.run_info.state_bytes, free_bytes, peer.see)
+    history = History(sim.run_info, peer.store, states * sim.run_info.state_bytes, free_bytes, peer.log_event)
     await sim.start(number, trains=False, history=history)
 
 
@@ -31,7 +31,7 @@ async def all_follow(sim: Simulation, winner: Restart) -> None:
         while not all(engine and engine.ctx and engine.ctx.voter_set.term == term for engine in engines):  # noqa: ASYNC110
             await asyncio.sleep(every_s)
         trainers = {number for number in living if sim.peers[number].trains}
-        while sim.committed(living[0]) <= winner.round or counted(sim, living[0]) != trainers:  # noqa: ASYNC110
+        while sim.committed(living[0]) <= winner.round or counted_peers(sim, living[0]) != trainers:  # noqa: ASYNC110
             await asyncio.sleep(every_s)
     await sim.finish()
     assert not sim.errors or all("no longer admits" in str(error) for error in sim.errors)

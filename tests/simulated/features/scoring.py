@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 from swarm.charter.manifest import Corpus
-from tests.simulated.home import context
+from tests.simulated.home import round_context
 from tests.simulation import Simulation
 
 TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
@@ -12,7 +12,7 @@ TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1
 
 async def score(sim: Simulation, number: int, loss_of: Callable[[int], float]) -> None:
     while True:
-        ctx = context(sim, number)
+        ctx = round_context(sim, number)
         scored = ctx.head.round - 1  # a slow trainer's score comes after the next commit
         sim.peers[number].engine.training.scored(scored, loss_of(scored))
         await asyncio.sleep(0.5)

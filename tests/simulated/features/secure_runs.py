@@ -17,7 +17,7 @@ def secure(ceiling_s: float = 10.0) -> Charter:
 
 async def rounds_of_updates(sim: Simulation, count: int, number: int = 0, within_s: float = 120.0) -> None:
     peer = sim.peers[number]
-    wanted = len(peer.of(events.RoundCommitted)) + count
+    wanted = len(peer.events_of(events.RoundCommitted)) + count
     async with asyncio.timeout(within_s):
-        while len(peer.of(events.RoundCommitted)) < wanted:  # noqa: ASYNC110 - virtual time
+        while len(peer.events_of(events.RoundCommitted)) < wanted:  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(0.1)

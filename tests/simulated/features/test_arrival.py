@@ -13,8 +13,8 @@ from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
 from swarm.net import wire
 from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_SOURCES, choose_sources
-from tests.simulated.home import context, counted, end, home_run, until
-from tests.simulation import Simulation, clocked, make_charter, peer_identity
+from tests.simulated.home import counted_peers, finish_and_check, round_context, start_timed_run, wait_until
+from tests.simulation import Simulation, make_charter, peer_identity, with_timed_rounds
 
 CHUNKS = 32
 CHUNK_ELEMENTS = 1024
@@ -34,7 +34,7 @@ def test_a_download_over_many_rounds_fetches_the_state_about_once(is_clocked: bo
 
     async def main() -> None:
         bytes_per_s = 2500 if is_clocked else 20_000
-        sim = Simulation(clocked(lone_run(bytes_per_s), 30.0) if is_clocked else lone_run(bytes_per_s))
+        sim = Simulation(with_timed_rounds(lone_run(bytes_per_s), 30.0) if is_clocked else lone_run(bytes_per_s))
         sim.training_s = lambda: 0.1
         first = await sim.start(0)
         await sim.until_round(1)
@@ -43,12 +43,12 @@ def test_a_download_over_many_rounds_fetches_the_state_about_once(is_clocked: bo
         sim.network.limit_link(peer_identity(1).peer_id, bytes_per_s)
         late = await sim.start(1)
         await sim.until_round(1, 1, within_s=300)
-        await until(lambda: 1 in counted(sim, 0), every_s=0.5)
-        assert late.of(events.StateReady)[0].round > 3
+        await wait_until(lambda: 1 in counted_peers(sim, 0), every_s=0.5)
+        assert late.events_of(events.StateReady)[0].round > 3
         assert PIECES <= frames[True] < 1.3 * PIECES
         assert first.engine is not None
         assert len(first.engine._state_server._pinned._states) == (0 if is_clocked else 1)
-        await end(sim)
+        await finish_and_check(sim)
 
     with memoised():
         run_virtual(main())
@@ -72,7 +72,7 @@ def test_a_peer_waits_for_the_state_of_a_verified_record_and_does_not_train(
     monkeypatch.setattr("tests.simulation.FakeTrainer.pause", lambda _: orders.append("pause"))
 
     async def main() -> None:
-        sim = await home_run(2, behind_nat=(1, 2), rounds=2)
+        sim = await start_timed_run(2, behind_nat=(1, 2), rounds=2)
         number = 3 if case == "new" else 2
         if case == "cut off":
             sim.network.partition([sim.peers[0].id, sim.peers[1].id], [sim.peers[2].id])
@@ -90,12 +90,12 @@ def test_a_peer_waits_for_the_state_of_a_verified_record_and_does_not_train(
             await asyncio.sleep(12 * CATCH_UP_TRIES if case == "new" else 60)
             peer = sim.peers[number]
             assert orders == (["pause"] if case == "cut off" else [])
-            assert any(note.is_warning and "does not train" in note.text for note in peer.of(events.Note))
+            assert any(note.is_warning and "does not train" in note.text for note in peer.events_of(events.Note))
             assert peer.store.load_record(5) is not None
             assert sim.committed(number) < 5
-        await until(lambda: number in counted(sim, 0))
-        assert context(sim, number).head.round >= 5
-        await end(sim)
+        await wait_until(lambda: number in counted_peers(sim, 0))
+        assert round_context(sim, number).head.round >= 5
+        await finish_and_check(sim)
 
     with memoised():
         run_virtual(main())

@@ -29,7 +29,7 @@ from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import read_claims
 from tests.long import LONG
-from tests.simulation import REGIONS, Simulation, clocked, make_charter
+from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
 
 ELEMENTS = 3072
 LENGTH = 7
@@ -41,7 +41,9 @@ FAILED = Standing.FAILED
 
 
 def charter() -> Charter:
-    made = clocked(make_charter(1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S, is_guarded=True)
+    made = with_timed_rounds(
+        make_charter(1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S, is_guarded=True
+    )
     made = replace(made, training=replace(made.training, sequence_length=LENGTH), data=Data(corpora=(TEXT,)))
     weights = Weights(policy="tokens", audited=True)
     quorum = Quorum(kind="committee", spread=True)
@@ -78,7 +80,7 @@ class Pc:
             range(2**39), {"fast": 2 * READ, "slow": 2}.get(self.fault, READ)
         )
 
-    def made(self, head: Head) -> Update:
+    def make_update(self, head: Head) -> Update:
         starts = self._starts(0 if self.fault == "repeats" else head.round + 1)
         update_N = head.base_N[:] * np.float32(0.01) if self.fault == "idle" else sum(map(gradient, starts)) / 1000
         return Update(update_N, len(starts) * LENGTH * (50 if self.fault in ("idle", "boasts") else 1))
@@ -126,7 +128,7 @@ class Town:
             (await self.sim.start(number)).engine.checked_trainer = pc
             while number not in self.sim.trainers:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
-            self.sim.trainers[number].made = pc.made
+            self.sim.trainers[number].make_update = pc.make_update
 
     async def after(self, rounds: int) -> list[Standing]:
         """The PCs' standings. Rounds must keep their pace."""
@@ -142,7 +144,7 @@ class Town:
         return [self.roster.weights[self.roster.index[self.sim.peers[n].id]] // (READ * LENGTH) for n in self.pcs]
 
     def named(self, at: int = 0) -> set[int]:
-        failed = {event.peer for event in self.sim.peers[at].of(events.AuditVerdict) if not event.has_passed}
+        failed = {event.peer for event in self.sim.peers[at].events_of(events.AuditVerdict) if not event.has_passed}
         return {number for number in self.pcs if self.sim.peers[number].id in failed}
 
 
@@ -187,7 +189,7 @@ def test_household_of_broken_checkers_fails_nobody_and_delays_no_round(fault: st
         assert FAILED not in (found := await town.after(16))
         assert found.count(CHECKED) >= 3
         assert not town.named()
-        audits = [each for each in town.sim.peers[0].of(events.Audited) if each.auditor in ids]
+        audits = [each for each in town.sim.peers[0].events_of(events.Audited) if each.auditor in ids]
         assert bool(audits) == (fault == "slanders")
         assert not any(each.t.keys() & ids for each in audits)
 
@@ -228,7 +230,7 @@ def test_spot_checks_keep_to_their_budget_and_skip_a_run_of_three(pcs: int, audi
     async def story(town: Town) -> None:
         await town.start("boasts", *[""] * (pcs - 1))
         await town.after(15)
-        assert len(town.sim.peers[0].of(events.Audited)) in audits
+        assert len(town.sim.peers[0].events_of(events.Audited)) in audits
         assert (town.weights()[0] == 1) == (pcs > 3)
         with pytest.raises((StreamLostError, ProtocolError)):  # only the coordinator may ask for a claim
             await town.sim.peers[2].engine.caller.ask(town.sim.peers[1].id, wire.GetClaim(9), wire.Claim, 2**20, 5)

@@ -38,13 +38,15 @@ def means(
             peer = next(number for number, each in sim.trainers.items() if each is trainer)
             return Update(signs_N * np.float32(size(head.round + 1, peer)), 1000)
 
-        monkeypatch.setattr(FakeTrainer, "made", made)
+        monkeypatch.setattr(FakeTrainer, "make_update", made)
         for number in range(3):
             await sim.start(number, training_s=lambda: 1.0)
         await sim.until_round(rounds)
         await sim.finish()
         sim.check()
-        assert not any(peer.of(events.RoundAborted) or peer.of(events.OwnerRefused) for peer in sim.peers.values())
+        assert not any(
+            peer.events_of(events.RoundAborted) or peer.events_of(events.OwnerRefused) for peer in sim.peers.values()
+        )
         chain = [sim.decided(0, number + 1) for number in range(rounds)]
         assert all(len(decided.trained) == 3 for decided in chain)
         archive = Archive(sim.run_info, sim.peers[0].store)
@@ -95,7 +97,9 @@ def test_round_of_many_chunks_survives_an_owners_death_with_few_events(
         await sim.until_round(2)
         await sim.finish()
         sim.check()
-        assert [event.chunks for event in peers[0].of(events.ChunkTakenOver)] == ([4, 4, 4] if rule == GUARDED else [])
+        assert [event.chunks for event in peers[0].events_of(events.ChunkTakenOver)] == (
+            [4, 4, 4] if rule == GUARDED else []
+        )
 
     with memoised():
         run_virtual(main())

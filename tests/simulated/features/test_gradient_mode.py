@@ -14,7 +14,7 @@ from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 from tests import simulation
-from tests.simulation import FakeTrainer, Simulation, base_zero, make_charter
+from tests.simulation import FakeTrainer, Simulation, initial_weights, make_charter
 
 ELEMENTS = 600
 ROUNDS = 12
@@ -34,7 +34,7 @@ class GradientTrainer(FakeTrainer):
         super().__init__(seed, seconds)
         self._peer = seed
 
-    def made(self, head: Head) -> Update:
+    def make_update(self, head: Head) -> Update:
         return Update(gradient(head.base_N[:], self._peer), 1)
 
 
@@ -45,7 +45,7 @@ def test_two_peers_are_one_adamw_on_the_mean_gradient(
     monkeypatch.setattr(simulation, "FakeTrainer", GradientTrainer)
     charter = make_charter(2, elements=ELEMENTS, chunk_elements=256, codec=codec)
     zeros = np.zeros(ELEMENTS, np.float32)
-    digest = state_digest(Grid(ELEMENTS, 256), base_zero(ELEMENTS), (zeros, zeros)).hex()
+    digest = state_digest(Grid(ELEMENTS, 256), initial_weights(ELEMENTS), (zeros, zeros)).hex()
     charter = msgspec.structs.replace(
         charter,
         training=Training(mode="gradient"),
@@ -70,7 +70,7 @@ def test_two_peers_are_one_adamw_on_the_mean_gradient(
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         found_N = runner.run(run())
 
-    weights = torch.nn.Parameter(torch.from_numpy(base_zero(ELEMENTS)))
+    weights = torch.nn.Parameter(torch.from_numpy(initial_weights(ELEMENTS)))
     oracle = torch.optim.AdamW(
         [weights], lr=OUTER.lr, betas=(OUTER.beta1, OUTER.beta2), eps=OUTER.eps, weight_decay=OUTER.weight_decay
     )
@@ -79,7 +79,7 @@ def test_two_peers_are_one_adamw_on_the_mean_gradient(
         weights.grad = torch.from_numpy((gradient(base_N, 0) + gradient(base_N, 1)) / 2)
         oracle.step()
     expected_N = weights.detach().numpy()
-    moved = np.abs(expected_N - base_zero(ELEMENTS)).max()
+    moved = np.abs(expected_N - initial_weights(ELEMENTS)).max()
     assert moved > 0.05
     # A step is about lr whatever the gradient's size, so the codec's rounding shows where a gradient is near zero.
     assert np.abs(found_N - expected_N).max() < tolerance

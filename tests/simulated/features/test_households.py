@@ -15,26 +15,26 @@ from swarm.charter.manifest import Charter, Quorum
 from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError
 from swarm.round.followers import group_by_address
-from tests.simulated.home import ROUND_S, end, home_run, more_rounds, voters
-from tests.simulation import REGIONS, clocked, make_charter
+from tests.simulated.home import ROUND_S, finish_and_check, run_more_rounds, start_timed_run, voting_peers
+from tests.simulation import REGIONS, make_charter, with_timed_rounds
 from tests.unit.chain.committee_rosters import roster_of
 
 
 def charter(*, spread: bool = True) -> Charter:
-    made = clocked(make_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
+    made = with_timed_rounds(make_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
     return with_needs(replace(made, quorum=Quorum(kind="committee", spread=spread)))
 
 
 @pytest.mark.parametrize("spread", [True, False])
 def test_spread_voters_survive_a_power_cut_in_the_oldest_household(spread: bool) -> None:
     async def main() -> None:
-        sim = await home_run(2, behind_nat={2}, charter=charter(spread=spread))
+        sim = await start_timed_run(2, behind_nat={2}, charter=charter(spread=spread))
         sim.network.households = {sim.peers[number].id: 1 for number in (1, 2)}
         await sim.start(3, dialable=False)
-        await more_rounds(sim, 2)
+        await run_more_rounds(sim, 2)
         for _ in range(3):  # under either leader
-            await more_rounds(sim, 1)
-            assert voters(sim, 0) == {0, 1, 3 if spread else 2}
+            await run_more_rounds(sim, 1)
+            assert voting_peers(sim, 0) == {0, 1, 3 if spread else 2}
         sim.kill(1)
         sim.kill(2)
         before = sim.committed(0)
@@ -48,14 +48,14 @@ def test_spread_voters_survive_a_power_cut_in_the_oldest_household(spread: bool)
 
 def test_a_large_run_survives_the_loss_of_its_server_and_another_voter() -> None:
     async def main() -> None:
-        sim = await home_run(9, behind_nat=range(3, 10), charter=charter())
-        assert len(voters(sim, 2)) == 5
-        assert voters(sim, 2) > {0, 1, 2}
+        sim = await start_timed_run(9, behind_nat=range(3, 10), charter=charter())
+        assert len(voting_peers(sim, 2)) == 5
+        assert voting_peers(sim, 2) > {0, 1, 2}
         sim.kill(0)
         sim.kill(1)
         await sim.until_round(sim.committed(2) + 2, 2, 9, within_s=10 * ROUND_S)
-        assert voters(sim, 2) == {2}
-        await end(sim)
+        assert voting_peers(sim, 2) == {2}
+        await finish_and_check(sim)
 
     with memoised():
         run_virtual(main())

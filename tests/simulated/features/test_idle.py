@@ -12,7 +12,7 @@ from swarm import events
 from swarm.charter.manifest import MEASURED_DEADLINES, SecureSum
 from tests.long import LONG, lab_after
 from tests.simulated.features.secure_runs import rounds_of_updates
-from tests.simulated.home import end, until
+from tests.simulated.home import finish_and_check, wait_until
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 
 
@@ -26,31 +26,31 @@ def test_idle_members_vote_and_count_soon_after_their_return(members: int, idle:
         sim = Simulation(replace(charter, training=replace(charter.training, round_seconds=5.0 * is_timed)), seed=1)
         peers = [await sim.start(number, training_s=lambda: 3.0) for number in range(members)]
         await sim.until_round(2, within_s=60.0)
-        await until(lambda: all(not peer.engine.training.offer for peer in peers))
+        await wait_until(lambda: all(not peer.engine.training.offer for peer in peers))
         links = [peer.engine.training for peer in peers[:idle]]
         trainers = [link.updates._trainer for link in links]
         hand_over = FakeTrainer._hand_over
         for link, trainer in zip(links, trainers, strict=True):
             trainer.is_prompt = True
             link.set_idle(is_idle=True)
-        before = len(peers[-1].of(events.RoundCommitted))
+        before = len(peers[-1].events_of(events.RoundCommitted))
         with patch.object(FakeTrainer, "_hand_over", lambda self: self in trainers or hand_over(self)):
             await asyncio.sleep(60.0)
-        meanwhile = peers[-1].of(events.RoundCommitted)[before:]
+        meanwhile = peers[-1].events_of(events.RoundCommitted)[before:]
         assert len(meanwhile) >= 10 if members - idle >= 3 else not meanwhile
         assert all((len(each.peers), each.voters, len(each.trained)) == (members, members, 3) for each in meanwhile)
-        assert not any(peer.of(events.RoundAborted)[1:] for peer in peers)
-        reported = [note for note in peers[-1].of(events.Note) if "too few train" in note.text and note.holds_up]
+        assert not any(peer.events_of(events.RoundAborted)[1:] for peer in peers)
+        reported = [note for note in peers[-1].events_of(events.Note) if "too few train" in note.text and note.holds_up]
         assert len(reported) == (0 < members - idle < 3)
-        assert all(each.kept for each in peers[0].of(events.UpdateLate))
+        assert all(each.kept for each in peers[0].events_of(events.UpdateLate))
         for link, trainer in zip(links, trainers, strict=True):
             link.set_idle(is_idle=False)
             trainer._step.cancel()
             trainer.finish = lambda trainer=trainer: (trainer._step.cancel(), trainer._hand_over())
             trainer._step = asyncio.create_task(trainer._make_step())
         await rounds_of_updates(sim, 2, within_s=30.0)
-        assert len(peers[0].of(events.RoundCommitted)[-1].trained) == members
-        await end(sim)
+        assert len(peers[0].events_of(events.RoundCommitted)[-1].trained) == members
+        await finish_and_check(sim)
 
     run_virtual(main())
 
@@ -65,8 +65,8 @@ def test_a_long_load_holds_the_run_up_only_once() -> None:
         for is_idle in (True, False):
             link.set_idle(is_idle=is_idle)
         await sim.until_round(8, within_s=60.0)
-        assert {len(each.peers) for each in peers[0].of(events.RoundCommitted)} == {4}
-        await end(sim)
+        assert {len(each.peers) for each in peers[0].events_of(events.RoundCommitted)} == {4}
+        await finish_and_check(sim)
 
     run_virtual(main())
 
@@ -91,10 +91,10 @@ def test_slower_job_can_replace_a_dead_one_at_any_time_in_a_round(number: int, a
         link.set_idle(is_idle=False)
         await asyncio.sleep(10.0)  # its first step
         FakeTrainer._hand_over(trainer)
-        await until(lambda: len(peer.of(events.RoundCommitted)[-1].trained) == 4)
-        committed = peer.of(events.RoundCommitted)
+        await wait_until(lambda: len(peer.events_of(events.RoundCommitted)[-1].trained) == 4)
+        committed = peer.events_of(events.RoundCommitted)
         assert committed[-1].round <= 10
         assert {(len(each.peers), each.voters) for each in committed} == {(4, 4)}
-        await end(sim)
+        await finish_and_check(sim)
 
     run_virtual(main())

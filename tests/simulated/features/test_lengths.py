@@ -20,9 +20,9 @@ from swarm.storage.head import Head
 from swarm.vector.grid import Vector
 from tests.faulty_owner import faulty_owners
 from tests.long import LAB, LONG
-from tests.simulated.chaos.owner_reports import named, owned, result_lengths, warned
-from tests.simulated.home import context, counted, end
-from tests.simulated.lengths import FRAGMENTS, INNER_LR, Fleet, Story, Walker
+from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners, result_lengths
+from tests.simulated.home import counted_peers, finish_and_check, round_context
+from tests.simulated.lengths import FRAGMENTS, INNER_LR, EventfulRun, Fleet, ModelFreeLearner
 from tests.simulation import FakeTrainer, Simulation, make_charter
 
 ELEMENTS = 4096
@@ -43,7 +43,9 @@ BENDS: dict[str, Callable[[Vector], Vector]] = {
 )
 def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled(outer: Outer) -> None:
     async def main() -> None:
-        phases = await Story(Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=outer), crowd=6).play()
+        phases = await EventfulRun(
+            Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=outer), crowd=6
+        ).play()
         assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
         assert max(phase.most_counted for phase in phases) == 6
         assert max(phase.refused_from for phase in phases) < 1000
@@ -58,9 +60,9 @@ def test_honest_run_with_an_idle_contiguous_fragment_stays_within_the_limits(mon
         return with_needs(replace(charter, training=replace(charter.training, fragment_layout="contiguous")))
 
     async def main() -> None:
-        fleet = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH_OUTER)
+        fleet = Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH_OUTER)
         assert fleet.sim.run_info.fragments.layout == "contiguous"
-        phases = await Story(fleet, crowd=6).play()
+        phases = await EventfulRun(fleet, crowd=6).play()
         assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
 
     monkeypatch.setattr("tests.simulated.lengths.with_needs", contiguous)
@@ -68,7 +70,7 @@ def test_honest_run_with_an_idle_contiguous_fragment_stays_within_the_limits(mon
         run_virtual(main())
 
 
-class Bent(Walker):
+class Bent(ModelFreeLearner):
     """Some peers' steps come out wrong."""
 
     def __init__(self, faults: dict[int, str]) -> None:
@@ -81,22 +83,22 @@ class Bent(Walker):
         weights_N += BENDS[self._faults.get(number, "means")](after_N - weights_N)
 
     def distance(self, fleet: Fleet) -> float:
-        return float(np.mean(np.abs(context(fleet.sim, 0).head.base_N[:] - self.goal_N)))
+        return float(np.mean(np.abs(round_context(fleet.sim, 0).head.base_N[:] - self.goal_N)))
 
 
 def test_one_round_of_useless_updates_does_not_mark_peers_as_broken(monkeypatch: pytest.MonkeyPatch) -> None:
     useless: set[int] = set()
 
     async def main() -> None:
-        fleet = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        fleet = Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
         with fleet.training():
             await fleet.start_servers()
-            await fleet.participant(dict.fromkeys(HONEST[:3], STEPS))
+            await fleet.set_trainers(dict.fromkeys(HONEST[:3], STEPS))
             for later, is_named in (((2, 4), False), ((2, 3), True)):
                 useless.update(fleet.sim.committed(0) + each for each in later)
                 await fleet.rounds(5)
-                assert warned(fleet.sim, 0, "left out as broken") == is_named
-            await end(fleet.sim)
+                assert has_warned(fleet.sim, 0, "left out as broken") == is_named
+            await finish_and_check(fleet.sim)
 
     monkeypatch.setattr(
         "swarm.round.checks.useful_contributors", lambda roster, _: {*roster.peers * (roster.round not in useless)}
@@ -127,26 +129,26 @@ def test_model_still_learns_with_six_broken_and_five_honest_peers(kinds: str) ->
 
         with fleet.training(), faulty_owners() as fault:
             await fleet.start_servers()
-            await fleet.participant(dict.fromkeys(HONEST, STEPS))
+            await fleet.set_trainers(dict.fromkeys(HONEST, STEPS))
             await fleet.rounds(1)
             usual = await gain()
-            await fleet.participant(dict.fromkeys((*HONEST, *BROKEN), STEPS))
+            await fleet.set_trainers(dict.fromkeys((*HONEST, *BROKEN), STEPS))
             fault.factors = {sim.peers[number].id: -1000.0 for number, kind in faults.items() if kind == "means"}
             await fleet.rounds(1)
             assert await gain() > usual * (0.5 if kinds == "noise" else 0.9)
-            service = context(sim, 0).voter_set.service
+            service = round_context(sim, 0).voter_set.service
             assert barred_owners(service).keys() == fault.struck
             assert bool(fault.struck) == ("means" in kinds)
             for number, kind in faults.items():
-                assert warned(sim, number, "changed no weight") == (kind == "zeros")
+                assert has_warned(sim, number, "changed no weight") == (kind == "zeros")
                 if kind in ("zeros", "huge") or sim.peers[number].id in fault.struck:
                     assert dict(service).get(sim.peers[number].id, 0) <= 0
-                    assert not owned(sim, number)
+                    assert not count_owned_chunks(sim, number)
             for number in (0, *HONEST):
-                assert named(sim, number) == fault.struck
+                assert refused_owners(sim, number) == fault.struck
                 # Guards cannot detect a majority of noise with the honest updates' length. It only slows the run.
-                assert warned(sim, number, "left out as broken") == (kinds not in ("noise", "means"))
-            await end(sim)
+                assert has_warned(sim, number, "left out as broken") == (kinds not in ("noise", "means"))
+            await finish_and_check(sim)
 
     with memoised():
         run_virtual(main())
@@ -157,20 +159,20 @@ def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound(monkeyp
     monkeypatch.setattr("tests.simulated.lengths.Mean", lambda **_: Mean(guarded=True))
 
     async def main() -> None:
-        fleet = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        fleet = Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
         sim = fleet.sim
         with fleet.training(), faulty_owners() as fault:
             await fleet.start_servers()
-            await fleet.participant(dict.fromkeys(HONEST[:1], STEPS))
+            await fleet.set_trainers(dict.fromkeys(HONEST[:1], STEPS))
             longest = 0.0
-            while not named(sim, HONEST[0]):
+            while not refused_owners(sim, HONEST[0]):
                 fault.factors[sim.peers[0].id] = 1.3 ** sim.committed(0)
                 await fleet.rounds(1)
                 longest = max(longest, *result_lengths(sim, 0, sim.committed(0)))
             reach = INNER_LR * STEPS * FRAGMENTS
             assert reach < longest <= 2 * MAX_REACHES * reach
-            assert [event.peer for event in sim.peers[0].of(events.OwnerRefused)] == [sim.peers[0].id]
-            await end(sim)
+            assert [event.peer for event in sim.peers[0].events_of(events.OwnerRefused)] == [sim.peers[0].id]
+            await finish_and_check(sim)
 
     with memoised():
         run_virtual(main())
@@ -178,14 +180,14 @@ def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound(monkeyp
 
 def test_a_groups_mean_that_int4_rounds_up_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each value but a block's largest is 0.6 steps and becomes one step, so the mean grows by a quarter."""
-    made = FakeTrainer.made
+    made = FakeTrainer.make_update
 
     def rounded_up(trainer: FakeTrainer, head: Head) -> Update:
         update = made(trainer, head)
         update.update_N[:], update.update_N[::64] = 0.0006, 0.007
         return update
 
-    monkeypatch.setattr(FakeTrainer, "made", rounded_up)
+    monkeypatch.setattr(FakeTrainer, "make_update", rounded_up)
 
     async def main() -> None:
         charter = make_charter(2, codec="int4", aggregation=Mean(guarded=True))
@@ -194,8 +196,8 @@ def test_a_groups_mean_that_int4_rounds_up_is_not_refused(monkeypatch: pytest.Mo
             await sim.start(number, jurisdiction=jurisdiction)
         await sim.until_round(2)
         await sim.finish()
-        assert [refusal for peer in sim.peers.values() for refusal in peer.of(events.FrameRefused)] == []
-        assert counted(sim, 0, 1) == {0, 1}
+        assert [refusal for peer in sim.peers.values() for refusal in peer.events_of(events.FrameRefused)] == []
+        assert counted_peers(sim, 0, 1) == {0, 1}
         sim.check()
 
     run_virtual(main())

@@ -10,14 +10,16 @@ from swarm.charter.manifest import Data
 from tests.long import LONG
 from tests.simulated.features.observed_swarm import Watched
 from tests.simulated.features.scoring import TEXT, score
-from tests.simulated.home import ROUND_S, end, more_rounds
-from tests.simulation import Simulation, clocked, make_charter
+from tests.simulated.home import ROUND_S, finish_and_check, run_more_rounds
+from tests.simulation import Simulation, make_charter, with_timed_rounds
 
 
 @LONG
 def test_peers_without_a_trainer_newcomers_and_observers_raise_the_alarm() -> None:
     async def main() -> None:
-        sim = Simulation(clocked(replace(make_charter(1, ceiling_s=10.0), data=Data(corpora=(TEXT,))), ROUND_S))
+        sim = Simulation(
+            with_timed_rounds(replace(make_charter(1, ceiling_s=10.0), data=Data(corpora=(TEXT,))), ROUND_S)
+        )
         await sim.start(0, trains=False)
         for number in (1, 2, 3):
             await sim.start(number)
@@ -26,16 +28,16 @@ def test_peers_without_a_trainer_newcomers_and_observers_raise_the_alarm() -> No
         scoring.append(asyncio.create_task(score(sim, 3, lambda at: 90.0)))  # one liar among three
         await sim.until_round(9)
         await sim.start(4, trains=False)
-        await more_rounds(sim, 2)
+        await run_more_rounds(sim, 2)
         jumped = events.LossJumped(round=7, loss=6.0, good_round=6, good_loss=3.0)
-        assert [peer.of(events.LossJumped) for peer in sim.peers.values()] == [[jumped]] * 5
+        assert [peer.events_of(events.LossJumped) for peer in sim.peers.values()] == [[jumped]] * 5
         watched = Watched(sim, head=sim.committed(0))
         await watched.door.serve(watched.server.handle)
         assert any("--before 7" in remark for remark in (await watched.look(b"")).remarks)
         await sim.until_round(17)
-        assert all(len(peer.of(events.LossRecovered)) == 1 for peer in sim.peers.values())
+        assert all(len(peer.events_of(events.LossRecovered)) == 1 for peer in sim.peers.values())
         for task in scoring:
             task.cancel()
-        await end(sim)
+        await finish_and_check(sim)
 
     run_virtual(main())

@@ -14,29 +14,45 @@ from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
 from swarm.vector.outer import OuterStep
-from tests.governing import amendment
+from tests.governing import make_amendment
 from tests.long import LONG
 from tests.simulated.chaos.checks import check_bugs, check_replay
-from tests.simulated.chaos.quality_votes import charter, falls, swarm
-from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until
+from tests.simulated.chaos.quality_votes import falling_loss, quality_charter, start_scoring_swarm
+from tests.simulated.home import (
+    ROUND_S,
+    counted_peers,
+    finish_and_check,
+    round_context,
+    run_more_rounds,
+    start_timed_run,
+    wait_until,
+)
 from tests.simulated.steering import roll_back
-from tests.simulation import MEMBER_KEYS, REGIONS, FakeTrainer, Simulation, adaptive, clocked, make_charter
+from tests.simulation import (
+    MEMBER_KEYS,
+    REGIONS,
+    FakeTrainer,
+    Simulation,
+    make_charter,
+    with_adaptive_outer_step,
+    with_timed_rounds,
+)
 
 PLANNED_TOKENS = 240_000
 """120 rounds of two trainers."""
 
 
 def step_of(sim: Simulation, number: int = 0) -> OuterStep:
-    step = context(sim, number).head.step_settings
+    step = round_context(sim, number).head.step_settings
     assert step is not None
     return step
 
 
 async def amend(sim: Simulation, **tables: dict[str, int]) -> None:
-    ctx = context(sim, 0)
+    ctx = round_context(sim, 0)
     epoch = ctx.head.rules.epoch
-    await ctx.replica.store.save_document(f"{epoch}.json", amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables))
-    await until(lambda: ctx.head.rules.epoch > epoch)
+    await ctx.replica.store.save_document(f"{epoch}.json", make_amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables))
+    await wait_until(lambda: ctx.head.rules.epoch > epoch)
 
 
 @LONG
@@ -44,7 +60,7 @@ def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jum
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The trainers descend a quadratic with noise, at a rate that decays."""
-    made = FakeTrainer.made
+    made = FakeTrainer.make_update
     losses = dict[int, float]()
     states = dict[tuple[int, int], object]()
 
@@ -52,7 +68,7 @@ def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jum
         return [vector_N[:].tobytes() for vector_N in head.vectors]
 
     def decayed(trainer: FakeTrainer, head: Head) -> Update:
-        losses[head.round] = falls(head.base_N[:])
+        losses[head.round] = falling_loss(head.base_N[:])
         states[head.voter_set.term, head.round] = state(head), head.step_settings
         update = made(trainer, head)
         update.update_N[:] *= head.rules.lr_decay.share(
@@ -60,13 +76,17 @@ def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jum
         )
         return update
 
-    monkeypatch.setattr(FakeTrainer, "made", decayed)
-    usual = clocked(make_charter(1, ceiling_s=10.0, regions=REGIONS[:1], chunk_elements=2048), ROUND_S, is_guarded=True)
+    monkeypatch.setattr(FakeTrainer, "make_update", decayed)
+    usual = with_timed_rounds(
+        make_charter(1, ceiling_s=10.0, regions=REGIONS[:1], chunk_elements=2048), ROUND_S, is_guarded=True
+    )
 
     async def main() -> None:
-        sim = await home_run(2, behind_nat={1, 2}, charter=adaptive(usual, RateDecay(tokens=PLANNED_TOKENS)))
-        server, sim.draws_anew = context(sim, 0), True
-        await more_rounds(sim, 99)
+        sim = await start_timed_run(
+            2, behind_nat={1, 2}, charter=with_adaptive_outer_step(usual, RateDecay(tokens=PLANNED_TOKENS))
+        )
+        server, sim.reseeds_restarted_trainers = round_context(sim, 0), True
+        await run_more_rounds(sim, 99)
         paused = step_of(sim)
         before = state(server.head)
         assert paused.momentum > 0
@@ -84,24 +104,24 @@ def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jum
         # Two restarts and a newcomer.
         for number in (1, 2, 3):
             await sim.start(number, dialable=False)
-        await more_rounds(sim, 5)
-        assert counted(sim, 0) == {1, 2, 3}
+        await run_more_rounds(sim, 5)
+        assert counted_peers(sim, 0) == {1, 2, 3}
         assert {step_of(sim, number) for number in sim.peers} == {step_of(sim)}
 
         late = step_of(sim)
         restart = await roll_back(sim, server.head.round - 2, or_earlier=True)
         assert late.fade <= step_of(sim).fade < 1
-        await until(lambda: step_of(sim).fade < late.fade)
+        await wait_until(lambda: step_of(sim).fade < late.fade)
         assert states[min(key for key in states if key[0])] == states[0, restart.round], "momentum and fade go back"
 
         await amend(sim, lr_decay={"tokens": PLANNED_TOKENS + 40_000})
-        await more_rounds(sim, 3)
+        await run_more_rounds(sim, 3)
         assert late.fade < step_of(sim).fade < 1
 
         await amend(sim, run={"final_rounds": 4})
         await sim.until_round(server.head.rules.last_round)
         assert step_of(sim).fade == MIN_SHARE
-        assert all(state(context(sim, number).head) == state(server.head) for number in sim.peers)
+        assert all(state(round_context(sim, number).head) == state(server.head) for number in sim.peers)
 
         load = sim.peers[3].store.load_record
         assert stored_end(sim.run_info, load).step == step_of(sim)
@@ -121,9 +141,12 @@ def test_a_quality_floor_does_not_reject_the_same_momentum_for_ever() -> None:
     """Momentum overshoots the bottom of the quadratic, and a rejection keeps it."""
 
     async def main() -> None:
-        sim = await swarm(dict.fromkeys(range(4), falls), adaptive(charter(4, QualityVotes(tolerance_percent=1.0))))
+        sim = await start_scoring_swarm(
+            dict.fromkeys(range(4), falling_loss),
+            with_adaptive_outer_step(quality_charter(4, QualityVotes(tolerance_percent=1.0))),
+        )
         await sim.until_round(14)
-        await end(sim)
+        await finish_and_check(sim)
         rejected = [sim.decided(0, number).value.is_rejected for number in range(1, 15)]
         assert any(rejected)
         assert (True, True) not in pairwise(rejected)
@@ -133,15 +156,15 @@ def test_a_quality_floor_does_not_reject_the_same_momentum_for_ever() -> None:
 
 def test_outer_step_chosen_by_the_leader_itself_is_not_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        sim = await swarm({}, adaptive(make_charter(3)))
+        sim = await start_scoring_swarm({}, with_adaptive_outer_step(make_charter(3)))
         await sim.until_round(2)
-        leader = next(n for n, peer in sim.peers.items() if peer.id == context(sim, 0).replica.ballot(1).leader)
+        leader = next(n for n, peer in sim.peers.items() if peer.id == round_context(sim, 0).replica.ballot(1).leader)
         honest = sorted(sim.peers.keys() - {leader})
         wrong = replace(step_of(sim), momentum=0.999)
-        monkeypatch.setattr(context(sim, leader).replica, "step_for", lambda *_, **__: wrong)
+        monkeypatch.setattr(round_context(sim, leader).replica, "step_for", lambda *_, **__: wrong)
         await sim.until_round(4, *honest)
         assert wrong not in [sim.decided(honest[0], number).value.step for number in (3, 4)]
-        assert any("another outer step" in str(event) for event in sim.peers[honest[0]].seen)
+        assert any("another outer step" in str(event) for event in sim.peers[honest[0]].event_log)
         await sim.finish()
 
     run_virtual(main())
@@ -149,11 +172,11 @@ def test_outer_step_chosen_by_the_leader_itself_is_not_committed(monkeypatch: py
 
 def test_a_round_of_updates_can_carry_a_finish() -> None:
     async def main() -> None:
-        sim = await swarm({}, adaptive(make_charter(3, members=1, regions=REGIONS[:1])))
+        sim = await start_scoring_swarm({}, with_adaptive_outer_step(make_charter(3, members=1, regions=REGIONS[:1])))
         await sim.until_round(2)
         await amend(sim, run={"final_rounds": 4})
-        value = sim.decided(0, context(sim, 0).head.rules.finish_from).value
-        assert not any("another outer step" in str(event) for peer in sim.peers.values() for event in peer.seen)
+        value = sim.decided(0, round_context(sim, 0).head.rules.finish_from).value
+        assert not any("another outer step" in str(event) for peer in sim.peers.values() for event in peer.event_log)
         assert not value.is_empty
         assert value.step.fade < 1
         await sim.finish()

@@ -26,7 +26,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Kind
 from tests.simulated.features.observed_swarm import HOST, NOW_S, OBSERVER, Watched
-from tests.simulated.home import end, home_run
+from tests.simulated.home import finish_and_check, start_timed_run
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 LIMIT_S = 5.0
@@ -287,7 +287,7 @@ def test_impossible_figures_are_refused(changes: dict[str, Any]) -> None:
 
 def test_an_observer_of_a_home_run_is_warned() -> None:
     async def main() -> None:
-        simulation = await home_run(1)
+        simulation = await start_timed_run(1)
         watched = Watched(simulation)
         await watched.door.serve(watched.server.handle)
         watched.portrait.see(NOW_S, events.TooSlow(round=2, step_s=90.0, limit_s=60.0))
@@ -296,6 +296,6 @@ def test_an_observer_of_a_home_run_is_warned() -> None:
         for expected in ("only one peer votes", "a step takes 90.0 s", "round 2: faulty hardware"):
             assert any(expected in remark for remark in seen.remarks), seen.remarks
         assert {(row.peers, row.counted) for row in seen.rounds if row.verified} == {(2, 1)}
-        await end(simulation)
+        await finish_and_check(simulation)
 
     run_virtual(main())

@@ -20,8 +20,8 @@ from swarm.sync.client import ChainClient
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import ChainSwitch, RecordSeen, Seen
 from swarm.telemetry.view import View, view
-from tests.governing import amendment
-from tests.simulated.home import context
+from tests.governing import make_amendment
+from tests.simulated.home import round_context
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 IDS = tuple(peer_identity(number).peer_id for number in range(5))
@@ -89,7 +89,7 @@ def played(script: Callable[[Simulation], object], charter: Charter, scores: dic
 
 def test_amended_rules_are_followed() -> None:
     async def script(sim: Simulation) -> None:
-        document = amendment(sim.run_info.rules, MEMBER_KEYS[:9], from_round=4, reduce={"min_contributors": 2})
+        document = make_amendment(sim.run_info.rules, MEMBER_KEYS[:9], from_round=4, reduce={"min_contributors": 2})
         await sim.peers[1].store.save_document("dropped.json", document)
         await sim.until_round(6)
         watching = Watching(Run(sim.charter))
@@ -164,7 +164,7 @@ def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
         watching = Watching(Run(sim.charter))
         await sim.until_round(last_committed + 5, 1, 2)  # the look eight rounds back begins with shared records
         await watching.until_level(sim, 1)
-        context(sim, 0).replica.receive_restarts((restart(sim, last_committed, 0, 0),))
+        round_context(sim, 0).replica.receive_restarts((restart(sim, last_committed, 0, 0),))
         await sim.until_round(watching.chain.position.round + 1, 0)
         assert not await watching.follow(giving(records_of(sim, 0), most=1))
         assert [each.round for each in watching.told if isinstance(each, ChainSwitch)] == [last_committed]

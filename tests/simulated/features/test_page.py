@@ -23,12 +23,20 @@ from swarm.node.discovery.naming import Naming
 from swarm.storage.name_registry import load_names, read_name
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TokensOnRecord
-from tests.governing import amendment, revocation
+from tests.governing import make_amendment, make_revocation
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.scoring import score
-from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until
-from tests.simulated.steering import command, signed
-from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
+from tests.simulated.home import (
+    ROUND_S,
+    counted_peers,
+    finish_and_check,
+    round_context,
+    run_more_rounds,
+    start_timed_run,
+    wait_until,
+)
+from tests.simulated.steering import run_as_member, sign_as_founder
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
 
 TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
 NOW_S = CREATED_S + 5000
@@ -68,23 +76,23 @@ class Named:
 
 def test_auxiliary_peers_keep_the_newest_name_of_each_contributor(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await home_run(2, behind_nat={2}, rounds=1)
+        sim = await start_timed_run(2, behind_nat={2}, rounds=1)
         await sim.start(3, trains=False)
         named = Named(sim, tmp_path)
         for number, name in ((1, "attic"), (2, "cellar"), (3, "never counted"), (0, None)):
             named.start(number, name)
-        await until(lambda: named.kept(0) == named.kept(3) == {1: "attic", 2: "cellar"})
+        await wait_until(lambda: named.kept(0) == named.kept(3) == {1: "attic", 2: "cellar"})
         assert not any(b"attic" in sim.decided(0, number).record for number in range(1, sim.committed(0) + 1))
 
         named.tasks[2].cancel()
         await say_goodbye(sim, 2)
         named.start(0)  # the keeper restarts
         named.start(1, "")
-        await until(lambda: named.said)
+        await wait_until(lambda: named.said)
         assert named.kept(0) == {1: "", 2: "cellar"}
         assert b"attic" not in (tmp_path / "0/names").read_bytes()
 
-        caller = context(sim, 1).peer.caller
+        caller = round_context(sim, 1).peer.caller
         keeper = sim.peers[0].id
         held = await caller.ask(keeper, wire.GetNames(b""), wire.NamesAre, 10_000, 5.0)
         assert await caller.ask(keeper, wire.GetNames(held.digest), wire.Missing, 10_000, 5.0) == wire.Missing()
@@ -100,25 +108,25 @@ def test_auxiliary_peers_keep_the_newest_name_of_each_contributor(tmp_path: Path
 
 def test_ban_by_name_needs_a_unique_match_and_all_name_keepers_online(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await home_run(3, rounds=1)
+        sim = await start_timed_run(3, rounds=1)
         await sim.start(4, trains=False)
         named = Named(sim, tmp_path)
         names = {1: "attic", 2: "Attic", 3: "<b>"}
         for number in range(4):
             named.start(number, names.get(number))
-        await until(lambda: named.kept(0) == names)
-        await more_rounds(sim, 2)
+        await wait_until(lambda: named.kept(0) == names)
+        await run_more_rounds(sim, 2)
         with pytest.raises(UsageError, match="keeps the names does not answer"):
-            await command(sim, partial(ban_peers, ["<b>"], "why"))
+            await run_as_member(sim, partial(ban_peers, ["<b>"], "why"))
         named.start(4)
         with pytest.raises(UsageError, match="'attic' fits 2 peers") as refused:
-            await command(sim, partial(ban_peers, ["<b>", "attic"], "why"))
+            await run_as_member(sim, partial(ban_peers, ["<b>", "attic"], "why"))
         assert f"{sim.peers[2].id}  open  Attic" in refused.value.__notes__[0]
-        result = await command(sim, partial(ban_peers, [" <b> "], "why"))
+        result = await run_as_member(sim, partial(ban_peers, [" <b> "], "why"))
         assert result.fields["in_force"]
         assert result.lines[0] == f"ban {sim.peers[3].id}, a volunteer named '<b>'"
         named.stop()
-        await end(sim)
+        await finish_and_check(sim)
 
     run_virtual(main())
 
@@ -158,13 +166,13 @@ class Copy:
 
 def test_page_shows_a_finished_run_as_finished(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await home_run(1, rounds=1)
+        sim = await start_timed_run(1, rounds=1)
         copy = Copy(sim, tmp_path)
         rules = sim.run_info.rules
-        await sim.peers[0].store.save_document("end", amendment(rules, MEMBER_KEYS[:1], run={"final_rounds": 2}))
-        await until(lambda: context(sim, 0).head.rules.last_round)
+        await sim.peers[0].store.save_document("end", make_amendment(rules, MEMBER_KEYS[:1], run={"final_rounds": 2}))
+        await wait_until(lambda: round_context(sim, 0).head.rules.last_round)
         assert (await copy.figures()).state == "training"
-        await sim.until_round(context(sim, 0).head.rules.last_round, 0)
+        await sim.until_round(round_context(sim, 0).head.rules.last_round, 0)
         assert (await copy.figures()).state == "finished"
         await sim.finish()
 
@@ -172,7 +180,7 @@ def test_page_shows_a_finished_run_as_finished(tmp_path: Path) -> None:
 
 
 def check_credit(sim: Simulation, figures: Figures) -> None:
-    rounds = {n: sum(n in counted(sim, 0, at) for at in range(1, figures.round + 1)) for n in sim.peers}
+    rounds = {n: sum(n in counted_peers(sim, 0, at) for at in range(1, figures.round + 1)) for n in sim.peers}
     expected = {sim.peers[number].id: (1000 * count, count) for number, count in rounds.items() if count}
     assert {each.peer: (each.tokens, each.rounds) for each in figures.credit} == expected
     on_record = TokensOnRecord(sim.charter, sim.peers[0].store.load_record)
@@ -181,7 +189,9 @@ def check_credit(sim: Simulation, figures: Figures) -> None:
 
 def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = Simulation(clocked(replace(make_charter(1, ceiling_s=10.0), data=Data(corpora=(TEXT,))), ROUND_S))
+        sim = Simulation(
+            with_timed_rounds(replace(make_charter(1, ceiling_s=10.0), data=Data(corpora=(TEXT,))), ROUND_S)
+        )
         copy = Copy(sim, tmp_path)
         await sim.start(0, trains=False)
         assert (await copy.figures()).state == "waiting"
@@ -207,16 +217,16 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
             sim.charter, term=1, round_number=3, record=record, voting_peers=voting_peers, witnesses=()
         )
         for number in sim.peers:
-            context(sim, number).replica.receive_restarts((signed(sim, restart),))
-        await until(lambda: all(context(sim, number).voter_set.term for number in sim.peers))
-        await more_rounds(sim, 2)
+            round_context(sim, number).replica.receive_restarts((sign_as_founder(sim, restart),))
+        await wait_until(lambda: all(round_context(sim, number).voter_set.term for number in sim.peers))
+        await run_more_rounds(sim, 2)
         back = await copy.figures(names)
         check_credit(sim, back)
         assert back.alarm is None
         assert [(each.round, each.lost_rounds) for each in back.rollbacks] == [(3, 4)]
         assert await copy.new_page("other").refresh(SourceStatus(names), lambda text: None) == back
 
-        await copy.store.save_document("ban", revocation(sim.run_info.id, sim.peers[2].id, MEMBER_KEYS[:1]))
+        await copy.store.save_document("ban", make_revocation(sim.run_info.id, sim.peers[2].id, MEMBER_KEYS[:1]))
         shown = {each.peer: (each.name, each.is_banned) for each in (await copy.figures(names)).credit}
         assert shown == {sim.peers[1].id: ("pc", False), sim.peers[2].id: ("", True)}
         await sim.finish()

@@ -21,7 +21,7 @@ from swarm.net.invite import Invite
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.memory_store import MemoryStore
 from tests.simulated.features.inline_threads import without_threads as without_threads
-from tests.simulated.steering import _InMemory
+from tests.simulated.steering import InMemoryEntrance
 from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter
 from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_download, simulate_rounds
 
@@ -35,7 +35,7 @@ async def published(sim: Simulation, answering: list[PeerId], folder: Path) -> t
     unused = cast(Any, None)
     mirror = Mirror(Invite(run.id, (f"/ip4/127.0.0.1/tcp/1/p2p/{answering[0]}",)), folder, None, lambda text: None)
     mirror._next_dht_read_s = math.inf  # the in-memory network has no DHT
-    entrance = _InMemory(run, b"", answering, caller, {}, MemoryStore(), unused, unused)
+    entrance = InMemoryEntrance(run, b"", answering, caller, {}, MemoryStore(), unused, unused)
     await mirror._update(entrance, VisitorChain(run, caller, lambda text: None, mirror._store))
     return await page_of(sim, folder, mirror.status)
 

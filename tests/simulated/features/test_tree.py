@@ -20,8 +20,18 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from tests.long import LAB, LONG
-from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, narrow_tree, until, voters
-from tests.simulation import REGIONS, Simulation, clocked, make_charter, peer_identity
+from tests.simulated.home import (
+    ROUND_S,
+    counted_peers,
+    finish_and_check,
+    narrow_broadcast_tree,
+    round_context,
+    run_more_rounds,
+    start_timed_run,
+    voting_peers,
+    wait_until,
+)
+from tests.simulation import REGIONS, Simulation, make_charter, peer_identity, with_timed_rounds
 
 _LONG_FRAMES = {"RosterClosed", "Propose", "Committed", "PushRecord", "RecordIs", "PassedIs", "FetchFrom", "JoinRound"}
 
@@ -51,14 +61,19 @@ async def crowd(trainers: int, *, dialable_every: int = 3, kind: str = "committe
     """A run in which all trainers have counted."""
     made = make_charter(1, elements=512, ceiling_s=10.0, regions=REGIONS[:1])
     behind_nat = {number for number in range(trainers + 1) if number % dialable_every}
-    sim = await home_run(trainers, behind_nat=behind_nat, rounds=2, charter=clocked(made, ROUND_S, kind=kind))
-    while len(counted(sim, 0)) < trainers:
-        await more_rounds(sim, 1)
+    sim = await start_timed_run(
+        trainers, behind_nat=behind_nat, rounds=2, charter=with_timed_rounds(made, ROUND_S, kind=kind)
+    )
+    while len(counted_peers(sim, 0)) < trainers:
+        await run_more_rounds(sim, 1)
     return sim
 
 
 def aborted(sim: Simulation) -> int:
-    return sum(len(peer.of(events.RoundAborted)) + len(peer.of(events.RoundInDoubt)) for peer in sim.peers.values())
+    return sum(
+        len(peer.events_of(events.RoundAborted)) + len(peer.events_of(events.RoundInDoubt))
+        for peer in sim.peers.values()
+    )
 
 
 @pytest.mark.parametrize("kind", [pytest.param("committee", marks=LONG), pytest.param("majority", marks=LAB)])
@@ -66,14 +81,14 @@ def test_the_busiest_peers_bytes_grow_no_faster_than_the_peers(kind: str) -> Non
     async def most_bytes(trainers: int) -> int:
         sim = await crowd(trainers, dialable_every=4, kind=kind)
         tap = Tap(sim)
-        await more_rounds(sim, 1)
-        assert len(counted(sim, 0)) == trainers
+        await run_more_rounds(sim, 1)
+        assert len(counted_peers(sim, 0)) == trainers
         assert tap.frames["PassedIs"] >= trainers // 2
-        await end(sim)
+        await finish_and_check(sim)
         return max(*tap.sent.values(), *tap.received.values())
 
     # A narrow tree has forwarders with all their children in the smaller run already.
-    with memoised(), narrow_tree(2, few=4):
+    with memoised(), narrow_broadcast_tree(2, few=4):
         few = run_virtual(most_bytes(20))
         many = run_virtual(most_bytes(40))
     assert many < 2.1 * few
@@ -96,7 +111,7 @@ async def _lies(_sim: Simulation, _number: int, stream: AuditedStream) -> None:
 def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> None:
     async def main() -> None:
         sim = await crowd(12)
-        bad = min({3, 6, 9, 12} - voters(sim, 0))
+        bad = min({3, 6, 9, 12} - voting_peers(sim, 0))
         before = aborted(sim)
         asked = []
 
@@ -104,18 +119,18 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> N
             asked.append(stream.remote)
             await fault(sim, bad, stream)
 
-        context(sim, bad).broadcast.cache.serve = give
+        round_context(sim, bad).broadcast.cache.serve = give
         began_s = monotonic_s()
-        await more_rounds(sim, 1, *(sim.peers.keys() - {bad}))
+        await run_more_rounds(sim, 1, *(sim.peers.keys() - {bad}))
         assert asked
-        assert counted(sim, 0) >= set(range(1, 13)) - {bad}
+        assert counted_peers(sim, 0) >= set(range(1, 13)) - {bad}
         assert aborted(sim) == before
         assert monotonic_s() - began_s < ROUND_S + 3
-        named = {event.peer for peer in sim.peers.values() for event in peer.of(events.FrameRefused)}
+        named = {event.peer for peer in sim.peers.values() for event in peer.events_of(events.FrameRefused)}
         assert named == ({sim.peers[bad].id} if fault is _lies else set())
-        await end(sim)
+        await finish_and_check(sim)
 
-    with memoised(), narrow_tree(2, few=4):
+    with memoised(), narrow_broadcast_tree(2, few=4):
         run_virtual(main())
 
 
@@ -123,18 +138,20 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> N
 def test_leader_serves_a_few_copies_if_all_forwarders_lie() -> None:
     async def main() -> None:
         sim = await crowd(12)
-        liars = [number for number in (0, 3, 6, 9, 12) if sim.peers[number].id != context(sim, 0).ballot(1).leader]
+        liars = [
+            number for number in (0, 3, 6, 9, 12) if sim.peers[number].id != round_context(sim, 0).ballot(1).leader
+        ]
         for number in liars:
-            context(sim, number).broadcast.cache.serve = lambda stream, *_: _lies(sim, 0, stream)
-        leader = next(context(sim, number) for number in {0, 3, 6, 9, 12} - set(liars))
+            round_context(sim, number).broadcast.cache.serve = lambda stream, *_: _lies(sim, 0, stream)
+        leader = next(round_context(sim, number) for number in {0, 3, 6, 9, 12} - set(liars))
         round_number = leader.round
-        await sim.until_round(round_number, *voters(sim, 0))
+        await sim.until_round(round_number, *voting_peers(sim, 0))
         assert sim.decided(0, round_number).roster.ballot.leader == leader.me
         assert max(len(frame.recipients) for frame in leader.broadcast.cache._frames.values()) == 4
         await sim.until_round(round_number)
-        await end(sim)
+        await finish_and_check(sim)
 
-    with memoised(), narrow_tree(2, few=4):
+    with memoised(), narrow_broadcast_tree(2, few=4):
         run_virtual(main())
 
 
@@ -144,18 +161,20 @@ def test_peers_outside_the_roster_get_the_record_from_participants() -> None:
         sim = await crowd(12)
         before = sim.committed(0)
         with patch("swarm.net.wire.MAX_PEERS", 7):
-            await until(lambda: sim.committed(0) > before, 0.001)
+            await wait_until(lambda: sim.committed(0) > before, 0.001)
             tap = Tap(sim)
             await sim.until_round(before + 1)
         assert len(sim.decided(0, before + 1).roster.participants) == 7
         assert any(
-            "at most 7 peers" in event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)
+            "at most 7 peers" in event.reason
+            for peer in sim.peers.values()
+            for event in peer.events_of(events.RoundAborted)
         )
         assert tap.frames["PassedIs"] >= 5
         assert not tap.frames["PushRecord"]
-        await end(sim)
+        await finish_and_check(sim)
 
-    with memoised(), narrow_tree(2, few=2):
+    with memoised(), narrow_broadcast_tree(2, few=2):
         run_virtual(main())
 
 
@@ -163,7 +182,7 @@ def test_peers_outside_the_roster_get_the_record_from_participants() -> None:
 def test_many_voters_report_votes_by_digest_and_the_value_is_proposed_again() -> None:
     async def main() -> None:
         sim = await crowd(9, dialable_every=2, kind="majority")
-        ctx = context(sim, 1)
+        ctx = round_context(sim, 1)
         round_number = ctx.round
         first = ctx.ballot(1)
         leader = next(number for number, peer in sim.peers.items() if peer.id == first.leader)
@@ -182,9 +201,9 @@ def test_many_voters_report_votes_by_digest_and_the_value_is_proposed_again() ->
         decided = sim.decided(1, round_number)
         assert decided.roster.ballot == first
         assert set(reported) == {decided.digest}
-        await end(sim)
+        await finish_and_check(sim)
 
-    with memoised(), narrow_tree(2, few=4):
+    with memoised(), narrow_broadcast_tree(2, few=4):
         run_virtual(main())
 
 
@@ -192,8 +211,8 @@ def test_many_voters_report_votes_by_digest_and_the_value_is_proposed_again() ->
 @pytest.mark.parametrize("lie", [{"tokens": 1}, {"dialable": True}])
 def test_volunteer_sends_no_update_if_its_roster_entry_differs_from_its_join(lie: dict[str, Any]) -> None:
     async def main() -> None:
-        sim = await home_run(5, behind_nat={3, 4, 5})
-        victim = max({3, 4, 5} - voters(sim, 0))
+        sim = await start_timed_run(5, behind_nat={3, 4, 5})
+        victim = max({3, 4, 5} - voting_peers(sim, 0))
 
         def forged(participants: Sequence[Participant]) -> bytes:
             return pack_entries(
@@ -202,11 +221,13 @@ def test_volunteer_sends_no_update_if_its_roster_entry_differs_from_its_join(lie
             )
 
         with patch("swarm.chain.voter_set.pack_entries", forged):
-            await more_rounds(sim, 1)
-        assert counted(sim, 0) == {1, 2, 3, 4, 5} - {victim}
-        assert any("entry differs from its join" in each.reason for each in sim.peers[victim].of(events.FrameRefused))
-        await more_rounds(sim, 2)
-        assert victim in counted(sim, 0)
-        await end(sim)
+            await run_more_rounds(sim, 1)
+        assert counted_peers(sim, 0) == {1, 2, 3, 4, 5} - {victim}
+        assert any(
+            "entry differs from its join" in each.reason for each in sim.peers[victim].events_of(events.FrameRefused)
+        )
+        await run_more_rounds(sim, 2)
+        assert victim in counted_peers(sim, 0)
+        await finish_and_check(sim)
 
     run_virtual(main())

@@ -23,18 +23,20 @@ from swarm.charter.needs import with_needs
 from swarm.node.training.updates import UpdateTracker
 from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
-from tests.governing import changed
+from tests.governing import change_charter
 from tests.long import LONG
 from tests.simulated.features.run_end import has_ended
 from tests.simulated.features.scoring import TEXT
 from tests.simulated.features.secure_runs import secure
-from tests.simulated.home import ROUND_S, context, end, home_run, more_rounds, until
-from tests.simulated.steering import command
-from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
+from tests.simulated.home import ROUND_S, finish_and_check, round_context, run_more_rounds, start_timed_run, wait_until
+from tests.simulated.steering import run_as_member
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
 
 
 def with_text(charter: Charter, needs: str = "0.10") -> Charter:
-    return replace(changed(charter, data=Data(corpora=(TEXT,)), model={"tokenizer_digest": "cd" * 32}), needs=needs)
+    return replace(
+        change_charter(charter, data=Data(corpora=(TEXT,)), model={"tokenizer_digest": "cd" * 32}), needs=needs
+    )
 
 
 PLAIN = make_charter(1, ceiling_s=10.0)
@@ -47,7 +49,7 @@ def _simulated_date() -> Iterator[None]:
 
 
 def rate_on_record(sim: Simulation) -> float:
-    return context(sim, 0).head.rules.charter.training.inner_lr
+    return round_context(sim, 0).head.rules.charter.training.inner_lr
 
 
 @pytest.mark.parametrize(
@@ -55,14 +57,14 @@ def rate_on_record(sim: Simulation) -> float:
 )
 def test_a_rollback_takes_back_a_raised_rate(new: float, keep_rate: bool, left: float) -> None:
     async def main() -> None:
-        sim = await home_run(2, rounds=1)
-        carried = (await command(sim, partial(set_values, SetOptions(inner_lr=new)))).fields["from_round"]
-        await more_rounds(sim, 1)
-        result = await command(sim, partial(restart._go_back, carried, or_earlier=False, keep_rate=keep_rate))
+        sim = await start_timed_run(2, rounds=1)
+        carried = (await run_as_member(sim, partial(set_values, SetOptions(inner_lr=new)))).fields["from_round"]
+        await run_more_rounds(sim, 1)
+        result = await run_as_member(sim, partial(restart._go_back, carried, or_earlier=False, keep_rate=keep_rate))
         assert result.fields["inner_lr"] == rate_on_record(sim) == left
-        assert context(sim, 0).head.rules.since <= carried + 1, "the first record after the rollback has the rate"
+        assert round_context(sim, 0).head.rules.since <= carried + 1, "the first record after the rollback has the rate"
         assert any("raised learning rate" in line for line in result.lines) == keep_rate
-        await more_rounds(sim, 1)
+        await run_more_rounds(sim, 1)
         await sim.finish()
         assert not sim.errors
 
@@ -76,13 +78,13 @@ def test_members_sign_the_lower_rate_and_then_the_rollback(tmp_path: Path, monke
 
     async def main() -> None:
         founders = Founders(keys=tuple(key.peer_id for key in MEMBER_KEYS[:2]), threshold=2)
-        charter = changed(make_charter(3, members=3), founders=founders, governance={"amend_threshold": 2})
-        sim = await home_run(2, rounds=2, charter=clocked(charter, ROUND_S, kind="majority"))
-        result = (await command(sim, partial(set_values, SetOptions(inner_lr=0.01)))).fields
-        await command(sim, signing(sign.sign_documents, result["next"]), member=1)
-        result = (await command(sim, partial(restart._go_back, 2, or_earlier=False))).fields
-        await command(sim, signing(sign.sign_documents, result["rate_next"]), member=1)
-        done = await command(sim, signing(sign.sign_restart, result["next"]), member=1)
+        charter = change_charter(make_charter(3, members=3), founders=founders, governance={"amend_threshold": 2})
+        sim = await start_timed_run(2, rounds=2, charter=with_timed_rounds(charter, ROUND_S, kind="majority"))
+        result = (await run_as_member(sim, partial(set_values, SetOptions(inner_lr=0.01)))).fields
+        await run_as_member(sim, signing(sign.sign_documents, result["next"]), member=1)
+        result = (await run_as_member(sim, partial(restart._go_back, 2, or_earlier=False))).fields
+        await run_as_member(sim, signing(sign.sign_documents, result["rate_next"]), member=1)
+        done = await run_as_member(sim, signing(sign.sign_restart, result["next"]), member=1)
         assert done.fields["in_force"]
         assert rate_on_record(sim) == 0.002
         await sim.finish()
@@ -107,18 +109,18 @@ def scores_each_base(sim: Simulation, number: int, last_s: float) -> None:
 @pytest.mark.parametrize(("round_s", "trainers_stay"), [(ROUND_S, True), (0, True), (ROUND_S, False)])
 def test_the_last_record_waits_for_the_score_of_the_final_model(round_s: float, trainers_stay: bool) -> None:
     async def main() -> None:
-        charter = with_text(clocked(PLAIN, round_s))
-        sim = await home_run(2, behind_nat=[1, 2], rounds=1, charter=charter)
+        charter = with_text(with_timed_rounds(PLAIN, round_s))
+        sim = await start_timed_run(2, behind_nat=[1, 2], rounds=1, charter=charter)
         scores_each_base(sim, 1, 5 * ROUND_S)
         scores_each_base(sim, 2, 1e6)
         await sim.until_round(5)
-        result = await command(sim, partial(finish_run, 1))
+        result = await run_as_member(sim, partial(finish_run, 1))
         assert result.fields["better_round"] == 3
         assert any("round 3 was better" in line for line in result.lines)
         for number in () if trainers_stay else (1, 2):
             sim.kill(number)
-        await until(lambda: has_ended(sim, 0))
-        (final,), last = sim.peers[0].of(events.FinalLoss), result.fields["last_round"]
+        await wait_until(lambda: has_ended(sim, 0))
+        (final,), last = sim.peers[0].events_of(events.FinalLoss), result.fields["last_round"]
         assert sim.decided(0, last).value.is_empty
         assert final.better == (3, 3.0)
         assert final.is_final == (final.round == last - 1) == trainers_stay
@@ -135,11 +137,13 @@ def test_after_a_decay_the_last_record_waits_for_a_trainer_that_can_score(then: 
     """Peer 2 stays, and trains on text of its own."""
 
     async def main() -> None:
-        sim = await home_run(2, behind_nat=[1, 2], rounds=1, charter=with_text(clocked(PLAIN, ROUND_S)))
+        sim = await start_timed_run(
+            2, behind_nat=[1, 2], rounds=1, charter=with_text(with_timed_rounds(PLAIN, ROUND_S))
+        )
         scores_each_base(sim, 1, 0)
         await sim.until_round(4)
-        last = (await command(sim, partial(finish_run, 16))).fields["last_round"]
-        decay = context(sim, 0).head.rules.lr_decay
+        last = (await run_as_member(sim, partial(finish_run, 16))).fields["last_round"]
+        decay = round_context(sim, 0).head.rules.lr_decay
         assert decay.from_round + decay.rounds == last - 1
         sim.kill(1)
         await sim.until_round(last - 1, 0, within_s=30 * ROUND_S)
@@ -156,9 +160,9 @@ def test_after_a_decay_the_last_record_waits_for_a_trainer_that_can_score(then: 
                 if then == "a trainer comes":
                     await sim.start(1, dialable=False)
                 elif then == "now":
-                    await command(sim, partial(finish_run, 1))
-                await until(lambda: has_ended(sim, 0))
-        (final,) = sim.peers[0].of(events.FinalLoss)
+                    await run_as_member(sim, partial(finish_run, 1))
+                await wait_until(lambda: has_ended(sim, 0))
+        (final,) = sim.peers[0].events_of(events.FinalLoss)
         assert final.is_final == (then == "a trainer comes") != ("tapestry eval" in str(describe_event(final)))
         await sim.finish()
         assert not sim.errors
@@ -169,15 +173,15 @@ def test_after_a_decay_the_last_record_waits_for_a_trainer_that_can_score(then: 
 @pytest.mark.parametrize("round_s", [ROUND_S, 0])
 def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
     async def main() -> None:
-        charter = changed(secure(), governance={"amend_threshold": 1}, training={"round_seconds": round_s})
+        charter = change_charter(secure(), governance={"amend_threshold": 1}, training={"round_seconds": round_s})
         sim = Simulation(with_text(charter))
         for number in range(3):
             await sim.start(number)
         await sim.until_round(1, within_s=60)
         scores_each_base(sim, 1, 5 * ROUND_S)
-        last = (await command(sim, partial(finish_run, 2))).fields["last_round"]
-        await until(lambda: all(has_ended(sim, number) for number in range(3)))
-        assert [(each.round, each.is_final) for each in sim.peers[0].of(events.FinalLoss)] == [(last - 1, True)]
+        last = (await run_as_member(sim, partial(finish_run, 2))).fields["last_round"]
+        await wait_until(lambda: all(has_ended(sim, number) for number in range(3)))
+        assert [(each.round, each.is_final) for each in sim.peers[0].events_of(events.FinalLoss)] == [(last - 1, True)]
         assert sim.decided(0, last - 1).averaged
         await sim.finish()
         assert not sim.errors
@@ -187,35 +191,35 @@ def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
 
 def test_a_run_that_older_peers_can_join_finishes_as_they_expect() -> None:
     async def main() -> None:
-        sim = await home_run(1, rounds=1, charter=with_needs(with_text(clocked(PLAIN, ROUND_S))))
-        result = await command(sim, partial(finish_run, 2))
+        sim = await start_timed_run(1, rounds=1, charter=with_needs(with_text(with_timed_rounds(PLAIN, ROUND_S))))
+        result = await run_as_member(sim, partial(finish_run, 2))
         assert result.fields["changes"] == {"run.final_rounds": {"old": 0, "new": 2}}
         assert any(line.startswith("the final model gets no score") for line in result.lines)
-        await until(lambda: has_ended(sim, 0))
+        await wait_until(lambda: has_ended(sim, 0))
         assert sim.decided(0, result.fields["last_round"]).averaged
-        await end(sim)
+        await finish_and_check(sim)
 
     run_virtual(main())
 
 
 def test_founder_is_notified_of_a_stall_the_decay_a_pause_and_the_expiry() -> None:
     async def main() -> None:
-        charter = with_text(clocked(PLAIN, ROUND_S))
-        sim = await home_run(1, behind_nat=[1], rounds=2, charter=charter)
+        charter = with_text(with_timed_rounds(PLAIN, ROUND_S))
+        sim = await start_timed_run(1, behind_nat=[1], rounds=2, charter=charter)
         notified = list[notices.Notice]()
         scores_each_base(sim, 1, 0)
         engine = sim.peers[0].engine
         server = notices.Notices("spring", notified.append)
         watching = asyncio.create_task(server.watch(engine))
         tokens = TokensOnRecord(charter, engine.load_record).at(engine.head.round, engine.head.record_digest)
-        await command(sim, partial(set_values, SetOptions(tokens=6 * tokens)))
+        await run_as_member(sim, partial(set_values, SetOptions(tokens=6 * tokens)))
         await sim.until_round(13)
-        for event in 2 * sim.peers[0].of(events.LossStalled):
+        for event in 2 * sim.peers[0].events_of(events.LossStalled):
             server.on_event(event)
         sim.kill(1)
-        await until(lambda: notified[-1].kind == "paused")
+        await wait_until(lambda: notified[-1].kind == "paused")
         await sim.start(1, dialable=False)
-        await until(lambda: notified[-1].kind == "resumed")
+        await wait_until(lambda: notified[-1].kind == "resumed")
         assert [each.kind for each in notified] == ["started", "decay", "decay", "alarm", "paused", "resumed"]
         assert " away" in notified[1].text
         assert "has begun" in notified[2].text
@@ -226,7 +230,7 @@ def test_founder_is_notified_of_a_stall_the_decay_a_pause_and_the_expiry() -> No
             await asyncio.sleep(30)
             assert sum(each.kind == "expiry" and "--days N" in each.text for each in notified) == count
         watching.cancel()
-        await end(sim)
+        await finish_and_check(sim)
 
     async def at_once(work: Any, *arguments: Any) -> Any:
         return work(*arguments)  # virtual time does not wait for a thread

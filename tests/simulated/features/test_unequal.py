@@ -125,7 +125,7 @@ class Play:
     trainers: list[PacedTrainer]
 
     def seen(self, number: int, kind: type[events.Event]) -> list:
-        return self.sim.peers[number].of(kind)
+        return self.sim.peers[number].events_of(kind)
 
 
 def play(paces: Sequence[float], training: Training, *, rounds: int = ROUNDS) -> Play:
@@ -276,7 +276,7 @@ def test_newcomer_that_gets_every_base_late_joins_the_roster_and_displaces_nobod
         await sim.until_round(10, within_s=2000.0)
         await sim.finish()
         sim.check()
-        rounds = sim.peers[1].of(events.RoundCommitted)
+        rounds = sim.peers[1].events_of(events.RoundCommitted)
         assert all({sim.peers[1].id, sim.peers[2].id} <= set(event.contributors) for event in rounds)
         assert all(newcomer.id in event.peers for event in rounds if event.round >= 4)
         assert newcomer.id in rounds[-1].contributors

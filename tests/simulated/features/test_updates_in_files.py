@@ -16,7 +16,7 @@ from swarm.storage.head import Head
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector.bfloat16 import Bfloat16FileVector
 from tests.simulated.chaos.checks import check_all
-from tests.simulation import FakeTrainer, Simulation, clocked, make_charter
+from tests.simulation import FakeTrainer, Simulation, make_charter, with_timed_rounds
 
 ROUNDS = 5
 
@@ -29,7 +29,7 @@ def with_fragments(charter: Charter) -> Charter:
 CHARTERS = {
     "plain": make_charter(3),
     "secure": make_charter(3, aggregation=SecureSum(block_elements=64, initial_rms=0.1), min_contributors=3),
-    "auxiliary": with_fragments(clocked(make_charter(3), is_guarded=True)),
+    "auxiliary": with_fragments(with_timed_rounds(make_charter(3), is_guarded=True)),
 }
 
 
@@ -43,10 +43,10 @@ def moved_by_rounds(charter: Charter, placement: Placement = IN_MEMORY) -> np.nd
             await sim.start(number, trains=number > 0 or charter.quorum.kind != "committee")
         await sim.until_round(ROUNDS)
         check_all(sim)
-        assert len(sim.peers[1].of(events.RoundCommitted)[-1].contributors) >= 2
+        assert len(sim.peers[1].events_of(events.RoundCommitted)[-1].contributors) >= 2
         engine = sim.peers[1].engine
         assert engine is not None
-        return engine.head.base_N[:] - sim.base_zero()
+        return engine.head.base_N[:] - sim.initial_weights()
 
     return run_virtual(main())
 
@@ -56,7 +56,7 @@ def test_files_differ_from_memory_only_by_bfloat16_rounding_of_updates(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     in_memory_N = moved_by_rounds(CHARTERS[name])
-    made = FakeTrainer.made
+    made = FakeTrainer.make_update
 
     def in_a_file(self: FakeTrainer, head: Head) -> Update:
         update = made(self, head)
@@ -66,6 +66,6 @@ def test_files_differ_from_memory_only_by_bfloat16_rounding_of_updates(
         update_N[:] = update.update_N[:]
         return replace(update, update_N=update_N)
 
-    monkeypatch.setattr(FakeTrainer, "made", in_a_file)
+    monkeypatch.setattr(FakeTrainer, "make_update", in_a_file)
     in_files_N = moved_by_rounds(CHARTERS[name], IN_FILES)
     assert 0 < np.linalg.norm(in_files_N - in_memory_N) < 0.01 * np.linalg.norm(in_memory_N)

@@ -87,7 +87,7 @@ class CountedPeer(SimPeer):
 
     watch: Callable[["CountedPeer", events.AnyEvent], None] = lambda peer, event: None
 
-    def see(self, event: events.AnyEvent) -> None:
+    def log_event(self, event: events.AnyEvent) -> None:
         self.watch(self, event)
 
 

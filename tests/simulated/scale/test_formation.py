@@ -52,7 +52,9 @@ def leader_of(sim: Simulation, round_number: int) -> SimPeer:
 
 def closings(sim: Simulation) -> list[events.RosterReady]:
     """The rosters that were closed, as their leaders saw it."""
-    return [event for peer in sim.peers.values() for event in peer.of(events.RosterReady) if event.leader == peer.id]
+    return [
+        event for peer in sim.peers.values() for event in peer.events_of(events.RosterReady) if event.leader == peer.id
+    ]
 
 
 def closing_of(sim: Simulation, round_number: int) -> events.RosterReady:
@@ -61,7 +63,7 @@ def closing_of(sim: Simulation, round_number: int) -> events.RosterReady:
 
 
 def lost(sim: Simulation, role: str) -> list[events.PeerLost]:
-    return [event for peer in sim.peers.values() for event in peer.of(events.PeerLost) if event.role == role]
+    return [event for peer in sim.peers.values() for event in peer.events_of(events.PeerLost) if event.role == role]
 
 
 async def nothing(sim: Simulation) -> None:
@@ -77,7 +79,9 @@ def undisturbed() -> Simulation:
 @LONG
 def test_forming_takes_few_round_trips_when_everybody_comes() -> None:
     sim = undisturbed()
-    formed_s = [event.form_s for peer in sim.peers.values() for event in peer.of(events.RosterReady) if event.round > 1]
+    formed_s = [
+        event.form_s for peer in sim.peers.values() for event in peer.events_of(events.RosterReady) if event.round > 1
+    ]
     assert len(formed_s) >= PEERS * WARM_ROUNDS
     assert median(formed_s) <= 1.5
     # The spread of the updates, a connection with its hello, the join, the roster back.
@@ -113,10 +117,10 @@ async def slow_disk(sim: Simulation) -> None:
     leader = leader_of(sim, WARM_ROUNDS + 1)
     member = next(peer for peer in sim.peers.values() if peer is not leader)
     member.mount._write_s = lambda: 0.5
-    member.seen.clear()
+    member.event_log.clear()
     await sim.until_round(WARM_ROUNDS + 2)
-    assert member.of(events.RoundCommitted)
-    assert not member.of(events.RoundInDoubt)
+    assert member.events_of(events.RoundCommitted)
+    assert not member.events_of(events.RoundInDoubt)
 
 
 def test_a_certificate_that_came_before_the_vote_went_out_is_read() -> None:
@@ -262,5 +266,5 @@ def test_peer_with_a_wrong_clock_takes_part_and_warns_if_the_skew_is_large(skew_
     settled = [event for event in closings(sim) if event.round > 2]
     assert all(len(event.peers) == PEERS for event in settled)
     assert max(event.form_s for event in settled) <= 1.0
-    notes = [event for event in sim.peers[3].of(events.Note) if "another time" in event.text]
+    notes = [event for event in sim.peers[3].events_of(events.Note) if "another time" in event.text]
     assert bool(notes) == (abs(skew_s) > MAX_CLOCK_SKEW_S)

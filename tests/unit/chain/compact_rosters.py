@@ -13,10 +13,10 @@ from swarm.chain.run import Run
 from swarm.chain.voter_set import build_roster
 from swarm.charter import passport as passports
 from swarm.net import wire
-from tests.simulation import CREATED_S, REGIONS, clocked, make_charter, peer_identity
+from tests.simulation import CREATED_S, REGIONS, make_charter, peer_identity, with_timed_rounds
 from tests.unit.chain.samples import passport_of
 
-RUN = Run(clocked(make_charter(1, elements=240 * 64, chunk_elements=64, regions=REGIONS[:1])))
+RUN = Run(with_timed_rounds(make_charter(1, elements=240 * 64, chunk_elements=64, regions=REGIONS[:1])))
 
 
 class Table:

@@ -25,7 +25,7 @@ from swarm.storage.head import Head, compute_successor, head_after
 from swarm.storage.resume import initial_outer_state, initial_state_leaves
 from swarm.storage.store import Store
 from swarm.vector.stored import StoredVector
-from tests.simulation import CREATED_S, MEMBER_KEYS, base_zero, make_charter, peer_identity
+from tests.simulation import CREATED_S, MEMBER_KEYS, initial_weights, make_charter, peer_identity
 
 ELEMENTS = 700
 CHUNK_ELEMENTS = 256
@@ -39,7 +39,7 @@ def small_charter(genesis: int = 3, *, witnesses: int = 0) -> Charter:
 
 
 def zero_head(run: Run) -> Head:
-    base_N = StoredVector.of(run.fragments.whole, base_zero(run.charter.model.parameters))
+    base_N = StoredVector.of(run.fragments.whole, initial_weights(run.charter.model.parameters))
     leaves = initial_state_leaves(run, base_N)
     assert leaves is not None
     return Head.at(ChainPosition.genesis(run), (base_N, *initial_outer_state(run)), leaves)

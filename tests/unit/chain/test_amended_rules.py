@@ -20,7 +20,7 @@ from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import Archive
-from tests.governing import amendment, revocation
+from tests.governing import make_amendment, make_revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import (
     MadeRound,
@@ -36,9 +36,9 @@ from tests.unit.chain.samples import (
 RUN = Run(small_charter())
 FLEET = tuple(peer_identity(number) for number in range(3))
 MEMBERS = MEMBER_KEYS[:12]
-AMENDED = RUN.under(epochs.apply_document(RUN.rules, amendment(RUN.rules, MEMBERS, deadlines={"floor_s": 0.5})))
+AMENDED = RUN.under(epochs.apply_document(RUN.rules, make_amendment(RUN.rules, MEMBERS, deadlines={"floor_s": 0.5})))
 REVOKED = RUN.under(
-    epochs.apply_document(RUN.rules, revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id))
+    epochs.apply_document(RUN.rules, make_revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id))
 )
 
 
@@ -82,7 +82,7 @@ def governed(made: MadeRound, **changes: object) -> bytes:
 
 
 def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alone() -> None:
-    document = amendment(RUN.rules, MEMBERS, deadlines={"floor_s": 0.5}, from_round=2)
+    document = make_amendment(RUN.rules, MEMBERS, deadlines={"floor_s": 0.5}, from_round=2)
 
     async def main() -> tuple[list[MadeRound], MemoryStore]:
         head: Head = zero_head(RUN)
@@ -112,7 +112,7 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
         ({"epoch": 0}, "of epoch 0"),
         ({"amended_in": 1}, "amended in round 1"),
         ({"documents": (document, document)}, "has its amendment"),
-        ({"documents": (amendment(RUN.rules, MEMBERS[:2]),)}, "members in force and has 2"),
+        ({"documents": (make_amendment(RUN.rules, MEMBERS[:2]),)}, "members in force and has 2"),
     ):
         with pytest.raises(ProtocolError, match=cause):
             start.verify(RUN, governed(made[1], **changes))
@@ -121,7 +121,7 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
 
 def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> None:
     """The peer remains in the previous record's voter set, but its vote no longer counts."""
-    document = revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id)
+    document = make_revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id)
 
     async def main() -> tuple[MadeRound, MadeRound]:
         first = await make_round(RUN, zero_head(RUN), FLEET)
@@ -146,7 +146,7 @@ def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> Non
 def test_documents_in_the_governance_folder_are_loaded_and_kept(tmp_path) -> None:
     store = DiskStore(tmp_path)
     seen = []
-    document = amendment(RUN.rules, MEMBERS)
+    document = make_amendment(RUN.rules, MEMBERS)
     (tmp_path / "governance" / "from a member.json").write_bytes(document)
     (tmp_path / "governance" / "holiday.txt").write_bytes(b"not a document")
     document_store = DocumentStore(store, seen.append)
@@ -165,7 +165,9 @@ def test_an_amended_border_rule_loosens_no_members_policy(label: Label) -> None:
     """The charter may let updates cross, but a member whose label forbids it sends none in any epoch."""
     import numpy as np
 
-    run = RUN.under(epochs.apply_document(RUN.rules, amendment(RUN.rules, MEMBERS, reduce={"min_contributors": 1})))
+    run = RUN.under(
+        epochs.apply_document(RUN.rules, make_amendment(RUN.rules, MEMBERS, reduce={"min_contributors": 1}))
+    )
     gate = Gate(region="eu", label=label, min_contributors=3)
     gate.follow_charter(lambda: run.border)
     verdict = gate.check_update(

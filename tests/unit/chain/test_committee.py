@@ -14,7 +14,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.shares import OwnerLimits
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Fragments, Grid
-from tests.simulation import clocked, make_charter
+from tests.simulation import make_charter, with_timed_rounds
 from tests.unit.chain.committee_rosters import roster_of
 
 
@@ -91,11 +91,11 @@ def test_an_auxiliary_peers_rounding_does_not_add_up() -> None:
 @pytest.mark.parametrize("seconds", [-1.0, 0.01, 1e9, float("nan")])
 def test_a_committee_needs_rounds_of_a_sensible_length(seconds: float) -> None:
     with pytest.raises(CharterError, match="round_seconds"):
-        check_charter(clocked(make_charter(1), seconds))
+        check_charter(with_timed_rounds(make_charter(1), seconds))
 
 
 def test_committee_is_refused_in_a_run_with_several_members() -> None:
-    charter = clocked(make_charter(1), kind="majority")
+    charter = with_timed_rounds(make_charter(1), kind="majority")
     with pytest.raises(CharterError, match="one member"):
         check_charter(msgspec.structs.replace(charter, quorum=Quorum(kind="committee")))
 

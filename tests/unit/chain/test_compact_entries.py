@@ -24,7 +24,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.sovereignty.privacy import Spent
 from swarm.storage.tokens import TokensOnRecord
-from tests.governing import revocation
+from tests.governing import make_revocation
 from tests.long import LONG
 from tests.simulation import MEMBER_KEYS, REGIONS, peer_identity
 from tests.unit.chain.compact_rosters import RUN, Table
@@ -100,7 +100,7 @@ def test_duplicate_or_banned_compact_entry_is_refused() -> None:
     with pytest.raises(ProtocolError, match="twice"):
         table.read(twice)
     banned = unpack_entries(listed.short_seats, RUN)[0].peer
-    ban = revocation(RUN.id, banned, MEMBER_KEYS[:1])
+    ban = make_revocation(RUN.id, banned, MEMBER_KEYS[:1])
     with pytest.raises(ProtocolError, match=f"{banned}, which may not take part"):
         unpack_entries(listed.short_seats, RUN.under(apply_record_documents(RUN.rules, [ban], 1)))
 

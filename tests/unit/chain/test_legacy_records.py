@@ -13,7 +13,7 @@ from swarm.charter.epochs import apply_record_documents
 from swarm.compat.charters import ONE_PROTOCOL, without_older_peers
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from tests.governing import amendment
+from tests.governing import make_amendment
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import join_of, make_round, roster_of, small_charter, vote_for, zero_head
 
@@ -82,6 +82,6 @@ def test_roster_cannot_mix_protocol_versions(changes: dict[str, object], cause: 
 
 def test_legacy_record_cannot_carry_an_amendment_before_its_round() -> None:
     members = MEMBER_KEYS[: len(OLD.run.charter.members)]
-    early = OldRound(OLD.run, (amendment(OLD.run.rules, members, from_round=9),))
+    early = OldRound(OLD.run, (make_amendment(OLD.run.rules, members, from_round=9),))
     with pytest.raises(ProtocolError, match="from round 9"):
         early.verify(wire.encode(early.value()))

@@ -10,7 +10,7 @@ from swarm.charter.epochs import amendment_signers, decode
 from swarm.charter.passport import has_valid_signature, issue
 from swarm.charter.restart import Restart, SignedRestart, sign_restart, verify_restart
 from swarm.charter.signing import SignedCharter, run_id, verify_charter
-from tests.governing import amendment
+from tests.governing import make_amendment
 from tests.unit.charter import samples
 
 CHARTER = samples.charter()
@@ -63,7 +63,7 @@ def test_passports_and_amendments_take_one_spelling_as_in_the_first_release() ->
     for other in (signed.signature.upper(), f"{signed.signature} "):
         assert not has_valid_signature(msgspec.structs.replace(signed, signature=other))
     rules = Run(CHARTER).rules
-    document = decode(amendment(rules, (ADA, BO), reason="as agreed"))
+    document = decode(make_amendment(rules, (ADA, BO), reason="as agreed"))
     assert isinstance(document, SignedAmendment)
     assert amendment_signers(document, rules.member_keys) == {ADA.peer_id, BO.peer_id}
     other = msgspec.structs.replace(document, signatures=respelled(document.signatures))

@@ -11,7 +11,7 @@ from swarm.charter.documents import read_document
 from swarm.charter.epochs import Rules
 from swarm.charter.signing import SignedCharter
 from swarm.errors import CharterError
-from tests.governing import amendment, revocation
+from tests.governing import make_amendment, make_revocation
 from tests.unit.charter import samples
 from tests.unit.charter.restarts import signed_restart as signed_restart
 
@@ -23,8 +23,8 @@ PASSPORT = passport.issue(samples.ADA, CHARTER, samples.PEERS[0].peer_id, "DE", 
 DOCUMENTS: dict[str, tuple[bytes, Callable[[bytes], object]]] = {
     "charter": (files.encode_toml(SignedCharter(charter=CHARTER)).encode(), files.decode_bytes),
     "passport": (passport.encode(PASSPORT), passport.decode),
-    "amendment": (amendment(RULES, MEMBERS, weights={"cap_percent": 90}), epochs.decode),
-    "revocation": (revocation(RULES.run_id, samples.ADA.peer_id, MEMBERS), epochs.decode),
+    "amendment": (make_amendment(RULES, MEMBERS, weights={"cap_percent": 90}), epochs.decode),
+    "revocation": (make_revocation(RULES.run_id, samples.ADA.peer_id, MEMBERS), epochs.decode),
     "restart": (restart.encode(signed_restart()), restart.decode),
 }
 SAVED: dict[str, Callable[[str], bytes]] = {

@@ -19,7 +19,7 @@ from swarm.errors import DataError, ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sync.upload import unlimited_upload
-from tests.governing import amendment
+from tests.governing import make_amendment
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.corpora.corpus_swarm import CorpusSwarm, make_random_corpus
 
@@ -58,7 +58,7 @@ class Host:
 
 def test_one_signature_allows_an_upload_and_a_retry_sends_only_missing_files(tmp_path: Path) -> None:
     host = Host(tmp_path)
-    document = amendment(host.rules, MEMBER_KEYS[:1], data=host.data)
+    document = make_amendment(host.rules, MEMBER_KEYS[:1], data=host.data)
 
     async def work(send: Callable[[bytes], Awaitable[list[int]]]) -> None:
         assert (await send(document))[-1] == host.new.contents.bytes
@@ -105,7 +105,7 @@ def test_the_host_says_why_it_refuses(fault: str, tmp_path: Path, monkeypatch: p
 
     async def work(send: Callable[[bytes], Awaitable[list[int]]]) -> None:
         with pytest.raises(ProtocolError, match=fault):
-            await send(amendment(host.rules, [signer], data=host.data))
+            await send(make_amendment(host.rules, [signer], data=host.data))
 
     host.run(work)
     found = CorpusFolder.open(host.kept, host.new.digest)
@@ -119,11 +119,11 @@ def test_a_withdrawn_corpus_is_deleted(tmp_path: Path, monkeypatch: pytest.Monke
     async def work(send: Callable[[bytes], Awaitable[list[int]]]) -> None:
         keeping = asyncio.create_task(host.hosted.keep())
         before = host.rules.charter.data
-        host.rules = epochs.apply_document(host.rules, amendment(host.rules, MEMBER_KEYS[:12], data=host.data))
+        host.rules = epochs.apply_document(host.rules, make_amendment(host.rules, MEMBER_KEYS[:12], data=host.data))
         await send(b"")
         await asyncio.sleep(100)
         assert host.kept.exists()
-        host.rules = epochs.apply_document(host.rules, amendment(host.rules, MEMBER_KEYS[:12], data=before))
+        host.rules = epochs.apply_document(host.rules, make_amendment(host.rules, MEMBER_KEYS[:12], data=before))
         await asyncio.sleep(100)
         keeping.cancel()
 

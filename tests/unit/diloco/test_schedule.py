@@ -17,9 +17,11 @@ from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.diloco.hyperparameters import apply_outer_step_limits
 from swarm.vector.outer import OuterStep
 from swarm.vector.weights import effective_peers
-from tests.simulation import adaptive, clocked, make_charter
+from tests.simulation import make_charter, with_adaptive_outer_step, with_timed_rounds
 
-CHARTER = adaptive(clocked(make_charter(1, elements=1024, chunk_elements=256), is_guarded=True))
+CHARTER = with_adaptive_outer_step(
+    with_timed_rounds(make_charter(1, elements=1024, chunk_elements=256), is_guarded=True)
+)
 ENDLESS = Run(CHARTER)
 PLAIN = Run(
     replace(

@@ -10,7 +10,7 @@ from swarm.node.membership import Membership
 from swarm.round.context import Context
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.memory_store import MemoryStore
-from tests.governing import revocation
+from tests.governing import make_revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import small_charter
 
@@ -44,6 +44,6 @@ def test_expired_passport_is_admitted_only_while_its_peer_is_in_the_roster(seate
 
 
 def test_revoked_passport_is_refused_even_in_the_roster() -> None:
-    gone = revocation(RUN.id, MEMBER_KEYS[0].peer_id, [MEMBER_KEYS[0]], peer=PEER)
+    gone = make_revocation(RUN.id, MEMBER_KEYS[0].peer_id, [MEMBER_KEYS[0]], peer=PEER)
     for now_s in (CREATED_S + 1, CREATED_S + 500):
         assert verdict(now_s, Standing({PEER}), gone) == Refused(Reason.REVOKED)

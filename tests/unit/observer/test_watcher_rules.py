@@ -18,7 +18,7 @@ from swarm.observer.watcher import DOCUMENTS_EVERY, POLL_EVERY_S, Watcher
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
-from tests.governing import amendment, changed, revocation
+from tests.governing import change_charter, make_amendment, make_revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import make_round, small_charter, zero_head
 from tests.unit.node.discovery.bootstrap_stand_in import NOW_S, BootstrapStandIn, make_request_only_caller, wall_clock
@@ -30,14 +30,14 @@ NEWCOMER = peer_identity(51)
 OBSERVER = Identity.from_seed(bytes([7] * 32))
 FAR_S = CREATED_S + 10**7
 NEW_MEMBER = MEMBER_KEYS[12]
-AMENDED = amendment(
+AMENDED = make_amendment(
     RUN.rules,
     MEMBER_KEYS[:9],
     from_round=2,
     members=(*RUN.charter.members, Member(name="m12", key=NEW_MEMBER.peer_id)),
     regions=(*RUN.charter.regions, Region(name="africa", jurisdictions=("KE",))),
 )
-WITHDRAWN = revocation(RUN.id, NEW_MEMBER.peer_id, [NEW_MEMBER], peer=NEWCOMER.peer_id)
+WITHDRAWN = make_revocation(RUN.id, NEW_MEMBER.peer_id, [NEW_MEMBER], peer=NEWCOMER.peer_id)
 
 
 async def records() -> tuple[bytes, ...]:
@@ -144,13 +144,13 @@ def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(way: str) ->
 
 def test_a_run_is_watched_past_its_first_expiry_and_is_over_by_the_charter_in_force() -> None:
     async def main() -> None:
-        run = Run(changed(small_charter(), run={"expires": int(NOW_S) - 1}))
+        run = Run(change_charter(small_charter(), run={"expires": int(NOW_S) - 1}))
         network = MemoryNetwork(0)
         door = BootstrapStandIn(network, HOST, run.charter)
         await door.open()
         watch = Watch(network, run, b"", asks_documents=True)
         assert any("the run is over" in remark for remark in (await watch.look(1)).remarks)
-        door.documents = (amendment(run.rules, MEMBER_KEYS[:9], run={"expires": FAR_S}),)
+        door.documents = (make_amendment(run.rules, MEMBER_KEYS[:9], run={"expires": FAR_S}),)
         assert not any("the run is over" in remark for remark in (await watch.look(1)).remarks)
 
     run_virtual(main())

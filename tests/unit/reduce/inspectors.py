@@ -6,11 +6,11 @@ from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.plan import ReducePlan
-from tests.simulation import clocked, make_charter, peer_identity
+from tests.simulation import make_charter, peer_identity, with_timed_rounds
 
 KEYS = tuple(map(peer_identity, range(4)))
 IDS = tuple(key.peer_id for key in KEYS)
-RUN = Run(clocked(make_charter(1, elements=2048)))
+RUN = Run(with_timed_rounds(make_charter(1, elements=2048)))
 USUAL = (0.01, 0.01, 0.01, 1e-7)
 """The last chunk is idle."""
 

@@ -23,7 +23,7 @@ from swarm.sovereignty.sessions import TRAINED_NAME, Session, read_sessions
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.past_rounds import find_restorable, read_trail
 from swarm.storage.store import DiskStore
-from tests.simulated.acceptance.papers import table, write_data
+from tests.simulated.acceptance.papers import dataset_table, write_data_folder
 
 ME = PeerId("me")
 OTHER = PeerId("other")
@@ -97,7 +97,9 @@ def test_each_tier_sees_its_own_fields(begin: Begin) -> None:
 
 
 def test_fingerprints_follow_content_and_are_cached(tmp_path: Path) -> None:
-    folder = write_data(tmp_path / "data", table(), texts={"letters/one.txt": "eins", "letters/two.txt": "zwei"})
+    folder = write_data_folder(
+        tmp_path / "data", dataset_table(), texts={"letters/one.txt": "eins", "letters/two.txt": "zwei"}
+    )
     labelled = label_folder(folder, read_policy(folder / "policy.toml"))
     (first,) = data_used(folder, labelled, tmp_path / "state")
     assert (first.files, first.bytes, len(first.digest)) == (2, 8, 64)

@@ -30,7 +30,7 @@ from swarm.vector.digest import chunk_bytes, state_digest
 from tests.simulated.chaos import checks
 from tests.simulated.features.followers import all_follow, start_auxiliary
 from tests.simulated.steering import roll_back
-from tests.simulation import Simulation, base_zero, clocked, make_charter
+from tests.simulation import Simulation, initial_weights, make_charter, with_timed_rounds
 from tests.unit.chain.samples import keep, make_chain
 
 ELEMENTS = 701
@@ -40,7 +40,7 @@ HALVED = Nesterov(lr=1.0, state_dtype="bfloat16", schedule="adaptive")
 
 def charter_of(genesis: int) -> Charter:
     run = Run(replace(make_charter(genesis, elements=ELEMENTS, chunk_elements=256, ceiling_s=10.0), outer=HALVED))
-    digest = state_digest(run.grid, base_zero(ELEMENTS), run.outer_optimizer.zero_state(ELEMENTS)).hex()
+    digest = state_digest(run.grid, initial_weights(ELEMENTS), run.outer_optimizer.zero_state(ELEMENTS)).hex()
     return with_needs(replace(run.charter, model=replace(run.charter.model, state_digest=digest)))
 
 
@@ -115,13 +115,13 @@ def test_bfloat16_file_is_refused_as_initial_weights(tmp_path: Path) -> None:
 
 def test_newcomer_and_rollback_reach_the_same_state_as_all_peers() -> None:
     async def main() -> None:
-        sim = Simulation(clocked(charter_of(1)))
+        sim = Simulation(with_timed_rounds(charter_of(1)))
         await start_auxiliary(sim)
         await sim.start(1)
         await sim.until_round(4)
         newcomer = await sim.start(2)
         await sim.until_round(8)
-        last = newcomer.of(events.StateProgress)[-1]
+        last = newcomer.events_of(events.StateProgress)[-1]
         assert last.bytes_received == last.bytes_total == 6 * ELEMENTS
         await all_follow(sim, await roll_back(sim, 3))
         checks.check_bugs(sim)

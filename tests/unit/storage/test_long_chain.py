@@ -33,7 +33,7 @@ from swarm.sync.client import ChainClient
 from swarm.sync.old_records import RECENT
 from swarm.sync.survey import survey
 from swarm.versioning import serialization
-from tests.governing import amendment, revocation
+from tests.governing import make_amendment, make_revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import MadeRound, make_chain, make_round, small_charter
 from tests.unit.sync.source_peers import Answer, Crowd, assert_is
@@ -61,7 +61,7 @@ async def rolled_back(rounds: int) -> list[MadeRound]:
     for number in range(rounds):
         run = RUN.under(head.rules)
         voters = [one for one in fleet if one.peer_id in head.voter_set.voters]
-        documents = (amendment(head.rules, MEMBER_KEYS[:9], deadlines={"floor_s": 0.5}),) * (number == 9)
+        documents = (make_amendment(head.rules, MEMBER_KEYS[:9], deadlines={"floor_s": 0.5}),) * (number == 9)
         participants = fleet[: 2 if number < 5 else 3]
         made.append(await make_round(run, head, participants, seed=1000 + number, documents=documents, voters=voters))
         head = made[-1].after
@@ -123,7 +123,7 @@ def test_position_lookup_rereads_only_the_last_record_with_documents() -> None:
     async def banning() -> list[MadeRound]:
         made = chain()[:1]
         for number in range(10, 20):
-            ban = revocation(RUN.id, MEMBER_KEYS[0].peer_id, MEMBER_KEYS[:1], peer=peer_identity(number).peer_id)
+            ban = make_revocation(RUN.id, MEMBER_KEYS[0].peer_id, MEMBER_KEYS[:1], peer=peer_identity(number).peer_id)
             head = made[-1].after
             made.append(await make_round(RUN.under(head.rules), head, made[0].fleet, documents=(ban,)))
         return made

@@ -14,7 +14,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.resume import initial_state_leaves, resume
 from swarm.storage.store import DiskStore, Store
 from swarm.vector.digest import merkle_root
-from tests.simulation import base_zero, make_charter
+from tests.simulation import initial_weights, make_charter
 from tests.unit.chain.samples import ELEMENTS, keep, make_chain, small_charter
 
 RUN = Run(small_charter())
@@ -151,7 +151,7 @@ def test_the_state_of_another_charter_is_not_taken() -> None:
 
 
 def test_only_the_charters_initial_weights_are_accepted() -> None:
-    base_N = base_zero(ELEMENTS)
+    base_N = initial_weights(ELEMENTS)
     assert merkle_root(initial_state_leaves(RUN, base_N) or ()).hex() == RUN.charter.model.state_digest
     bent_N = base_N.copy()
     bent_N[5] = np.nextafter(bent_N[5], np.float32(9))

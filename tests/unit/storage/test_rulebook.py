@@ -4,12 +4,12 @@ from swarm.chain.run import Run
 from swarm.charter.epochs import apply_document
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.memory_store import MemoryStore
-from tests.governing import amendment
+from tests.governing import make_amendment
 from tests.simulation import MEMBER_KEYS
 from tests.unit.chain.samples import small_charter
 
 RUN = Run(small_charter())
-AMENDMENT = amendment(RUN.rules, MEMBER_KEYS[:9], from_round=5, deadlines={"floor_s": 0.5})
+AMENDMENT = make_amendment(RUN.rules, MEMBER_KEYS[:9], from_round=5, deadlines={"floor_s": 0.5})
 AMENDED = RUN.under(apply_document(RUN.rules, AMENDMENT))
 
 

@@ -15,7 +15,7 @@ from swarm.vector.grid import MAX_MAGNITUDE, Codes, Grid, ScaleBits, Vector
 from swarm.vector.kernels import ARE_COMPILED, kernels
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
 from swarm.vector.stored import INT8_CODEC, Int8Chunks
-from tests.extensions import CAN_COMPILE, TARGETS, built_for
+from tests.extensions import CAN_COMPILE, TARGETS, build_extension
 
 BOTH = (kernels, plain_kernels)
 SIZES = [(0, 128), (1, 128), (127, 128), (128, 128), (1000, 128), (4096, 64), (777, 7), (300_000, 128), (50, 1)]
@@ -97,7 +97,7 @@ def test_both_sum_the_squares_of_the_decoded_values(elements: int, block: int) -
 
 @pytest.mark.parametrize("target", TARGETS)
 def test_every_instruction_set_gives_the_same_bits(target: str, tmp_path: Path) -> None:
-    built = built_for(target, "_kernels", tmp_path)
+    built = build_extension(target, "_kernels", tmp_path)
     for elements, block in SIZES:
         found: list[list[bytes]] = []
         for by in (built, kernels):

@@ -17,7 +17,7 @@ from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.fallback import outer as plain_outer
 from swarm.vector.fallback.outer import Mean
 from swarm.vector.grid import Quantised, Vector
-from tests.extensions import CAN_COMPILE, TARGETS, built_for, compile_into, source_of
+from tests.extensions import CAN_COMPILE, TARGETS, build_extension, compile_into, extension_source
 from tests.unit.vector.outer_cases import FIXTURE, fixture, inputs, make_rules
 
 IS_COMPILED = outer.loops is not plain_outer
@@ -30,7 +30,7 @@ _EDGES = np.array([0.0, 1e-45, 1e-40, 2.0**-126, 1.0, 2.0**100, 3.4e38, np.inf],
 def compiled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> ModuleType:
     if request.param == "installed":
         return outer.loops
-    return built_for(request.param, "_outer", tmp_path_factory.mktemp("outer"))
+    return build_extension(request.param, "_outer", tmp_path_factory.mktemp("outer"))
 
 
 def values(rng: np.random.Generator, elements: int) -> Vector:
@@ -156,5 +156,5 @@ def test_mismatched_buffers_are_refused() -> None:
 @pytest.mark.skipif(not CAN_COMPILE, reason="needs a C compiler and Python's headers")
 def test_a_build_with_fast_math_fails(tmp_path: Path) -> None:
     with pytest.raises(subprocess.CalledProcessError) as failure:
-        compile_into(tmp_path, source_of("_outer"), "-ffast-math")
+        compile_into(tmp_path, extension_source("_outer"), "-ffast-math")
     assert b"IEEE 754" in failure.value.stderr

@@ -7,7 +7,7 @@ from swarm.chain.run import Run
 from swarm.charter import epochs
 from swarm.net import wire
 from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, read_announcement
-from tests.governing import revocation
+from tests.governing import make_revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import small_charter
 from tests.unit.node.discovery.sample_announcements import AUTHOR, ENTRY, EXPIRES_S, RUN, sealed
@@ -32,11 +32,11 @@ def test_cached_announcement_is_rejected_once_its_passport_is_revoked() -> None:
     key = MEMBER_KEYS[0]
     assert read_announcement(data, RUN, ENTRY.at) == ENTRY
     for document in (
-        revocation(RUN.id, key.peer_id, [key], peer=AUTHOR.peer_id),
-        revocation(RUN.id, key.peer_id, MEMBER_KEYS[1:10]),
+        make_revocation(RUN.id, key.peer_id, [key], peer=AUTHOR.peer_id),
+        make_revocation(RUN.id, key.peer_id, MEMBER_KEYS[1:10]),
     ):
         assert read_announcement(data, RUN.under(epochs.apply_document(RUN.rules, document)), ENTRY.at) is None
-    other = revocation(RUN.id, key.peer_id, [key], peer=peer_identity(2).peer_id)
+    other = make_revocation(RUN.id, key.peer_id, [key], peer=peer_identity(2).peer_id)
     assert read_announcement(data, RUN.under(epochs.apply_document(RUN.rules, other)), ENTRY.at) == ENTRY
 
 

@@ -13,12 +13,12 @@ from swarm.errors import CharterError, NetworkError
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.node.discovery.charters import ask_charter
-from tests.governing import changed
+from tests.governing import change_charter
 from tests.simulation import make_charter, peer_identity
 from tests.unit.node.discovery.bootstrap_stand_in import BootstrapStandIn, make_request_only_caller
 
 OURS = make_charter(3)
-OTHER = changed(OURS, run={"name": "another run"})
+OTHER = change_charter(OURS, run={"name": "another run"})
 
 
 def at(identity: Identity) -> Multiaddr:

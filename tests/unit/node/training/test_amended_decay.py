@@ -16,7 +16,7 @@ from swarm.node.training.messages import Base, FromTrainer, Warned
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.outer import OuterStep
-from tests.governing import changed
+from tests.governing import change_charter
 from tests.unit.chain.samples import small_charter, zero_head
 
 
@@ -49,7 +49,7 @@ def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() 
         ours, theirs = socket.socketpair()
         trainer = TrainerEnd(theirs)
         head = zero_head(Run(small_charter()))
-        charter = changed(head.rules.charter, training={"inner_lr": 0.5}, lr_decay={"tokens": 60})
+        charter = change_charter(head.rules.charter, training={"inner_lr": 0.5}, lr_decay={"tokens": 60})
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", reported.append)
         end.tokens_at = lambda round_number, digest: 70

@@ -10,7 +10,7 @@ from peers.cli.app import app
 from swarm.charter import files, proposal
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.clock import unix_s
-from tests.governing import changed
+from tests.governing import change_charter
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import small_charter
 
@@ -33,11 +33,11 @@ def tapestry(*words: object, code: int = 0) -> str:
 def place(tmp_path: Path) -> Path:
     """A folder with a signed, unexpired charter of three members, an edited copy of it, and keys."""
     now_s = int(unix_s())
-    charter = changed(
+    charter = change_charter(
         small_charter(), members=small_charter().members[:3], run={"created": now_s - 10, "expires": now_s + DAY_S}
     )
     files.write(tmp_path / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
-    edited = changed(charter, run={"expires": now_s + 9 * DAY_S})
+    edited = change_charter(charter, run={"expires": now_s + 9 * DAY_S})
     files.write(tmp_path / "edited.toml", SignedCharter(charter=edited))
     for number in range(4):
         MEMBER_KEYS[number].save(tmp_path / f"{number}.key")
@@ -113,7 +113,7 @@ def test_a_ban_of_several_peers_is_signed_offline(place: Path) -> None:
 
 
 def test_a_revocation_that_cannot_ban_a_volunteer_says_so(place: Path) -> None:
-    charter = changed(files.read(place / "charter.toml").charter, admission={"kind": "open"})
+    charter = change_charter(files.read(place / "charter.toml").charter, admission={"kind": "open"})
     files.write(place / "open.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
     argv = ("passport", "revoke", place / "out.json", "--charter", place / "open.toml", "--identity", place / "1.key")
     result = CliRunner().invoke(app, [*map(str, argv), "--peer", PEER, "--reason", "noise"])
@@ -126,7 +126,7 @@ def test_amend_and_revoke_refuse_invalid_input(place: Path) -> None:
     out = place / "out.json"
     new = ("charter", "amend", "new", out, *rules, "--reason", "x")
     assert "--to" in tapestry(*new, "--to", place / "none.toml", code=2)
-    bent = changed(files.read(place / "charter.toml").charter, model={"parameters": 5})
+    bent = change_charter(files.read(place / "charter.toml").charter, model={"parameters": 5})
     files.write(place / "bent.toml", SignedCharter(charter=bent))
     assert "changes model" in tapestry(*new, "--to", place / "bent.toml", code=1)
     assert "does not exist" in tapestry(*new, "--to", place / "edited.toml", "--documents", place / "no", code=2)

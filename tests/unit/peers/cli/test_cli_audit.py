@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from swarm.sovereignty import statements
-from tests.governing import changed
+from tests.governing import change_charter
 from tests.simulation import CREATED_S, make_charter
 from tests.unit.peers.cli.command_line import tapestry
 from tests.unit.peers.tools.lineage.folders import write_state_folder
@@ -123,7 +123,7 @@ def test_unusable_notary_file_is_reported(pair: tuple[PeerWithLedger, PeerWithLe
 
 def test_data_set_can_be_withdrawn_after_the_original_charter_expiry(tmp_path: Path) -> None:
     """An amendment may have moved the expiry, and the Shared Base keeps the data's influence past any expiry."""
-    charter = changed(make_charter(3, elements=600), run={"expires": CREATED_S + 10**6})
+    charter = change_charter(make_charter(3, elements=600), run={"expires": CREATED_S + 10**6})
     write_state_folder(tmp_path / "state", rounds=2, charter=charter)
     found = json.loads(tapestry("withdraw", "manuals", "--state", tmp_path / "state", "--json")[0])
     assert found["rounds"] == [1, 2]

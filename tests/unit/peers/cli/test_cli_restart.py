@@ -14,7 +14,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.storage.store import DiskStore
-from tests.governing import amendment, changed
+from tests.governing import change_charter, make_amendment
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import MadeRound, make_chain, make_round, small_charter, zero_head
 
@@ -93,8 +93,8 @@ def test_restart_from_an_earlier_round_of_a_state_folder(place: Path) -> None:
 
 @pytest.mark.parametrize("is_on_record", [False, True])
 def test_run_with_an_amended_expiry_can_restart_after_the_original_expiry(tmp_path: Path, is_on_record: bool) -> None:
-    run = Run(changed(CHARTER, run={"expires": CREATED_S + 10**6}))
-    extended = amendment(run.rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
+    run = Run(change_charter(CHARTER, run={"expires": CREATED_S + 10**6}))
+    extended = make_amendment(run.rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
     fleet = [peer_identity(number) for number in range(3)]
     documents = (extended,) if is_on_record else ()
     made = asyncio.run(make_round(run, zero_head(run), fleet, documents=documents))

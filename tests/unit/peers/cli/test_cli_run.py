@@ -17,11 +17,11 @@ from swarm.charter.manifest import MIN_SHARE
 from swarm.net.invite import Invite, encode
 from swarm.node.discovery.charters import apply_documents
 from swarm.storage.memory_store import MemoryStore
-from tests.governing import amendment, changed
+from tests.governing import change_charter, make_amendment
 from tests.processes.commands import run_in_process
-from tests.simulation import MEMBER_KEYS, clocked, make_charter
+from tests.simulation import MEMBER_KEYS, make_charter, with_timed_rounds
 
-CHARTER = clocked(make_charter(1))
+CHARTER = with_timed_rounds(make_charter(1))
 GENESIS = Rules.genesis(CHARTER)
 FOUNDER = MEMBER_KEYS[:1]
 
@@ -29,14 +29,15 @@ FOUNDER = MEMBER_KEYS[:1]
 @pytest.mark.parametrize(("bound", "rate", "wanted"), [(10.0, 0.004, 10.0), (0.05, 0.004, 0.1), (0.05, 0.001, 0.05)])
 def test_only_a_tight_norm_bound_rises_with_the_rate(bound: float, rate: float, wanted: float) -> None:
     assert (
-        amend_charter(changed(CHARTER, reduce={"max_rms": bound}), SetOptions(inner_lr=rate)).reduce.max_rms == wanted
+        amend_charter(change_charter(CHARTER, reduce={"max_rms": bound}), SetOptions(inner_lr=rate)).reduce.max_rms
+        == wanted
     )
 
 
 def test_learning_rate_decays_from_the_finish_record_to_the_last_round() -> None:
-    document = amendment(GENESIS, FOUNDER, run={"final_rounds": 5}, training={"inner_lr": 0.01})
+    document = make_amendment(GENESIS, FOUNDER, run={"final_rounds": 5}, training={"inner_lr": 0.01})
     rules = epochs.apply_record_documents(GENESIS, [document], 20)
-    later = epochs.apply_record_documents(rules, [amendment(rules, FOUNDER, lr_decay={"tokens": 10**9})], 22)
+    later = epochs.apply_record_documents(rules, [make_amendment(rules, FOUNDER, lr_decay={"tokens": 10**9})], 22)
     assert rules.last_round == later.last_round == 24
 
     def rate(round_number: int) -> float:
@@ -50,17 +51,17 @@ def test_learning_rate_decays_from_the_finish_record_to_the_last_round() -> None
 
 
 def test_cancelling_and_reissuing_a_finish_starts_a_new_decay() -> None:
-    rules = epochs.apply_record_documents(GENESIS, [amendment(GENESIS, FOUNDER, run={"final_rounds": 500})], 8)
-    off = amendment(rules, FOUNDER, run={"final_rounds": 0})
-    again = amendment(epochs.apply_document(rules, off), FOUNDER, run={"final_rounds": 5})
+    rules = epochs.apply_record_documents(GENESIS, [make_amendment(GENESIS, FOUNDER, run={"final_rounds": 500})], 8)
+    off = make_amendment(rules, FOUNDER, run={"final_rounds": 0})
+    again = make_amendment(epochs.apply_document(rules, off), FOUNDER, run={"final_rounds": 5})
     assert epochs.apply_record_documents(rules, [off, again], 13).last_round == 17
 
 
 def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() -> None:
     loser, winner = sorted(
-        (amendment(GENESIS, FOUNDER, training={"inner_lr": rate}) for rate in (0.1, 0.2)), key=epochs.digest_of
+        (make_amendment(GENESIS, FOUNDER, training={"inner_lr": rate}) for rate in (0.1, 0.2)), key=epochs.digest_of
     )
-    longer = amendment(epochs.apply_document(GENESIS, winner), FOUNDER, run={"expires": CHARTER.run.expires + 1})
+    longer = make_amendment(epochs.apply_document(GENESIS, winner), FOUNDER, run={"expires": CHARTER.run.expires + 1})
     store = MemoryStore()
     asyncio.run(store.save_document("loser", loser))
     assert (
@@ -105,5 +106,5 @@ def test_wrong_files_are_named_with_the_right_remedy(tmp_path: Path) -> None:
 
 
 def test_spaces_around_the_lines_of_a_proposal_do_not_matter() -> None:
-    line = amendment(GENESIS, FOUNDER, training={"inner_lr": 0.01})
+    line = make_amendment(GENESIS, FOUNDER, training={"inner_lr": 0.01})
     assert proposal.decode(b" \n  " + line.rstrip() + b" \n\t\n") == proposal.decode(line)

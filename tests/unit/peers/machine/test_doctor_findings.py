@@ -19,7 +19,7 @@ from swarm.net import wire
 from swarm.node.lifecycle import cgroup
 from swarm.node.lifecycle.paths import default_state
 from swarm.sandbox import levels
-from tests.governing import amendment, changed
+from tests.governing import change_charter, make_amendment
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 from tests.unit.node.discovery.bootstrap_stand_in import BootstrapStandIn, make_request_only_caller
 
@@ -181,8 +181,8 @@ def test_reachability_verdicts_have_a_remedy_unless_good(how: str, verdict: Verd
 
 
 def test_expiry_is_judged_by_the_newest_charter() -> None:
-    charter = changed(make_charter(3), run={"expires": CREATED_S + 10**6})
-    extended = amendment(Run(charter).rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
+    charter = change_charter(make_charter(3), run={"expires": CREATED_S + 10**6})
+    extended = make_amendment(Run(charter).rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
     door = BootstrapStandIn(MemoryNetwork(0), peer_identity(50), charter)
     address = Multiaddr(f"/ip4/127.0.0.1/tcp/1/p2p/{door.identity.peer_id}")
 

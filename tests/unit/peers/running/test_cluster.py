@@ -32,7 +32,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.permit import Kind
 from swarm.vector.grid import Grid
-from tests.simulated.acceptance.papers import table
+from tests.simulated.acceptance.papers import dataset_table
 from tests.unit.charter import samples
 from tests.unit.peers.machine.charters import large, written
 from tests.unit.peers.running.command_lines import PEER
@@ -54,7 +54,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.chdir(tmp_path)
     for name in ("site/text", "keys", "home"):
         Path(name).mkdir(parents=True)
-    label(table())
+    label(dataset_table())
     charter = written(tmp_path, CHARTER)
     PEER.save(tmp_path / "keys/peer")
     signed = passports.issue(samples.ADA, CHARTER, PEER.peer_id, "FR", unix_s() + 86_400, unix_s())
@@ -80,8 +80,8 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 @WAYS_IN
 def test_gateway_needs_only_a_policy_and_is_bound_by_all_its_data_sets(host: Any, way_in: str) -> None:
-    exams = table(name="exams", label="sovereign", residency="FR", uses='["evaluation"]')
-    label('isolation = "site"', table(uses='["shared-base"]', privacy="secagg"), exams)
+    exams = dataset_table(name="exams", label="sovereign", residency="FR", uses='["evaluation"]')
+    label('isolation = "site"', dataset_table(uses='["shared-base"]', privacy="secagg"), exams)
     result = host.type(f"{way_in} --cluster folder --data site/text --threads 2")
     assert result.exit_code == 0, result.output
     assert 'records "site"' in result.stdout, result.output
@@ -134,9 +134,9 @@ def test_options_that_cannot_work_are_refused_at_once(host: Any, more: str, caus
 @pytest.mark.parametrize(
     ("policy", "cause"),
     [
-        (('isolation = "system call filter"', table()), 'write isolation = "site"'),
-        ((DP, table(privacy="dp")), "letters demands differential privacy"),
-        ((table(), table(name="own", uses='["sovereign-build"]')), "own is not for shared-base"),
+        (('isolation = "system call filter"', dataset_table()), 'write isolation = "site"'),
+        ((DP, dataset_table(privacy="dp")), "letters demands differential privacy"),
+        ((dataset_table(), dataset_table(name="own", uses='["sovereign-build"]')), "own is not for shared-base"),
         (("dataset = []",), "name the text"),
     ],
 )
@@ -156,7 +156,7 @@ def test_a_members_run_needs_a_policy(host: Any, way_in: str) -> None:
 
 
 def test_a_member_learns_before_it_signs_whether_its_job_can_train(host: Any) -> None:
-    label(table(label="sovereign", residency="FR"))
+    label(dataset_table(label="sovereign", residency="FR"))
     options = PeerOptions(cluster=Path("folder"), data=Path("site/text"))
     invitation = Mock(country="FR")
     bound = _text_restrictions(options, None, invitation)

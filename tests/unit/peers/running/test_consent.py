@@ -32,7 +32,7 @@ from swarm.charter.needs import with_needs
 from swarm.clock import unix_s
 from swarm.node.lifecycle.preflight_process import Findings
 from swarm.storage.placement import IN_FILES, IN_MEMORY
-from tests.simulated.acceptance.papers import table, write_data
+from tests.simulated.acceptance.papers import dataset_table, write_data_folder
 from tests.unit.charter import samples
 from tests.unit.peers.machine.charters import large, written
 from tests.unit.peers.running.command_lines import JOIN, PEER
@@ -46,7 +46,7 @@ WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["in
 def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Runs command lines on a PC with a card of 12 GB. Its node gets the charter, and ends."""
     monkeypatch.chdir(tmp_path)
-    write_data(tmp_path / "data", table())
+    write_data_folder(tmp_path / "data", dataset_table())
     charter = written(tmp_path, CHARTER)
     PEER.save(tmp_path / "key")
     signed = passports.issue(samples.ADA, CHARTER, PEER.peer_id, "FR", unix_s() + 86_400, unix_s())

@@ -19,7 +19,7 @@ from swarm.charter import passport as passports
 from swarm.clock import unix_s
 from swarm.node.lifecycle.preflight_process import Findings
 from swarm.sovereignty.policy import read_policy
-from tests.simulated.acceptance.papers import table, write_data
+from tests.simulated.acceptance.papers import dataset_table, write_data_folder
 from tests.unit.charter import samples
 from tests.unit.peers.machine.charters import written
 from tests.unit.peers.running.command_lines import PEER
@@ -32,7 +32,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     """Runs command lines for a member's peer, and keeps the settings that its processes would have received."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    write_data(tmp_path / "data", table())
+    write_data_folder(tmp_path / "data", dataset_table())
     charter = written(tmp_path, samples.charter())
     PEER.save(tmp_path / "key")
     signed = passports.issue(samples.ADA, samples.charter(), PEER.peer_id, "FR", unix_s() + 86_400, unix_s())

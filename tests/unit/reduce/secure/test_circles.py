@@ -82,7 +82,7 @@ def test_a_roster_whose_weights_could_overflow_is_refused(across: bool) -> None:
 
 
 def aborted(sim: Simulation) -> list[events.RoundAborted]:
-    return [event for peer in sim.peers.values() for event in peer.of(events.RoundAborted)]
+    return [event for peer in sim.peers.values() for event in peer.events_of(events.RoundAborted)]
 
 
 @pytest.mark.parametrize("fault", ["3 distinct members", "do not fit into the 16 bits"])

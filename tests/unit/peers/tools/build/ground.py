@@ -36,7 +36,7 @@ class _Seeded(Simulation):
         super().__init__(charter)
         self._zero_N = base_N
 
-    def base_zero(self) -> np.ndarray:
+    def initial_weights(self) -> np.ndarray:
         return self._zero_N.copy()
 
 

@@ -14,7 +14,7 @@ from swarm.errors import NetworkError
 from swarm.observer.model_download import DownloadedBase, ModelDownload
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
-from tests.simulated.home import until
+from tests.simulated.home import wait_until
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_download, simulate_rounds
 
@@ -106,11 +106,11 @@ def test_peer_that_missed_the_start_does_not_present_round_0_as_the_newest() -> 
         sim = Simulation(make_charter(3, regions=REGIONS[:1]))
         late = await sim.start(0)
         taking = make_visitor_download(sim)
-        await until(lambda: late.of(events.StateReady))
+        await wait_until(lambda: late.events_of(events.StateReady))
         await taking.query_peers([late.id], 0)
         with pytest.raises(NetworkError, match=r"voters do not answer.*--round 0"):
             await taking.fetch(None)
-        assert np.array_equal((await taking.fetch(0)).base_N[:], sim.base_zero())
+        assert np.array_equal((await taking.fetch(0)).base_N[:], sim.initial_weights())
         await taking.query_peers([late.id], 0, announced=[peer_identity(1).peer_id])
         taken = await taking.fetch(None)
         assert (taken.position.round, taken.doubt) == (0, ""), "no round can have been committed without both"

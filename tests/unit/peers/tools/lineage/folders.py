@@ -148,7 +148,7 @@ def save_first_peers_store(sim: Simulation, state: Path, rounds: int) -> None:
     replace_file(state / "acceptor", [store.load_acceptor() or b""])
     if (restarts := store.load_restarts()) is not None:
         replace_file(state / "restarts", [restarts])
-    base_N = sim.base_zero()
+    base_N = sim.initial_weights()
     save_checkpoint(state, 0, (base_N, np.zeros_like(base_N)))
 
 

@@ -12,7 +12,7 @@ from swarm.chain.run import KEPT_ROUNDS
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.session import open_store
 from swarm.storage.store import DiskStore, result_rounds
-from tests.simulated.acceptance.papers import table, write_data
+from tests.simulated.acceptance.papers import dataset_table, write_data_folder
 
 NOBODY = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"
 
@@ -34,7 +34,7 @@ def configured(monkeypatch: pytest.MonkeyPatch, folder: Path, *words: str) -> No
 
     monkeypatch.setattr("peers.running.supervisor.Peer", Peer)
     monkeypatch.setattr("peers.running.run.stop_on_signals", lambda stop: None)
-    data = write_data(folder / "data", table())
+    data = write_data_folder(folder / "data", dataset_table())
     result = CliRunner().invoke(
         app, ["peer", "--join", NOBODY, "--data", str(data), "--state", str(folder / "state"), *words]
     )

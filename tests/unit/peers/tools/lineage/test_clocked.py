@@ -8,8 +8,8 @@ from peers.tools.lineage.base import verify_base
 from peers.tools.lineage.history import spans_of
 from swarm.sync.folder import verify_folder
 from tests.command_line import tapestry
-from tests.simulated.home import counted, more_rounds, voters
-from tests.simulation import Simulation, clocked, make_charter, peer_identity
+from tests.simulated.home import counted_peers, run_more_rounds, voting_peers
+from tests.simulation import Simulation, make_charter, peer_identity, with_timed_rounds
 from tests.unit.peers.tools.exit.bundles import MADE_AT, check_bundle_bytes
 from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, write_state_folder
 
@@ -18,18 +18,18 @@ async def play(sim: Simulation) -> None:
     await sim.start(3, trains=False)
     await sim.until_round(3)
     await asyncio.sleep(1.0)
-    leaver = max(voters(sim, 0) - {3})
+    leaver = max(voting_peers(sim, 0) - {3})
     engine = sim.peers[leaver].engine
     assert engine is not None
     await engine.hand_over()
     sim.kill(leaver)
-    await more_rounds(sim, 1)
-    assert counted(sim, 0)
+    await run_more_rounds(sim, 1)
+    assert counted_peers(sim, 0)
 
 
 def test_only_trainers_are_credited_and_everything_verifies(tmp_path: Path) -> None:
     state = tmp_path / "state"
-    write_state_folder(state, charter=clocked(make_charter(1, elements=600), 20.0), play=play)
+    write_state_folder(state, charter=with_timed_rounds(make_charter(1, elements=600), 20.0), play=play)
     base = verify_base(state, None)  # where a build begins
     steps = list(verify_folder(base.run, state, base.position.round))
     assert any(step.decided.value.is_empty for step in steps)

@@ -21,7 +21,7 @@ from swarm.charter import restart as restarts
 from swarm.charter.manifest import QualityVotes
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.signing import run_id
-from tests.governing import amendment
+from tests.governing import make_amendment
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
 from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, Play, write_state_folder
 from tests.unit.peers.tools.lineage.tampering import rewrite_statement, sign_lineage, tapestry, with_lineage
@@ -31,7 +31,7 @@ ELEMENTS = 600
 
 async def amended(sim: Simulation) -> None:
     """The cap on a member's weight changes with round 3."""
-    document = amendment(sim.run_info.rules, MEMBER_KEYS[:9], from_round=3, reduce={"min_contributors": 2})
+    document = make_amendment(sim.run_info.rules, MEMBER_KEYS[:9], from_round=3, reduce={"min_contributors": 2})
     await sim.peers[1].store.save_document("dropped.json", document)
     await sim.until_round(5, 0)
     assert [sim.decided(0, number).value.epoch for number in (1, 5)] == [0, 1]

@@ -25,7 +25,7 @@ from swarm.sovereignty.labels import Label
 from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
 from swarm.version import running_version
-from tests.simulation import ELEMENTS, base_zero
+from tests.simulation import ELEMENTS, initial_weights
 from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, ROUNDS, SECRET_NAME, write_state_folder
 from tests.unit.peers.tools.lineage.tampering import flip_bit, rewrite_statement, sign_lineage, tapestry, with_lineage
 
@@ -69,7 +69,7 @@ def test_coverage_reports_what_was_not_checked(state: Path, key: Path) -> None:
 def test_initial_weights_may_be_given_as_a_file(state: Path, key: Path, tmp_path: Path) -> None:
     sign_lineage(state, key)
     zero = tmp_path / "charter.state0.safetensors"
-    replace_file(zero, safetensors_parts({"base": base_zero(ELEMENTS)}))
+    replace_file(zero, safetensors_parts({"base": initial_weights(ELEMENTS)}))
     (state / "snapshots" / "000000000").unlink()
     argv = ("lineage", "verify", state, "--state", state)
     assert f"means replayed 0 of {ROUNDS}" in tapestry(*argv)

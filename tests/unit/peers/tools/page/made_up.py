@@ -19,7 +19,7 @@ from swarm.charter.restart import Restart
 from swarm.identity.peer_id import PeerId, peer_id_of
 from swarm.net import wire
 from swarm.net.invite import Invite, encode
-from tests.simulation import CREATED_S, clocked, make_charter
+from tests.simulation import CREATED_S, make_charter, with_timed_rounds
 
 DAY_S = 86_400
 HOSTILE_NAMES = (
@@ -106,7 +106,7 @@ def make_figures(
     codes = ("US", "DE", "IN", "BR", "JP", "GB", "ZZ", *all_codes())
     per_round = 2_000_000
     charter = replace(
-        clocked(make_charter(1, elements=3000), 300.0),
+        with_timed_rounds(make_charter(1, elements=3000), 300.0),
         run=RunTable(name=run_name, created=CREATED_S, expires=CREATED_S + 90 * DAY_S),
         lr_decay=RateDecay(tokens=120 * 10**9),
     )

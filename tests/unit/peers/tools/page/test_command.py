@@ -11,7 +11,7 @@ from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
 from tests.processes.commands import run_in_process, run_json
-from tests.simulation import MEMBER_KEYS, clocked, make_charter
+from tests.simulation import MEMBER_KEYS, make_charter, with_timed_rounds
 from tests.unit.peers.tools.page.made_up import peer_id
 
 ADDRESS = f"/ip4/127.0.0.1/tcp/9/p2p/{peer_id(0)}"
@@ -22,7 +22,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folder of a charter, whose bootstrap node has not started yet."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     (folder := tmp_path / "run").mkdir()
-    signed = sign_charter(SignedCharter(charter=clocked(make_charter(1))), MEMBER_KEYS[0])
+    signed = sign_charter(SignedCharter(charter=with_timed_rounds(make_charter(1))), MEMBER_KEYS[0])
     files.write(folder / "charter.toml", signed)
     return folder
 
