@@ -15,9 +15,7 @@ from peers.training.step import StepOptions
 from swarm.charter.manifest import Nesterov
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import flatten_weights
-from tests.unit.peers.training.small_trainer import CONFIG, DECAY, NEW, sampler_of, shard, trained
-
-__all__ = ["shard"]
+from tests.unit.peers.training.small_trainer import CONFIG, DECAY, NEW, sampler_of, trained
 
 
 def replay(shard: Path, outer_lr: float = 1.0, steering: Steering | None = None) -> Replay:

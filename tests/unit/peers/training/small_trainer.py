@@ -5,9 +5,7 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
-import pytest
 
-from peers.data.shards.layout import ShardWriter
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import Device
 from peers.models.model import build
@@ -62,14 +60,6 @@ class Node(FakeNode):
 
 def halve(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:
     return (base_N - 0.5 * update_N).astype(np.float32)
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Path:
-    writer = ShardWriter(tmp_path / "text", "uint8")
-    writer.add(np.random.default_rng(1).integers(97, 123, 5_000), ends_document=True)
-    writer.close()
-    return tmp_path / "text"
 
 
 def sampler_of(shard: Path) -> PackedSampler:
