@@ -12,7 +12,7 @@ from tests.long import LAB
 from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.unit.peers.data.conversation_files import numbered, turns, write
+from tests.unit.peers.data.conversation_files import conversation_row, numbered_conversations, write_json_lines
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
@@ -23,7 +23,10 @@ def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: 
     """Its own ones train an adapter, and the run's ones all weights."""
     model = with_chat_template(make_checkpoint(tmp_path / "model"))
     data = write_labelled_text(tmp_path / "data", "ada")
-    write(data / "chat.jsonl", [*numbered(300), turns("no answer"), turns("?" * 200, "!")])
+    write_json_lines(
+        data / "chat.jsonl",
+        [*numbered_conversations(300), conversation_row("no answer"), conversation_row("?" * 200, "!")],
+    )
     (data / "policy.toml").write_text((data / "policy.toml").read_text().replace('"*.txt"', '"*.txt", "*.jsonl"'))
     if whose == "own":
         of_found = ("--lora", 4)

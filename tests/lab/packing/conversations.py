@@ -20,7 +20,7 @@ from peers.data.shards.sampler import PackedSampler
 from peers.models.locate import resolve
 from tests.lab.consortium.conversations import MEMBERS, write_conversations
 from tests.summary import write_summary
-from tests.unit.peers.data.packing import pack
+from tests.unit.peers.data.packing import pack_corpus
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LENGTHS = (128, 256, 512, 2048)
@@ -81,7 +81,7 @@ def main() -> None:
         folder = Path(name)
         write_conversations(folder)
         began_s = time.process_time()
-        packed = pack(folder / MEMBERS[0].name, folder / "packed", "--tokenizer", model)
+        packed = pack_corpus(folder / MEMBERS[0].name, folder / "packed", "--tokenizer", model)
         cpu_s = time.process_time() - began_s
         shards = [folder / "packed/shard-0-000000"]
         found = {

@@ -15,7 +15,7 @@ from peers.models.locate import resolve
 from tests.lab.packing.__main__ import MODEL, _packed
 from tests.lab.packing.texts import _rows
 from tests.summary import write_summary
-from tests.unit.peers.data.made_documents import docx, epub, mail, paragraph, pdf
+from tests.unit.peers.data.made_documents import docx_paragraph, make_docx, make_epub, make_mail, make_pdf
 
 BARS = {"cpu_s": 11, "peak_bytes": 1.25}
 """The most that ten times the data may take, as multiples."""
@@ -43,13 +43,13 @@ def documents(folder: Path, count: int) -> None:
         html = "".join(f"<p>{line}</p>" for line in lines)
         match ending:
             case "pdf":
-                data = pdf("\n".join(lines[:50]), "\n".join(lines[50:]))
+                data = make_pdf("\n".join(lines[:50]), "\n".join(lines[50:]))
             case "docx":
-                data = docx("".join(map(paragraph, lines)))
+                data = make_docx("".join(map(docx_paragraph, lines)))
             case "eml":
-                data = mail("Report", "\n".join(lines))
+                data = make_mail("Report", "\n".join(lines))
             case _:
-                data = epub(html) if ending == "epub" else html.encode()
+                data = make_epub(html) if ending == "epub" else html.encode()
         (folder / f"{number}.{ending}").write_bytes(data)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from tests.unit.peers.cli.command_line import tapestry
+from tests.unit.peers.cli.command_line import run_audit
 from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger
 
 NONE_LEFT = "None of this machine's text has left"
@@ -27,7 +27,7 @@ def machine(folder: Path, permits: str) -> PeerWithLedger:
 
 
 def first_line(*words: object) -> str:
-    return tapestry("verify", *words)[0].splitlines()[0]
+    return run_audit("verify", *words)[0].splitlines()[0]
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_first_line_states_how_much_is_proven(tmp_path: Path) -> None:
     ada.send(BO.peer_id, 1)
     assert "prove the first 3 of its 4 entries" in first_line(ada.folder, "--notary", bo.folder)
     ada.rewrite(ada.lines[1:])
-    out, cause = tapestry("verify", ada.folder, code=1)
+    out, cause = run_audit("verify", ada.folder, code=1)
     assert not out
     assert cause.startswith("tapestry: This record cannot tell whether text has left")
 
@@ -76,13 +76,13 @@ def test_first_line_states_how_much_is_proven(tmp_path: Path) -> None:
 )
 def test_an_export_does_not_vouch_for_what_it_hides(tmp_path: Path, permits: str, options: str, said: str) -> None:
     machine(tmp_path, permits).sign()
-    tapestry("export", tmp_path, "--out", tmp_path / "export", *options.split())
+    run_audit("export", tmp_path, "--out", tmp_path / "export", *options.split())
     assert said in first_line(tmp_path / "export")
 
 
 def test_a_repeated_entry_does_not_make_an_export_whole(tmp_path: Path) -> None:
     machine(tmp_path, "corpus/a/shards state/").sign()
-    tapestry("export", tmp_path, "--out", out := tmp_path / "export", "--kind", "state")
+    run_audit("export", tmp_path, "--out", out := tmp_path / "export", "--kind", "state")
     head, entry = out.read_bytes().splitlines(keepends=True)
     out.write_bytes(head + entry + entry)
     assert "has only 1 of 2 entries" in first_line(out)

@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from tests.unit.peers.data.packing import run
+from tests.unit.peers.data.packing import invoke_pack
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
 
@@ -25,6 +25,6 @@ def interrupted(owner: object, name: str, call: int, fault: BaseException, *word
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(owner, name, failing)
-        result = run(*words)
+        result = invoke_pack(*words)
     assert result.exit_code == (next(calls) > call), result.output
     return result.stderr if result.exit_code else ""

@@ -13,7 +13,7 @@ _WORD = 'xmlns="http://schemas.openxmlformats.org/wordprocessingml/2006/main"'
 SCAN = b"q 500 0 0 700 0 0 cm BI /W 1 /H 1 /CS /G /BPC 8 ID \x80 EI Q"
 
 
-def pdf(*pages: str | bytes, password: str | None = None) -> bytes:
+def make_pdf(*pages: str | bytes, password: str | None = None) -> bytes:
     """A page is its text, or its operators."""
     writer = PdfWriter()
     out = io.BytesIO()
@@ -34,18 +34,18 @@ def pdf(*pages: str | bytes, password: str | None = None) -> bytes:
     return out.getvalue()
 
 
-def zipped(parts: dict[str, str]) -> bytes:
+def make_zip(parts: dict[str, str]) -> bytes:
     with zipfile.ZipFile(out := io.BytesIO(), "w") as archive:
         for name, text in parts.items():
             archive.writestr(zipfile.ZipInfo(name), text, zipfile.ZIP_DEFLATED)
     return out.getvalue()
 
 
-def paragraph(text: str) -> str:
+def docx_paragraph(text: str) -> str:
     return f"<p><r><t>{text}</t></r></p>"
 
 
-def docx(body: str, notes: str = "", doctype: str = "") -> bytes:
+def make_docx(body: str, notes: str = "", doctype: str = "") -> bytes:
     related = f'<Relationships><Relationship Type="{_RELATED}/{{}}" Target="{{}}"/></Relationships>'
     parts = {
         "_rels/.rels": related.format("officeDocument", "/word/document2.xml"),
@@ -53,10 +53,10 @@ def docx(body: str, notes: str = "", doctype: str = "") -> bytes:
         "word/footnotes.xml": f"<footnotes {_WORD}>{notes}</footnotes>",
         "word/document2.xml": f"{doctype}<document {_WORD}><body>{body}</body></document>",
     }
-    return zipped(parts)
+    return make_zip(parts)
 
 
-def epub(*chapters: str, encrypted: str = "font.otf", times: int = 1) -> bytes:
+def make_epub(*chapters: str, encrypted: str = "font.otf", times: int = 1) -> bytes:
     """Makes an EPUB whose chapter names sort in the reverse of the reading order."""
     numbers = range(len(chapters), 0, -1)
     items = "".join(f'<item id="c{n}" href="c%20{n}.xhtml" media-type="application/xhtml+xml"/>' for n in numbers)
@@ -67,10 +67,10 @@ def epub(*chapters: str, encrypted: str = "font.otf", times: int = 1) -> bytes:
         "META-INF/encryption.xml": f'<encryption><CipherReference URI="book/{encrypted}"/></encryption>',
         "book/all.opf": f"<package><manifest>{items}</manifest><spine>{spine}</spine></package>",
     }
-    return zipped(parts | {f"book/c {n}.xhtml": page.format(text) for n, text in zip(numbers, chapters, strict=True)})
+    return make_zip(parts | {f"book/c {n}.xhtml": page.format(text) for n, text in zip(numbers, chapters, strict=True)})
 
 
-def mail(subject: str, body: str) -> bytes:
+def make_mail(subject: str, body: str) -> bytes:
     """Makes a mail that also has its body as HTML, and an attachment."""
     message = EmailMessage()
     message["From"], message["Subject"] = "clerk@example.org", subject
@@ -82,7 +82,7 @@ def mail(subject: str, body: str) -> bytes:
     return message.as_bytes()
 
 
-def mbox(*mails: bytes) -> bytes:
+def make_mbox(*mails: bytes) -> bytes:
     return b"".join(b"From - Mon May  4 10:00:00 2020\n" + e.replace(b"\nFrom ", b"\n>From ") + b"\n" for e in mails)
 
 

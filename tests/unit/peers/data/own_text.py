@@ -7,7 +7,7 @@ from peers.data.fingerprint import data_used, digest_of
 from peers.data.gather import DataFile
 from peers.data.handover import TrainerData
 
-POLICY = """version = 2
+PRIVATE_TEXT_POLICY = """version = 2
 [[dataset]]
 name = "letters"
 files = ["*.txt"]
@@ -19,7 +19,7 @@ uses = ["shared-base"]
 """
 
 
-def given(data: Path, state: Path) -> TrainerData:
+def make_trainer_data(data: Path, state: Path) -> TrainerData:
     choice = select_data(data, None)
     used = data_used(data, choice.trained, state)
     return TrainerData(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest_of(used))

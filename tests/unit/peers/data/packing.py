@@ -15,7 +15,7 @@ from peers.data.shards.manifest import read_manifest
 from peers.data.tokens import read_tokenizer
 
 
-def given_tokenizer(family: str, parent: Path) -> Path:
+def write_tokenizer(family: str, parent: Path) -> Path:
     """A folder with a tokenizer whose boundary is `</s>`."""
     letters = ["<unk>", "▁", *string.printable]
     numbered = {letter: number for number, letter in enumerate(letters)}
@@ -48,35 +48,35 @@ def given_tokenizer(family: str, parent: Path) -> Path:
     return folder
 
 
-def write_rows(path: Path, texts: list[str | None]) -> None:
+def write_text_rows(path: Path, texts: list[str | None]) -> None:
     path.parent.mkdir(exist_ok=True)
-    path.write_bytes(rows(texts))
+    path.write_bytes(encode_text_rows(texts))
 
 
-def rows(texts: list[str | None], field: str = "text") -> bytes:
+def encode_text_rows(texts: list[str | None], field: str = "text") -> bytes:
     return "".join(json.dumps({field: text}) + "\n" for text in texts).encode()
 
 
-def run(source: object, out: Path, *words: object) -> Result:
+def invoke_pack(source: object, out: Path, *words: object) -> Result:
     return CliRunner().invoke(app, ["corpus", "pack", *map(str, (source, "--out", out, *words))])
 
 
-def pack(source: object, out: Path, *words: object) -> dict[str, Any]:
+def pack_corpus(source: object, out: Path, *words: object) -> dict[str, Any]:
     """The command's JSON document, with its stderr under "said"."""
-    result = run(source, out, *words, "--json")
+    result = invoke_pack(source, out, *words, "--json")
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout) | {"said": result.stderr}
 
 
-def documents(out: Path) -> list[list[int]]:
+def read_packed_tokens(out: Path) -> list[list[int]]:
     shards = [Shard(out / entry.name) for entry in read_manifest(out).shards]
     return [each.tolist() for shard in shards for each in np.split(shard.tokens_T, shard.ends_D)[:-1]]
 
 
-def texts(out: Path) -> list[str]:
+def read_packed_texts(out: Path) -> list[str]:
     """The documents, decoded without the special tokens that they hold."""
-    return read_tokenizer(out / "tokenizer").tokenizer.decode_batch([each[:-1] for each in documents(out)])
+    return read_tokenizer(out / "tokenizer").tokenizer.decode_batch([each[:-1] for each in read_packed_tokens(out)])
 
 
-def contents(out: Path) -> dict[Path, bytes]:
+def read_all_files(out: Path) -> dict[Path, bytes]:
     return {path.relative_to(out): path.read_bytes() for path in out.rglob("*") if path.is_file()}

@@ -21,8 +21,14 @@ from peers.data.tokens import read_tokenizer
 from peers.privacy.examples import ExampleReader
 from tests.long import LONG
 from tests.unit.peers.data.interruptions import FULL, interrupted
-from tests.unit.peers.data.made_documents import label, pdf
-from tests.unit.peers.data.packing import contents, given_tokenizer, pack, texts, write_rows
+from tests.unit.peers.data.made_documents import label, make_pdf
+from tests.unit.peers.data.packing import (
+    pack_corpus,
+    read_all_files,
+    read_packed_texts,
+    write_text_rows,
+    write_tokenizer,
+)
 from tests.unit.peers.data.preview import shown
 
 ALL = 'files = ["*.txt", "*.jsonl", "*.pdf"]'
@@ -41,15 +47,15 @@ def text(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def tokenizer(tmp_path: Path) -> tuple[str, Path]:
-    folder = given_tokenizer("bytes", tmp_path)
+    folder = write_tokenizer("bytes", tmp_path)
     (folder / "tokenizer_config.json").write_text('{"eos_token": "</s>"}')
     return "--tokenizer", folder
 
 
 def _with_copies(text: Path) -> None:
-    write_rows(text / "a.jsonl", ["one", "two", "one"])
+    write_text_rows(text / "a.jsonl", ["one", "two", "one"])
     (text / "b.txt").write_text("two\n")
-    (text / "c.pdf").write_bytes(pdf("one"))
+    (text / "c.pdf").write_bytes(make_pdf("one"))
     (text / "d.txt").write_text("six")
     write_chats(text / "e.jsonl", ["yes", "no", "yes"])
 
@@ -57,35 +63,35 @@ def _with_copies(text: Path) -> None:
 def test_duplicates_are_counted_and_dropped_on_request(text: Path, tokenizer: tuple[str, Path], tmp_path: Path) -> None:
     _with_copies(text)
     counts = "1 in a.jsonl, 1 in b.txt, 1 in c.pdf, 1 in e.jsonl"
-    kept = pack(text, tmp_path / "1", *tokenizer)
-    dropped = pack(text, tmp_path / "2", *tokenizer, "--drop-duplicates")
+    kept = pack_corpus(text, tmp_path / "1", *tokenizer)
+    dropped = pack_corpus(text, tmp_path / "2", *tokenizer, "--drop-duplicates")
     assert kept["documents"] == 9
     assert f"kept: {counts}" in kept["said"]
     assert f"kept: {counts}" in str(shown(text))
     assert dropped["documents"] == 5
     assert f"dropped: {counts}" in dropped["said"]
     label(text, all=f"{ALL}\ndrop_duplicates = true")
-    pack(text, tmp_path / "3", *tokenizer)
-    assert contents(tmp_path / "3") == contents(tmp_path / "2")
+    pack_corpus(text, tmp_path / "3", *tokenizer)
+    assert read_all_files(tmp_path / "3") == read_all_files(tmp_path / "2")
     assert shown(text)["total"]["documents"] == 5
 
 
 def test_nobody_trains_on_a_copy_of_evaluation_data(text: Path, tokenizer: tuple[str, Path], tmp_path: Path) -> None:
     _with_copies(text)
-    write_rows(text / "exam/a.jsonl", ["one", "two"])
+    write_text_rows(text / "exam/a.jsonl", ["one", "two"])
     write_chats(text / "exam/b.jsonl", ["yes"])
     label(text, all=ALL, scored='files = ["exam"]')
     choice = select_data(text, None)
     messages = list[str]()
     trained, held_out = (tuple(map(DataFile.of, files)) for files in (choice.trained, choice.held_out))
-    assert pack(text, tmp_path / "out", *tokenizer)["documents"] == shown(text)["total"]["documents"] == 2
+    assert pack_corpus(text, tmp_path / "out", *tokenizer)["documents"] == shown(text)["total"]["documents"] == 2
     assert len(ExampleReader(sequence_length=32).read(trained, "document", held_out)) == 2
     given = TrainerData(trained=trained, held_out=held_out, rules=choice.rules)
     place = own.create_copy_folder(tmp_path / "s", text)
     for documents in (2, 7):  # a peer packs anew when only its evaluation data has changed
         folder = own.packed_text(given, place, ByteEncoding(), "", lambda _: None, messages.append)
         assert read_manifest(folder).documents == documents
-        write_rows(text / "exam/a.jsonl", ["ten"])
+        write_text_rows(text / "exam/a.jsonl", ["ten"])
 
 
 @LONG
@@ -100,9 +106,9 @@ def test_no_scored_document_is_trained_on_in_any_shard(
             (text / f"{name}.txt").write_text(" ".join(f"<{first + number}>" for number in range(3000)))
     else:
         drawn = [f"<{number}>" for number in random.Random(1).choices(range(3000), k=3000)]
-        (write_rows if kind == "rows" else write_chats)(text / "a.jsonl", drawn)
+        (write_text_rows if kind == "rows" else write_chats)(text / "a.jsonl", drawn)
     out = tmp_path / "out"
-    assert "not scored, since they have a duplicate" in pack(text, out, *tokenizer)["said"]
+    assert "not scored, since they have a duplicate" in pack_corpus(text, out, *tokenizer)["said"]
     decode = read_tokenizer(out / "tokenizer").tokenizer.decode_batch
     for length in (12, 19):
         trained = set[str]()
@@ -126,13 +132,13 @@ def test_interrupted_packing_remembers_earlier_documents(
     draw = random.Random(1)
     given = (*tokenizer, *option)
     for name in "abcd":
-        write_rows(text / f"{name}.jsonl", [f"<{draw.randrange(90)}>" for _ in range(30)])
-    whole = pack(text, tmp_path / "whole", *given)
-    assert (len(set(texts(tmp_path / "whole"))) == whole["documents"]) == bool(option)
+        write_text_rows(text / f"{name}.jsonl", [f"<{draw.randrange(90)}>" for _ in range(30)])
+    whole = pack_corpus(text, tmp_path / "whole", *given)
+    assert (len(set(read_packed_texts(tmp_path / "whole"))) == whole["documents"]) == bool(option)
     for owner, name, call in ((Journal, "keep", 2), (Journal, "keep", 4), (writing._Shards, "mark_duplicates", 1)):
         out = tmp_path / str(call)
         assert interrupted(owner, name, call, FULL, text, out, *given)
-        again = pack(text, out, *given)
+        again = pack_corpus(text, out, *given)
         assert again["resumed_tokens"]
         assert again["warnings"] == whole["warnings"]
-        assert contents(out) == contents(tmp_path / "whole")
+        assert read_all_files(out) == read_all_files(tmp_path / "whole")

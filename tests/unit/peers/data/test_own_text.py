@@ -22,8 +22,8 @@ from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox import landlock
 from swarm.sovereignty.labels import Label
-from tests.unit.peers.data.own_text import POLICY, given
-from tests.unit.peers.data.packing import given_tokenizer, pack
+from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
+from tests.unit.peers.data.packing import pack_corpus, write_tokenizer
 
 _TRY = """
 import sys
@@ -40,7 +40,7 @@ for path in sys.argv[1:]:
 def data(tmp_path: Path) -> Path:
     folder = tmp_path / "data"
     folder.mkdir()
-    (folder / "policy.toml").write_text(POLICY)
+    (folder / "policy.toml").write_text(PRIVATE_TEXT_POLICY)
     (folder / "a.txt").write_text("Liebe Ada, größte Mühe\n")
     (folder / "b.txt").write_text("Lieber Bo")
     return folder
@@ -50,14 +50,19 @@ def packed(data: Path, state: Path, tokenizer: str = "") -> tuple[Path, int]:
     """Returns the packed copy's folder, and how many bytes of text were read to make it."""
     read: list[int] = []
     folder = own.packed_text(
-        given(data, state), own.create_copy_folder(state, data), ByteEncoding(), tokenizer, read.append, pytest.fail
+        make_trainer_data(data, state),
+        own.create_copy_folder(state, data),
+        ByteEncoding(),
+        tokenizer,
+        read.append,
+        pytest.fail,
     )
     return folder, sum(read)
 
 
 def test_conversations_in_bytes_are_packed_once_and_limit_attention(data: Path, tmp_path: Path) -> None:
     assert PackedText(packed(data, tmp_path / "state")[0]).boundary is None
-    (data / "policy.toml").write_text(POLICY.replace('"*.txt"', '"*.txt", "*.jsonl"'))
+    (data / "policy.toml").write_text(PRIVATE_TEXT_POLICY.replace('"*.txt"', '"*.txt", "*.jsonl"'))
     (data / "a.jsonl").write_text('{"instruction": "Wer?", "output": "Ada"}\n{"instruction": "Wo?", "output": "Ulm"}')
     folder, read = packed(data, tmp_path / "state")
     assert read == sum(path.stat().st_size for path in data.glob("[ab].*"))
@@ -147,7 +152,7 @@ def test_a_node_cannot_open_the_copy(data: Path, tmp_path: Path) -> None:
 
 
 def test_corpus_packed_with_another_tokenizer_is_retokenized(data: Path, tmp_path: Path) -> None:
-    pack(data, tmp_path / "corpus", "--vocabulary", 257)
+    pack_corpus(data, tmp_path / "corpus", "--vocabulary", 257)
     folder, _ = packed(tmp_path / "corpus", tmp_path / "state")
     (shard,) = read_manifest(folder).shards
     assert Shard(folder / shard.name).tokens_T.tobytes().decode() == "Liebe Ada, größte Mühe\nLieber Bo\n"
@@ -158,9 +163,14 @@ def test_a_peer_reports_lost_text_and_separators_when_it_packs(data: Path, tmp_p
     (data / "b.txt").write_text("abcdefgh")
     state = tmp_path / "state"
     messages = list[str]()
-    encoding = TokenizerEncoding(*read_vocabulary(given_tokenizer("ascii", tmp_path)))
+    encoding = TokenizerEncoding(*read_vocabulary(write_tokenizer("ascii", tmp_path)))
     own.packed_text(
-        given(data, state), own.create_copy_folder(state, data), encoding, "ascii", lambda _: None, messages.append
+        make_trainer_data(data, state),
+        own.create_copy_folder(state, data),
+        encoding,
+        "ascii",
+        lambda _: None,
+        messages.append,
     )
     assert messages[0].startswith("</s> occurs 1 time in plain text files")
     assert messages[1].startswith("the tokenizer loses about 75% of the text (10 unknown tokens)")

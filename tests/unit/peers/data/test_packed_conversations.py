@@ -30,8 +30,8 @@ from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
 from swarm.errors import DataError
 from swarm.versioning import serialization
-from tests.unit.peers.data.conversation_files import numbered, turns, write
-from tests.unit.peers.data.packing import contents, pack, run
+from tests.unit.peers.data.conversation_files import conversation_row, numbered_conversations, write_json_lines
+from tests.unit.peers.data.packing import invoke_pack, pack_corpus, read_all_files
 from tests.unit.peers.models.chat import chat_tokenizer
 
 COUNT = 200
@@ -72,12 +72,12 @@ def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def corpus(tmp_path_factory: pytest.TempPathFactory, tokenizer: Path) -> Path:
     """A corpus of two files of conversations, with plain text between them."""
     data = tmp_path_factory.mktemp("data")
-    rows = numbered(COUNT)
-    write(data / "a.jsonl", [*rows[:50], turns("no answer")])
-    write(data / "b.jsonl", [{"text": "~" * 49}] * 20)
-    write(data / "c.jsonl", rows[50:])
+    rows = numbered_conversations(COUNT)
+    write_json_lines(data / "a.jsonl", [*rows[:50], conversation_row("no answer")])
+    write_json_lines(data / "b.jsonl", [{"text": "~" * 49}] * 20)
+    write_json_lines(data / "c.jsonl", rows[50:])
     out = tmp_path_factory.mktemp("packed") / "corpus"
-    report = pack(data, out, "--tokenizer", tokenizer, *OPEN)
+    report = pack_corpus(data, out, "--tokenizer", tokenizer, *OPEN)
     assert report["skipped_or_cut"] == {"no_answer": 1}
     assert "have no answer: 1" in report["said"]
     return out
@@ -89,7 +89,7 @@ def test_each_conversation_is_whole_and_comes_once_an_epoch_or_is_held_out(corpu
     held = answers(sampler.held_out(), corpus)
     assert len(held) == COUNT // 20
     assert held == answers(other.held_out(), corpus)
-    wanted = Counter(row["messages"][1]["content"] + "<|im_end|>" for row in numbered(COUNT))
+    wanted = Counter(row["messages"][1]["content"] + "<|im_end|>" for row in numbered_conversations(COUNT))
     orders = [answers(each, corpus) for each in (first, second, others)]
     assert all(Counter(order + held) == wanted for order in orders)
     assert len(set(map(tuple, orders))) == 3
@@ -117,8 +117,15 @@ def test_sequences_are_filled_with_little_padding_and_conversations_of_all_lengt
 
 
 def test_long_conversations_are_cut_or_skipped_at_the_runs_context(tmp_path: Path, tokenizer: Path) -> None:
-    rows = [turns("?", "1", "?", "2" * 50), turns("?", "3" * 50), turns("?" * 50, "4"), turns("?", "5")]
-    pack(write(tmp_path / "data/a.jsonl", rows), out := tmp_path / "out", "--tokenizer", tokenizer, *OPEN)
+    rows = [
+        conversation_row("?", "1", "?", "2" * 50),
+        conversation_row("?", "3" * 50),
+        conversation_row("?" * 50, "4"),
+        conversation_row("?", "5"),
+    ]
+    pack_corpus(
+        write_json_lines(tmp_path / "data/a.jsonl", rows), out := tmp_path / "out", "--tokenizer", tokenizer, *OPEN
+    )
     sampler = PackedSampler(shards_of(out), 1, 40, seed=1)
     first, cut, last = sorted(answers(epoch_of(sampler), out))
     assert (first, set(cut), last) == ("1<|im_end|>", {"3"}, "5<|im_end|>")
@@ -133,7 +140,7 @@ def test_long_conversations_are_cut_or_skipped_at_the_runs_context(tmp_path: Pat
 
 def test_show_and_verify_count_conversations(corpus: Path) -> None:
     words = read_tokenizer(corpus / "tokenizer")
-    targets = sum(len(words.encode(row["messages"][1]["content"])) + 1 for row in numbered(COUNT))
+    targets = sum(len(words.encode(row["messages"][1]["content"])) + 1 for row in numbered_conversations(COUNT))
     for command in ("show", "verify"):
         report = json.loads(CliRunner().invoke(app, ["corpus", command, str(corpus), "--json"]).stdout)
         assert (report["documents"], report["conversations"], report["targets"]) == (COUNT + 20, COUNT, targets)
@@ -166,22 +173,25 @@ def test_a_run_provides_conversations_with_shared_held_out_ones(corpus: Path, tm
 
 
 def test_a_limit_of_tokens_keeps_whole_conversations(tmp_path: Path, tokenizer: Path) -> None:
-    data = write(tmp_path / "data/a.jsonl", [turns("?", "!")] * 10)
-    each = pack(data, tmp_path / "all", "--tokenizer", tokenizer, *OPEN)["tokens"] // 10
+    data = write_json_lines(tmp_path / "data/a.jsonl", [conversation_row("?", "!")] * 10)
+    each = pack_corpus(data, tmp_path / "all", "--tokenizer", tokenizer, *OPEN)["tokens"] // 10
     for limit in (3 * each, 4 * each - 1):
-        report = pack(data, tmp_path / str(limit), "--tokenizer", tokenizer, "--tokens", limit, *OPEN)
+        report = pack_corpus(data, tmp_path / str(limit), "--tokenizer", tokenizer, "--tokens", limit, *OPEN)
         assert (report["tokens"], report["conversations"]) == (3 * each, 3)
 
 
 def test_interrupted_packing_gives_the_same_corpus_and_counts(
     tmp_path: Path, tokenizer: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data = write(tmp_path / "data/a.jsonl", [row for each in numbered(30) for row in (each, turns("no answer"))])
+    data = write_json_lines(
+        tmp_path / "data/a.jsonl",
+        [row for each in numbered_conversations(30) for row in (each, conversation_row("no answer"))],
+    )
     monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 400)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 500)
     argv = ("--tokenizer", tokenizer, "--name", "same", *OPEN)
     keep = Journal.keep
-    pack(data, tmp_path / "whole", *argv)
+    pack_corpus(data, tmp_path / "whole", *argv)
 
     def stop(self: Journal, mark: Any) -> None:
         keep(self, mark)
@@ -190,23 +200,25 @@ def test_interrupted_packing_gives_the_same_corpus_and_counts(
 
     with monkeypatch.context() as patch:
         patch.setattr(Journal, "keep", stop)
-        assert run(data, tmp_path / "resumed", *argv).exit_code
-    report = pack(data, tmp_path / "resumed", *argv)
+        assert invoke_pack(data, tmp_path / "resumed", *argv).exit_code
+    report = pack_corpus(data, tmp_path / "resumed", *argv)
     assert report["resumed_tokens"]
     assert report["skipped_or_cut"] == {"no_answer": 30}
-    assert contents(tmp_path / "resumed") == contents(tmp_path / "whole")
+    assert read_all_files(tmp_path / "resumed") == read_all_files(tmp_path / "whole")
 
 
 def test_conversations_that_cannot_be_packed_are_refused_with_a_remedy(tmp_path: Path, tokenizer: Path) -> None:
     def refusal(rows: list[dict[str, Any]], *words: object) -> str:
-        result = run(write(tmp_path / "data/a.jsonl", rows), tmp_path / "out", *OPEN, *words)
+        result = invoke_pack(write_json_lines(tmp_path / "data/a.jsonl", rows), tmp_path / "out", *OPEN, *words)
         assert result.exit_code
         assert not (tmp_path / "out").exists()
         return f"{result.output} {result.exception}"
 
-    assert "give --tokenizer MODEL" in refusal(numbered(1))
-    assert "no chat template" in refusal(numbered(1), "--tokenizer", chat_tokenizer(tmp_path / "bare", template=""))
-    assert "have no answer: 2" in refusal([turns("?")] * 2, "--tokenizer", tokenizer)
+    assert "give --tokenizer MODEL" in refusal(numbered_conversations(1))
+    assert "no chat template" in refusal(
+        numbered_conversations(1), "--tokenizer", chat_tokenizer(tmp_path / "bare", template="")
+    )
+    assert "have no answer: 2" in refusal([conversation_row("?")] * 2, "--tokenizer", tokenizer)
 
 
 def test_finishing_a_shard_takes_little_memory(tmp_path: Path) -> None:

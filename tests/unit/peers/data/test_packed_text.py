@@ -10,7 +10,14 @@ from peers.data.shards import pieces, vocabulary
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.pieces import TextFile
 from peers.data.tokens import read_tokenizer
-from tests.unit.peers.data.packing import documents, given_tokenizer, pack, run, texts, write_rows
+from tests.unit.peers.data.packing import (
+    invoke_pack,
+    pack_corpus,
+    read_packed_texts,
+    read_packed_tokens,
+    write_text_rows,
+    write_tokenizer,
+)
 
 OPEN = ("--licence", "CC0-1.0")
 MENTIONS = ["It stops at <|endoftext|> here.", "<s>old</s> new</s></s>", "</s>", "an <unk>"]
@@ -18,30 +25,30 @@ MENTIONS = ["It stops at <|endoftext|> here.", "<s>old</s> new</s></s>", "</s>",
 
 @pytest.mark.parametrize("family", ["own", "bytes", "unmarked", "unigram", "llama"])
 def test_special_strings_in_rows_stay_text(family: str, tmp_path: Path) -> None:
-    write_rows(tmp_path / "text/a.jsonl", [*MENTIONS])
-    given = () if family == "own" else ("--tokenizer", given_tokenizer(family, tmp_path))
+    write_text_rows(tmp_path / "text/a.jsonl", [*MENTIONS])
+    given = () if family == "own" else ("--tokenizer", write_tokenizer(family, tmp_path))
     out = tmp_path / "out"
-    report = pack(tmp_path / "text", out, *OPEN, *given)
-    assert texts(out) == MENTIONS
-    assert [each.count(read_manifest(out).boundary) for each in documents(out)] == [1] * len(MENTIONS)
+    report = pack_corpus(tmp_path / "text", out, *OPEN, *given)
+    assert read_packed_texts(out) == MENTIONS
+    assert [each.count(read_manifest(out).boundary) for each in read_packed_tokens(out)] == [1] * len(MENTIONS)
     assert (report["separators"], report["lost_share"], len(report["warnings"])) == (0, 0, 1)
     assert report["warnings"][0].startswith("rows that spell the model's special tokens")
 
 
 def test_text_normalised_to_the_boundary_string_does_not_end_a_document(tmp_path: Path) -> None:
-    write_rows(tmp_path / "text/a.jsonl", ["a \uff1c/s\uff1e b"])
-    pack(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", given_tokenizer("unigram", tmp_path))
-    assert texts(tmp_path / "out") == ["a </s> b"]
+    write_text_rows(tmp_path / "text/a.jsonl", ["a \uff1c/s\uff1e b"])
+    pack_corpus(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", write_tokenizer("unigram", tmp_path))
+    assert read_packed_texts(tmp_path / "out") == ["a </s> b"]
 
 
 def test_the_boundarys_string_separates_documents_in_plain_text(tmp_path: Path) -> None:
     (tmp_path / "text").mkdir()
     (tmp_path / "text/a.txt").write_text("one <s><|endoftext|>\n</s>two</s></s>three</s>\n")
     out = tmp_path / "out"
-    given = given_tokenizer("llama", tmp_path)
-    report = pack(tmp_path / "text", out, *OPEN, "--tokenizer", given)
-    assert texts(out) == ["one <s><|endoftext|>\n", "two", "three"]
-    assert {each[0] for each in documents(out)} == {read_tokenizer(given).bos}
+    given = write_tokenizer("llama", tmp_path)
+    report = pack_corpus(tmp_path / "text", out, *OPEN, "--tokenizer", given)
+    assert read_packed_texts(out) == ["one <s><|endoftext|>\n", "two", "three"]
+    assert {each[0] for each in read_packed_tokens(out)} == {read_tokenizer(given).bos}
     assert report["separators"] == 4
     assert "</s> occurs 4 times in plain text files" in report["said"]
     assert "<|endoftext|> occurs 1 time in plain text files, and stays text" in report["said"]
@@ -73,10 +80,10 @@ def test_long_document_is_tokenized_as_if_in_one_piece(
     family: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 50)
-    write_rows(tmp_path / "text/a.jsonl", [text])
-    given = given_tokenizer(family, tmp_path)
-    pack(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", given)
-    assert documents(tmp_path / "out")[0][:-1] == read_tokenizer(given).tokenizer.encode(text).ids
+    write_text_rows(tmp_path / "text/a.jsonl", [text])
+    given = write_tokenizer(family, tmp_path)
+    pack_corpus(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", given)
+    assert read_packed_tokens(tmp_path / "out")[0][:-1] == read_tokenizer(given).tokenizer.encode(text).ids
 
 
 @pytest.mark.parametrize(
@@ -89,15 +96,15 @@ def test_long_document_is_tokenized_as_if_in_one_piece(
     ],
 )
 def test_lost_text_is_reported_with_its_share(family: str, row: str, sentence: str, tmp_path: Path) -> None:
-    write_rows(tmp_path / "text/a.jsonl", [row])
-    result = run(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", given_tokenizer(family, tmp_path))
+    write_text_rows(tmp_path / "text/a.jsonl", [row])
+    result = invoke_pack(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", write_tokenizer(family, tmp_path))
     assert f"the tokenizer loses {sentence}" in result.stderr
     assert "1 document in 1 shard\n" in result.stdout
 
 
 def test_loss_at_the_end_of_much_text_is_found(tmp_path: Path) -> None:
-    write_rows(tmp_path / "text/a.jsonl", [*["a" * 300] * 800, *["港" * 100] * 200])
-    report = pack(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", given_tokenizer("ascii", tmp_path))
+    write_text_rows(tmp_path / "text/a.jsonl", [*["a" * 300] * 800, *["港" * 100] * 200])
+    report = pack_corpus(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", write_tokenizer("ascii", tmp_path))
     assert report["lost_share"] == pytest.approx(0.2, abs=0.05)
     assert report["unknown_tokens"] == 20_000
 
@@ -107,10 +114,10 @@ def test_tokens_option_limits_how_much_is_packed(
     limit: int, found: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 1)
-    write_rows(tmp_path / "text/a.jsonl", ["one", "two"])
-    write_rows(tmp_path / "text/b.jsonl", ["six"])
-    report = pack(tmp_path / "text", tmp_path / "out", *OPEN, "--vocabulary", 257, "--tokens", limit)
-    assert texts(tmp_path / "out") == found
+    write_text_rows(tmp_path / "text/a.jsonl", ["one", "two"])
+    write_text_rows(tmp_path / "text/b.jsonl", ["six"])
+    report = pack_corpus(tmp_path / "text", tmp_path / "out", *OPEN, "--vocabulary", 257, "--tokens", limit)
+    assert read_packed_texts(tmp_path / "out") == found
     assert report["tokens"] == min(limit, 12)
     assert ("a.jsonl, and leaves out 1 later file" if limit < 12 else "fewer tokens than the 99") in report["said"]
 

@@ -18,7 +18,7 @@ from swarm.errors import DataError
 from tests.long import example_count
 from tests.unit.peers.data.container_templates import SHOWS_ALL
 from tests.unit.peers.data.conversations import CALL, Row, said, turns, written
-from tests.unit.peers.data.own_text import POLICY, given
+from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
 from tests.unit.peers.models.chat import CHATML, chat_tokenizer
 
 Q, A = turns("q", "a")
@@ -188,7 +188,7 @@ def test_commands_and_peers_give_the_same_warnings(tmp_path: Path) -> None:
     data = tmp_path / "data"
     state = tmp_path / "state"
     data.mkdir()
-    (data / "policy.toml").write_text(POLICY.replace("*.txt", "*.jsonl"))
+    (data / "policy.toml").write_text(PRIVATE_TEXT_POLICY.replace("*.txt", "*.jsonl"))
     chats = [{"messages": [*turns(each), A | {"thinking": "r"}], "Ward": 7} for each in "abc"]
     texts = [{"text": f"<|im_start|>{each}", "messages": [Q, A]} for each in "abc"]
     for name, rows in (("a.jsonl", chats), ("b.jsonl", texts)):
@@ -197,7 +197,9 @@ def test_commands_and_peers_give_the_same_warnings(tmp_path: Path) -> None:
     messages = list[str]()
     encoding = TokenizerEncoding(*read_vocabulary(model))
     place = own.create_copy_folder(state, data)
-    own.packed_text(given(data, state), place, encoding, "a", lambda _: None, warned.append, model, messages.extend)
+    own.packed_text(
+        make_trainer_data(data, state), place, encoding, "a", lambda _: None, warned.append, model, messages.extend
+    )
     assert sorted(line.partition(";")[0] for line in messages) == [
         "a.jsonl: fields that are not read: 'Ward' in 3 rows",
         "b.jsonl: the field 'text' is read, and not the conversation beside it: 'messages' in 3 rows",
@@ -216,7 +218,7 @@ def test_skipped_conversations_are_counted_for_each_file(tmp_path: Path) -> None
     model = chat_tokenizer(tmp_path / "model", refusing)
     data = tmp_path / "data"
     data.mkdir()
-    (data / "policy.toml").write_text(POLICY.replace("*.txt", "*.jsonl"))
+    (data / "policy.toml").write_text(PRIVATE_TEXT_POLICY.replace("*.txt", "*.jsonl"))
     for name, count in (("a.jsonl", 2), ("b.jsonl", 1)):
         chats = [turns("q", name), *[turns("no", name), turns("unanswered")] * count]
         (data / name).write_bytes(written([{"messages": each} for each in chats], name).getvalue())

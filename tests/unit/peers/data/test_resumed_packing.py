@@ -23,7 +23,7 @@ from peers.machine.scratch import locked
 from swarm.clock import pause_s
 from tests.long import LONG
 from tests.unit.peers.data.interruptions import FULL, interrupted
-from tests.unit.peers.data.packing import contents, given_tokenizer, pack, run, write_rows
+from tests.unit.peers.data.packing import invoke_pack, pack_corpus, read_all_files, write_text_rows, write_tokenizer
 
 POLICY = "version = 2\n" + "".join(
     f'[[dataset]]\nname = "{name}"\nfiles = ["{name}*"]\nlabel = "open"\nresidency = "DE"\nlicence = "CC0-1.0"\n'
@@ -55,9 +55,9 @@ def text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     def words(number: int) -> str:
         return " ".join("".join(draw.choices("abcdeé", k=4)) for _ in range(number))
 
-    write_rows(folder / "a1.jsonl", [None, *(words(8) for _ in range(25))])
+    write_text_rows(folder / "a1.jsonl", [None, *(words(8) for _ in range(25))])
     (folder / "a2.txt").write_text(f"{words(200)}</s>{words(100)}")
-    write_rows(folder / "b1.jsonl", [words(8) for _ in range(25)])
+    write_text_rows(folder / "b1.jsonl", [words(8) for _ in range(25)])
     (folder / "policy.toml").write_text(POLICY)
     return folder
 
@@ -70,17 +70,17 @@ def text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_packing_resumes_from_any_point_of_interruption(
     owner: object, name: str, fault: BaseException, text: Path, tmp_path: Path
 ) -> None:
-    given = ("--tokenizer", given_tokenizer("llama", tmp_path), "--tokens", 3700)
+    given = ("--tokenizer", write_tokenizer("llama", tmp_path), "--tokens", 3700)
     out = tmp_path / "out"
-    whole = pack(text, tmp_path / "whole", *given)
+    whole = pack_corpus(text, tmp_path / "whole", *given)
     resumed: list[int] = []
     for call in count(2, 2):
         if not (said := interrupted(owner, name, call, fault, text, out, *given)):
             break
         assert "the same command resumes" in said
         assert not out.exists()
-        again = pack(text, out, *given)
-        assert contents(out) == contents(tmp_path / "whole")
+        again = pack_corpus(text, out, *given)
+        assert read_all_files(out) == read_all_files(tmp_path / "whole")
         assert not (tmp_path / ".out.new").exists()
         assert all(again[key] == whole[key] for key in ("warnings", "lost_share", "separators", "skipped_rows"))
         resumed.append(again["resumed_tokens"])
@@ -112,22 +112,22 @@ def _same_size_and_time(path: Path) -> None:
     ],
 )
 def test_changed_input_is_noticed(change: Callable[[Path], object], goes_on: bool, text: Path, tmp_path: Path) -> None:
-    given = ("--tokenizer", given_tokenizer("bytes", tmp_path))
+    given = ("--tokenizer", write_tokenizer("bytes", tmp_path))
     assert interrupted(Journal, "keep", 5, KeyboardInterrupt(), text, tmp_path / "out", *given)
     change(text)
-    again = pack(text, tmp_path / "out", *given)
+    again = pack_corpus(text, tmp_path / "out", *given)
     assert (again["resumed_tokens"] > 0, "packing begins anew" not in again["said"]) == (goes_on, goes_on)
-    pack(text, tmp_path / "whole", *given)
-    assert contents(tmp_path / "out") == contents(tmp_path / "whole")
+    pack_corpus(text, tmp_path / "whole", *given)
+    assert read_all_files(tmp_path / "out") == read_all_files(tmp_path / "whole")
 
 
 def test_a_broken_row_costs_only_its_own_file(text: Path, tmp_path: Path) -> None:
-    given = ("--tokenizer", given_tokenizer("bytes", tmp_path))
+    given = ("--tokenizer", write_tokenizer("bytes", tmp_path))
     good = (text / "b1.jsonl").read_bytes()
     (text / "b1.jsonl").write_bytes(good + b"{broken\n")
-    assert "b1.jsonl, line 26" in run(text, tmp_path / "out", *given).stderr
+    assert "b1.jsonl, line 26" in invoke_pack(text, tmp_path / "out", *given).stderr
     (text / "b1.jsonl").write_bytes(good)
-    again = pack(text, tmp_path / "out", *given)
+    again = pack_corpus(text, tmp_path / "out", *given)
     assert again["resumed_tokens"] == again["sources"][0]["tokens"]
 
 
@@ -136,18 +136,18 @@ def test_a_trained_tokenizer_is_kept_until_any_file_changes(text: Path, tmp_path
         assert interrupted(Journal, "keep", 1, KeyboardInterrupt(), text, out, "--vocabulary", 300)
         if trains:
             _same_size_and_time(text / "b1.jsonl")
-        assert ("training a tokenizer" in pack(text, out, "--vocabulary", 300)["said"]) == trains
+        assert ("training a tokenizer" in pack_corpus(text, out, "--vocabulary", 300)["said"]) == trains
 
 
 def test_a_trained_tokenizer_names_the_inputs_that_generate_takes(text: Path, tmp_path: Path) -> None:
-    pack(text, tmp_path / "out", "--vocabulary", 300)
+    pack_corpus(text, tmp_path / "out", "--vocabulary", 300)
     (settings,) = (tmp_path / "out").rglob("tokenizer_config.json")
     assert json.loads(settings.read_text())["model_input_names"] == ["input_ids", "attention_mask"]
 
 
 def test_two_commands_do_not_write_one_corpus(text: Path, tmp_path: Path) -> None:
     with locked(tmp_path / ".out.new", ""):
-        assert "another `tapestry corpus pack` is writing" in run(text, tmp_path / "out").stderr
+        assert "another `tapestry corpus pack` is writing" in invoke_pack(text, tmp_path / "out").stderr
 
 
 def test_progress_is_shown_without_a_terminal(text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,7 +157,7 @@ def test_progress_is_shown_without_a_terminal(text: Path, tmp_path: Path, monkey
     monkeypatch.setattr(progress, "LINE_EVERY_S", 0.005)
     monkeypatch.setattr(vocabulary, "_train", lambda *given: (pause_s(0.5), train(*given)))
     monkeypatch.setattr(Journal, "keep", lambda *given: (pause_s(0.05), keep(*given)))
-    said = pack(text, tmp_path / "out", "--vocabulary", 300)["said"]
+    said = pack_corpus(text, tmp_path / "out", "--vocabulary", 300)["said"]
     assert "training a tokenizer on 4.0 kB, for " in said
     assert " kB read, " in said
     assert "%\n" in said
@@ -175,4 +175,4 @@ def test_real_signals_and_any_number_of_cores_give_the_same_bytes(text: Path, tm
     assert packed("out", 4, signal.SIGKILL).returncode == -signal.SIGKILL
     assert "the same command resumes" in packed("out", 2, signal.SIGTERM).stderr
     assert "resuming after 1," in packed("out", 3, 0).stderr
-    assert contents(tmp_path / "out") == contents(tmp_path / "whole")
+    assert read_all_files(tmp_path / "out") == read_all_files(tmp_path / "whole")

@@ -10,7 +10,14 @@ import pytest
 from huggingface_hub import constants
 
 from peers.founding import hub_text
-from tests.unit.peers.data.packing import contents, given_tokenizer, pack, rows, run, texts
+from tests.unit.peers.data.packing import (
+    encode_text_rows,
+    invoke_pack,
+    pack_corpus,
+    read_all_files,
+    read_packed_texts,
+    write_tokenizer,
+)
 from tests.unit.peers.models.chat import chat_tokenizer
 from tests.unit.peers.models.stand_in_hub import COMMIT, DATASET, Hub, stand_in_hub
 
@@ -30,9 +37,9 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
         hub.files = {
             "README.md": b"a card",
             "dataset_infos.json": b"{}",
-            "de/train-0.jsonl": rows(["eins", None]),
-            "de/test-0.jsonl": rows(["Probe"]),
-            "en/train-0.jsonl.gz": gzip.compress(rows(["one"])),
+            "de/train-0.jsonl": encode_text_rows(["eins", None]),
+            "de/test-0.jsonl": encode_text_rows(["Probe"]),
+            "en/train-0.jsonl.gz": gzip.compress(encode_text_rows(["one"])),
         }
         yield hub
 
@@ -43,8 +50,8 @@ def many(seed: int, count: int) -> list[str | None]:
 
 
 def test_a_data_set_is_packed_under_its_cards_licence(hub: Hub, tmp_path: Path) -> None:
-    report = pack(AT, tmp_path / "out", *SMALL)
-    assert texts(tmp_path / "out") == ["eins", "one"]
+    report = pack_corpus(AT, tmp_path / "out", *SMALL)
+    assert read_packed_texts(tmp_path / "out") == ["eins", "one"]
     (source,) = report["sources"]
     assert [source[key] for key in ("name", "label", "licence", "language")] == [DATASET, "open", "CC-BY-4.0", "de"]
     assert (report["origin"], report["skipped_rows"]) == (f"{DATASET}@{COMMIT}", 1)
@@ -68,16 +75,16 @@ def test_a_data_set_is_packed_under_its_cards_licence(hub: Hub, tmp_path: Path) 
 )
 def test_a_path_names_a_config_a_folder_or_files(address: str, found: list[str], hub: Hub, tmp_path: Path) -> None:
     hub.card["configs"] = CONFIGS
-    pack(address, tmp_path / "out", *SMALL)
-    assert texts(tmp_path / "out") == found
+    pack_corpus(address, tmp_path / "out", *SMALL)
+    assert read_packed_texts(tmp_path / "out") == found
 
 
 def test_of_several_configs_the_default_is_taken(hub: Hub, tmp_path: Path) -> None:
     hub.card["configs"] = CONFIGS
-    assert f"has 2 configs (german, en): name one, as in {AT}/german" in run(AT, tmp_path / "out").stderr
+    assert f"has 2 configs (german, en): name one, as in {AT}/german" in invoke_pack(AT, tmp_path / "out").stderr
     hub.card["configs"] = [CONFIGS[0], CONFIGS[1] | {"default": True}]
-    pack(AT, tmp_path / "out", *SMALL)
-    assert texts(tmp_path / "out") == ["one"]
+    pack_corpus(AT, tmp_path / "out", *SMALL)
+    assert read_packed_texts(tmp_path / "out") == ["one"]
 
 
 @pytest.mark.parametrize("ending", ["jsonl.gz", "parquet"])
@@ -87,46 +94,46 @@ def test_only_the_beginning_is_downloaded(ending: str, hub: Hub, tmp_path: Path)
     found = many(0, 1500)
     table = io.BytesIO()
     pyarrow.parquet.write_table(pyarrow.table({"text": found}), table, row_group_size=100)
-    data = table.getvalue() if ending == "parquet" else gzip.compress(rows(found * 4), 1)
+    data = table.getvalue() if ending == "parquet" else gzip.compress(encode_text_rows(found * 4), 1)
     hub.files = {f"data/{number}.{ending}": data for number in range(3)}
-    report = pack(AT, tmp_path / "out", "--tokenizer", given_tokenizer("bytes", tmp_path), "--tokens", "5k")
+    report = pack_corpus(AT, tmp_path / "out", "--tokenizer", write_tokenizer("bytes", tmp_path), "--tokens", "5k")
     assert report["tokens"] == 5000
-    assert texts(tmp_path / "out")[:4] == found[:4]
+    assert read_packed_texts(tmp_path / "out")[:4] == found[:4]
     assert set(hub.downloaded) == {f"data/0.{ending}"}
     assert hub.sent_bytes < len(data) / 2
 
 
 def test_conversations_are_packed_in_a_given_tokenizers_template(hub: Hub, tmp_path: Path) -> None:
     hub.files = {f"{number}.jsonl": b'{"instruction": "Count.", "output": "one"}\n' * 3 for number in range(2)}
-    assert "give --tokenizer MODEL" in run(AT, tmp_path / "out").stderr
-    report = pack(AT, tmp_path / "out", "--tokenizer", chat_tokenizer(tmp_path / "tokenizer"))
+    assert "give --tokenizer MODEL" in invoke_pack(AT, tmp_path / "out").stderr
+    report = pack_corpus(AT, tmp_path / "out", "--tokenizer", chat_tokenizer(tmp_path / "tokenizer"))
     assert (report["conversations"], report["shards"]) == (6, 1)
 
 
 def test_interrupted_download_resumes(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 4000)
-    hub.files = {f"{number}.jsonl": rows(many(number, 10)) for number in range(4)}
-    given = ("--tokenizer", given_tokenizer("bytes", tmp_path))
+    hub.files = {f"{number}.jsonl": encode_text_rows(many(number, 10)) for number in range(4)}
+    given = ("--tokenizer", write_tokenizer("bytes", tmp_path))
     hub.most_bytes = 30_000
-    said = run(AT, tmp_path / "out", *given).stderr
+    said = invoke_pack(AT, tmp_path / "out", *given).stderr
     assert "the same command resumes" in said
     assert f"answers 503 for {DATASET}" in said
     hub.most_bytes, hub.downloaded = 2**60, []
-    assert pack(AT, tmp_path / "out", *given)["resumed_tokens"] > 20_000
+    assert pack_corpus(AT, tmp_path / "out", *given)["resumed_tokens"] > 20_000
     assert hub.downloaded == ["2.jsonl", "3.jsonl"]
     hub.fault = "whole"
-    pack(AT, tmp_path / "whole", *given)
-    assert contents(tmp_path / "out") == contents(tmp_path / "whole")
+    pack_corpus(AT, tmp_path / "whole", *given)
+    assert read_all_files(tmp_path / "out") == read_all_files(tmp_path / "whole")
 
 
 def test_field_option_selects_the_text_field(hub: Hub, tmp_path: Path) -> None:
-    hub.files = {"a.jsonl": rows(["eins"], "content")}
-    assert "but content: name the one with the text, as in --field content" in run(AT, tmp_path / "out").stderr
-    pack(AT, tmp_path / "out", *SMALL, "--field", "content")
+    hub.files = {"a.jsonl": encode_text_rows(["eins"], "content")}
+    assert "but content: name the one with the text, as in --field content" in invoke_pack(AT, tmp_path / "out").stderr
+    pack_corpus(AT, tmp_path / "out", *SMALL, "--field", "content")
     (tmp_path / "text").mkdir()
     (tmp_path / "text/a.jsonl").write_bytes(hub.files["a.jsonl"])
-    pack(tmp_path / "text", tmp_path / "local", *SMALL, "--field", "content", "--licence", "MIT")
-    assert texts(tmp_path / "out") == texts(tmp_path / "local") == ["eins"]
+    pack_corpus(tmp_path / "text", tmp_path / "local", *SMALL, "--field", "content", "--licence", "MIT")
+    assert read_packed_texts(tmp_path / "out") == read_packed_texts(tmp_path / "local") == ["eins"]
 
 
 @pytest.mark.parametrize(
@@ -141,18 +148,18 @@ def test_label_and_licence_follow_the_card_and_the_options(
     card: object, words: tuple[str, ...], label: str, licence: str, hub: Hub, tmp_path: Path
 ) -> None:
     hub.card = {"license": card}
-    (source,) = pack(AT, tmp_path / "out", *SMALL, *words)["sources"]
+    (source,) = pack_corpus(AT, tmp_path / "out", *SMALL, *words)["sources"]
     assert (source["label"], source["licence"]) == (label, licence)
-    (again,) = pack(AT, tmp_path / "again", *SMALL, "--policy", tmp_path / "out/policy.toml")["sources"]
+    (again,) = pack_corpus(AT, tmp_path / "again", *SMALL, "--policy", tmp_path / "out/policy.toml")["sources"]
     assert again == source
 
 
 def test_a_gated_set_needs_a_token_and_is_not_open(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hub.fault = "gated"
-    assert f"{DATASET} is gated: accept its terms at" in run(AT, tmp_path / "out").stderr
+    assert f"{DATASET} is gated: accept its terms at" in invoke_pack(AT, tmp_path / "out").stderr
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", False)
     monkeypatch.setenv("HF_TOKEN", "hf_made_up")
-    assert pack(AT, tmp_path / "out", *SMALL)["sources"][0]["label"] == "controlled"
+    assert pack_corpus(AT, tmp_path / "out", *SMALL)["sources"][0]["label"] == "controlled"
 
 
 @pytest.mark.parametrize(
@@ -173,6 +180,6 @@ def test_bad_data_sets_are_refused_and_leave_nothing(
     address: str, change: dict[str, object], code: int, sentence: str, hub: Hub, tmp_path: Path
 ) -> None:
     vars(hub).update(change)
-    result = run(address, tmp_path / "out")
+    result = invoke_pack(address, tmp_path / "out")
     assert (result.exit_code, list(tmp_path.iterdir())) == (code, [])
     assert sentence in result.stderr

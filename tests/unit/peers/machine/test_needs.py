@@ -25,7 +25,7 @@ from swarm.errors import DeviceError
 from swarm.vector.codec import make_codec
 from tests.lab.sizes.rows import ROWS
 from tests.unit.peers.machine.charters import BILLION, large, written
-from tests.unit.peers.running.command_lines import JOIN
+from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS
 
 
 @pytest.mark.parametrize(
@@ -165,11 +165,11 @@ def test_a_peer_that_knows_its_run_is_refused_before_torch_is_imported(
     state.mkdir()
     (data / "a.txt").write_text("Guten Tag")
     label = ("--data", str(data), "--jurisdiction", "DE")
-    suggested = CliRunner().invoke(app, ["peer", "--join", JOIN, "--state", str(state), *label]).stderr
+    suggested = CliRunner().invoke(app, ["peer", "--join", BOOTSTRAP_ADDRESS, "--state", str(state), *label]).stderr
     (data / "policy.toml").write_text(suggested.rpartition("\ntapestry:")[0])
     written(state, large(parameters=10**12))
     monkeypatch.setattr("peers.running.supervisor.Peer.run", lambda self: pytest.fail("the peer was started"))
-    result = CliRunner().invoke(app, ["peer", "--join", JOIN, "--state", str(state), *label])
+    result = CliRunner().invoke(app, ["peer", "--join", BOOTSTRAP_ADDRESS, "--state", str(state), *label])
     assert result.exit_code == 1
     assert "of free memory" in result.stderr
     assert "--anyway" in result.stderr

@@ -21,7 +21,7 @@ from swarm.errors import PassportError, TapestryError
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.unit.charter import samples
-from tests.unit.peers.running.command_lines import JOIN, PEER
+from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS, PEER
 from tests.unit.peers.tools.lineage.folders import save_checkpoint
 
 OTHER = samples.STRANGER
@@ -88,14 +88,14 @@ def test_suggested_policy_labels_the_folder(texts: Path) -> None:
 
 def test_suggested_policy_without_a_country_is_refused_until_edited(texts: Path) -> None:
     (texts / "policy.toml").write_text(suggested_policy(texts, None))
-    code, lines = refused("--join", JOIN, "--data", texts)
+    code, lines = refused("--join", BOOTSTRAP_ADDRESS, "--data", texts)
     assert code == 1
     assert "two-letter ISO 3166 code such as DE" in lines[-1]
 
 
 def test_all_keys_that_a_policy_lacks_are_named(texts: Path) -> None:
     (texts / "policy.toml").write_text('[[dataset]]\nname = "x"\nfiles = ["**/*"]\nlabel = "open"\n')
-    code, lines = refused("--join", JOIN, "--data", texts, "--jurisdiction", "FR")
+    code, lines = refused("--join", BOOTSTRAP_ADDRESS, "--data", texts, "--jurisdiction", "FR")
     assert (code, len(lines)) == (1, 1)
     assert lines[0].endswith("[missing_field]")
     assert 'version = 2; in [[dataset]] 1 residency = "FR", licence = ' in lines[0]
@@ -113,7 +113,7 @@ def test_mismatched_passport_is_refused(
 
     def typed(key: str | None, jurisdiction: str | None) -> PeerOptions:
         return PeerOptions(
-            join=[JOIN],
+            join=[BOOTSTRAP_ADDRESS],
             data=texts,
             passport=credentials / "passport",
             identity=None if key is None else credentials / key,
@@ -141,7 +141,7 @@ def test_refusal_imports_nothing_slow(texts: Path) -> None:
 
 
 def test_single_problem_is_reported_without_a_list(texts: Path) -> None:
-    check_ready(PeerOptions(join=[JOIN]))  # the run may provide the text
+    check_ready(PeerOptions(join=[BOOTSTRAP_ADDRESS]))  # the run may provide the text
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
     with pytest.raises(TapestryError, match=r"^give an invite, or --join") as refusal:
         check_ready(PeerOptions(join=[], data=texts))

@@ -35,11 +35,11 @@ from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.simulated.acceptance.papers import dataset_table, write_data_folder
 from tests.unit.charter import samples
 from tests.unit.peers.machine.charters import large, written
-from tests.unit.peers.running.command_lines import JOIN, PEER
+from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS, PEER
 from tests.unit.peers.running.samples import INVITE
 
 CHARTER = with_needs(msgspec.structs.replace(large(), training=Training(waits=False, round_seconds=300.0)))
-WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["invite", "address"])
+WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {BOOTSTRAP_ADDRESS}"], ids=["invite", "address"])
 
 
 @pytest.fixture

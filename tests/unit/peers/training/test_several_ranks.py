@@ -30,7 +30,7 @@ from tests.long import LAB, LONG, lab_after
 from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, flatten_weights, play_rounds
-from tests.unit.peers.data.own_text import POLICY, given
+from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
 from tests.unit.peers.training.small_trainer import CONFIG as UNTIED
 
 CONFIG = json.dumps(json.loads(UNTIED) | {"tie_word_embeddings": True})
@@ -76,7 +76,7 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
     scratch = folder / "scratch"
     for each in (data, scratch, folder / "packed"):
         each.mkdir(exist_ok=True)
-    (data / "policy.toml").write_text(POLICY)
+    (data / "policy.toml").write_text(PRIVATE_TEXT_POLICY)
     (data / "a.txt").write_bytes(bytes(np.random.default_rng(1).integers(97, 123, 9_000, dtype=np.uint8)))
     base_N = flatten_weights(build(CONFIG, 3))
     node = Node(base_N.size)
@@ -87,7 +87,7 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
     config = TrainerConfig(
         control_fd=control_fd,
         shared_fd=shared_fd,
-        data=str(hand_over(given(data, scratch), scratch)),
+        data=str(hand_over(make_trainer_data(data, scratch), scratch)),
         packed=str(folder / "packed"),
         options=TrainerSetup(seed=1, found_kind="cpu", split=split),
         scratch=str(scratch),

@@ -14,7 +14,7 @@ from peers.models.chat_scoring import first_answers
 from peers.models.reading import reading_of
 from peers.training.held_out import make_vote_scorer
 from swarm.diloco.ranks import ALONE
-from tests.unit.peers.data.conversation_files import turns, write
+from tests.unit.peers.data.conversation_files import conversation_row, write_json_lines
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint
 from tests.unit.peers.tools.export.ground import tapestry_json
@@ -29,7 +29,9 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def text(tmp_path: Path) -> Path:
-    return write(tmp_path / "text/a.jsonl", [turns("no answer"), *(turns(*pair) for pair in PAIRS)])
+    return write_json_lines(
+        tmp_path / "text/a.jsonl", [conversation_row("no answer"), *(conversation_row(*pair) for pair in PAIRS)]
+    )
 
 
 def by_transformers(folder: Path) -> tuple[float, int]:
@@ -39,7 +41,9 @@ def by_transformers(folder: Path) -> tuple[float, int]:
     nats = 0.0
     count = 0
     for question, answer in PAIRS:
-        prompt = tokenizer.apply_chat_template(turns(question)["messages"], add_generation_prompt=True)["input_ids"]
+        prompt = tokenizer.apply_chat_template(conversation_row(question)["messages"], add_generation_prompt=True)[
+            "input_ids"
+        ]
         ids = [*tokenizer.encode(answer, add_special_tokens=False), tokenizer.eos_token_id]
         loss = model(torch.tensor([prompt + ids]), labels=torch.tensor([[-100] * len(prompt) + ids])).loss
         nats = nats + loss.item() * len(ids)

@@ -16,7 +16,7 @@ from swarm.charter.model import Model
 from swarm.errors import DataError, UsageError
 from tests.processes.credentials import TINY_MODEL
 from tests.simulation import make_charter
-from tests.unit.peers.data.conversation_files import numbered, turns, write
+from tests.unit.peers.data.conversation_files import conversation_row, numbered_conversations, write_json_lines
 from tests.unit.peers.tools.lineage.labelled_data import write_labelled_data
 
 
@@ -68,11 +68,11 @@ def test_the_answers_of_conversations_are_scored_beside_text(base: tuple[Run, np
     run, base_N = base
     run = Run(replace(run.charter, training=replace(run.charter.training, sequence_length=64)))
     data = write_labelled_data(tmp_path / "data", ("german", "open", "de", '"evaluation"'))
-    write(data / "german.jsonl", numbered(3))
+    write_json_lines(data / "german.jsonl", numbered_conversations(3))
     files, _ = find_held_out_files(data, None)
     found = score_held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
     assert [each.name for each in found] == ["held-out de", "held-out answers de"]
     assert all(7 < each.value < 9 for each in found)
-    write(data / "german.jsonl", [turns("?" * 200, "!")])
+    write_json_lines(data / "german.jsonl", [conversation_row("?" * 200, "!")])
     with pytest.raises(DataError, match="has an answer within 64 tokens"):
         score_held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
