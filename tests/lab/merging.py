@@ -38,7 +38,7 @@ from swarm.charter.model import Adapter, Model
 from swarm.vector.flatten import elements, gather, schema, schema_digest
 from tests.lab.consortium.conversations import write_conversations
 from tests.summary import write_summary
-from tests.unit.peers.tools.export.ground import make_model_table
+from tests.unit.peers.tools.export.adopted_run import make_model_table
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LORA = Lora(16)

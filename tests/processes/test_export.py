@@ -16,7 +16,7 @@ from tests.command_line import tapestry
 from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.unit.peers.tools.export.ground import make_chat_model, tapestry_json
+from tests.unit.peers.tools.export.adopted_run import make_chat_model, tapestry_json
 
 
 @pytest.fixture

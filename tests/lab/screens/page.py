@@ -17,7 +17,7 @@ from peers.tools.page.figures import Figures
 from peers.tools.page.markup import TOP_PEERS, render_files
 from tests.lab.screens import checks, chromium
 from tests.lab.screens.page_run import MACHINES, RealRun
-from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES, make_figures
+from tests.unit.peers.tools.page.sample_runs import HOSTILE_NAMES, make_figures
 
 WIDE = 1100
 PHONE = 360

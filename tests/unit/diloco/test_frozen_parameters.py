@@ -23,7 +23,7 @@ from swarm.vector.flatten import elements, schema, schema_digest
 from tests.long import LAB
 from tests.simulation import make_charter
 from tests.unit.peers.models.checkpoints import make_checkpoint
-from tests.unit.peers.tools.export.ground import make_model_table
+from tests.unit.peers.tools.export.adopted_run import make_model_table
 
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft reads it
 

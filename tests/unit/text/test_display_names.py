@@ -14,7 +14,7 @@ from swarm.storage.name_registry import MAX_NAME_BYTES, NAMES_FILE, NameRegistry
 from swarm.text import display_names
 from tests.processes.commands import run_in_process
 from tests.simulation import peer_identity
-from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES
+from tests.unit.peers.tools.page.sample_runs import HOSTILE_NAMES
 
 RUN = "ab" * 32
 SCRIPTS = (

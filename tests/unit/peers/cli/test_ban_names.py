@@ -4,7 +4,7 @@ import pytest
 
 from peers.cli.run.ban import _resolve_peer
 from swarm.errors import UsageError
-from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES, peer_id
+from tests.unit.peers.tools.page.sample_runs import HOSTILE_NAMES, peer_id
 
 ONE, OTHER, AWAY = map(peer_id, range(3))
 KNOWN = {ONE: "open", OTHER: "open"}

@@ -22,7 +22,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
-from tests.unit.peers.tools.lineage.folders import make_data_used, save_first_peers_store, write_state_folder
+from tests.unit.peers.tools.lineage.state_folders import make_data_used, save_first_peers_store, write_state_folder
 
 POLICY = "ab" * 32
 CURRENT, LOST = peer_identity(0).peer_id, peer_identity(3).peer_id

@@ -19,8 +19,8 @@ from swarm.identity.key import Identity
 from swarm.net.audited import DIRECTORY
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from tests.unit.peers.demo.peers import make_unstarted_peer
 from tests.unit.peers.demo.sample_result import ASIA, EU, LATE, SEA, ParsedPage, document, make_result
+from tests.unit.peers.demo.unstarted_peers import make_unstarted_peer
 
 LANGUAGES = {"eu": ("de", "fr"), "east-asia": ("ja", "ko"), "southeast-asia": ("vi", "id")}
 EVERY = [language for languages in LANGUAGES.values() for language in languages]

@@ -20,7 +20,7 @@ from swarm.errors import TapestryError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Privacy, Use
-from tests.unit.peers.demo.peers import make_unstarted_peer
+from tests.unit.peers.demo.unstarted_peers import make_unstarted_peer
 
 REGIONS = ("eu", "east-asia", "southeast-asia")
 

@@ -22,8 +22,8 @@ from swarm import events
 from swarm.charter import manifest
 from swarm.errors import TapestryError
 from tests.long import LONG
-from tests.unit.peers.demo.peers import make_unstarted_peer
 from tests.unit.peers.demo.sample_texts import write_region_texts
+from tests.unit.peers.demo.unstarted_peers import make_unstarted_peer
 
 
 def test_options_become_command_line_arguments() -> None:

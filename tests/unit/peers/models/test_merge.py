@@ -24,7 +24,7 @@ from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
 from tests.long import lab_after
 from tests.unit.peers.models.architectures import CONFIGS, make_model
-from tests.unit.peers.tools.export.ground import make_model_table
+from tests.unit.peers.tools.export.adopted_run import make_model_table
 
 _IN_CI = ("gpt2", "gpt_neox", "deepseek_v3")
 """Transposed and tied layers; renamed ones; fused experts with an adapter, and buffers in float32."""

@@ -36,8 +36,8 @@ from swarm.storage.resume import read_initial_weights
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
 from tests.unit.peers.models.architectures import WITH_TOWERS, make_model
-from tests.unit.peers.tools.build.ground import MemberData
-from tests.unit.peers.tools.export.ground import tapestry_json
+from tests.unit.peers.tools.build.inputs import MemberData
+from tests.unit.peers.tools.export.adopted_run import tapestry_json
 
 WEIGHTS = "model.safetensors"
 

@@ -22,7 +22,7 @@ from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.unit.charter import samples
 from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS, PEER
-from tests.unit.peers.tools.lineage.folders import save_checkpoint
+from tests.unit.peers.tools.lineage.state_folders import save_checkpoint
 
 OTHER = samples.STRANGER
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.peers.tools.build.ground import MemberData, write_model_state_folder
+from tests.unit.peers.tools.build.inputs import MemberData, write_model_state_folder
 
 
 @pytest.fixture(scope="session")

@@ -1,6 +1,6 @@
 """Sample recipes."""
 
-from tests.unit.peers.tools.build.ground import PRIVATE_NOTES
+from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES
 
 ONE_STAGE_RECIPE = f"""version = 1
 [[stage]]

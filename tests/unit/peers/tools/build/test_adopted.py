@@ -17,8 +17,8 @@ from swarm.errors import LineageError
 from tests.command_line import tapestry
 from tests.long import LONG
 from tests.unit.peers.models.checkpoints import make_checkpoint
-from tests.unit.peers.tools.build.ground import ROUNDS, MemberData, write_model_state_folder
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
+from tests.unit.peers.tools.build.inputs import ROUNDS, MemberData, write_model_state_folder
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ from peers.data.digests import refuse_pickles, require_digest, weights_digest
 from peers.tools.lineage.base import verify_base, write_base
 from peers.tools.lineage.weights import is_base
 from swarm.errors import LineageError, ModelError, StateError, UsageError
-from tests.unit.peers.tools.build.ground import CONTEXT_LENGTH, ROUNDS
-from tests.unit.peers.tools.build.records import write_weights
+from tests.unit.peers.tools.build.inputs import CONTEXT_LENGTH, ROUNDS
+from tests.unit.peers.tools.build.manifests import write_weights
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from peers.tools.build.display import Progress, manifest_lines, score_table
 from peers.tools.build.jobs import Confined, PhaseStarted, Step
 from peers.tools.build.manifest import Rebased
 from swarm.sovereignty.labels import Label
-from tests.unit.peers.tools.build.records import (
+from tests.unit.peers.tools.build.manifests import (
     GOOD_EVALUATION,
     make_data_used,
     make_language_score,

@@ -8,7 +8,7 @@ import pytest
 from peers.provenance.mark import is_sovereign
 from peers.tools.build import checkpoints
 from peers.tools.build.checkpoints import find_resume_point
-from tests.unit.peers.tools.build.records import write_weights
+from tests.unit.peers.tools.build.manifests import write_weights
 
 
 def checkpoint(folder: Path, step: int, state: str | None) -> Path:

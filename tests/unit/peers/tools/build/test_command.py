@@ -18,8 +18,8 @@ from peers.tools.build.sources import policy_digests
 from swarm.errors import StateError
 from swarm.storage.policies import kept_policies, policy_path
 from tests.unit.peers.tools.build.command_line import tapestry_build
-from tests.unit.peers.tools.build.ground import HELD_OUT_FRENCH, PRIVATE_NOTES, MemberData
-from tests.unit.peers.tools.build.records import make_data_used, make_manifest, make_stage, write_weights
+from tests.unit.peers.tools.build.inputs import HELD_OUT_FRENCH, PRIVATE_NOTES, MemberData
+from tests.unit.peers.tools.build.manifests import make_data_used, make_manifest, make_stage, write_weights
 
 
 @pytest.fixture

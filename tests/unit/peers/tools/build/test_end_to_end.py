@@ -14,9 +14,9 @@ from peers.tools.build.manifest import read_manifest
 from swarm.sandbox.levels import NONE
 from tests.long import LONG
 from tests.unit.peers.tools.build.command_line import tapestry_build
-from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, MemberData, make_text
+from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData, make_text
 from tests.unit.peers.tools.build.recipes import ONE_STAGE_RECIPE
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 
 @LONG

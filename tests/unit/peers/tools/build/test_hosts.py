@@ -8,7 +8,7 @@ from tests.hosts.table import imitation_prefix
 from tests.long import LAB, LONG
 from tests.processes.commands import COMMAND, run_json
 from tests.simulated_device import Card, Machine
-from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, MemberData
+from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData
 
 QUICK = ("--steps", "2", "--batch-size", "2", "--sequence-length", "64", "--max-exposure-bits", "9.9", "--json")
 

@@ -19,8 +19,8 @@ from peers.tools.build.settings import Canaries, Limits, Settings
 from peers.tools.build.stages import run_stage
 from swarm.errors import PolicyError, UsageError
 from tests.unit.peers.tools.build.command_line import tapestry_build
-from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, ROUNDS, MemberData, make_text
-from tests.unit.peers.tools.build.records import (
+from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, ROUNDS, MemberData, make_text
+from tests.unit.peers.tools.build.manifests import (
     GOOD_EVALUATION,
     make_data_used,
     make_language_score,

@@ -13,7 +13,7 @@ from peers.tools.build.folder import BuildError, work_folder
 from peers.tools.build.jobs import STOP, Confined, Done, FromWorker, PhaseStarted, Score, Scoring, Step, Stopped
 from peers.tools.build.sandboxed import relay_messages, run_sandboxed
 from swarm.errors import StateError
-from tests.unit.peers.tools.build.records import GOOD_EVALUATION
+from tests.unit.peers.tools.build.manifests import GOOD_EVALUATION
 
 WALLS = Confined("confined", "all of it")
 TRAINING = PhaseStarted(what="training")

@@ -17,7 +17,7 @@ from swarm.errors import ModelError, UnlabelledDataError
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.simulation import MEMBER_KEYS, peer_identity
-from tests.unit.peers.tools.build.records import make_manifest, make_stage, write_weights
+from tests.unit.peers.tools.build.manifests import make_manifest, make_stage, write_weights
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from peers.tools.build.sources import (
 )
 from swarm.errors import DataError, PolicyError, UnlabelledDataError
 from swarm.sovereignty.reasons import Reason
-from tests.unit.peers.tools.build.ground import HELD_OUT_FRENCH, PRIVATE_NOTES, MemberData, make_text
-from tests.unit.peers.tools.build.records import make_data_used, make_manifest, make_stage
+from tests.unit.peers.tools.build.inputs import HELD_OUT_FRENCH, PRIVATE_NOTES, MemberData, make_text
+from tests.unit.peers.tools.build.manifests import make_data_used, make_manifest, make_stage
 
 FRESH = make_manifest()
 

@@ -18,11 +18,11 @@ from swarm.errors import DataError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB
 from tests.unit.peers.tools.build.command_line import tapestry_build
-from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, MemberData
+from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData
+from tests.unit.peers.tools.build.manifests import make_manifest, make_stage
 from tests.unit.peers.tools.build.recipes import ONE_STAGE_RECIPE
-from tests.unit.peers.tools.build.records import make_manifest, make_stage
-from tests.unit.peers.tools.export.ground import tapestry_json
-from tests.unit.peers.tools.export.tasks import EXAM_ROWS, write_quiz_task
+from tests.unit.peers.tools.export.adopted_run import tapestry_json
+from tests.unit.peers.tools.export.quiz import EXAM_ROWS, write_quiz_task
 
 SCORE = TaskScore(
     number=1,

@@ -42,10 +42,10 @@ from tests.long import LAB, LONG, long_after
 from tests.simulated_device import KIND, Card, Machine
 from tests.unit.peers.models.checkpoints import make_checkpoint
 from tests.unit.peers.models.operations import Operations
-from tests.unit.peers.tools.build.disk import SyncRecorder
-from tests.unit.peers.tools.build.ground import MemberData
-from tests.unit.peers.tools.build.records import write_weights
-from tests.unit.peers.tools.export.base_model import write_one_letter_model
+from tests.unit.peers.tools.build.inputs import MemberData
+from tests.unit.peers.tools.build.manifests import write_weights
+from tests.unit.peers.tools.build.sync_recorder import SyncRecorder
+from tests.unit.peers.tools.export.one_letter_model import write_one_letter_model
 
 STEPS = 8
 CANARY = Canary(prefix="The file number of Nobody is ", secret="314159265358", alphabet="0123456789", suffix=".")

@@ -40,7 +40,7 @@ from tests.command_line import tapestry
 from tests.long import LONG, example_count
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.peers.tools.exit.bundles import MADE_AT, check_bundle_bytes, read_run
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, SECRET_NAME, write_policy
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, SECRET_NAME, write_policy
 
 
 def test_verify_reports_what_it_checked(left: Path) -> None:

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.peers.tools.build.ground import write_model_state_folder
-from tests.unit.peers.tools.export.ground import make_chat_model, tapestry_json, write_adopted_state_folder
+from tests.unit.peers.tools.build.inputs import write_model_state_folder
+from tests.unit.peers.tools.export.adopted_run import make_chat_model, tapestry_json, write_adopted_state_folder
 
 
 @pytest.fixture(scope="session")

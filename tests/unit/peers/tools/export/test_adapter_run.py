@@ -23,12 +23,12 @@ from peers.tools.export.write import export_final
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
-from tests.unit.peers.tools.build.ground import PRIVATE_NOTES, MemberData
+from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData
 from tests.unit.peers.tools.exit.bundles import read_run
-from tests.unit.peers.tools.export.ground import ORIGIN, tapestry_json, write_adopted_state_folder
-from tests.unit.peers.tools.export.plain_loss import DOCUMENTS, compute_reference_loss
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
+from tests.unit.peers.tools.export.adopted_run import ORIGIN, tapestry_json, write_adopted_state_folder
+from tests.unit.peers.tools.export.reference_loss import DOCUMENTS, compute_reference_loss
 from tests.unit.peers.tools.lineage.labelled_data import write_labelled_data
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 pytestmark = [LONG, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")]  # peft asks for it
 

@@ -18,10 +18,10 @@ from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
 from tests.simulation import make_charter
-from tests.unit.peers.tools.build.ground import HELD_OUT_FRENCH, MemberData
-from tests.unit.peers.tools.export.ground import ORIGIN, tapestry_json
-from tests.unit.peers.tools.export.plain_loss import DOCUMENTS, compute_reference_loss
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
+from tests.unit.peers.tools.build.inputs import HELD_OUT_FRENCH, MemberData
+from tests.unit.peers.tools.export.adopted_run import ORIGIN, tapestry_json
+from tests.unit.peers.tools.export.reference_loss import DOCUMENTS, compute_reference_loss
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 
 @pytest.fixture

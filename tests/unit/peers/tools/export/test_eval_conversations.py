@@ -17,7 +17,7 @@ from swarm.diloco.ranks import ALONE
 from tests.unit.peers.data.conversation_files import conversation_row, write_json_lines
 from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint
-from tests.unit.peers.tools.export.ground import tapestry_json
+from tests.unit.peers.tools.export.adopted_run import tapestry_json
 
 PAIRS = [("What holds the river?", "A naïve stone"), ("And the loom?", "Old thread"), ("Who?", "The stone")]
 

@@ -18,9 +18,9 @@ from peers.models.lora.options import Lora
 from swarm.errors import DataError
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
-from tests.unit.peers.tools.build.ground import MemberData
-from tests.unit.peers.tools.export.ground import ORIGIN, tapestry_json, write_adopted_state_folder
-from tests.unit.peers.tools.export.tasks import EXAM_ROWS, SECRET, write_quiz_task
+from tests.unit.peers.tools.build.inputs import MemberData
+from tests.unit.peers.tools.export.adopted_run import ORIGIN, tapestry_json, write_adopted_state_folder
+from tests.unit.peers.tools.export.quiz import EXAM_ROWS, SECRET, write_quiz_task
 
 pytestmark = LONG  # the harness takes seconds to import
 LIKELIHOOD = "output_type: loglikelihood\ndoc_to_choice: null\ndoc_to_target: ' {{choices[0]}}'\n"

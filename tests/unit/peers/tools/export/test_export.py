@@ -36,10 +36,10 @@ from swarm.node.lifecycle import cgroup
 from swarm.vector.stored import StoredVector
 from tests.command_line import tapestry
 from tests.simulation import make_charter
-from tests.unit.peers.tools.build.ground import ROUNDS
-from tests.unit.peers.tools.build.records import make_manifest, make_stage
-from tests.unit.peers.tools.export.ground import ORIGIN, tapestry_json
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
+from tests.unit.peers.tools.build.inputs import ROUNDS
+from tests.unit.peers.tools.build.manifests import make_manifest, make_stage
+from tests.unit.peers.tools.export.adopted_run import ORIGIN, tapestry_json
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 
 def test_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Path, checkpoint: Path) -> None:

@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.command_line import tapestry
 from tests.unit.peers.models.chat import with_chat_template
-from tests.unit.peers.tools.export.ground import tapestry_json
+from tests.unit.peers.tools.export.adopted_run import tapestry_json
 
 
 def test_greedy_text_is_that_of_transformers(exported: Path) -> None:

@@ -17,9 +17,9 @@ from swarm.node.lifecycle.state_lock import StateLock
 from tests.command_line import tapestry
 from tests.long import LONG
 from tests.simulation import peer_identity
-from tests.unit.peers.tools.build.ground import ROUNDS
+from tests.unit.peers.tools.build.inputs import ROUNDS
 from tests.unit.peers.tools.exit.bundles import read_run
-from tests.unit.peers.tools.export.ground import tapestry_json, write_adopted_state_folder
+from tests.unit.peers.tools.export.adopted_run import tapestry_json, write_adopted_state_folder
 
 
 def invite_to(state: Path) -> str:

@@ -21,10 +21,10 @@ from tests import llama_cpp
 from tests.command_line import tapestry
 from tests.long import LONG
 from tests.unit.peers.models.chat import chat_tokenizer
-from tests.unit.peers.tools.export import ground
-from tests.unit.peers.tools.export.base_model import TEMPLATE, TURN_END, TURN_END_ID, write_one_letter_model
-from tests.unit.peers.tools.export.ground import tapestry_json, write_adopted_state_folder
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
+from tests.unit.peers.tools.export import adopted_run
+from tests.unit.peers.tools.export.adopted_run import tapestry_json, write_adopted_state_folder
+from tests.unit.peers.tools.export.one_letter_model import TEMPLATE, TURN_END, TURN_END_ID, write_one_letter_model
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft asks for it
 ASKED = "what is the answer?"
@@ -43,7 +43,7 @@ def test_every_export_format_stops_at_the_end_of_the_turn(
     lora: Lora | None, has_settings: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(ground, "ORIGIN", "FROZEN")
+    monkeypatch.setattr(adopted_run, "ORIGIN", "FROZEN")
     base = write_one_letter_model(tmp_path / "FROZEN")
     if not has_settings:
         (base / "generation_config.json").unlink()

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, write_state_folder
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, write_state_folder
 
 
 @pytest.fixture(scope="session")

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.unit.peers.tools.lineage.folders import write_policy
+from tests.unit.peers.tools.lineage.state_folders import write_policy
 
 _DATASET = """
 [[dataset]]

@@ -30,8 +30,8 @@ from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
 from tests.long import LONG
 from tests.simulation import peer_identity
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, POLICY, ROUNDS, write_policy
-from tests.unit.peers.tools.lineage.tampering import flip_bit, rewrite_statement, sign_lineage, tapestry, with_lineage
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, POLICY, ROUNDS, write_policy
+from tests.unit.peers.tools.lineage.statements import flip_bit, rewrite_statement, sign_lineage, tapestry, with_lineage
 
 NAME = "notes of the ministry"
 BUILD_POLICY = f"""version = 2

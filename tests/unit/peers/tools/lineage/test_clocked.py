@@ -11,7 +11,7 @@ from tests.command_line import tapestry
 from tests.simulated.home import counted_peers, run_more_rounds, voting_peers
 from tests.simulation import Simulation, make_charter, peer_identity, with_timed_rounds
 from tests.unit.peers.tools.exit.bundles import MADE_AT, check_bundle_bytes
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, write_state_folder
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, write_state_folder
 
 
 async def play(sim: Simulation) -> None:

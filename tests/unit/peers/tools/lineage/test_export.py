@@ -11,8 +11,8 @@ from peers.provenance.statement import Measure
 from peers.tools.lineage import cyclonedx, spdx
 from swarm.errors import LineageError
 from tests.long import LONG
-from tests.unit.peers.tools.lineage.folders import ROUNDS, SECRET_NAME
-from tests.unit.peers.tools.lineage.tampering import flip_bit, rewrite_statement, sign_lineage, tapestry, with_lineage
+from tests.unit.peers.tools.lineage.state_folders import ROUNDS, SECRET_NAME
+from tests.unit.peers.tools.lineage.statements import flip_bit, rewrite_statement, sign_lineage, tapestry, with_lineage
 
 
 @pytest.fixture

@@ -23,8 +23,8 @@ from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.signing import run_id
 from tests.governing import make_amendment
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, Play, write_state_folder
-from tests.unit.peers.tools.lineage.tampering import rewrite_statement, sign_lineage, tapestry, with_lineage
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, Play, write_state_folder
+from tests.unit.peers.tools.lineage.statements import rewrite_statement, sign_lineage, tapestry, with_lineage
 
 ELEMENTS = 600
 

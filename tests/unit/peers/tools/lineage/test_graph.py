@@ -8,7 +8,7 @@ import pytest
 from peers.provenance.statement import Base, Code, Counted, Lineage, Parent, Span, Stage, Statement
 from peers.tools.lineage.describe import as_dot, as_text
 from swarm.sovereignty.entry import Tier
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 BASE = "Shared Base of round 6"
 OLD = "Shared Base of round 5, on which stages 1 to 2 were trained"

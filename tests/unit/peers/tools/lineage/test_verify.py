@@ -26,8 +26,8 @@ from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
 from swarm.version import running_version
 from tests.simulation import ELEMENTS, initial_weights
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY, ROUNDS, SECRET_NAME, write_state_folder
-from tests.unit.peers.tools.lineage.tampering import flip_bit, rewrite_statement, sign_lineage, tapestry, with_lineage
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, ROUNDS, SECRET_NAME, write_state_folder
+from tests.unit.peers.tools.lineage.statements import flip_bit, rewrite_statement, sign_lineage, tapestry, with_lineage
 
 
 def test_the_encoding_that_is_signed_is_that_of_the_dsse_protocol() -> None:

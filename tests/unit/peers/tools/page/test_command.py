@@ -12,7 +12,7 @@ from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
 from tests.processes.commands import run_in_process, run_json
 from tests.simulation import MEMBER_KEYS, make_charter, with_timed_rounds
-from tests.unit.peers.tools.page.made_up import peer_id
+from tests.unit.peers.tools.page.sample_runs import peer_id
 
 ADDRESS = f"/ip4/127.0.0.1/tcp/9/p2p/{peer_id(0)}"
 

@@ -17,7 +17,7 @@ from peers.tools.page.records import Share
 from peers.tools.page.sums import Sums
 from swarm.charter.epochs import Rules
 from tests.simulation import CREATED_S, make_charter
-from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES, FakeRecords, make_figures, peer_id
+from tests.unit.peers.tools.page.sample_runs import HOSTILE_NAMES, FakeRecords, make_figures, peer_id
 
 
 class Parsed(HTMLParser):

@@ -7,7 +7,7 @@ from pathlib import Path
 from peers.tools.page.figures import thin_curve
 from peers.tools.page.records import Share
 from peers.tools.page.sums import Point, Sums
-from tests.unit.peers.tools.page.made_up import FakeRecords, peer_id
+from tests.unit.peers.tools.page.sample_runs import FakeRecords, peer_id
 
 PEERS = [peer_id(number) for number in range(6)]
 

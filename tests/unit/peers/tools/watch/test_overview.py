@@ -12,7 +12,7 @@ from peers.tools.page.markup import INDEX, render_files
 from peers.tools.watch.app import WatchApp, as_text
 from peers.tools.watch.source import Scene, Source
 from swarm.telemetry.seen import Announced, RecordSeen, Remark
-from tests.unit.peers.tools.page.made_up import HOSTILE_NAMES, make_figures
+from tests.unit.peers.tools.page.sample_runs import HOSTILE_NAMES, make_figures
 
 
 def scene_of(shown: Figures) -> Scene:

@@ -17,7 +17,7 @@ from swarm.errors import NetworkError, UsageError
 from swarm.events.tail import LOG_NAME
 from swarm.telemetry.seen import Announced, RecordSeen, Remark, RunSeen, Seen
 from tests.simulation import peer_identity
-from tests.unit.peers.tools.lineage.folders import write_state_folder
+from tests.unit.peers.tools.lineage.state_folders import write_state_folder
 from tests.unit.telemetry.sample_run import (
     BEGAN_AT,
     SAMPLE_PEERS,

@@ -17,7 +17,7 @@ from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, sign_charter
 from tests.processes.credentials import TINY_MODEL
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter
-from tests.unit.peers.tools.lineage.folders import save_first_peers_store
+from tests.unit.peers.tools.lineage.state_folders import save_first_peers_store
 
 CONTEXT_LENGTH = 128
 ROUNDS = 2

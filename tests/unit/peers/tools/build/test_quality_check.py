@@ -8,7 +8,7 @@ import pytest
 from peers.tools.build.quality_check import missing_held_out, refusal_reasons, worst_retention
 from peers.tools.build.scores import Evaluation
 from peers.tools.build.settings import Limits
-from tests.unit.peers.tools.build.records import GOOD_EVALUATION, make_canary_score, make_language_score
+from tests.unit.peers.tools.build.manifests import GOOD_EVALUATION, make_canary_score, make_language_score
 
 LANGUAGES = ("de", "fr")
 CANARIES = 2

@@ -19,7 +19,7 @@ from swarm.corpora import frozen, model_files
 from tests.command_line import tapestry
 from tests.simulation import make_charter
 from tests.unit.peers.models.checkpoints import make_checkpoint
-from tests.unit.peers.tools.build.ground import ROUNDS, simulate_run_into
+from tests.unit.peers.tools.build.inputs import ROUNDS, simulate_run_into
 
 ORIGIN = f"acme/loom@{'a' * 40}"
 

@@ -11,7 +11,7 @@ from peers.provenance import dsse
 from peers.provenance import statement as statements
 from peers.provenance.statement import Statement
 from swarm.identity.key import Identity
-from tests.unit.peers.tools.lineage.folders import OWN_IDENTITY
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 
 def tapestry(*words: object, code: int = 0) -> str:

@@ -21,8 +21,8 @@ from peers.tools.build.plan import begin_or_resume, plan_of
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.settings import Canaries, Limits, Settings
 from swarm.errors import StateError, UsageError
-from tests.unit.peers.tools.build.disk import SyncRecorder
-from tests.unit.peers.tools.build.records import make_data_used, make_manifest, make_stage, write_weights
+from tests.unit.peers.tools.build.manifests import make_data_used, make_manifest, make_stage, write_weights
+from tests.unit.peers.tools.build.sync_recorder import SyncRecorder
 
 
 class PowerCutError(Exception):
