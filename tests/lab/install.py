@@ -127,7 +127,7 @@ def run_consortium(installation: Installation) -> dict[str, Any]:
         def start(state: str, line: str, *more: object) -> Peer:
             print_progress(f"$ {line}")
             argv = [str(installation.tapestry), *shlex.split(line)[1:]]
-            process = Peer(Path(state).absolute(), *more, "--listen", LOOPBACK, command=argv, by=None)
+            process = Peer(Path(state).absolute(), *more, "--listen", LOOPBACK, command=argv, subcommand=None)
             stack.callback(process.kill)
             return process
 

@@ -79,7 +79,7 @@ class World:
 
     def _start(self, host: int, name: str, command: str, *words: object) -> Peer:
         program = (sys.executable, "-m", inside.__name__, str(self.lab.namespace_of(host)), *COMMAND)
-        self.peers.append(Peer(self._folder / name, *words, command=program, by=command))
+        self.peers.append(Peer(self._folder / name, *words, command=program, subcommand=command))
         self._stack.callback(self.peers[-1].kill)
         return self.peers[-1]
 

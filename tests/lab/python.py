@@ -65,7 +65,7 @@ def train(tapestry: Path, folder: Path) -> dict[str, Any]:
         return json.loads(subprocess.check_output([tapestry, *map(str, words), "--json"]))
 
     def start(name: str, by: str, *words: object, command: tuple[str, ...] = (str(tapestry),)) -> Peer:
-        peer = Peer(folder / name, *words, "--listen", LOOPBACK, by=by, command=command)
+        peer = Peer(folder / name, *words, "--listen", LOOPBACK, subcommand=by, command=command)
         stack.callback(peer.kill)
         return peer
 

@@ -54,7 +54,7 @@ class Story:
         self.faulty = self.start("faulty", "join", self.invite, environment=self.fault.environment)
 
     def start(self, name: str, command: str, *words: object, environment: Mapping[str, str] | None = None) -> Peer:
-        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command, environment=environment)
+        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, subcommand=command, environment=environment)
         self._stack.callback(lambda: Path(f"screen-{name}.txt").write_text(peer.stdout + peer.stderr))
         self._stack.callback(peer.kill)
         return peer

@@ -72,7 +72,9 @@ def test_a_newcomer_is_counted_soon_and_ctrl_c_ends_it_soon(pilot: Fleet) -> Non
 def test_a_volunteer_is_counted_soon_and_a_pause_frees_its_machine_soon(pilot: Fleet, tmp_path: Path) -> None:
     invite = encode(Invite(pilot.credentials.run_id, (pilot.bootstrap.start(),)))
     data = write_labelled_text(tmp_path / "data", "volunteer")
-    peer = pilot.peers["volunteer"] = Peer(tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, by="join")
+    peer = pilot.peers["volunteer"] = Peer(
+        tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, subcommand="join"
+    )
     counted = peer.wait_for(events.FirstCounted)
     imports_s = counted.imports_s + counted.trainer_imports_s
     assert counted.seconds - imports_s <= BEYOND_IMPORTS_S + round_s(pilot["ada"]), counted

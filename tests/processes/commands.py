@@ -133,7 +133,7 @@ class Peer(RunningCommand):
         *words: object,
         command: Sequence[str] = COMMAND,
         terminal_fd: int | None = None,
-        by: str | None = "peer",
+        subcommand: str | None = "peer",
         environment: Mapping[str, str] | None = None,
     ) -> None:
         """With `by=None` the command is complete, and `state` is the folder that it takes by default."""
@@ -141,7 +141,7 @@ class Peer(RunningCommand):
         self._events = state / "events.jsonl"
         self._from_bytes = self._events.stat().st_size if self._events.exists() else 0
         self._seen: list[events.AnyEvent] = []
-        first = (by, "--state", state) if by else ()
+        first = (subcommand, "--state", state) if subcommand else ()
         super().__init__(*first, *words, command=command, terminal_fd=terminal_fd, environment=environment)
 
     def events_of(self, kind: type[events.Event]) -> list:

@@ -34,6 +34,6 @@ class FoundedRun:
         return self.join(name, "--data", self._data, *STAND_IN_TRAINER, *more)
 
     def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(self.folder / name, *words, "--listen", LOOPBACK, by=command)
+        peer = Peer(self.folder / name, *words, "--listen", LOOPBACK, subcommand=command)
         self._stack.callback(peer.kill)
         return peer

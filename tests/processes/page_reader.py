@@ -107,7 +107,7 @@ class PageReader(ExitStack):
         return process
 
     def _peer(self, state: Path, words: list[str]) -> Peer:
-        peer = Peer(state, "--listen", LOOPBACK, command=words, by=None)
+        peer = Peer(state, "--listen", LOOPBACK, command=words, subcommand=None)
         self.callback(lambda: print(peer.stdout[-3000:], peer.stderr[-2000:]))
         self.callback(peer.kill)
         return peer

@@ -23,7 +23,9 @@ def test_member_admits_a_waiting_peer(shared_fleet: Fleet, tmp_path: Path) -> No
     credentials.members["ada"].save(key)
     Identity.generate().save(other)
     data = write_labelled_text(tmp_path / "data", "newcomer")
-    newcomer = Peer(tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, *STAND_IN_TRAINER, by="join")
+    newcomer = Peer(
+        tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, *STAND_IN_TRAINER, subcommand="join"
+    )
     try:
         wait_for("the line for a member", lambda: "waiting until a member" in newcomer.stdout)
         (line,) = re.findall(r"tapestry (admit .*)", newcomer.stdout)

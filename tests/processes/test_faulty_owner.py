@@ -28,7 +28,7 @@ def test_faulty_volunteer_is_reported_and_barred(tmp_path: Path, monkeypatch: py
         ada = run.train("ada")
         fault.set(1000)
         argv = (run.invite, "--data", tmp_path / "data", *STAND_IN_TRAINER, "--listen", LOOPBACK)
-        faulty = Peer(tmp_path / "faulty", *argv, by="join", environment=fault.environment)
+        faulty = Peer(tmp_path / "faulty", *argv, subcommand="join", environment=fault.environment)
         stack.callback(faulty.kill)
         peer = faulty.wait_for(events.NodeStarted).peer
         barred = ada.wait_for(events.OwnerBarred)

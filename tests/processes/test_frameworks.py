@@ -296,7 +296,7 @@ def test_peers_with_conversations_resume_with_the_same_reference(method: str, ti
             assert peer.end() == 0, peer.stderr + output_of(peer)
         peers = []
         for peer in first_peers:
-            peers.append(Peer(peer.state, "--max-rounds", 6, command=peer.process.args, by=None))
+            peers.append(Peer(peer.state, "--max-rounds", 6, command=peer.process.args, subcommand=None))
             reader.callback(peers[-1].kill)
         exported_adapter(reader, peers, tiny_model, Path(f"{method.lower()}-adapter"))
 

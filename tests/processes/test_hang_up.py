@@ -26,7 +26,7 @@ def close_terminal_after(kind: type[events.Event], state: Path, command: str, *w
     os.set_blocking(controller, False)
     with ExitStack() as stack:
         stack.callback(os.close, terminal)
-        peer = Peer(state, *words, "--listen", LOOPBACK, by=command, terminal_fd=terminal)
+        peer = Peer(state, *words, "--listen", LOOPBACK, subcommand=command, terminal_fd=terminal)
         stack.callback(peer.kill)
         wait_for(kind.__name__, has_happened)
         os.close(controller)

@@ -36,7 +36,7 @@ def invite(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         *("--corpus", folder / "packed", "--batch-size", 2, "--sequence-length", 32),
     )
     _, command, *argv = shlex.split(made["next"])
-    server = Peer(folder / "server", *argv, "--json", "--listen", LOOPBACK, by=command)
+    server = Peer(folder / "server", *argv, "--json", "--listen", LOOPBACK, subcommand=command)
     try:
         yield wait_for_bootstrap(server)["invite"]
     finally:
@@ -52,7 +52,7 @@ def listening(pid: int) -> list:
 
 def commits_rounds(invite: str, home: Path, command: Sequence[str], level: str, *words: object) -> Peer:
     """Joins until two rounds have counted this peer's updates, and checks the level on screen and on record."""
-    peer = Peer(home / "state", invite, "--verbose", "--listen", LOOPBACK, *words, command=command, by="join")
+    peer = Peer(home / "state", invite, "--verbose", "--listen", LOOPBACK, *words, command=command, subcommand="join")
     try:
         first = peer.wait_for(events.FirstCounted)
         peer.wait_for(events.RoundCommitted, lambda event: event.round > first.round and peer.id in event.contributors)
@@ -97,7 +97,7 @@ def test_non_open_text_runs_without_a_sandbox_only_on_explicit_request(invite: s
     policy.write_text(policy.read_text().replace('"open"', '"sovereign"'))
     command = (*imitation_prefix("docker", tmp_path, CARDS=2), *WITHOUT_TORCH)
     argv = ("--data", policy.parent, "--trainer", SCRIPT, "--devices", 2)
-    refused = Peer(tmp_path / "state", invite, *argv, "--listen", LOOPBACK, command=command, by="join")
+    refused = Peer(tmp_path / "state", invite, *argv, "--listen", LOOPBACK, command=command, subcommand="join")
     assert refused.end() == 1
     assert not (tmp_path / "state/trainer").exists()
     assert "--devices 1" in refused.stderr

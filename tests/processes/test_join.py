@@ -26,7 +26,7 @@ class Open:
         self.invite = encode(Invite(self.credentials.run_id, (self.bootstrap.start(),)))
 
     def join(self, state: Path, *words: object) -> Peer:
-        return Peer(state, self.invite, "--data", self.data, "--listen", LOOPBACK, *words, by="join")
+        return Peer(state, self.invite, "--data", self.data, "--listen", LOOPBACK, *words, subcommand="join")
 
 
 @pytest.fixture(scope="module")

@@ -29,7 +29,7 @@ NODE = ("server", "bootstrap", "--charter=run/charter.toml", "--json")
 @pytest.fixture
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     def start(name: str, command: str, *words: object) -> Peer:
-        peer = Peer(tmp_path / name, *words, "--listen", LOOPBACK, by=command)
+        peer = Peer(tmp_path / name, *words, "--listen", LOOPBACK, subcommand=command)
         stack.callback(peer.kill)
         return peer
 

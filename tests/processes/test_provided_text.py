@@ -59,7 +59,9 @@ def test_peers_without_data_train_on_the_runs_text(charter: Path, tmp_path: Path
         # The second start reuses the shards of the first. An invite is all that a volunteer needs.
         peers.append(ada := Peer(tmp_path / "ada", *argv))
         ada.wait_for(events.StateReady)
-        peers.append(volunteer := Peer(tmp_path / "volunteer", printed["invite"], "--listen", LOOPBACK, by="join"))
+        peers.append(
+            volunteer := Peer(tmp_path / "volunteer", printed["invite"], "--listen", LOOPBACK, subcommand="join")
+        )
         ada.wait_for(events.FirstCounted)
         ada.wait_for_round(volunteer.wait_for(events.FirstCounted).round)
         assert volunteer.end(signal.SIGINT) == 0

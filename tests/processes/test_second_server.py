@@ -30,7 +30,7 @@ def test_second_server_serves_state_text_and_a_rollback_after_the_first_dies(tmp
 
         def start(name: str, line: str, *more: object) -> Peer:
             _, command, *argv = shlex.split(line)
-            peer = Peer(tmp_path / name, *argv, *more, "--listen", LOOPBACK, by=command)
+            peer = Peer(tmp_path / name, *argv, *more, "--listen", LOOPBACK, subcommand=command)
             stack.callback(peer.kill)
             return peer
 

@@ -65,7 +65,7 @@ class Consortium:
             run_json("passport", "issue", f"{name}.pass", "--charter", "charter.toml", *whose)
 
     def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command)
+        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, subcommand=command)
         self._stack.callback(peer.kill)
         return peer
 

@@ -29,7 +29,7 @@ def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(tmp_path: 
             card = Card(precisions=(precision,))
             machine = machines[precision] = Machine(tmp_path / precision, [card], starts_like_cuda=True)
             argv = (invite, *credentials.of(name).options(), "--listen", LOOPBACK)
-            peers[precision] = Peer(tmp_path / name, *argv, by="join", environment=machine.environment)
+            peers[precision] = Peer(tmp_path / name, *argv, subcommand="join", environment=machine.environment)
             stack.callback(peers[precision].kill)
         both = {credentials.peers[name].peer_id for name in ("ada", "bo")}
         for precision, peer in peers.items():

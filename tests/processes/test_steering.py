@@ -73,7 +73,7 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
     with ExitStack() as stack:
 
         def start(name: str, command: str, *words: object) -> Peer:
-            peer = Peer(tmp_path / name, *words, "--listen", LOOPBACK, by=command)
+            peer = Peer(tmp_path / name, *words, "--listen", LOOPBACK, subcommand=command)
             stack.callback(peer.kill)
             return peer
 

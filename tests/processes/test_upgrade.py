@@ -165,7 +165,7 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
         if name != SERVER:  # a stand-in does not take the run's corpus, so it needs text of its own
             argv += STAND_IN_TRAINER if command is COMMAND else ("--trainer", old_stand_in)
             argv += () if "--data" in argv else ("--data", "text")
-        peers[name] = Peer(run.folder / name, *argv, by=by, command=command)
+        peers[name] = Peer(run.folder / name, *argv, subcommand=by, command=command)
         stack.callback(peers[name].kill)
         peers[name].wait_for(events.StateReady)
 

@@ -106,7 +106,7 @@ class StoredRun:
                 argv += (more or {}).get(state, ())
                 if "--listen" not in argv:
                     argv += ["--listen", LOOPBACK]
-                started[state] = Peer(self.folder / state, *argv, by=command)
+                started[state] = Peer(self.folder / state, *argv, subcommand=command)
                 stack.callback(started[state].kill)
                 if state == SERVER:
                     wait_for_bootstrap(started[SERVER])  # the others need it to listen

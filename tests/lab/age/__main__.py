@@ -97,7 +97,7 @@ class Swarm:
         self, name: str, until: type[events.Event], *words: object, by: str = "join"
     ) -> tuple[Peer, dict[str, float]]:
         began_s = time.monotonic()
-        peer = Peer(self._folder / name, *words, *_LISTEN, by=by)
+        peer = Peer(self._folder / name, *words, *_LISTEN, subcommand=by)
         self._stack.callback(peer.kill)
         wait_for(f"{until.__name__} of {name}", lambda: not peer.is_running or bool(peer.events_of(until)), _LIMIT_S)
         assert peer.is_running, peer.stderr

@@ -147,7 +147,7 @@ class Lab:
 
     def _peer(self, command: str, *words: object) -> Peer:
         more = ("--listen", LOOPBACK, "--memory-gb", BARS_GB[command])
-        self._peers.append(self._watched(command, Peer(self._folder / command, *words, *more, by=command)))
+        self._peers.append(self._watched(command, Peer(self._folder / command, *words, *more, subcommand=command)))
         return self._peers[-1]
 
     def _watched(self, name: str, running: R) -> R:

@@ -94,7 +94,7 @@ class Run(ExitStack):
             run_json("audit", "verify", peer.state)
 
     def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command)
+        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, subcommand=command)
         self.callback(lambda: Path(f"screen-{name}.txt").write_text(peer.stdout + peer.stderr))
         self.callback(peer.kill)
         return peer

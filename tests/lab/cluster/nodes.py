@@ -94,7 +94,7 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
     clocks = list[list[tuple[float, float]]]()
     with ExitStack() as stack:
         plain = "--charter", folder / "run/charter.toml", "--plain", "--json", "--listen", LOOPBACK
-        stack.callback((server := Peer(folder / "server", *plain, by="bootstrap")).kill)
+        stack.callback((server := Peer(folder / "server", *plain, subcommand="bootstrap")).kill)
         invite = wait_for_bootstrap(server)["invite"]
         for number, key in enumerate(keys):
             own = invite, "--identity", key, *(["--memory-gb", 0.5] if number >= in_memory else [])

@@ -57,7 +57,7 @@ class Terminals:
         if command == "join":
             self.people[name] = self._stack.enter_context(closing(Person()))
             fd = self.people[name].fd
-        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command, terminal_fd=fd)
+        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, subcommand=command, terminal_fd=fd)
         self._stack.callback(peer.kill)
         return peer
 
@@ -112,7 +112,7 @@ def go_on_from(homes: Path, tutorial: Tutorial) -> dict[str, Any]:
     with chdir(folder), ExitStack() as stack:
         (listed,) = Path().glob("*/invitations.json")
         words = ("--charter", listed.with_name("charter.toml"), "--listen", address)
-        node = Peer(Path("state").absolute(), *words, by="bootstrap")
+        node = Peer(Path("state").absolute(), *words, subcommand="bootstrap")
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: bool(node.stdout) or not node.is_running)
         assert node.is_running, node.stderr

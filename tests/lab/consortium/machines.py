@@ -48,7 +48,9 @@ class Institutions:
     def _bootstrap(self, home: Path, words: Sequence[str]) -> Peer:
         folder = Path(value_of("--charter", words)).parent
         shutil.copytree(folder, home / folder, ignore=shutil.ignore_patterns("*.corpora.json"))
-        return Peer(home / "state", *words, *ON_443, by="bootstrap", command=(*self._at(SERVER, home), *COMMAND))
+        return Peer(
+            home / "state", *words, *ON_443, subcommand="bootstrap", command=(*self._at(SERVER, home), *COMMAND)
+        )
 
     def _join(self, home: Path, words: Sequence[str]) -> Peer:
         shutil.copytree(value_of("--data", words), home / value_of("--data", words))

@@ -41,8 +41,8 @@ def train(tokens: int) -> dict[str, Any]:
         invite = json.loads(node.stdout)["invite"]
         without_cache = ("env", f"HF_HUB_CACHE={Path('no-cache').absolute()}", *COMMAND)
         peers = [
-            Peer(Path("has-the-model"), invite, "--yes", by="join"),
-            Peer(Path("has-nothing"), invite, "--yes", by="join", command=without_cache),
+            Peer(Path("has-the-model"), invite, "--yes", subcommand="join"),
+            Peer(Path("has-nothing"), invite, "--yes", subcommand="join", command=without_cache),
         ]
         for peer in peers:
             stack.callback(peer.kill)

@@ -92,7 +92,7 @@ class Swarm:
 
     def _start(self, host: int, command: str, *words: Any) -> Peer:
         program = (sys.executable, "-m", inside.__name__, str(self._lab.namespace_of(host)), *COMMAND)
-        peer = self.peers[host] = Peer(self._folder / f"host-{host}", *words, command=program, by=command)
+        peer = self.peers[host] = Peer(self._folder / f"host-{host}", *words, command=program, subcommand=command)
         self._stack.callback(peer.kill)
         return peer
 

@@ -52,7 +52,7 @@ class Machines:
         return json.loads(running.stdout)
 
     def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(Path(name).absolute(), *words, by=command, command=(*self._on(name), *COMMAND))
+        peer = Peer(Path(name).absolute(), *words, subcommand=command, command=(*self._on(name), *COMMAND))
         screen = Path(f"screen-{len(self.started)}-{name}.txt")
         self._stack.callback(lambda: screen.write_text(peer.stdout + peer.stderr))
         self._stack.callback(peer.kill)

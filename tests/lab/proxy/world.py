@@ -95,7 +95,7 @@ class World(Network):
         return run_json("invite", "--charter", self.charter, "--address", address)["invite"]
 
     def start(self, on: Sequence[str], name: str, command: str, *words: object) -> Peer:
-        peer = Peer(self.folder / name, *words, command=(*on, *COMMAND), by=command)
+        peer = Peer(self.folder / name, *words, command=(*on, *COMMAND), subcommand=command)
         screen = self.folder / f"screen-{len(self.peers)}-{name}.txt"
         self._stack.callback(lambda: screen.write_text(peer.stdout + peer.stderr))
         self._stack.callback(peer.kill)

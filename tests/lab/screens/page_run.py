@@ -81,7 +81,7 @@ class RealRun:
         return self._start(f"peer-{number}", "join", self.invite, "--yes", "--jurisdiction", MACHINES[number][1], *more)
 
     def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(self._folder / name, *words, "--listen", LOOPBACK, by=command)
+        peer = Peer(self._folder / name, *words, "--listen", LOOPBACK, subcommand=command)
         self._stack.callback(peer.kill)
         return peer
 

@@ -52,7 +52,7 @@ def found(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
         *("--description", DESCRIPTION, "--contact", "Ada <ada@example.org>", "--install-from", f"file:///{SOURCE}"),
     )
     words = ("--charter", folder / "run/charter.toml", "--json", "--listen", LOOPBACK)
-    server = Peer(folder / "server", *words, by="bootstrap", command=("ip", "netns", "exec", pc.name, *COMMAND))
+    server = Peer(folder / "server", *words, subcommand="bootstrap", command=("ip", "netns", "exec", pc.name, *COMMAND))
     stack.callback(server.kill)
     wait_for_bootstrap(server)
     call(*COMMAND, "page", folder / "server", "--out", folder / "site", "--state", folder / "sums")
