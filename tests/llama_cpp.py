@@ -22,7 +22,7 @@ _EXACT = ("--threads", "1", "--ctx-size", "1024", "--flash-attn", "off", "-ctk",
 _GREEDY = ("--temp", "0", "--repeat-penalty", "1", "--no-conversation", "--no-display-prompt")
 
 
-def tokens(gguf: Path, prompt: str) -> list[int]:
+def tokenize(gguf: Path, prompt: str) -> list[int]:
     """The prompt's tokens, with BOS if the model asks for it. Special tokens in the text count as such."""
     return json.loads(_run("llama-tokenize", gguf, prompt, "--ids"))
 
@@ -59,7 +59,7 @@ def chat(gguf: Path, message: str, count: int) -> tuple[list[int], str]:
     return ids, answer["choices"][0]["message"]["content"]
 
 
-def logits(gguf: Path, prompt: str) -> NDArray[np.float32]:
+def next_token_logits(gguf: Path, prompt: str) -> NDArray[np.float32]:
     """The logits of the token after the prompt, which must hold no special token."""
     with tempfile.TemporaryDirectory() as folder:
         _run("llama-debug", gguf, prompt, *_EXACT, "--no-warmup", "--save-logits", "--logits-output-dir", folder)

@@ -27,7 +27,7 @@ from swarm.identity.key import Identity
 from swarm.storage.resume import initial_outer_state, read_initial_weights
 from swarm.storage.store import DiskStore
 from tests.summary import write_summary
-from tests.unit.peers.models.architectures import make_model
+from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 LLAMA_1B = {
     "model_type": "llama",
@@ -63,7 +63,7 @@ def _measured(name: str, folder: Path, *arguments: str) -> dict[str, Any]:
 def _as_checkpoint(run: Path, folder: Path) -> None:
     base_N = read_initial_weights(run / "charter.state0.safetensors")
     assert base_N is not None
-    make_model("llama", folder)  # for its tokenizer
+    write_tiny_checkpoint("llama", folder)  # for its tokenizer
     save_model(files.read(run / "charter.toml").charter.model, base_N, None, folder, "bfloat16")
     shutil.rmtree(run)
 

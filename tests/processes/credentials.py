@@ -76,7 +76,7 @@ class Credentials:
         admission: Literal["member", "mixed"] = "member",
     ) -> None:
         from peers.models.initial_state import initial_state
-        from tests.state0 import write_state0
+        from tests.state0 import write_initial_weights
 
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
@@ -117,7 +117,7 @@ class Credentials:
         self.run_id = run_id(self.charter)
         self.charter_path = folder / "charter.toml"
         self.sign(self.charter, self.charter_path)
-        write_state0(folder / "charter.state0.safetensors", state0.base)
+        write_initial_weights(folder / "charter.state0.safetensors", state0.base)
 
     def sign(self, charter: manifest.Charter, path: Path) -> Path:
         files.write(path, sign_charter(SignedCharter(charter=charter), self.founder))

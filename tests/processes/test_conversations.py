@@ -13,15 +13,15 @@ from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
 from tests.unit.peers.data.conversation_files import conversation_row, numbered_conversations, write_json_lines
-from tests.unit.peers.models.chat import with_chat_template
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.chat import add_chat_template
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
 
 @LAB
 @pytest.mark.parametrize("whose", ["own", "provided"])
 def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: str, tmp_path: Path) -> None:
     """Its own ones train an adapter, and the run's ones all weights."""
-    model = with_chat_template(make_checkpoint(tmp_path / "model"))
+    model = add_chat_template(write_llama_checkpoint(tmp_path / "model"))
     data = write_labelled_text(tmp_path / "data", "ada")
     write_json_lines(
         data / "chat.jsonl",

@@ -13,7 +13,7 @@ from tests.pages import START_PAGES
 from tests.processes.commands import LIMIT_S, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.page_reader import PageReader
-from tests.unit.peers.models.architectures import make_model
+from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -21,7 +21,7 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("real_model", [None, pytest.param("EleutherAI/pythia-14m", marks=LAB)], ids=["tiny", "real"])
 def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: str | None) -> None:
-    model = real_model or str(make_model("llama", tmp_path / "tiny"))
+    model = real_model or str(write_tiny_checkpoint("llama", tmp_path / "tiny"))
     sizes = () if real_model else ("--sequence-length=32", "--batch-size=2", "--round-seconds=1")
     with PageReader(START_PAGES / "founder.md", tmp_path, {MODEL: model}) as founder:
         founder.answer("tapestry corpus pack", {"Licence": "PSF-2.0", "Label [": "open", "Language": "en"})

@@ -20,7 +20,7 @@ from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
 from tests.unit.corpora.frozen_weights import flip_first_bit
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
 Start = Callable[..., Peer]
 
@@ -29,7 +29,7 @@ Start = Callable[..., Peer]
 def start(tmp_path: Path) -> Iterator[Start]:
     """Founds a run on the folder `model`. Starts its bootstrap node with some options, and a peer with others."""
     text = write_labelled_text(tmp_path / "text", "ada")
-    model = make_checkpoint(tmp_path / "model")
+    model = write_llama_checkpoint(tmp_path / "model")
     small = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
     tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, "--lora", 4, *small)
 

@@ -15,7 +15,7 @@ from tests.long import LAB
 from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
-from tests.unit.peers.models.architectures import BOS, make_model
+from tests.unit.peers.models.architectures import BOS, write_tiny_checkpoint
 
 Train = Callable[..., Peer]
 SMALL = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
@@ -45,7 +45,7 @@ def train(tmp_path: Path) -> Iterator[Train]:
 
 
 def test_all_of_an_adopted_model_reaches_the_shared_base_and_the_bundle(train: Train, tmp_path: Path) -> None:
-    model = make_model("gemma4_text", tmp_path / "model")
+    model = write_tiny_checkpoint("gemma4_text", tmp_path / "model")
     state = train(("--adopt", model)).state
     assert Shard(tmp_path / "state.packed/text/shard-0-000000").tokens_T[0] == BOS
     left = json.loads(tapestry("exit", state, "--out", tmp_path / "bundle", "--json"))
@@ -64,7 +64,7 @@ def test_all_of_an_adopted_model_reaches_the_shared_base_and_the_bundle(train: T
 @LAB
 def test_weights_in_a_snapshot_of_links_are_not_downloaded(train: Train, tmp_path: Path) -> None:
     (snapshot := tmp_path / "snapshot").mkdir()
-    for blob in make_model("qwen3_moe", tmp_path / "blobs").iterdir():
+    for blob in write_tiny_checkpoint("qwen3_moe", tmp_path / "blobs").iterdir():
         (snapshot / blob.name).symlink_to(Path("..", "blobs", blob.name))
     peer = train(("--adopt", snapshot), ("--adopt", snapshot))
     ready = peer.events_of(events.StateReady)[0]

@@ -17,7 +17,7 @@ from tests.long import LAB, LONG
 from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "peft_lora.py"
 LOOP = Path(__file__).with_name("peft_loop.py")
@@ -31,7 +31,7 @@ class Run:
         self._place = place
         self._stack = stack
         self.text = write_labelled_text(place / "text", "ada")
-        self.model = make_checkpoint(place / "model")
+        self.model = write_llama_checkpoint(place / "model")
         small = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
         tapestry("found", place / "run", "--name", "x", "--open", "--adopt", self.model, "--lora", 4, *small)
         credentials = ("--charter", place / "run/charter.toml", "--state", place / "b")

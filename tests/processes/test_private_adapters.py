@@ -19,8 +19,8 @@ from tests.long import LAB
 from tests.processes.commands import Peer, RunningCommand, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.unit.peers.models.chat import with_chat_template
-from tests.unit.peers.models.checkpoints import make_checkpoint, sentences
+from tests.unit.peers.models.chat import add_chat_template
+from tests.unit.peers.models.checkpoints import random_sentences, write_llama_checkpoint
 
 COUNTRIES = ("DE", "FR", "ES")
 ROUNDS = 3
@@ -49,7 +49,7 @@ def entrance(stack: ExitStack, charter: Path) -> tuple[object, ...]:
 
 def write_private(folder: Path, country: str) -> Path:
     """Conversations of different lengths, and one without an answer."""
-    texts = sentences(random.Random(country), ROWS)
+    texts = random_sentences(random.Random(country), ROWS)
     chats = [[("user", each[:9]), ("assistant", each[9:])] for each in texts] + [[("user", "no answer")]]
     rows = ({"messages": [{"role": role, "content": text} for role, text in chat]} for chat in chats)
     folder.mkdir()
@@ -70,7 +70,7 @@ def tells_only_nominal_figures(peer: Peer) -> bool:
 
 @LAB
 def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_path: Path) -> None:
-    model = with_chat_template(make_checkpoint(tmp_path / "model"))
+    model = add_chat_template(write_llama_checkpoint(tmp_path / "model"))
     path = tmp_path / "charter.toml"
     argv: list[object] = ["--name", "x", "--adopt", model, "--lora", 4, "--inner-steps", STEPS, "--no-island"]
     argv += ["--batch-size", BATCH, "--sequence-length", LENGTH, "--aggregation", "secure_sum"]
@@ -120,7 +120,7 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
 
 @LAB
 def test_a_private_peer_trains_all_weights_on_text_and_counts_nominal_tokens(stack: ExitStack, tmp_path: Path) -> None:
-    model = make_checkpoint(tmp_path / "model")
+    model = write_llama_checkpoint(tmp_path / "model")
     data = write_labelled_text(tmp_path / "data", "ada")
     (data / "policy.toml").write_text((data / "policy.toml").read_text() + f'privacy = "dp"\n{TERMS}')
     small = ("--sequence-length", LENGTH, "--batch-size", BATCH, "--round-seconds", 1)

@@ -14,7 +14,7 @@ from tests.lab.consortium.fourth_member import REAL_ROUND_S, Terminals, add_a_fo
 from tests.lab.consortium.tutorial import PAGE, Tutorial
 from tests.long import LAB
 from tests.processes.commands import LIMIT_S, digests_by_round, run_json
-from tests.unit.peers.models.architectures import make_model
+from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 Follow = Callable[[dict[str, object]], dict[str, Any]]
 
@@ -46,7 +46,7 @@ def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
 
 @pytest.mark.timeout(900)
 def test_tutorial_commands_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
-    results = follow({"--adopt": make_model("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
+    results = follow({"--adopt": write_tiny_checkpoint("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
     before = run_json(
         "eval", tmp_path / "tiny", "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096"
     )

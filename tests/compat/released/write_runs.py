@@ -22,7 +22,7 @@ from tests.compat.released.stored_runs import CHARTER, INVITE, JOB, RUNS, SERVER
 from tests.paths import ROOT
 from tests.processes.commands import ENVIRONMENT, Peer, is_alive, wait_for, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
 DAYS = 36_500
 STEPS = ("--sequence-length", 32, "--batch-size", 2, "--inner-steps", 2)
@@ -105,7 +105,7 @@ def write_secure() -> StoredRun:
 
 
 def write_adapter() -> StoredRun:
-    run(*FOUND, "--name", "adapter", "--adopt", make_checkpoint(Path("model")), "--lora", 4)
+    run(*FOUND, "--name", "adapter", "--adopt", write_llama_checkpoint(Path("model")), "--lora", 4)
     write_labelled_text(Path("ada-data"), "ada")
     stored = with_commands({SERVER: BOOTSTRAP, "ada": [*JOIN, "--data", "ada-data"]})
     with stored.running() as peers:

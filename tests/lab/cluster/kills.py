@@ -28,7 +28,7 @@ from benchmarks.harness import current_commit, fingerprint, print_progress, to_j
 from peers.cluster import job, shared_files
 from swarm.charter.manifest import Training
 from swarm.node.training.messages import UpdateMade
-from tests.unit.peers.gateway.site import LIMIT_S, Site, tensors_of
+from tests.unit.peers.gateway.site import TIMEOUT_S, ScriptedNode, describe_tensors
 
 ROWS = 15
 COLUMNS = 16_384
@@ -92,7 +92,7 @@ def measure(folder: Path, kills: int) -> dict[str, Any]:
             time.sleep(draws.random())
             fatal.value = draws.randrange(len(MOMENTS))
             if fatal.value:
-                assert wait([each.sentinel for each in ranks], LIMIT_S)
+                assert wait([each.sentinel for each in ranks], TIMEOUT_S)
             for each in draws.sample(ranks, 2):
                 each.kill()
                 each.join()
@@ -100,11 +100,11 @@ def measure(folder: Path, kills: int) -> dict[str, Any]:
             print_progress(f"kill {start + 1} of {kills}: {MOMENTS[fatal.value]}")
         is_over.set()
 
-    with Site(folder, tensors_of({"w": (ROWS, COLUMNS)}), training, COLUMNS) as site:
+    with ScriptedNode(folder, describe_tensors({"w": (ROWS, COLUMNS)}), training, COLUMNS) as site:
         threading.Thread(target=schedule, daemon=True).start()
         while not is_over.is_set():
-            site.begin()
-            update_N = site.update()
+            site.begin_round()
+            update_N = site.wait_for_update()
             rows = update_N.reshape(ROWS, COLUMNS)[site.fragments.chunks(site.fragments.of_round(site.round))]
             torn += not ((rows == rows[0]).all() and set(rows[0]) == {0, 1})
             counted_RC += update_N.reshape(ROWS, COLUMNS)
@@ -117,7 +117,7 @@ def measure(folder: Path, kills: int) -> dict[str, Any]:
         "torn_updates": torn,
         "steps_made": steps.value,
         "steps_in_updates": int(counted_RC.any(0).sum()),
-        "steps_claimed": sum(each.tokens for each in site.heard if isinstance(each, UpdateMade)),
+        "steps_claimed": sum(each.tokens for each in site.received if isinstance(each, UpdateMade)),
         "steps_counted_twice": int((counted_RC > 1).any(0).sum()),
     }
 

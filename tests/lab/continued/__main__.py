@@ -54,7 +54,8 @@ def play(model: str, tokens: int, scored: list[str] | None, scored_tokens: int, 
         },
         "llama_cpp": {
             "prompt": PROMPT,
-            "has_same_tokens": llama_cpp.tokens(gguf, PROMPT) == AutoTokenizer.from_pretrained("model").encode(PROMPT),
+            "has_same_tokens": llama_cpp.tokenize(gguf, PROMPT)
+            == AutoTokenizer.from_pretrained("model").encode(PROMPT),
             "text": llama_cpp.complete(gguf, PROMPT, 24),
         },
     }

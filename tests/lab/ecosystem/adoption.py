@@ -16,20 +16,20 @@ from peers.models.scoring import bits_per_byte_of_tokens
 from swarm import events
 from tests.lab.ecosystem.pair import NAMES, Pair
 from tests.processes.commands import run_as_process
-from tests.unit.peers.models.checkpoints import make_checkpoint, sentences
+from tests.unit.peers.models.checkpoints import random_sentences, write_llama_checkpoint
 
 ROUNDS = 3
 
 
 def test_two_peers_go_on_from_a_checkpoint(tmp_path: Path) -> None:
-    checkpoint = make_checkpoint(tmp_path / "checkpoint")
+    checkpoint = write_llama_checkpoint(tmp_path / "checkpoint")
     training = ["--inner-steps", 8, "--batch-size", 4, "--sequence-length", 24, "--inner-lr", 0.01]
     pair = Pair(tmp_path, "--adopt", checkpoint, *training, "--outer-lr", 1.0, "--outer-momentum", 0.0)
     ada, bo = (tmp_path / name for name in NAMES)
-    rows = [{"body": text, "id": number} for number, text in enumerate(sentences(random.Random(1), 200))]
+    rows = [{"body": text, "id": number} for number, text in enumerate(random_sentences(random.Random(1), 200))]
     (ada / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     pair.label("ada", more='field = "body"')
-    pyarrow.parquet.write_table(pyarrow.table({"text": sentences(random.Random(2), 200)}), bo / "rows.parquet")
+    pyarrow.parquet.write_table(pyarrow.table({"text": random_sentences(random.Random(2), 200)}), bo / "rows.parquet")
     pair.label("bo")
     peers = pair.run(ROUNDS, {name: ["--adopt", checkpoint] for name in NAMES})
 
@@ -42,7 +42,7 @@ def test_two_peers_go_on_from_a_checkpoint(tmp_path: Path) -> None:
     assert all(first[key].equal(second[key]) for key in first)
 
     words = read_tokenizer(exports[0])
-    held_out = "\n".join(sentences(random.Random(3), 40)).encode()
+    held_out = "\n".join(random_sentences(random.Random(3), 40)).encode()
 
     def score(folder: Path) -> float:
         model = AutoModelForCausalLM.from_pretrained(folder)

@@ -34,7 +34,7 @@ from tests.lab.consortium.conversations import MEMBERS, Member, Pair, fetch_conv
 from tests.lab.privacy.study import Study
 from tests.processes.commands import run_json
 from tests.summary import write_summary
-from tests.unit.peers.models.chat import with_chat_template
+from tests.unit.peers.models.chat import add_chat_template
 
 MODEL = "EleutherAI/pythia-14m"
 RANK = 8
@@ -46,7 +46,7 @@ EPSILONS = (8.0, 3.0, 1.0)
 def founded(folder: Path, given: argparse.Namespace) -> Path:
     """Writes the charter of a run of secure sums. Returns the folder of its model."""
     model = Path(snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"], local_dir=folder / "model"))
-    words: list[object] = ["--name", "privacy", "--adopt", with_chat_template(model), "--lora", RANK]
+    words: list[object] = ["--name", "privacy", "--adopt", add_chat_template(model), "--lora", RANK]
     words += ["--aggregation", "secure_sum", "--mask-across-regions", "--genesis", Identity.generate().peer_id]
     words += ["--rounds", given.rounds, "--inner-steps", given.inner_steps]
     words += ["--batch-size", given.batch_size, "--sequence-length", LENGTH]

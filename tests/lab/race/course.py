@@ -20,7 +20,7 @@ from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
 from swarm.identity.key import Identity
 from tests.lab.continued.peers import typed
 from tests.lab.continued.texts import write_texts
-from tests.state0 import write_state0
+from tests.state0 import write_initial_weights
 
 PEERS = 4
 LINKS_MBIT = (20, 100)
@@ -113,7 +113,7 @@ def _found(run: Path, link_mbit: int) -> Charter:
     charter = with_scaled_rounds(files.read(path).charter, link_mbit)
     state = initial_state(charter.model.config_json, 0, charter.outer, charter.reduce)
     charter = replace(charter, model=replace(charter.model, state_digest=state.state_digest))
-    write_state0(path.with_suffix(".state0.safetensors"), state.base)
+    write_initial_weights(path.with_suffix(".state0.safetensors"), state.base)
     founder, (node,) = Identity.load(Path(found["identity"])), charter.genesis.peers
     path.write_text(files.encode_toml(signing.sign_charter(signing.SignedCharter(charter=charter), founder)))
     admitted = passport.issue(founder, charter, node, "DE", passport.RUN_END, charter.run.created)

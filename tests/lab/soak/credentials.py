@@ -18,7 +18,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from tests.processes.commands import run_as_process
 from tests.processes.credentials import DAY_S, TINY_MODEL, write_labelled_text
-from tests.state0 import write_state0
+from tests.state0 import write_initial_weights
 
 REGIONS = {"eu": "DE", "asia": "JP"}
 MEMBERS = ("ada", "bo", "cy", "dee")
@@ -65,7 +65,7 @@ class Credentials:
         self.run_id = run_id(self.charter)
         self.charter_path = folder / "charter.toml"
         files.write(self.charter_path, sign_charter(SignedCharter(charter=self.charter), self.founder))
-        write_state0(folder / "charter.state0.safetensors", state0.base)
+        write_initial_weights(folder / "charter.state0.safetensors", state0.base)
         for name in genesis:
             self._write(name)
 

@@ -13,7 +13,15 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks.harness import fingerprint
 from tests.summary import write_summary
-from tests.unit.peers.cluster.scripted import BATCH, LENGTH, ScriptedGateway, Start, Tensors, assert_same_bits, launcher
+from tests.unit.peers.cluster.scripted import (
+    BATCH_SIZE,
+    SEQUENCE_LENGTH,
+    ScriptedGateway,
+    StartJob,
+    Tensors,
+    assert_same_bits,
+    job_launcher,
+)
 
 PYTHON = Path(__file__).parents[3] / ".cache/titan/bin/python"
 HEAD = 16
@@ -50,7 +58,7 @@ RESTARTS = {
     "resumed on the first mesh": (2, RESIZED),
     "from nothing, as a pipeline": (2, "--pp 2"),
 }
-TOKENS = list(b"The quick brown fox jumps over the lazy dog."[: LENGTH + 1])
+TOKENS = list(b"The quick brown fox jumps over the lazy dog."[: SEQUENCE_LENGTH + 1])
 
 
 def _losses(model: Any, tokens: list[int]) -> Tensor:
@@ -73,7 +81,7 @@ def _compare(gateway: ScriptedGateway, model: Any, weights: Tensors) -> dict[str
     return {name: float(f"{each:.4g}") for name, each in figures.items()}
 
 
-def _case(start: Start, folder: Path, config: dict[str, Any], ranks: int, options: str) -> dict[str, Any]:
+def _case(start: StartJob, folder: Path, config: dict[str, Any], ranks: int, options: str) -> dict[str, Any]:
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config))
     model.save_pretrained(folder / "model")
@@ -82,21 +90,21 @@ def _case(start: Start, folder: Path, config: dict[str, Any], ranks: int, option
     gateway = start(ranks, folder, folder, "--validator.enable", *options.split())
     bar = 1e-2 if "bfloat16" in options else 1e-5 if config["model_type"] == "llama" else 1e-3
 
-    gateway.assert_exact_hand_overs(weights)
+    gateway.assert_exact_transfers(weights)
     new = _compare(gateway, model, weights)
     loss = _losses(model, TOKENS).mean()
     assert abs(torch.tensor(gateway.ask("score", tokens=None)["losses"]).mean() - loss) <= bar
     short = torch.tensor(gateway.ask("score", tokens=TOKENS[:20])["losses"])
     assert abs((short - _losses(model, TOKENS[:20])).mean()) <= bar
-    assert "--training.seq_len" in gateway.refusal("score", tokens=TOKENS * 2)
+    assert "--training.seq_len" in gateway.ask_for_error("score", tokens=TOKENS * 2)
 
     # A rate of zero must beat the scheduler's. An expert bias that moved would change the second loss.
     first = gateway.train(0.0)
     second = gateway.train(0.0)
-    assert second["tokens"] == 2 * BATCH * LENGTH, (first, second)
+    assert second["tokens"] == 2 * BATCH_SIZE * SEQUENCE_LENGTH, (first, second)
     assert second["loss"] == first["loss"], (first, second)
     assert abs(first["loss"] - loss) <= bar, (first, loss)
-    assert_same_bits(gateway.take(weights), weights)
+    assert_same_bits(gateway.fetch(weights), weights)
 
     # Steps must give the same bits with and without scores between them.
     ends = []
@@ -107,22 +115,22 @@ def _case(start: Start, folder: Path, config: dict[str, Any], ranks: int, option
         for tokens in scores:
             gateway.ask("score", tokens=tokens)
         gateway.train(3e-3)
-        ends.append(gateway.take(weights))
+        ends.append(gateway.fetch(weights))
     assert_same_bits(*ends)
     save_file(ends[0], folder / "model/model.safetensors")
     trained = _compare(gateway, AutoModelForCausalLM.from_pretrained(folder / "model"), ends[0])
     assert max(new["loss_difference"], trained["loss_difference"]) <= bar, (new, trained)
     assert trained["loss"] < new["loss"] - 0.3, (new, trained)
     gateway.ask("stop", error=None)
-    gateway.until(lambda: gateway.status["ended"])
+    gateway.wait_for(lambda: gateway.status["ended"])
     about = {"ranks": ranks, "options": options, "precision": first["precision"], "is_bit_exact": True, "bar": bar}
     return about | {"untrained": new, "after_3_steps": trained}
 
 
-def _restarts(start: Start, root: Path) -> dict[str, Any]:
+def _restarts(start: StartJob, root: Path) -> dict[str, Any]:
     """Each job makes five steps with torchtitan's loader, saves a checkpoint after every second one, and is killed."""
     (text := root / "text").mkdir(parents=True)
-    (text / "train.txt").write_text("".join(f"{number:0{LENGTH + 1}}\n" for number in range(1000)))
+    (text / "train.txt").write_text("".join(f"{number:0{SEQUENCE_LENGTH + 1}}\n" for number in range(1000)))
     position = []
     trained = list[str]()
     for name, (ranks, options) in RESTARTS.items():
@@ -134,7 +142,9 @@ def _restarts(start: Start, root: Path) -> dict[str, Any]:
         position = gateway.train(*[1e-3] * 5)["position"]
         trained += set((folder / "trained").read_text().split())  # the stages of a pipeline note the same ones
         assert ("Training starts at step 1\n" in (folder / "log").read_text()) == ("resumed" not in name)
-    assert sorted(map(int, trained)) == [first + n for first in (0, 500) for n in range(5 * BATCH * len(RESTARTS) // 2)]
+    assert sorted(map(int, trained)) == [
+        first + n for first in (0, 500) for n in range(5 * BATCH_SIZE * len(RESTARTS) // 2)
+    ]
     return {"jobs": list(RESTARTS), "sequences": len(trained), "repeated": len(trained) - len(set(trained))}
 
 
@@ -146,7 +156,7 @@ def main() -> None:
     machine = fingerprint()
     found = dict[str, Any]()
     os.environ |= {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1"}
-    with tempfile.TemporaryDirectory() as scratch, launcher("tests/lab/titan/job.py", str(PYTHON)) as start:
+    with tempfile.TemporaryDirectory() as scratch, job_launcher("tests/lab/titan/job.py", str(PYTHON)) as start:
         restarts = _restarts(start, Path(scratch, "restarts"))
         for number, name in enumerate(options.case or CASES):
             found[name] = _case(start, Path(scratch, str(number)), *CASES[name])

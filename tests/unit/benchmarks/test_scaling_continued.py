@@ -24,7 +24,7 @@ from peers.models.model import build
 from swarm.charter.manifest import Nesterov
 from swarm.errors import UsageError
 from tests.long import LONG
-from tests.unit.peers.models.checkpoints import make_checkpoint, sentences
+from tests.unit.peers.models.checkpoints import random_sentences, write_llama_checkpoint
 
 _CONFIG = {
     "vocab_size": 300,
@@ -73,7 +73,7 @@ def test_a_baseline_may_forget_as_much_as_the_swarm(first: float, old: float, ne
 def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
     """The command with a toy model and text, in this process."""
     text = tmp_path / "text"
-    text.write_text("\n".join(sentences(random.Random(1), 40)))
+    text.write_text("\n".join(random_sentences(random.Random(1), 40)))
     corpus = Corpus(source="made up", train={"id": text}, held_out={"id": text}, notes=(), licences={})
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(setting, "prepare", lambda *_: corpus)
@@ -82,7 +82,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
     monkeypatch.setattr(pool, "ProcessPoolExecutor", lambda *_: ThreadPoolExecutor(1))
     work = Workload(vocabulary=64, batch_size=4, sequence_length=16, steps=8, held_out_windows=8)
     monkeypatch.setitem(continued.WORKLOADS, "short", work)
-    argv = ["scaling", "--adopt", str(make_checkpoint(tmp_path / "model"))]
+    argv = ["scaling", "--adopt", str(write_llama_checkpoint(tmp_path / "model"))]
     return lambda *more: CliRunner().invoke(app, [*argv, *more], catch_exceptions=False).stdout
 
 

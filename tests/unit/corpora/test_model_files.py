@@ -11,7 +11,7 @@ from swarm.chain.run import Run
 from swarm.corpora import model_files
 from swarm.errors import ModelError
 from swarm.sovereignty.permit import Kind
-from tests.state0 import write_state0
+from tests.state0 import write_initial_weights
 from tests.unit.corpora.corpus_swarm import CorpusSwarm, make_random_corpus
 
 FILES = {"tokenizer.json": b"t" * 1_500_000, "LICENSE": b"Keep it.", "NOTICE": b"", "more/tools.jinja": b"{{ x }}"}
@@ -21,7 +21,7 @@ DIGEST = model_files.digest_over(FILES)
 def test_model_files_are_transferred_and_damaged_ones_are_fetched_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write_state0(tmp_path / "state0", np.zeros(4, np.float32), FILES)
+    write_initial_weights(tmp_path / "state0", np.zeros(4, np.float32), FILES)
     assert model_files.unpack(tmp_path / "state0", "0" * 64, tmp_path / "node") is None
     source = model_files.unpack(tmp_path / "state0", DIGEST, tmp_path / "node")
     state = tmp_path / "state"

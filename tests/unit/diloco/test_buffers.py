@@ -35,7 +35,7 @@ from swarm.vector.grid import Fragments, Grid
 from swarm.vector.secure_codes import SecureCodes
 from tests.processes.commands import run_in_process, run_json
 from tests.unit.diloco.fake_node import FakeNode
-from tests.unit.peers.models.architectures import CONFIGS
+from tests.unit.peers.models.architectures import TINY_CONFIGS
 
 
 class Net(nn.Module):
@@ -131,7 +131,7 @@ def test_buffers_are_averaged_and_exported(run: Founded, loop: Loop, tmp_path: P
 
 
 def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(tmp_path: Path) -> None:
-    config = json.dumps({"model_type": "deepseek_v3"} | CONFIGS["deepseek_v3"])
+    config = json.dumps({"model_type": "deepseek_v3"} | TINY_CONFIGS["deepseek_v3"])
     run = Founded(tmp_path, build(config))
     name = "model.layers.1.mlp.gate.e_score_correction_bias"
     updates = []

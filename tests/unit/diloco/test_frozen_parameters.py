@@ -22,7 +22,7 @@ from swarm.errors import ModelError
 from swarm.vector.flatten import elements, schema, schema_digest
 from tests.long import LAB
 from tests.simulation import make_charter
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.tools.export.adopted_run import make_model_table
 
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft reads it
@@ -57,7 +57,7 @@ class Founded:
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Founded:
-    return Founded(make_checkpoint(tmp_path_factory.mktemp("frozen")))
+    return Founded(write_llama_checkpoint(tmp_path_factory.mktemp("frozen")))
 
 
 def charter_of(named: Mapping[str, torch.Tensor]) -> Model:
@@ -126,7 +126,7 @@ def test_other_frozen_weights_are_refused_by_name(run: Founded) -> None:
 
 
 def test_transposed_layers_are_checked_in_nf4_too(tmp_path: Path) -> None:
-    make_checkpoint(tmp_path)
+    write_llama_checkpoint(tmp_path)
     for path in tmp_path.glob("model*"):
         path.unlink()
     config = GPT2Config(vocab_size=320, n_embd=64, n_layer=1, n_head=2, n_positions=64, bos_token_id=0, eos_token_id=0)

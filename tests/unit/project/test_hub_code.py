@@ -108,10 +108,10 @@ def test_kernels_that_a_config_names_are_not_fetched(
     from peers.models.lora.frozen import load_frozen
     from peers.models.model import build
     from peers.models.weights import load_model
-    from tests.unit.peers.models.architectures import make_model
+    from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
     # Tests cannot import `kernels`, so any request for a kernel would raise.
-    folder = make_model("mixtral", tmp_path)
+    folder = write_tiny_checkpoint("mixtral", tmp_path)
     config_json = edit_config(folder, experts_implementation="sonicmoe", **{key: attention})
     monkeypatch.setenv("USE_HUB_KERNELS", "YES")
     for model in (build(config_json), load_model(folder), load_frozen(folder)):
@@ -124,11 +124,11 @@ def test_remote_code_is_refused_without_a_prompt(tmp_path: Path, monkeypatch: py
     from peers.models.weights import load_model, outline_of
     from peers.privacy.extraction import score_of
     from peers.tools.build.worker import load
-    from tests.unit.peers.models.architectures import make_model
+    from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
     prompt = Mock(return_value="n")
     monkeypatch.setattr("builtins.input", prompt)
-    folder = make_model("llama", tmp_path)
+    folder = write_tiny_checkpoint("llama", tmp_path)
     auto_map = {"AutoConfig": "own.Config", "AutoModelForCausalLM": "own.Model"}
     # transformers knows this type, but has no causal LM for it.
     config_json = edit_config(folder, model_type="vit", auto_map=auto_map)

@@ -6,7 +6,7 @@ from pathlib import Path
 from peers.data.policy_help import suggested_policy
 from tests.unit.peers.data.conversations import turns, written
 from tests.unit.peers.data.data_folder import fill, run
-from tests.unit.peers.models.chat import chat_tokenizer
+from tests.unit.peers.models.chat import write_chat_tokenizer
 
 _LISTS = (turns("1", "2"), turns("3"), turns("4" * 40, "5"), turns("6", "7", "8", "9" * 40))
 CHATS = written([{"messages": each} for each in _LISTS], "a.jsonl").getvalue()
@@ -19,7 +19,7 @@ def test_conversations_are_counted_and_those_that_are_lost_are_named(tmp_path: P
     assert lines[-1].startswith("2 files, 1 document, 3 conversations, ")
     assert f"they have no answer: 1 (first: {folder / 'a.jsonl'}, line 2)" in lines[-2]
     assert run("data", "show", folder, "--text")[0].startswith("user: 1\nassistant: 2\n\nuser: 44")
-    tried = ("--tokenizer", chat_tokenizer(tmp_path / "model"), "--sequence-length", 30)
+    tried = ("--tokenizer", write_chat_tokenizer(tmp_path / "model"), "--sequence-length", 30)
     shown = json.loads(run("data", "show", folder, *tried, "--json")[0])
     assert shown["conversations_by_cause"] == {"no_answer": 1, "too_long": 1, "cut_behind": 1}
     assert [shown["files"][0][key] for key in ("conversations", "skipped_rows", "answer_tokens")] == [2, 2, 4]

@@ -9,7 +9,7 @@ from typer.testing import CliRunner, Result
 
 from peers.cli.app import app
 from tests.lab.sizes.rows import MODELS
-from tests.unit.peers.machine.charters import large, written
+from tests.unit.peers.machine.charters import large_charter, write_signed_charter
 
 PC = ("--gpu-gb", "12", "--memory-gb", "32")
 
@@ -65,7 +65,7 @@ def test_predicts_gateway_needs_for_235_billion_parameters(tmp_path: Path) -> No
 
 
 def test_predicts_needs_of_a_charter_on_a_cpu(tmp_path: Path) -> None:
-    code, found = said("--charter", written(tmp_path, large()), "--gpu-gb", 0, "--memory-gb", 12)
+    code, found = said("--charter", write_signed_charter(tmp_path, large_charter()), "--gpu-gb", 0, "--memory-gb", 12)
     assert (code, found["rung"], found["needs"]["accelerator_bytes"]) == (0, "lean", 0)
 
 

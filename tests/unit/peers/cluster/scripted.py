@@ -17,8 +17,8 @@ from safetensors import safe_open
 from safetensors.torch import save
 from torch import Tensor
 
-BATCH = 4
-LENGTH = 32
+BATCH_SIZE = 4
+SEQUENCE_LENGTH = 32
 RECIPE = {"optimizer": "muon", "beta1": 0.9, "beta2": 0.95, "muon_momentum": 0.8}
 RECIPE |= {"weight_decay": 0.1, "decays_vectors": False, "max_grad_norm": 1.0}
 Tensors = dict[str, Tensor]
@@ -30,7 +30,7 @@ def all_rows(tensors: Tensors) -> Rows:
     return {name: (0, len(torch.atleast_1d(each))) for name, each in tensors.items()}
 
 
-def cut(tensors: Tensors, rows: Rows) -> Tensors:
+def select_rows(tensors: Tensors, rows: Rows) -> Tensors:
     return {name: torch.atleast_1d(tensors[name])[start:stop] for name, (start, stop) in rows.items()}
 
 
@@ -44,11 +44,17 @@ class ScriptedGateway:
         self.folder = folder
         self._is_alive = is_alive
         self.number = -1
-        about = {"version": 1, "run": "test", "sequence_length": LENGTH, "batch_size": BATCH, "recipe": RECIPE}
+        about = {
+            "version": 1,
+            "run": "test",
+            "sequence_length": SEQUENCE_LENGTH,
+            "batch_size": BATCH_SIZE,
+            "recipe": RECIPE,
+        }
         (folder / "gateway.json").write_text(json.dumps(about))
         (folder / "log").touch()
 
-    def until(self, find: Callable[[], T]) -> T:
+    def wait_for(self, find: Callable[[], T]) -> T:
         deadline_s = time.monotonic() + 240
         while True:
             may_come = self._is_alive() and time.monotonic() < deadline_s
@@ -59,7 +65,7 @@ class ScriptedGateway:
 
     @cached_property
     def job(self) -> Path:
-        return self.until(lambda: next(self.folder.glob("jobs/*/status.json"), None)).parent
+        return self.wait_for(lambda: next(self.folder.glob("jobs/*/status.json"), None)).parent
 
     @property
     def status(self) -> dict[str, Any]:
@@ -71,7 +77,7 @@ class ScriptedGateway:
         new.replace(self.job / f"{self.number}.json")
 
     def answer(self) -> dict[str, Any]:
-        self.until((path := self.job / f"{self.number}.done.json").exists)
+        self.wait_for((path := self.job / f"{self.number}.done.json").exists)
         return json.loads(path.read_text())
 
     def ask(self, verb: str, **fields: object) -> dict[str, Any]:
@@ -80,7 +86,7 @@ class ScriptedGateway:
         assert "error" not in answer, answer
         return answer
 
-    def refusal(self, verb: str, **fields: object) -> str:
+    def ask_for_error(self, verb: str, **fields: object) -> str:
         self.order(verb, **fields)
         return self.answer()["error"]
 
@@ -94,13 +100,13 @@ class ScriptedGateway:
 
     def send(self, verb: str, tensors: Tensors, rows: Rows | None = None) -> None:
         rows = rows or all_rows(tensors)
-        self.ask(verb, rows=rows, files=self.files(cut(tensors, rows)))
+        self.ask(verb, rows=rows, files=self.files(select_rows(tensors, rows)))
 
-    def take(self, like: Tensors, rows: Rows | None = None) -> Tensors:
+    def fetch(self, like: Tensors, rows: Rows | None = None) -> Tensors:
         """Orders `give`, and asserts that the files hold each element of the rows once, and nothing else."""
         rows = rows or all_rows(like)
         folder = self.next_folder()
-        found = {name: torch.zeros_like(each) for name, each in cut(like, rows).items()}
+        found = {name: torch.zeros_like(each) for name, each in select_rows(like, rows).items()}
         times = {name: torch.zeros(each.shape) for name, each in found.items()}
         assert self.ask("give", rows=rows)["files"] == {path.name: path.stat().st_size for path in folder.iterdir()}
         for path in folder.iterdir():
@@ -117,10 +123,10 @@ class ScriptedGateway:
         """Returns the status after a step at each rate."""
         first = self.status["steps"]
         self.ask("train", first_step=first, rates=rates, weight_decay_share=share, most_lag=lag)
-        self.until(lambda: self.status["steps"] == first + len(rates))
+        self.wait_for(lambda: self.status["steps"] == first + len(rates))
         return self.status
 
-    def assert_exact_hand_overs(self, weights: Tensors) -> None:
+    def assert_exact_transfers(self, weights: Tensors) -> None:
         """Sets, adds to and takes random rows. Afterwards the job holds `weights`."""
         draws = torch.Generator().manual_seed(0)
         self.ask("check", shapes={name: each.shape for name, each in weights.items()}, fixed=[])
@@ -132,19 +138,21 @@ class ScriptedGateway:
             rows = {name: sorted(torch.randperm(stop + 1, generator=draws)[:2].tolist()) for name, (_, stop) in some}
             change = {name: torch.randn(weights[name].shape, generator=draws) for name in rows}
             self.send(verb, change, rows)
-            for own, values in zip(cut(expected, rows).values(), cut(change, rows).values(), strict=True):
+            for own, values in zip(
+                select_rows(expected, rows).values(), select_rows(change, rows).values(), strict=True
+            ):
                 apply(own, values)
-            assert_same_bits(self.take(weights, rows), cut(expected, rows))
-        assert_same_bits(self.take(weights), expected)
+            assert_same_bits(self.fetch(weights, rows), select_rows(expected, rows))
+        assert_same_bits(self.fetch(weights), expected)
         self.ask("restore")
-        assert_same_bits(self.take(weights), weights)
+        assert_same_bits(self.fetch(weights), weights)
 
 
-Start = Callable[..., ScriptedGateway]
+StartJob = Callable[..., ScriptedGateway]
 
 
 @contextmanager
-def launcher(script: str, python: str = sys.executable) -> Generator[Start]:
+def job_launcher(script: str, python: str = sys.executable) -> Generator[StartJob]:
     """Yields `start(ranks, folder, *arguments)`, which ends the last job, and runs the script's `main` on new ranks."""
     command = [python, Path(__file__).with_name("forked.py"), script]
     root = Path(__file__).parents[4]

@@ -77,7 +77,7 @@ def test_weight_transfers_are_exact_and_group_readable(tmp_path: Path) -> None:
     umask = os.umask(0o077)
     try:
         with running(tmp_path, Engine(model, [])) as gateway:
-            gateway.assert_exact_hand_overs(weights)
+            gateway.assert_exact_transfers(weights)
     finally:
         os.umask(umask)
     assert_same_bits(model.checkpoint(), weights)
@@ -100,7 +100,7 @@ def test_optimizers_follow_the_run_like_the_built_in_trainers(tmp_path: Path) ->
             apply_outer_step_limits(expected, SimpleNamespace(weight_decay_share=share, max_inner_lag=lag))
             assert all(group.items() <= other.items() for group, other in zip(groups, expected, strict=True))
         gateway.ask("train", **TRAIN | {"first_step": 5}, rates=[0.3, 0.4])
-        gateway.until(lambda: gateway.status["steps"] == 7)
+        gateway.wait_for(lambda: gateway.status["steps"] == 7)
         optimizers[0].state[model.bias]["step"] = 7
         assert gateway.ask("reset") == {"steps": 7, "tokens": 49, "loss": None}
     assert rates == [0.1, 0.2] * 3 + [0.4]
@@ -114,7 +114,7 @@ def test_heartbeat_continues_during_a_step_and_an_error_stops_training(tmp_path:
         meeting.wait()
         gateway.order("dance")
         beat = gateway.status["beat"]
-        gateway.until(lambda: gateway.status["beat"] > beat + 2)
+        gateway.wait_for(lambda: gateway.status["beat"] > beat + 2)
         meeting.wait()
         assert "no `dance`" in gateway.answer()["error"]
         assert gateway.ask("reset") == {"steps": 1, "tokens": 7, "loss": None}
@@ -140,12 +140,12 @@ def test_heartbeat_continues_during_a_step_and_an_error_stops_training(tmp_path:
 )
 def test_a_wrong_order_is_refused_with_its_cause(tmp_path: Path, verb: str, fields: dict[str, Any], cause: str) -> None:
     with running(tmp_path, Engine(Toy(), [])) as gateway:
-        assert cause in gateway.refusal(verb, files=gateway.files({"embed.weight": torch.ones(1, 3)}), **fields)
+        assert cause in gateway.ask_for_error(verb, files=gateway.files({"embed.weight": torch.ones(1, 3)}), **fields)
 
 
 def test_master_weights_in_bfloat16_are_refused(tmp_path: Path) -> None:
     with running(tmp_path, Engine(Toy().bfloat16(), [])) as gateway:
-        assert "embed.weight in torch.bfloat16" in gateway.refusal("check", shapes=SHAPES, fixed=["scale"])
+        assert "embed.weight in torch.bfloat16" in gateway.ask_for_error("check", shapes=SHAPES, fixed=["scale"])
 
 
 def test_scoring_does_not_update_batch_norm_statistics(tmp_path: Path) -> None:
@@ -158,12 +158,12 @@ def test_scoring_does_not_update_batch_norm_statistics(tmp_path: Path) -> None:
 
 def test_the_job_waits_for_a_late_file_and_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with patch.object(shared_files, "_FIRST_NOTICE_S", 0.02), running(tmp_path, Engine(model := Toy(), [])) as gateway:
-        gateway.until(lambda: "for the gateway's order 0" in caplog.text)
+        gateway.wait_for(lambda: "for the gateway's order 0" in caplog.text)
         files = gateway.files({"scale": torch.tensor([5.0])})
         path = gateway.job / "0/rows.safetensors"
         path.write_bytes((content := path.read_bytes())[:-1])
         gateway.order("set", rows={"scale": [0, 1]}, files=files)
-        gateway.until(lambda: f"for {path}" in caplog.text)
+        gateway.wait_for(lambda: f"for {path}" in caplog.text)
         path.write_bytes(content)
         assert "error" not in gateway.answer()
         assert model.scale == 5
@@ -175,7 +175,7 @@ def test_heartbeat_and_answers_survive_a_full_disk(tmp_path: Path, caplog: pytes
         gateway.ask("reset")
         with patch.object(Path, "write_bytes", side_effect=OSError(errno.ENOSPC, "No space")) as write:
             gateway.order("train", **TRAIN, rates=[0.1])
-            gateway.until(lambda: stepped.is_set() and write.call_count > 5)
+            gateway.wait_for(lambda: stepped.is_set() and write.call_count > 5)
         assert gateway.answer()["steps"] == 0
     assert caplog.text.count("No space") == 1
 

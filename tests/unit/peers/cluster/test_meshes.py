@@ -11,54 +11,54 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from peers.training.muon import Muon
 from tests.long import LONG, lab_after
 from tests.unit.peers.cluster.scripted import (
-    BATCH,
-    LENGTH,
+    BATCH_SIZE,
+    SEQUENCE_LENGTH,
     ScriptedGateway,
-    Start,
+    StartJob,
     all_rows,
     assert_same_bits,
-    cut,
-    launcher,
+    job_launcher,
+    select_rows,
 )
 from tests.unit.peers.cluster.toy import Toy
 
 
 @pytest.fixture(scope="module")
-def start() -> Iterator[Start]:
-    with launcher("tests/unit/peers/cluster/jobs.py") as start:
+def start() -> Iterator[StartJob]:
+    with job_launcher("tests/unit/peers/cluster/jobs.py") as start:
         yield start
 
 
 @LONG
 @pytest.mark.parametrize("mesh", lab_after(3, ["fsdp tp", "fsdp pp", "ep", "fsdp", "hsdp", "tp", "replicas"]))
-def test_weight_transfers_are_exact_on_every_mesh(start: Start, tmp_path: Path, mesh: str) -> None:
+def test_weight_transfers_are_exact_on_every_mesh(start: StartJob, tmp_path: Path, mesh: str) -> None:
     gateway = start(4, tmp_path, mesh)
     model = Toy()
-    gateway.assert_exact_hand_overs(model.checkpoint())
+    gateway.assert_exact_transfers(model.checkpoint())
     elsewhere = {"fsdp pp": ["layers.0"], "ep": ["experts.1", "experts.2", "experts.3"]}.get(mesh, [])
     first = [each.flatten() for name, each in model.named_parameters() if not any(one in name for one in elsewhere)]
     assert gateway.ask("score", tokens=None)["losses"] == torch.cat(first).tolist()
 
 
-def test_full_disk_on_one_rank_is_reported_and_the_job_continues(start: Start, tmp_path: Path) -> None:
+def test_full_disk_on_one_rank_is_reported_and_the_job_continues(start: StartJob, tmp_path: Path) -> None:
     gateway = start(4, tmp_path, "full disk")
     gateway.next_folder()
-    assert "rank 2: OSError: [Errno 28] No space" in gateway.refusal("give", rows=all_rows(Toy().checkpoint()))
+    assert "rank 2: OSError: [Errno 28] No space" in gateway.ask_for_error("give", rows=all_rows(Toy().checkpoint()))
     assert gateway.train(0.1, 0.1)["tokens"] == 2
 
 
-def test_no_rank_loads_files_that_one_cannot_see(start: Start, tmp_path: Path) -> None:
+def test_no_rank_loads_files_that_one_cannot_see(start: StartJob, tmp_path: Path) -> None:
     gateway = start(4, tmp_path, "blind")
     weights = Toy().checkpoint()
-    before = gateway.take(weights)
+    before = gateway.fetch(weights)
     rows = all_rows(weights)
-    error = gateway.refusal("add", rows=rows, files=gateway.files(cut(weights, rows)))
+    error = gateway.ask_for_error("add", rows=rows, files=gateway.files(select_rows(weights, rows)))
     assert "rank 2" in error
     assert "does not show" in error
-    assert_same_bits(gateway.take(weights), before)
+    assert_same_bits(gateway.fetch(weights), before)
 
 
-def _example(start: Start, folder: Path, text: str, ranks: int, tp: int) -> tuple[ScriptedGateway, LlamaForCausalLM]:
+def _example(start: StartJob, folder: Path, text: str, ranks: int, tp: int) -> tuple[ScriptedGateway, LlamaForCausalLM]:
     torch.manual_seed(0)
     sizes = {"vocab_size": 129, "hidden_size": 16, "intermediate_size": 22, "num_attention_heads": 2}
     model = LlamaForCausalLM(LlamaConfig(**sizes, num_hidden_layers=1, tie_word_embeddings=True, initializer_range=0.3))
@@ -78,11 +78,11 @@ def _losses(model: LlamaForCausalLM, tokens: list[int]) -> torch.Tensor:
 
 @LONG
 @pytest.mark.parametrize(("ranks", "tp"), lab_after(1, [(4, 2), (2, 2), (2, 1), (1, 1)]))
-def test_the_example_scores_and_steps_like_one_process(start: Start, tmp_path: Path, ranks: int, tp: int) -> None:
+def test_the_example_scores_and_steps_like_one_process(start: StartJob, tmp_path: Path, ranks: int, tp: int) -> None:
     # One letter makes all batches equal. Queries and keys then get only rounding errors as gradients.
     gateway, model = _example(start, tmp_path, "a" * 2000, ranks, tp)
     probe = list(range(20))
-    batch = [ord("a")] * (LENGTH + 1)
+    batch = [ord("a")] * (SEQUENCE_LENGTH + 1)
     assert gateway.ask("score", tokens=probe)["losses"] == pytest.approx(_losses(model, probe).tolist(), abs=1e-5)
     gateway.send("add", {"model.norm.weight": torch.ones(16)})  # FSDP must not go on with the copy that it has scored
     model.model.norm.weight.data += 1
@@ -98,14 +98,17 @@ def test_the_example_scores_and_steps_like_one_process(start: Start, tmp_path: P
         muon.step()
         model.zero_grad()
     status = gateway.train(0.01, 0.01)
-    assert (status["tokens"], status["loss"]) == (2 * BATCH * LENGTH, pytest.approx(loss.item(), abs=1e-4))
+    assert (status["tokens"], status["loss"]) == (
+        2 * BATCH_SIZE * SEQUENCE_LENGTH,
+        pytest.approx(loss.item(), abs=1e-4),
+    )
     weights = {name: each.data for name, each in model.named_parameters() if ".q_" not in name and ".k_" not in name}
-    torch.testing.assert_close(gateway.take(weights), weights, rtol=0, atol=2e-5)
+    torch.testing.assert_close(gateway.fetch(weights), weights, rtol=0, atol=2e-5)
     gateway.ask("stop", error=None)
-    gateway.until(lambda: gateway.status["ended"])
+    gateway.wait_for(lambda: gateway.status["ended"])
 
 
-def test_the_example_takes_the_runs_tokenizer_and_new_batches_at_each_start(start: Start, tmp_path: Path) -> None:
+def test_the_example_takes_the_runs_tokenizer_and_new_batches_at_each_start(start: StartJob, tmp_path: Path) -> None:
     tokenizer = Tokenizer(models.WordLevel({f"w{token}": token for token in range(129)}, "w0"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     tokens = torch.randint(129, (2000,)).tolist()
@@ -114,7 +117,7 @@ def test_the_example_takes_the_runs_tokenizer_and_new_batches_at_each_start(star
         (folder / "model").mkdir(parents=True)
         tokenizer.save(str(folder / "model/tokenizer.json"))
         gateway, model = _example(start, folder, " ".join(f"w{token}" for token in tokens), 1, 1)
-        last = _losses(model, tokens[-LENGTH - 1 :]).mean().item()
+        last = _losses(model, tokens[-SEQUENCE_LENGTH - 1 :]).mean().item()
         assert gateway.ask("score", tokens=None)["losses"][-1] == pytest.approx(last, abs=1e-5)
         first_losses.add(gateway.train(0.01)["loss"])
     assert len(first_losses) == 2

@@ -14,7 +14,7 @@ from swarm.errors import ModelError
 from tests.long import example_count
 from tests.unit.peers.data.chat_models import MARKED, Model
 from tests.unit.peers.data.conversations import CALL, turns
-from tests.unit.peers.models.chat import CHATML, chat_tokenizer
+from tests.unit.peers.models.chat import CHATML, write_chat_tokenizer
 
 END = "<|im_end|>"
 _EACH = "{% for m in messages %}"
@@ -44,7 +44,7 @@ MOVES_SYSTEM = (
     ids=["usual", "forgets", "moves system", "thinks", "ends twice", "always asks", "no tokens"],
 )
 def test_targets_are_the_answers_and_their_end_tokens(tmp_path: Path, template: str, wanted: list[str]) -> None:
-    model = Model(chat_tokenizer(tmp_path, template))
+    model = Model(write_chat_tokenizer(tmp_path, template))
     row = {"system": "S", "messages": turns("Q", "1|2", "R", "3|4")}
     assert model.targets(row) == wanted
     tokens = model.encode(row)
@@ -54,7 +54,7 @@ def test_targets_are_the_answers_and_their_end_tokens(tmp_path: Path, template: 
 
 @pytest.mark.parametrize("template", [CHATML, MARKED], ids=["prefixes", "marks"])
 def test_random_text_is_preserved_forges_no_turn_and_is_truncated_correctly(tmp_path: Path, template: str) -> None:
-    model = Model(chat_tokenizer(tmp_path, template))
+    model = Model(write_chat_tokenizer(tmp_path, template))
     pieces = ("the", " answer", "\n", "\n\n", " ", "漢", "🙂", END, "<|im_start|>assistant\n", "<|im_", "end|>", "<s>")
     for seed in range(example_count(450)):
         draw = random.Random(seed)
@@ -82,7 +82,7 @@ def test_random_text_is_preserved_forges_no_turn_and_is_truncated_correctly(tmp_
 
 def test_neither_plain_added_tokens_nor_a_normalizer_forge_a_turn(tmp_path: Path) -> None:
     template = CHATML.replace("<|im_start|>", "<turn>") + "{# <think> <result> #}"
-    chat_tokenizer(tmp_path, template, added=["<turn>", "<think>", "<result>"])
+    write_chat_tokenizer(tmp_path, template, added=["<turn>", "<think>", "<result>"])
     saved = json.loads((tmp_path / "tokenizer.json").read_text())
     saved["added_tokens"] = [token | {"normalized": True} for token in saved["added_tokens"]]
     tokenizer = Tokenizer.from_str(json.dumps(saved))
@@ -96,7 +96,7 @@ def test_neither_plain_added_tokens_nor_a_normalizer_forge_a_turn(tmp_path: Path
 
 
 def test_encoding_has_exactly_one_bos_token(tmp_path: Path) -> None:
-    model = Model(chat_tokenizer(tmp_path, "{{ bos_token }}" + CHATML, bos=True))
+    model = Model(write_chat_tokenizer(tmp_path, "{{ bos_token }}" + CHATML, bos=True))
     (tmp_path / "tokenizer_config.json").unlink()
     assert Model(tmp_path).encode(turns("a", "b")) == model.encode(turns("a", "b"))
     for row in (turns("a", "b"), {"prompt": "a", "completion": "b"}, {"prompt": "<s>a", "completion": "<s>"}):
@@ -108,7 +108,7 @@ def test_encoding_has_exactly_one_bos_token(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("template", [CHATML, MARKED, FORGETS], ids=["prefixes", "marks", "forgets"])
 def test_prompts_and_answers_of_weight_zero_are_no_targets(tmp_path: Path, template: str) -> None:
-    model = Model(chat_tokenizer(tmp_path, template))
+    model = Model(write_chat_tokenizer(tmp_path, template))
     row = turns("a", "1|1", "b", "2", "c", "3")
     assert model.targets({"prompt": row[:3], "completion": row[3:]}) == ["2" + END, "3" + END]
     assert model.targets([*row[:3], row[3] | {"weight": 0}, *row[4:]]) == ["1|1" + END, "3" + END]
@@ -116,7 +116,7 @@ def test_prompts_and_answers_of_weight_zero_are_no_targets(tmp_path: Path, templ
 
 
 def test_very_long_conversations_are_truncated_before_encoding(tmp_path: Path) -> None:
-    model = Model(chat_tokenizer(tmp_path, MARKED))
+    model = Model(write_chat_tokenizer(tmp_path, MARKED))
     assert len(model.targets(turns(*"ab" * 2 * MAX_ANSWERS), 2**20)) == MAX_ANSWERS
     assert model.targets(turns("a", "b", "c", "d" * 10**6), 50) == ["b" + END]
     assert model.targets({"prompt": "a", "completion": "d" * 10**6}, 5) == ["dddd"]
@@ -125,7 +125,7 @@ def test_very_long_conversations_are_truncated_before_encoding(tmp_path: Path) -
 
 
 def test_without_a_template_only_prompt_and_completion_are_accepted(tmp_path: Path) -> None:
-    model = Model(chat_tokenizer(tmp_path, ""))
+    model = Model(write_chat_tokenizer(tmp_path, ""))
     assert model.targets({"prompt": "a", "completion": "1"}) == ["1<|endoftext|>"]
     with pytest.raises(ModelError, match=r"has no chat template.*prompt and completion.*--chat-template"):
         model.encode(turns("a", "b"))
@@ -134,7 +134,7 @@ def test_without_a_template_only_prompt_and_completion_are_accepted(tmp_path: Pa
 def test_the_template_is_found_in_each_of_its_places(tmp_path: Path) -> None:
     named = [{"name": "tool_use", "template": "{{ 1 }}"}, {"name": "default", "template": CHATML}]
     for name, template in (("chat_template.json", CHATML), *(("tokenizer_config.json", t) for t in (CHATML, named))):
-        (chat_tokenizer(tmp_path, "") / name).write_text(json.dumps({"chat_template": template}))
+        (write_chat_tokenizer(tmp_path, "") / name).write_text(json.dumps({"chat_template": template}))
         assert Model(tmp_path).targets(turns("a", "b")) == ["b" + END]
         (tmp_path / name).unlink()
 
@@ -148,7 +148,7 @@ def test_turns_that_a_template_refuses_are_counted_without_their_text(tmp_path: 
         ({"system": "a", "messages": turns("a", "b")}, "No system"),
         (turns("SECRET", "b"), "TemplateError"),
     ):
-        model = Model(chat_tokenizer(tmp_path, rules + CHATML))
+        model = Model(write_chat_tokenizer(tmp_path, rules + CHATML))
         assert model.encode(row) is None
         assert f"their turns: 1 (first: row 1: {cause})" in model.tally.lines[0]
     assert model.encode([*turns("a"), {"role": "assistant", "tool_calls": [CALL]}]) is None
@@ -174,11 +174,11 @@ def test_turns_that_a_template_refuses_are_counted_without_their_text(tmp_path: 
 )
 def test_a_template_beyond_its_limits_is_named(tmp_path: Path, template: str, cause: str) -> None:
     with pytest.raises(ModelError, match=cause):
-        Model(chat_tokenizer(tmp_path, template)).encode(turns("a", "b"))
+        Model(write_chat_tokenizer(tmp_path, template)).encode(turns("a", "b"))
 
 
 def test_the_plain_template_begins_with_bos(tmp_path: Path) -> None:
-    with prepare_tokenizer(chat_tokenizer(tmp_path, "", bos=True), Path("plain")) as folder:
+    with prepare_tokenizer(write_chat_tokenizer(tmp_path, "", bos=True), Path("plain")) as folder:
         template = ChatTemplate(folder)
     turns = ({"role": "user", "content": "what"}, {"role": "assistant", "content": "here"})
     tokens = template.encode(Conversation(turns, (1,)), 99)

@@ -23,7 +23,7 @@ from tests.unit.peers.data.trl_targets import (
     summarise,
     tokenizer_for,
 )
-from tests.unit.peers.models.chat import CHATML, chat_tokenizer
+from tests.unit.peers.models.chat import CHATML, write_chat_tokenizer
 
 pytestmark = LONG
 TRL_TARGETS = json.loads(TARGETS_FILE.read_text())
@@ -93,7 +93,9 @@ def test_labels_match_those_of_trls_trainer(
     from trl.trainer.sft_trainer import SFTTrainer
 
     folder = (
-        tokenizer_for(template, tmp_path) if template in TEMPLATES else chat_tokenizer(tmp_path, template, bos=True)
+        tokenizer_for(template, tmp_path)
+        if template in TEMPLATES
+        else write_chat_tokenizer(tmp_path, template, bos=True)
     )
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
     trainer: Any = SFTTrainer(

@@ -24,7 +24,7 @@ from swarm.errors import DataError
 from tests.long import LONG, example_count
 from tests.unit.peers.data.container_templates import SHOWS_ALL
 from tests.unit.peers.data.conversations import NAMES, Row, read, said, turns, written
-from tests.unit.peers.models.chat import chat_tokenizer
+from tests.unit.peers.models.chat import write_chat_tokenizer
 
 _PIECES = ("a", "Zoë", " ", "\n", '"', "'", ",", "\\", "}\n {", "[{", "漢", "🙂", "None", "\t", "/", "array(", ";")
 _LAYOUTS = ("alpaca", "faq", "numbers", "marks", "calls", "parts", "chosen", "lists")
@@ -76,7 +76,7 @@ def containers(rows: list[Row], folder: Path) -> Iterator[Path]:
 @LONG
 @pytest.mark.parametrize("layout", _LAYOUTS)
 def test_the_same_data_gives_the_same_tokens_and_unread_fields(layout: str, tmp_path: Path) -> None:
-    template = ChatTemplate(chat_tokenizer(tmp_path / "model", SHOWS_ALL))
+    template = ChatTemplate(write_chat_tokenizer(tmp_path / "model", SHOWS_ALL))
 
     def outcome(file: io.BytesIO, name: str) -> tuple[list[Any], dict[str, int]]:
         remarks = Remarks()

@@ -32,7 +32,7 @@ from swarm.errors import DataError
 from swarm.versioning import serialization
 from tests.unit.peers.data.conversation_files import conversation_row, numbered_conversations, write_json_lines
 from tests.unit.peers.data.packing import invoke_pack, pack_corpus, read_all_files
-from tests.unit.peers.models.chat import chat_tokenizer
+from tests.unit.peers.models.chat import write_chat_tokenizer
 
 COUNT = 200
 LENGTH = 96
@@ -65,7 +65,7 @@ def epoch_of(sampler: PackedSampler) -> NDArray[np.int64]:
 
 @pytest.fixture(scope="module")
 def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return chat_tokenizer(tmp_path_factory.mktemp("tokenizer"))
+    return write_chat_tokenizer(tmp_path_factory.mktemp("tokenizer"))
 
 
 @pytest.fixture(scope="module")
@@ -216,7 +216,7 @@ def test_conversations_that_cannot_be_packed_are_refused_with_a_remedy(tmp_path:
 
     assert "give --tokenizer MODEL" in refusal(numbered_conversations(1))
     assert "no chat template" in refusal(
-        numbered_conversations(1), "--tokenizer", chat_tokenizer(tmp_path / "bare", template="")
+        numbered_conversations(1), "--tokenizer", write_chat_tokenizer(tmp_path / "bare", template="")
     )
     assert "have no answer: 2" in refusal([conversation_row("?")] * 2, "--tokenizer", tokenizer)
 

@@ -19,7 +19,7 @@ from tests.long import example_count
 from tests.unit.peers.data.container_templates import SHOWS_ALL
 from tests.unit.peers.data.conversations import CALL, Row, said, turns, written
 from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
-from tests.unit.peers.models.chat import CHATML, chat_tokenizer
+from tests.unit.peers.models.chat import CHATML, write_chat_tokenizer
 
 Q, A = turns("q", "a")
 TOOL = {"name": "add", "parameters": {"type": "object"}}
@@ -167,7 +167,7 @@ def test_context_beside_turns_follows_the_question_once(row: Row) -> None:
     ids=range(4),
 )
 def test_content_that_a_template_drops_is_reported(template: str, lost: list[str], tmp_path: Path) -> None:
-    found = ModelCheck(chat_tokenizer(tmp_path, template))(taken(AGENT))
+    found = ModelCheck(write_chat_tokenizer(tmp_path, template))(taken(AGENT))
     assert [each.what for each in found] == [
         f"conversations whose {each} the chat template leaves out" for each in lost
     ]
@@ -184,7 +184,7 @@ def test_keys_that_differ_in_every_row_and_many_files_give_few_lines() -> None:
 
 
 def test_commands_and_peers_give_the_same_warnings(tmp_path: Path) -> None:
-    model = chat_tokenizer(tmp_path / "model", CHATML)
+    model = write_chat_tokenizer(tmp_path / "model", CHATML)
     data = tmp_path / "data"
     state = tmp_path / "state"
     data.mkdir()
@@ -215,7 +215,7 @@ def test_commands_and_peers_give_the_same_warnings(tmp_path: Path) -> None:
 
 def test_skipped_conversations_are_counted_for_each_file(tmp_path: Path) -> None:
     refusing = "{% if messages[0].content == 'no' %}{{ raise_exception('never') }}{% endif %}" + CHATML
-    model = chat_tokenizer(tmp_path / "model", refusing)
+    model = write_chat_tokenizer(tmp_path / "model", refusing)
     data = tmp_path / "data"
     data.mkdir()
     (data / "policy.toml").write_text(PRIVATE_TEXT_POLICY.replace("*.txt", "*.jsonl"))

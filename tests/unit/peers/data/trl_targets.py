@@ -22,7 +22,7 @@ from jinja2 import TemplateError
 from transformers import AutoTokenizer
 
 from tests.unit.peers.data.conversations import CALL, turns
-from tests.unit.peers.models.chat import chat_tokenizer
+from tests.unit.peers.models.chat import write_chat_tokenizer
 
 TARGETS_FILE = Path(__file__).with_suffix(".json")
 FOLDER = Path(str(files("trl") / "chat_templates"))
@@ -54,7 +54,7 @@ def tokenizer_for(name: str, folder: Path) -> Path:
     template = (FOLDER / f"{name}.jinja").read_text()
     tokens = sorted(set(_TOKEN.findall(template)))
     plain = [token for token in tokens if "think>" in token or "tool_" in token]
-    return chat_tokenizer(folder, template, [token for token in tokens if token not in plain], plain)
+    return write_chat_tokenizer(folder, template, [token for token in tokens if token not in plain], plain)
 
 
 def rows_for(name: str) -> list[dict[str, Any]]:

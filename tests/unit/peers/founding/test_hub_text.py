@@ -18,8 +18,8 @@ from tests.unit.peers.data.packing import (
     read_packed_texts,
     write_tokenizer,
 )
-from tests.unit.peers.models.chat import chat_tokenizer
-from tests.unit.peers.models.stand_in_hub import COMMIT, DATASET, Hub, stand_in_hub
+from tests.unit.peers.models.chat import write_chat_tokenizer
+from tests.unit.peers.models.stand_in_hub import COMMIT, DATASET, StandInHub, stand_in_hub
 
 AT = f"hf://datasets/{DATASET}"
 SMALL = ("--vocabulary", 257)
@@ -30,7 +30,7 @@ CONFIGS = [
 
 
 @pytest.fixture
-def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]:
     monkeypatch.setattr(hub_text, "RETRIES", 0)
     with stand_in_hub(tmp_path / "cache") as hub:
         hub.card = {"license": "cc-by-4.0", "language": ["de"]}
@@ -49,7 +49,7 @@ def many(seed: int, count: int) -> list[str | None]:
     return [draw.randbytes(500).hex(" ", 4) for _ in range(count)]
 
 
-def test_a_data_set_is_packed_under_its_cards_licence(hub: Hub, tmp_path: Path) -> None:
+def test_a_data_set_is_packed_under_its_cards_licence(hub: StandInHub, tmp_path: Path) -> None:
     report = pack_corpus(AT, tmp_path / "out", *SMALL)
     assert read_packed_texts(tmp_path / "out") == ["eins", "one"]
     (source,) = report["sources"]
@@ -73,13 +73,15 @@ def test_a_data_set_is_packed_under_its_cards_licence(hub: Hub, tmp_path: Path) 
         (f"https://huggingface.co/datasets/{DATASET}/tree/main/de", ["eins"]),
     ],
 )
-def test_a_path_names_a_config_a_folder_or_files(address: str, found: list[str], hub: Hub, tmp_path: Path) -> None:
+def test_a_path_names_a_config_a_folder_or_files(
+    address: str, found: list[str], hub: StandInHub, tmp_path: Path
+) -> None:
     hub.card["configs"] = CONFIGS
     pack_corpus(address, tmp_path / "out", *SMALL)
     assert read_packed_texts(tmp_path / "out") == found
 
 
-def test_of_several_configs_the_default_is_taken(hub: Hub, tmp_path: Path) -> None:
+def test_of_several_configs_the_default_is_taken(hub: StandInHub, tmp_path: Path) -> None:
     hub.card["configs"] = CONFIGS
     assert f"has 2 configs (german, en): name one, as in {AT}/german" in invoke_pack(AT, tmp_path / "out").stderr
     hub.card["configs"] = [CONFIGS[0], CONFIGS[1] | {"default": True}]
@@ -88,7 +90,7 @@ def test_of_several_configs_the_default_is_taken(hub: Hub, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("ending", ["jsonl.gz", "parquet"])
-def test_only_the_beginning_is_downloaded(ending: str, hub: Hub, tmp_path: Path) -> None:
+def test_only_the_beginning_is_downloaded(ending: str, hub: StandInHub, tmp_path: Path) -> None:
     import pyarrow.parquet
 
     found = many(0, 1500)
@@ -103,14 +105,14 @@ def test_only_the_beginning_is_downloaded(ending: str, hub: Hub, tmp_path: Path)
     assert hub.sent_bytes < len(data) / 2
 
 
-def test_conversations_are_packed_in_a_given_tokenizers_template(hub: Hub, tmp_path: Path) -> None:
+def test_conversations_are_packed_in_a_given_tokenizers_template(hub: StandInHub, tmp_path: Path) -> None:
     hub.files = {f"{number}.jsonl": b'{"instruction": "Count.", "output": "one"}\n' * 3 for number in range(2)}
     assert "give --tokenizer MODEL" in invoke_pack(AT, tmp_path / "out").stderr
-    report = pack_corpus(AT, tmp_path / "out", "--tokenizer", chat_tokenizer(tmp_path / "tokenizer"))
+    report = pack_corpus(AT, tmp_path / "out", "--tokenizer", write_chat_tokenizer(tmp_path / "tokenizer"))
     assert (report["conversations"], report["shards"]) == (6, 1)
 
 
-def test_interrupted_download_resumes(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_download_resumes(hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 4000)
     hub.files = {f"{number}.jsonl": encode_text_rows(many(number, 10)) for number in range(4)}
     given = ("--tokenizer", write_tokenizer("bytes", tmp_path))
@@ -126,7 +128,7 @@ def test_interrupted_download_resumes(hub: Hub, tmp_path: Path, monkeypatch: pyt
     assert read_all_files(tmp_path / "out") == read_all_files(tmp_path / "whole")
 
 
-def test_field_option_selects_the_text_field(hub: Hub, tmp_path: Path) -> None:
+def test_field_option_selects_the_text_field(hub: StandInHub, tmp_path: Path) -> None:
     hub.files = {"a.jsonl": encode_text_rows(["eins"], "content")}
     assert "but content: name the one with the text, as in --field content" in invoke_pack(AT, tmp_path / "out").stderr
     pack_corpus(AT, tmp_path / "out", *SMALL, "--field", "content")
@@ -145,7 +147,7 @@ def test_field_option_selects_the_text_field(hub: Hub, tmp_path: Path) -> None:
     ],
 )
 def test_label_and_licence_follow_the_card_and_the_options(
-    card: object, words: tuple[str, ...], label: str, licence: str, hub: Hub, tmp_path: Path
+    card: object, words: tuple[str, ...], label: str, licence: str, hub: StandInHub, tmp_path: Path
 ) -> None:
     hub.card = {"license": card}
     (source,) = pack_corpus(AT, tmp_path / "out", *SMALL, *words)["sources"]
@@ -154,7 +156,9 @@ def test_label_and_licence_follow_the_card_and_the_options(
     assert again == source
 
 
-def test_a_gated_set_needs_a_token_and_is_not_open(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_gated_set_needs_a_token_and_is_not_open(
+    hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     hub.fault = "gated"
     assert f"{DATASET} is gated: accept its terms at" in invoke_pack(AT, tmp_path / "out").stderr
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", False)
@@ -177,7 +181,7 @@ def test_a_gated_set_needs_a_token_and_is_not_open(hub: Hub, tmp_path: Path, mon
     ],
 )
 def test_bad_data_sets_are_refused_and_leave_nothing(
-    address: str, change: dict[str, object], code: int, sentence: str, hub: Hub, tmp_path: Path
+    address: str, change: dict[str, object], code: int, sentence: str, hub: StandInHub, tmp_path: Path
 ) -> None:
     vars(hub).update(change)
     result = invoke_pack(address, tmp_path / "out")

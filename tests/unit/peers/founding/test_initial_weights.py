@@ -13,7 +13,7 @@ from swarm.charter.manifest import AdamW, Nesterov, Outer, Reduce
 from swarm.errors import StateError
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
-from tests.state0 import write_state0
+from tests.state0 import write_initial_weights
 
 CONFIG = json.dumps(
     {
@@ -46,7 +46,7 @@ def test_write_error_is_reported_and_leaves_no_partial_file(tmp_path: Path) -> N
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))
     try:
         with pytest.raises(StateError, match=r"cannot write .*state0"):
-            write_state0(tmp_path / "run.state0.safetensors", np.zeros(10_000, np.float32))
+            write_initial_weights(tmp_path / "run.state0.safetensors", np.zeros(10_000, np.float32))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert not any(tmp_path.iterdir())

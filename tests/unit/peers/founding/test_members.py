@@ -25,7 +25,7 @@ from tests.processes.commands import run_in_process, run_json
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.member_texts import write_member_text
 from tests.simulation import make_charter
-from tests.unit.peers.models.architectures import make_model
+from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 FOUND = ("found", "run", "--name=r", "--config=model.json", "--sequence-length=32")
 TWO = "--member a=DE --member b=frankreich"
@@ -72,7 +72,7 @@ def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
 
 @pytest.mark.parametrize(("privacy", "outer"), [("", ADAPTER_OUTER), ("--epsilon 8", PRETRAINED_OUTER)])
 def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy: str, outer: Nesterov) -> None:
-    adopted = ("--adopt", make_model("llama", tmp_path / "model"), "--lora=2")
+    adopted = ("--adopt", write_tiny_checkpoint("llama", tmp_path / "model"), "--lora=2")
     run_json("found", "run", "--name=r", *adopted, *f"{THREE} --secure {privacy}".split())
     assert files.read(Path("run/charter.toml")).charter.outer == outer
 

@@ -31,14 +31,14 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.stored import StoredVector
 from tests.unit.charter import samples
 
-LIMIT_S = 60.0
+TIMEOUT_S = 60.0
 
 
-def tensors_of(shapes: dict[str, tuple[int, ...]], **fixed: torch.Tensor) -> CheckpointTensors:
+def describe_tensors(shapes: dict[str, tuple[int, ...]], **fixed: torch.Tensor) -> CheckpointTensors:
     return CheckpointTensors.of_layout(Layout({name: Entry("float32", shape) for name, shape in shapes.items()}, fixed))
 
 
-class Site(ExitStack):
+class ScriptedNode(ExitStack):
     def __init__(
         self, path: Path, tensors: CheckpointTensors, training: Training, chunk: int, probe: Probe | None = None
     ) -> None:
@@ -54,9 +54,9 @@ class Site(ExitStack):
         self._shared = SharedVectors.lay_out(fd := make_shared_fd(), self.fragments)
         self._bases: list[StoredVector] = []
         self._socket, other = map(self.enter_context, socket.socketpair())
-        self._socket.settimeout(LIMIT_S)
+        self._socket.settimeout(TIMEOUT_S)
         self._lines = self.enter_context(self._socket.makefile("rb"))
-        self.heard: list[Any] = []
+        self.received: list[Any] = []
         gateway = Gateway(charter, TrainerEnd(other), SharedVectors(fd), path, path, tensors, probe)
         write_json(path / "gateway.json", {"version": VERSION, "run": run_id(charter)})
 
@@ -67,7 +67,7 @@ class Site(ExitStack):
         (thread := threading.Thread(target=serve, daemon=True)).start()
         self.thread = thread
         self.callback(gateway.folder.close)
-        self.callback(thread.join, LIMIT_S)
+        self.callback(thread.join, TIMEOUT_S)
         self.callback(self._socket.shutdown, socket.SHUT_RDWR)
 
     def table(self, base_N: np.ndarray) -> bytes:
@@ -77,19 +77,19 @@ class Site(ExitStack):
     def tell(self, message: messages.FromNode) -> None:
         self._socket.sendall(msgspec.json.encode(message) + b"\n")
 
-    def begin(self, **fields: Any) -> None:
+    def begin_round(self, **fields: Any) -> None:
         self.round += 1
         self.tell(messages.Base(self.round, table=self.table(self.base_N), **{"keeps_steps": True} | fields))
 
     def hear(self, kind: Any) -> Any:
-        until_s = time.monotonic() + LIMIT_S
+        until_s = time.monotonic() + TIMEOUT_S
         while True:
-            assert time.monotonic() < until_s, self.heard[-3:]
-            self.heard.append(messages.read_report(self._lines.readline()))
-            if isinstance(self.heard[-1], kind):
-                return self.heard[-1]
+            assert time.monotonic() < until_s, self.received[-3:]
+            self.received.append(messages.read_report(self._lines.readline()))
+            if isinstance(self.received[-1], kind):
+                return self.received[-1]
 
-    def update(self) -> np.ndarray:
+    def wait_for_update(self) -> np.ndarray:
         """Waits for the round's update, and returns it at its offset in the full parameter vector."""
         assert self.hear(messages.UpdateMade).round == self.round
         update_N = np.zeros_like(self.base_N)
@@ -98,7 +98,7 @@ class Site(ExitStack):
         return update_N
 
 
-class Job:
+class ThreadedJob:
     """Calls `step` in every step, and counts ten tokens for it."""
 
     def __init__(self, model: nn.Module, step: Callable[[], object], **scorers: Any) -> None:
@@ -117,7 +117,7 @@ class Job:
             yield thread
         finally:
             gateway._is_stopped = True
-            thread.join(LIMIT_S)
+            thread.join(TIMEOUT_S)
 
     def _run(self, gateway: job.Gateway) -> None:
         try:

@@ -27,8 +27,8 @@ from swarm.node.training.messages import TrainerHello
 from tests.long import LONG
 from tests.processes.commands import run_json
 from tests.unit.diloco.fake_node import FakeNode
-from tests.unit.peers.gateway.site import Job, Site
-from tests.unit.peers.models.architectures import CONFIGS, make_model
+from tests.unit.peers.gateway.site import ScriptedNode, ThreadedJob
+from tests.unit.peers.models.architectures import TINY_CONFIGS, write_tiny_checkpoint
 
 BIAS = "model.layers.1.mlp.gate.e_score_correction_bias"
 CHANGE = torch.tensor([1.0, -1, 0, 1]) / 8
@@ -38,8 +38,12 @@ MEMBERS = "--member=a=DE", "--member=b=FR", "--member=c=ES"
 @LONG
 @pytest.mark.parametrize("is_adopted", [False, True])
 def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_path: Path, is_adopted: bool) -> None:
-    (config := tmp_path / "config.json").write_text(json.dumps({"model_type": "deepseek_v3"} | CONFIGS["deepseek_v3"]))
-    source = ("--adopt", make_model("deepseek_v3", tmp_path / "model")) if is_adopted else ("--config", config)
+    (config := tmp_path / "config.json").write_text(
+        json.dumps({"model_type": "deepseek_v3"} | TINY_CONFIGS["deepseek_v3"])
+    )
+    source = (
+        ("--adopt", write_tiny_checkpoint("deepseek_v3", tmp_path / "model")) if is_adopted else ("--config", config)
+    )
     run_json("found", tmp_path / "run", "--name=r", *source, *(MEMBERS if is_adopted else ["--tflops=1000"]))
     run_json("found", tmp_path / "other", "--name=r", *source)
     charter, other = (files.read(tmp_path / name / "charter.toml").charter for name in ("run", "other"))
@@ -51,13 +55,13 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
     with weightless():
         tensors = CheckpointTensors.of_model(build(model.config_json))
     held = {each.name: torch.zeros(each.shape) for each in tensors.shared}
-    job = Job(torch.nn.Linear(1, 1), lambda: held[BIAS].add_(CHANGE))
+    job = ThreadedJob(torch.nn.Linear(1, 1), lambda: held[BIAS].add_(CHANGE))
     job._engine.layers = lambda: {"": Layer(held.copy, held.keys() - {BIAS})}
-    with Site(tmp_path, tensors, Training(inner_steps=1), 1024) as site, job.on(tmp_path):
+    with ScriptedNode(tmp_path, tensors, Training(inner_steps=1), 1024) as site, job.on(tmp_path):
         site.base_N = base_N
         for _ in range(2):
-            site.begin()
-            base_N -= site.update()
+            site.begin_round()
+            base_N -= site.wait_for_update()
 
     trained = model_for(model.config_json)
     with closing(FakeNode(base_N.size)) as node:
@@ -76,7 +80,7 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
 @LONG
 @pytest.mark.parametrize("members", [(), MEMBERS])
 def test_newcomer_derives_the_initial_weights_from_its_own_copy(tmp_path: Path, members: tuple[str, ...]) -> None:
-    weights = make_model("deepseek_v3", tmp_path / "model")
+    weights = write_tiny_checkpoint("deepseek_v3", tmp_path / "model")
     run_json("found", tmp_path / "run", "--name=r", "--adopt", weights, *members)
     (state := tmp_path / "state").mkdir()
     write_initial_state_from_weights(weights, files.read(tmp_path / "run/charter.toml").charter.model, state, print)

@@ -12,12 +12,12 @@ from tests.unit.charter import samples
 BILLION = 10**9
 
 
-def large(parameters: int = BILLION, config_json: str = "") -> Charter:
+def large_charter(parameters: int = BILLION, config_json: str = "") -> Charter:
     model = Model(config_json=config_json, parameters=parameters, schema_digest="a" * 64, state_digest="b" * 64)
     return msgspec.structs.replace(samples.charter(), model=model)
 
 
-def written(folder: Path, charter: Charter) -> Path:
+def write_signed_charter(folder: Path, charter: Charter) -> Path:
     path = folder / "charter.toml"
     files.write(path, samples.signed_charter(charter, *samples.FOUNDERS[:2]))
     return path

@@ -27,8 +27,8 @@ from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, LARGE, MEMORY_BAR_BYTE
 from tests.lab.adapter_memory.tracker import peak_bytes
 from tests.lab.sizes.rows import TOLERANCE
 from tests.long import LONG
-from tests.unit.peers.machine.charters import large
-from tests.unit.peers.models.architectures import make_model
+from tests.unit.peers.machine.charters import large_charter
+from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 GB = 10**9
 CHARTER = Case(LARGE, "nf4").charter
@@ -110,12 +110,12 @@ def test_doctor_reports_the_precision_of_the_frozen_weights(checked: Path, tmp_p
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 def test_stacked_experts_stay_in_16_bits(form: FrozenFormat, tmp_path: Path) -> None:
     adapter = Adapter(rank=1, alpha=1, targets=("q_proj",))
-    model = load_adapted(make_model("mixtral", tmp_path), adapter, form)
+    model = load_adapted(write_tiny_checkpoint("mixtral", tmp_path), adapter, form)
     held = [each for each in (*model.parameters(), *model.buffers()) if not each.requires_grad]
     count = sum(
         each.numel() * (2 if each.itemsize == 1 else 1) for each in model.parameters() if not each.requires_grad
     )
-    described = large(1, json.dumps(model.config.to_dict())).model
+    described = large_charter(1, json.dumps(model.config.to_dict())).model
     shape = shape_of(
         msgspec.structs.replace(described, adapter=msgspec.structs.replace(adapter, frozen_parameters=count))
     )

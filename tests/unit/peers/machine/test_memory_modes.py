@@ -28,7 +28,7 @@ from swarm.node.lifecycle.cgroup import vector_budget_bytes
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.storage.placement import IN_FILES, IN_MEMORY, PLACEMENTS
 from tests.lab.sizes.cases import CASES, Case
-from tests.unit.peers.machine.charters import large, written
+from tests.unit.peers.machine.charters import large_charter, write_signed_charter
 
 GB = 10**9
 BILLION, THREE, SEVEN = (Case(like, 0, 0, "lean").charter for like in ("a plain 1.0 B", "Llama-3.2-3B", "Llama-2-7B"))
@@ -123,7 +123,7 @@ def test_other_trainers_stay_in_float32() -> None:
 
 
 def test_impossible_memory_mode_or_limit_is_refused_with_a_remedy(tmp_path: Path) -> None:
-    path = written(tmp_path, large())
+    path = write_signed_charter(tmp_path, large_charter())
     with pytest.raises(DeviceError, match="it fits in lean mode: leave out --memory-mode"):
         check_fit(path, hypothetical_peer(12, 64).with_memory_mode("float32"))
     with pytest.raises(UsageError, match="the CPU trains here"):
@@ -197,6 +197,6 @@ def test_model_with_non_sequential_layers_cannot_be_streamed(field: str, tmp_pat
     assert fallback_memory_modes(gemma(8), hypothetical_peer(32, 32).setup) == ("lean",)
     with pytest.raises(UsageError, match="layers of this model take more"):
         check_fit(
-            written(tmp_path, msgspec.structs.replace(large(), model=gemma(8).model)),
+            write_signed_charter(tmp_path, msgspec.structs.replace(large_charter(), model=gemma(8).model)),
             small.with_memory_mode("streamed"),
         )

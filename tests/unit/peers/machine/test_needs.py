@@ -24,7 +24,7 @@ from swarm.charter.sizes import part_bytes
 from swarm.errors import DeviceError
 from swarm.vector.codec import make_codec
 from tests.lab.sizes.rows import ROWS
-from tests.unit.peers.machine.charters import BILLION, large, written
+from tests.unit.peers.machine.charters import BILLION, large_charter, write_signed_charter
 from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS
 
 
@@ -40,7 +40,7 @@ def test_predicted_codec_bytes_match_the_encoded_size(codec: str, block: int) ->
 
 def test_outer_vectors_cost_memory_and_disk() -> None:
     plain, momentum, adamw = (
-        needs_of(msgspec.structs.replace(large(), outer=outer))
+        needs_of(msgspec.structs.replace(large_charter(), outer=outer))
         for outer in (Nesterov(lr=1.0, momentum=0.0), Nesterov(), AdamW())
     )
     more = 2 * 4 * BILLION  # an outer step writes the only fragment beside the old one
@@ -52,12 +52,12 @@ def test_outer_vectors_cost_memory_and_disk() -> None:
 def test_activations_grow_with_the_batch_and_an_accelerator_can_do_with_one_sequence() -> None:
     config = '{"model_type": "llama", "hidden_size": 2048, "num_hidden_layers": 16, "vocab_size": 32000}'
     one, eight = (
-        needs_of(msgspec.structs.replace(large(config_json=config), training=Training(batch_size=rows)))
+        needs_of(msgspec.structs.replace(large_charter(config_json=config), training=Training(batch_size=rows)))
         for rows in (1, 8)
     )
-    none = needs_of(large())
+    none = needs_of(large_charter())
     assert eight.trainer_bytes - none.trainer_bytes == 8 * (one.trainer_bytes - none.trainer_bytes) > 0
-    beside = needs_of(large(config_json=config), TrainerSetup(on_accelerator=True))
+    beside = needs_of(large_charter(config_json=config), TrainerSetup(on_accelerator=True))
     assert beside.accelerator_bytes > 16 * BILLION
     assert beside.trainer_bytes < one.trainer_bytes
 
@@ -87,9 +87,9 @@ def test_embeddings_keep_full_states() -> None:
 
 
 def test_too_small_card_is_refused_and_a_busy_one_is_waited_for(tmp_path: Path) -> None:
-    charter = written(tmp_path, large())
+    charter = write_signed_charter(tmp_path, large_charter())
     card = TrainerSetup(on_accelerator=True)
-    needed = needs_of(large(), card).accelerator_bytes
+    needed = needs_of(large_charter(), card).accelerator_bytes
 
     def check(total: float, free: float) -> list[str]:
         room = Resources(memory_bytes=None, accelerator_bytes=round(total), accelerator_free_bytes=round(free))
@@ -104,7 +104,7 @@ def test_too_small_card_is_refused_and_a_busy_one_is_waited_for(tmp_path: Path) 
 
 
 def test_a_machine_is_too_small_tight_or_large_enough() -> None:
-    needs = needs_of(large())
+    needs = needs_of(large_charter())
 
     def fit(part: float) -> Fit:
         (found,) = compare(needs, Resources(memory_bytes=round(part * needs.memory_bytes)))
@@ -114,7 +114,7 @@ def test_a_machine_is_too_small_tight_or_large_enough() -> None:
 
 
 def test_link_that_would_miss_the_round_deadline_is_too_slow() -> None:
-    fixed = large()
+    fixed = large_charter()
     waits = msgspec.structs.replace(fixed, deadlines=MEASURED_DEADLINES)
 
     def fit(charter: Charter, link_bps: float) -> Fit:
@@ -128,7 +128,7 @@ def test_link_that_would_miss_the_round_deadline_is_too_slow() -> None:
 
 
 def test_quality_votes_and_8_bit_state_change_the_memory_needs() -> None:
-    charter = large()
+    charter = large_charter()
     voting = msgspec.structs.replace(charter, quality=QualityVotes())
     assert needs_of(voting).trainer_bytes - needs_of(charter).trainer_bytes == 4 * BILLION
     small = needs_of(charter, TrainerSetup(inner_state="8bit"))
@@ -137,15 +137,18 @@ def test_quality_votes_and_8_bit_state_change_the_memory_needs() -> None:
 
 def test_the_doctor_says_what_a_run_needs(tmp_path: Path) -> None:
     planned = with_options(plan_here(tmp_path, "cpu", granted_bytes=2 * BILLION), 100e6, checkpoints=2)
-    findings = doctor_needs(large(), planned)
+    findings = doctor_needs(large_charter(), planned)
     wrong = [finding.check for finding in findings if finding.verdict is Verdict.WRONG and "disk" not in finding.check]
     assert wrong == ["memory for the run", "link speed for the run"]
     assert findings[-1].found.startswith("1,354 MB each way a round, 108 s at 100 Mbit/s")
-    assert with_options(planned, None, checkpoints=1).needs(large()).disk_bytes < planned.needs(large()).disk_bytes
+    assert (
+        with_options(planned, None, checkpoints=1).needs(large_charter()).disk_bytes
+        < planned.needs(large_charter()).disk_bytes
+    )
 
 
 def test_run_that_does_not_fit_is_refused_with_a_remedy(tmp_path: Path) -> None:
-    charter = written(tmp_path, large())
+    charter = write_signed_charter(tmp_path, large_charter())
     small = Resources(memory_bytes=8 * 10**9, disk_bytes=10**12)
     with pytest.raises(
         DeviceError, match=r"needs 3\d\.\d GB of free memory, and this machine has 8\.0 GB: .*more memo"
@@ -167,7 +170,7 @@ def test_a_peer_that_knows_its_run_is_refused_before_torch_is_imported(
     label = ("--data", str(data), "--jurisdiction", "DE")
     suggested = CliRunner().invoke(app, ["peer", "--join", BOOTSTRAP_ADDRESS, "--state", str(state), *label]).stderr
     (data / "policy.toml").write_text(suggested.rpartition("\ntapestry:")[0])
-    written(state, large(parameters=10**12))
+    write_signed_charter(state, large_charter(parameters=10**12))
     monkeypatch.setattr("peers.running.supervisor.Peer.run", lambda self: pytest.fail("the peer was started"))
     result = CliRunner().invoke(app, ["peer", "--join", BOOTSTRAP_ADDRESS, "--state", str(state), *label])
     assert result.exit_code == 1

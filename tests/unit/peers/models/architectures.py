@@ -26,7 +26,7 @@ _GEMMA4 = _DENSE | {
 }
 _VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
 
-CONFIGS: dict[str, dict[str, Any]] = {
+TINY_CONFIGS: dict[str, dict[str, Any]] = {
     "llama": _DENSE | {"tie_word_embeddings": True, "rope_theta": 100_000.0},
     "qwen3": _DENSE,
     "qwen3_moe": _ROUTED | {"num_experts": 4, "moe_intermediate_size": 16},
@@ -76,7 +76,7 @@ _QWEN_EXPERTS = {
 _QWEN_VISION = {"depth": 1, "hidden_size": 16, "intermediate_size": 16, "num_heads": 2, "out_hidden_size": 32}
 _PATCHES = {"image_size": 28, "patch_size": 14}
 
-WITH_TOWERS: dict[str, dict[str, Any]] = {
+VISION_CONFIGS: dict[str, dict[str, Any]] = {
     "qwen3_5": {"text_config": _QWEN3_5, "vision_config": _QWEN_VISION | {"patch_size": 2}},
     "qwen3_5_moe": {"text_config": _QWEN3_5 | _QWEN_EXPERTS, "vision_config": _QWEN_VISION | {"patch_size": 2}},
     "llama4": {
@@ -93,11 +93,11 @@ WITH_TOWERS: dict[str, dict[str, Any]] = {
 """Models for text and images, of which `AutoModelForCausalLM` builds only a part, or nothing."""
 
 
-def make_model(name: str, folder: Path, **changes: Any) -> Path:
+def write_tiny_checkpoint(name: str, folder: Path, **changes: Any) -> Path:
     """Writes a checkpoint in bfloat16. Its buffers differ from a fresh model's, and need float32."""
     torch.manual_seed(1)
-    config = AutoConfig.for_model(name, **deepcopy((CONFIGS | WITH_TOWERS)[name] | changes))
-    auto_class = AutoModelForImageTextToText if name in WITH_TOWERS else AutoModelForCausalLM
+    config = AutoConfig.for_model(name, **deepcopy((TINY_CONFIGS | VISION_CONFIGS)[name] | changes))
+    auto_class = AutoModelForImageTextToText if name in VISION_CONFIGS else AutoModelForCausalLM
     model = auto_class.from_config(config, dtype=torch.bfloat16)
     for key, buffer in model.named_buffers():
         if key.endswith(("layer_scalar", "e_score_correction_bias")):

@@ -11,7 +11,7 @@ CHATML = (
 _TEXT = "system user assistant: what is the answer to the question?\n\nthe answer is here.\n\n"
 
 
-def chat_tokenizer(
+def write_chat_tokenizer(
     folder: Path, template: str = CHATML, special: Sequence[str] = (), added: Sequence[str] = (), *, bos: bool = False
 ) -> Path:
     """Writes a byte-level tokenizer of about 300 tokens. With `bos`, it puts <s> before every text."""
@@ -31,10 +31,10 @@ def chat_tokenizer(
     tokenizer.save(str(folder / "tokenizer.json"))
     settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": named[0], "bos_token": "<s>"}
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))
-    return with_chat_template(folder, template) if template else folder
+    return add_chat_template(folder, template) if template else folder
 
 
-def with_chat_template(folder: Path, template: str = "") -> Path:
+def add_chat_template(folder: Path, template: str = "") -> Path:
     """Gives a checkpoint a chat template. The usual one ends each turn with the tokenizer's `eos_token`."""
     usual = CHATML.replace("'<|im_start|>' + ", "").replace("<|im_start|>", "")
     (folder / "chat_template.jinja").write_text(template or usual.replace("'<|im_end|>\\n'", "eos_token + '\\n'"))

@@ -14,12 +14,12 @@ _WORDS = (
 )
 
 
-def sentences(random: random.Random, count: int) -> list[str]:
+def random_sentences(random: random.Random, count: int) -> list[str]:
     """Made-up sentences of a few words, some of them not ASCII."""
     return [" ".join(random.choices(_WORDS, k=8)).capitalize() + "." for _ in range(count)]
 
 
-def make_checkpoint(folder: Path) -> Path:
+def write_llama_checkpoint(folder: Path) -> Path:
     """Writes the folder; the same bytes every time."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
@@ -30,7 +30,7 @@ def make_checkpoint(folder: Path) -> Path:
         initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
         show_progress=False,
     )
-    tokenizer.train_from_iterator(sentences(random.Random(0), 300), trainer)
+    tokenizer.train_from_iterator(random_sentences(random.Random(0), 300), trainer)
     wrapped = PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<|end|>")
     torch.manual_seed(0)
     config = LlamaConfig(

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
 
 @pytest.fixture(scope="session")
 def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkpoint folder that all tests share, and that none may change."""
-    return make_checkpoint(tmp_path_factory.mktemp("checkpoint") / "model")
+    return write_llama_checkpoint(tmp_path_factory.mktemp("checkpoint") / "model")
 
 
 @pytest.fixture

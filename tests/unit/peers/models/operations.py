@@ -15,7 +15,7 @@ from peers.training.compiled_loss import compile_by_layer
 _PRODUCTS = ("mm", "addmm", "baddbmm", "_grouped_mm")
 
 
-class Operations(TorchDispatchMode):
+class OperationRecorder(TorchDispatchMode):
     """Notes the name and the results of every operation, also in the backward pass."""
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class Operations(TorchDispatchMode):
         return max(shape.numel() for _, shape, _ in self.made)
 
 
-def outcome(
+def loss_and_gradients(
     loss: Callable[..., Tensor], model: nn.Module, tokens_BL: Tensor, dtype: Any = None, scale: float = 1.0
 ) -> dict[str, Tensor]:
     """The loss and all gradients, with autocast to `dtype` and a gradient scaler's factor."""
@@ -50,14 +50,14 @@ def outcome(
     return {"loss": value.detach()} | gradients
 
 
-def compiled_by(backend: Any, loss: Any, model: nn.Module, summing: Sequence[nn.Module] = ()) -> Any:
+def compile_loss(backend: Any, loss: Any, model: nn.Module, summing: Sequence[nn.Module] = ()) -> Any:
     """The trainer's compiled loss, in which a graph break is an error."""
     torch.compiler.reset()
     with patch("torch.compile", partial(torch.compile, backend=backend, fullgraph=True)):
         return compile_by_layer(loss, model, summing)
 
 
-def worst_error(ours: dict[str, Any], wanted: dict[str, Any]) -> float:
+def max_relative_error(ours: dict[str, Any], wanted: dict[str, Any]) -> float:
     """The largest error of a tensor, as a share of its norm."""
     assert ours.keys() == wanted.keys()
     return float(

@@ -18,7 +18,7 @@ COMMIT = "c0ffee00" * 5
 DATASET = "maker/texts"
 
 
-class Hub(HTTPServer):
+class StandInHub(HTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.files: dict[str, bytes] = {}
@@ -37,7 +37,7 @@ class Hub(HTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        hub = cast(Hub, self.server)
+        hub = cast(StandInHub, self.server)
         path = unquote(urlsplit(self.path).path)
         hub.requests += 1
         if hub.requests <= hub.limited:
@@ -58,7 +58,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     do_HEAD = do_GET
 
-    def _file(self, hub: Hub, name: str) -> None:
+    def _file(self, hub: StandInHub, name: str) -> None:
         if hub.fault == "gated":
             self._answer(401, {"X-Error-Code": "GatedRepo"})
             return
@@ -75,7 +75,7 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             self._answer(200, headers, data)
 
-    def _of_dataset(self, hub: Hub, path: str) -> None:
+    def _of_dataset(self, hub: StandInHub, path: str) -> None:
         route, _, rest = path.partition("/")
         name = rest.removeprefix(COMMIT).removeprefix("/")
         if route == "revision" and rest in ("main", "v1", "refs/pr/2", COMMIT):
@@ -119,9 +119,9 @@ def _described(name: str, data: bytes) -> dict[str, object]:
 
 
 @contextmanager
-def stand_in_hub(cache: Path) -> Iterator[Hub]:
+def stand_in_hub(cache: Path) -> Iterator[StandInHub]:
     """Points `huggingface_hub` in this process at a new hub and an empty cache."""
-    with Hub() as hub, pytest.MonkeyPatch.context() as patch:
+    with StandInHub() as hub, pytest.MonkeyPatch.context() as patch:
         address = f"http://127.0.0.1:{hub.server_port}"
         patch.setattr(constants, "ENDPOINT", address)
         patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", address + "/{repo_id}/resolve/{revision}/{filename}")

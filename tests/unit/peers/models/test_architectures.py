@@ -31,7 +31,7 @@ from swarm.node.lifecycle.credentials import import_initial_weights
 from swarm.storage.resume import read_initial_weights
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
-from tests.unit.peers.models.architectures import BOS, CONFIGS, EOS, make_model
+from tests.unit.peers.models.architectures import BOS, EOS, TINY_CONFIGS, write_tiny_checkpoint
 
 TEXT = "Am Hafen zählte sie die Boote."
 
@@ -50,10 +50,10 @@ def load(folder: Path) -> Any:
     return AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
 
 
-@pytest.fixture(scope="module", params=CONFIGS)
+@pytest.fixture(scope="module", params=TINY_CONFIGS)
 def adopted(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Adopted:
     folder = tmp_path_factory.mktemp(request.param)
-    original = make_model(request.param, folder / "model")
+    original = write_tiny_checkpoint(request.param, folder / "model")
     state = folder / "state"
     path = folder / "run/charter.toml"
     tapestry("found", path.parent, "--name", "x", "--adopt", original, "--open")

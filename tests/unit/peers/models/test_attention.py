@@ -14,27 +14,27 @@ from peers.models.loss import causal_loss, loss_for
 from peers.models.model import build
 from peers.models.packing import within_documents
 from tests.long import LONG, lab_after
-from tests.unit.peers.models.architectures import CONFIGS, EOS
+from tests.unit.peers.models.architectures import EOS, TINY_CONFIGS
 from tests.unit.peers.models.flash import imitated_flash
-from tests.unit.peers.models.operations import Operations, compiled_by, outcome, worst_error
+from tests.unit.peers.models.operations import OperationRecorder, compile_loss, loss_and_gradients, max_relative_error
 
-GROUPED = CONFIGS["qwen3"] | {"num_key_value_heads": 1}
+GROUPED = TINY_CONFIGS["qwen3"] | {"num_key_value_heads": 1}
 WINDOW = {"sliding_window": 11}
-GEMMA4 = CONFIGS["gemma4_text"] | WINDOW | {"num_kv_shared_layers": 0}
+GEMMA4 = TINY_CONFIGS["gemma4_text"] | WINDOW | {"num_kv_shared_layers": 0}
 KINDS = {
     "llama": GROUPED,
-    "gemma3": CONFIGS["gemma3"] | {"text_config": GROUPED | WINDOW | {"sliding_window_pattern": 2}},
+    "gemma3": TINY_CONFIGS["gemma3"] | {"text_config": GROUPED | WINDOW | {"sliding_window_pattern": 2}},
     "gemma4": {"text_config": GEMMA4},
     "gemma4_text": GEMMA4,
-    "gpt2": CONFIGS["gpt2"] | {"attn_pdrop": 0.0, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "n_positions": 600},
+    "gpt2": TINY_CONFIGS["gpt2"] | {"attn_pdrop": 0.0, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "n_positions": 600},
     "qwen2": GROUPED | WINDOW | {"use_sliding_window": True, "max_window_layers": 1},
 }
 KINDS |= dict.fromkeys(("mistral", "olmo3", "phi3", "smollm3", "granite", "gemma3_text"), GROUPED | WINDOW)
-KINDS |= {name: CONFIGS[name] for name in sorted(MASKLESS - KINDS.keys())}
+KINDS |= {name: TINY_CONFIGS[name] for name in sorted(MASKLESS - KINDS.keys())}
 
 
 def model_of(kind: str, **changes: Any) -> Any:
-    return build(json.dumps((KINDS.get(kind) or CONFIGS[kind]) | {"model_type": kind} | changes)).train()
+    return build(json.dumps((KINDS.get(kind) or TINY_CONFIGS[kind]) | {"model_type": kind} | changes)).train()
 
 
 def with_mask(kind: str) -> Any:
@@ -51,10 +51,10 @@ def packed(length: int = 60, ends: tuple[int, ...] = (0, 1, 5, 9, 50)) -> torch.
 
 
 def of_documents(model: Any, tokens_BL: torch.Tensor, dtype: Any = None) -> dict[str, torch.Tensor]:
-    return outcome(within_documents(model, causal_loss, EOS), model, tokens_BL, dtype, 1024 if dtype else 1)
+    return loss_and_gradients(within_documents(model, causal_loss, EOS), model, tokens_BL, dtype, 1024 if dtype else 1)
 
 
-def squares(seen: Operations, length: int) -> list[str]:
+def squares(seen: OperationRecorder, length: int) -> list[str]:
     return [name for name, shape, _ in seen.made if sum(size >= length for size in shape) > 1]
 
 
@@ -66,10 +66,10 @@ def _short_spans(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("_short_spans")
 @pytest.mark.parametrize("kind", KINDS)
 def test_loss_and_gradients_match_a_dense_mask_without_building_one(kind: str) -> None:
-    with Operations() as masked:
+    with OperationRecorder() as masked:
         wanted = of_documents(with_mask(kind), packed())
     model = model_of(kind)
-    with Operations() as seen:
+    with OperationRecorder() as seen:
         ours = of_documents(model, packed())
     torch.testing.assert_close(ours, wanted, rtol=1e-3, atol=1e-5)
     assert any(shape[-2:] == (60, 60) for _, shape, _ in masked.made)
@@ -80,7 +80,7 @@ def test_loss_and_gradients_match_a_dense_mask_without_building_one(kind: str) -
 @pytest.mark.parametrize("ends", [(), (3, 40, 41, 500)], ids=["one document", "several"])
 def test_no_tensor_grows_with_the_square_of_the_length(kind: str, ends: tuple[int, ...]) -> None:
     model = model_of(kind, num_hidden_layers=1)
-    with Operations() as seen:
+    with OperationRecorder() as seen:
         of_documents(model, packed(600, ends), torch.bfloat16)
     assert not squares(seen, 400)
 
@@ -101,7 +101,7 @@ def test_an_accelerator_without_flash_attention_gets_no_grouped_heads(monkeypatc
 
 def test_many_short_documents_share_calls() -> None:
     model = model_of("llama", num_hidden_layers=1)
-    with Operations() as seen:
+    with OperationRecorder() as seen:
         of_documents(model, torch.full((2, 257), EOS))
     assert sum(name.endswith("attention_for_cpu") and len(shape) == 4 for name, shape, _ in seen.made) == 2
 
@@ -131,7 +131,7 @@ def test_saved_configs_do_not_mention_tapestry(kind: str, tmp_path: Path) -> Non
 def test_document_attention_runs_on_fake_tensors(kind: str) -> None:
     with FakeTensorMode(allow_non_fake_inputs=True):
         model = model_of(kind, num_hidden_layers=1)
-        with Operations() as seen:
+        with OperationRecorder() as seen:
             of_documents(model, torch.zeros(1, 601, dtype=torch.int64), torch.bfloat16)
     assert not squares(seen, 400)
 
@@ -145,7 +145,7 @@ def test_varlen_attention_is_used_where_it_passes_the_trial(kind: str, dtype: to
         passes.clear()
         ours = of_documents(model, packed(), dtype)
     assert passes == ["forward"] * 2 + ["backward"] * 2, "one call a layer, and no second trial"
-    assert worst_error(ours, wanted) < 0.03
+    assert max_relative_error(ours, wanted) < 0.03
 
 
 @LONG
@@ -178,14 +178,14 @@ def test_compiled_layers_need_no_mask_and_serve_all_documents(backend: str) -> N
     model = model_of("qwen2")
     model.activation_checkpointing_enable()
     loss = within_documents(model, loss_for(model, 120, memory_bytes=1), EOS)
-    compiled = compiled_by(backend, loss, model)
-    outcome(compiled, model, packed(ends=()), torch.bfloat16)
+    compiled = compile_loss(backend, loss, model)
+    loss_and_gradients(compiled, model, packed(ends=()), torch.bfloat16)
     with torch.compiler.set_stance("fail_on_recompile"):
-        wanted = outcome(loss, model, packed(), torch.bfloat16)
+        wanted = loss_and_gradients(loss, model, packed(), torch.bfloat16)
         with torch.profiler.profile(record_shapes=True, acc_events=True) as profile:
-            assert worst_error(outcome(compiled, model, packed(), torch.bfloat16), wanted) < 0.03
+            assert max_relative_error(loss_and_gradients(compiled, model, packed(), torch.bfloat16), wanted) < 0.03
         with imitated_flash() as passes:
-            assert worst_error(outcome(compiled, model, packed(), torch.bfloat16), wanted) < 0.03
+            assert max_relative_error(loss_and_gradients(compiled, model, packed(), torch.bfloat16), wanted) < 0.03
     assert "backward" in passes[4:]
     shapes = [shape for event in profile.events() for shape in event.input_shapes]
     assert [2, 60, 2, 16] in shapes

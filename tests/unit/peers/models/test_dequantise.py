@@ -23,7 +23,7 @@ from peers.models.weights import load_model
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.errors import ModelError, UsageError
 from tests.long import LONG
-from tests.unit.peers.models.architectures import make_model
+from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 WEIGHTS = "model.safetensors"
 LAYER = "model.layers.0.mlp.up_proj"
@@ -38,7 +38,7 @@ def rewrite(folder: Path, settings: dict[str, Any], tensors: dict[str, Tensor]) 
 
 
 def mxfp4_model(folder: Path) -> Path:
-    tensors = load_file(make_model("gpt_oss", folder, intermediate_size=64) / WEIGHTS)
+    tensors = load_file(write_tiny_checkpoint("gpt_oss", folder, intermediate_size=64) / WEIGHTS)
     for name in [name for name in tensors if name.endswith(("experts.gate_up_proj", "experts.down_proj"))]:
         experts, inputs, outputs = tensors.pop(name).shape
         tensors[f"{name}_blocks"] = torch.randint(256, (experts, outputs, inputs // 32, 16), dtype=torch.uint8)
@@ -47,7 +47,7 @@ def mxfp4_model(folder: Path) -> Path:
 
 
 def fp8_model(folder: Path) -> Path:
-    tensors = load_file(make_model("qwen3", folder) / WEIGHTS)
+    tensors = load_file(write_tiny_checkpoint("qwen3", folder) / WEIGHTS)
     for name in [name for name in tensors if name.endswith("_proj.weight")]:
         outputs, inputs = tensors[name].shape
         tensors[name] = torch.randn(outputs, inputs).to(torch.float8_e4m3fn)
@@ -80,7 +80,7 @@ def test_floats_match_transformers(make: Callable[[Path], Path], settings: Any, 
 )
 def test_bitsandbytes_matches_transformers(settings: dict[str, Any], tmp_path: Path) -> None:
     import_bitsandbytes()
-    original = make_model("qwen3", tmp_path / "original")
+    original = write_tiny_checkpoint("qwen3", tmp_path / "original")
     model = AutoModelForCausalLM.from_pretrained(original, quantization_config=BitsAndBytesConfig(**settings))
     model.save_pretrained(tmp_path / "quantised")
     dequantise(tmp_path / "quantised", tmp_path / "copy", report_nothing)
@@ -100,7 +100,7 @@ def packed(values: Tensor, bits: int, order: tuple[int, ...] = ()) -> Tensor:
 
 @pytest.mark.parametrize(("method", "bits"), [("gptq", 4), ("gptq", 8), ("gptq_v2", 2), ("awq", 4)])
 def test_packed_integers_are_restored(method: str, bits: int, tmp_path: Path) -> None:
-    folder = make_model("llama", tmp_path / "quantised")
+    folder = write_tiny_checkpoint("llama", tmp_path / "quantised")
     tensors = load_file(folder / WEIGHTS)
     codes_IO = torch.randint(2**bits, (32, 48))
     zeros_GO = torch.randint(1, 2**bits, (2, 48))
@@ -127,7 +127,7 @@ def test_packed_integers_are_restored(method: str, bits: int, tmp_path: Path) ->
 def test_fp8_scales_cover_a_tensor_a_row_or_an_incomplete_block(
     suffix: str, shape: tuple[int, ...], tmp_path: Path
 ) -> None:
-    folder = make_model("llama", tmp_path / "quantised")
+    folder = write_tiny_checkpoint("llama", tmp_path / "quantised")
     codes_OI = torch.randn(48, 32).to(torch.float8_e4m3fn)
     scales = torch.rand(shape)
     parts = {f"{LAYER}.weight": codes_OI, f"{LAYER}.weight{suffix}": scales, f"{LAYER}.input_scale": torch.ones(())}

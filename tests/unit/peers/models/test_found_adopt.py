@@ -19,8 +19,8 @@ from swarm.charter import files
 from swarm.corpora import model_files
 from swarm.identity.key import Identity
 from tests.command_line import tapestry
-from tests.unit.peers.models.architectures import BOS, CONFIGS, EOS, make_model
-from tests.unit.peers.models.chat import CHATML, with_chat_template
+from tests.unit.peers.models.architectures import BOS, EOS, TINY_CONFIGS, write_tiny_checkpoint
+from tests.unit.peers.models.chat import CHATML, add_chat_template
 
 FOUND = ("found", "run", "--name", "x", "--open")
 ADOPT = ("--adopt", "model")
@@ -29,7 +29,7 @@ ADOPT = ("--adopt", "model")
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("found")
-    model = make_model("gpt2", folder / "model")
+    model = write_tiny_checkpoint("gpt2", folder / "model")
     for name, rows, tokenizer in (("de", 400, model), ("en", 100, model), ("other", 100, None)):
         (text := folder / "texts" / name).mkdir(parents=True)
         (text / "a.jsonl").write_text(f'{{"text": "{name} words"}}\n' * rows)
@@ -100,8 +100,8 @@ def test_hyperparameters_are_printed_with_their_warnings() -> None:
     ],
 )
 def test_impossible_options_are_refused_with_a_remedy(words: str, code: int, remedy: str) -> None:
-    Path("bert.json").write_text(json.dumps(CONFIGS["gpt_neox"] | {"model_type": "bert"}))
-    Path("heads.json").write_text(json.dumps(CONFIGS["qwen3"] | {"model_type": "qwen3", "num_key_value_heads": 3}))
+    Path("bert.json").write_text(json.dumps(TINY_CONFIGS["gpt_neox"] | {"model_type": "bert"}))
+    Path("heads.json").write_text(json.dumps(TINY_CONFIGS["qwen3"] | {"model_type": "qwen3", "num_key_value_heads": 3}))
     mpt = {"model_type": "mpt", "vocab_size": 256, "d_model": 16, "n_heads": 2, "n_layers": 1, "max_seq_len": 64}
     Path("mpt.json").write_text(json.dumps(mpt))
     before = set(Path().iterdir())
@@ -110,7 +110,7 @@ def test_impossible_options_are_refused_with_a_remedy(words: str, code: int, rem
 
 
 def test_a_config_takes_the_tokens_of_the_corpus() -> None:
-    config = CONFIGS["llama"] | {"model_type": "llama", "vocab_size": 100_352, "pad_token_id": 100_277}
+    config = TINY_CONFIGS["llama"] | {"model_type": "llama", "vocab_size": 100_352, "pad_token_id": 100_277}
     Path("model.json").write_text(json.dumps(config))
     (warning,) = found("--config", "model.json", "--corpus", "de", "--tokens", 8000)["warnings"]
     assert "a new model of this size needs" in warning
@@ -152,7 +152,7 @@ def test_the_licence_is_read_from_the_card(card: bytes, licence: str) -> None:
 
 
 def test_a_given_chat_template_becomes_a_model_file() -> None:
-    template = (with_chat_template(Path("texts")) / "chat_template.jinja").read_text()
+    template = (add_chat_template(Path("texts")) / "chat_template.jinja").read_text()
     found(*ADOPT, "--lora", 2, "--chat-template", "texts/chat_template.jinja")
     model = files.read(Path("run/charter.toml")).charter.model
     Path("state").mkdir()

@@ -19,12 +19,12 @@ from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.vector.flatten import schema, schema_digest
 from tests.command_line import tapestry
-from tests.unit.peers.models.architectures import make_model
+from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return make_model("llama", tmp_path_factory.mktemp("lora") / "model")
+    return write_tiny_checkpoint("llama", tmp_path_factory.mktemp("lora") / "model")
 
 
 @pytest.fixture(scope="module")

@@ -29,8 +29,8 @@ from swarm.charter.model import Adapter
 from swarm.errors import DeviceError, ModelError
 from swarm.vector.flatten import trained_parameters
 from tests.long import LAB
-from tests.unit.peers.models.architectures import CONFIGS, make_model
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.architectures import TINY_CONFIGS, write_tiny_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
 TOKENS_BL = torch.randint(256, (2, 13), generator=torch.Generator().manual_seed(0))
 _IN_CI = ("llama", "gpt2", "mixtral")
@@ -64,9 +64,9 @@ def in_float32(folder: Path, adapter: Adapter, like: Any) -> Any:
 
 
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
-@pytest.mark.parametrize("name", [each if each in _IN_CI else pytest.param(each, marks=LAB) for each in CONFIGS])
+@pytest.mark.parametrize("name", [each if each in _IN_CI else pytest.param(each, marks=LAB) for each in TINY_CONFIGS])
 def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: FrozenFormat, tmp_path: Path) -> None:
-    adapter = adapter_for(make_model(name, tmp_path))
+    adapter = adapter_for(write_tiny_checkpoint(name, tmp_path))
     model = load_adapted(tmp_path, adapter, form)
     assert any(each.dtype == torch.uint8 for each in model.parameters()) == (form == "nf4")
     wanted_loss, wanted_N = gradients_of(in_float32(tmp_path, adapter, model))
@@ -87,8 +87,8 @@ def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: Frozen
 
 
 def test_falcons_custom_linear_layers_support_nf4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(CONFIGS, "falcon", CONFIGS["gpt_neox"] | {"bias": True})
-    adapter = adapter_for(make_model("falcon", tmp_path))
+    monkeypatch.setitem(TINY_CONFIGS, "falcon", TINY_CONFIGS["gpt_neox"] | {"bias": True})
+    adapter = adapter_for(write_tiny_checkpoint("falcon", tmp_path))
     model = load_adapted(tmp_path, adapter, "nf4")
     assert sum(each.dtype == torch.uint8 for each in model.parameters()) == 8
     torch.testing.assert_close(gradients_of(model), gradients_of(in_float32(tmp_path, adapter, model)))
@@ -97,7 +97,7 @@ def test_falcons_custom_linear_layers_support_nf4(tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 @pytest.mark.parametrize("name", ["llama", "mixtral"])
 def test_autograd_keeps_no_converted_weights(name: str, form: FrozenFormat, tmp_path: Path) -> None:
-    adapter = adapter_for(make_model(name, tmp_path))
+    adapter = adapter_for(write_tiny_checkpoint(name, tmp_path))
     shapes = {each.shape for key, each in load_model(tmp_path).named_parameters() if "proj" in key or "embed" in key}
     model = load_adapted(tmp_path, adapter, form)
     kept = list[torch.Tensor]()
@@ -115,7 +115,7 @@ def test_frozen_matrices_use_16_bits_whatever_the_stored_dtype(
     stored: torch.dtype, held: torch.dtype, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(frozen, "MOVE_PIECE_ELEMENTS", 192)
-    for path in make_checkpoint(tmp_path).glob("*.safetensors"):
+    for path in write_llama_checkpoint(tmp_path).glob("*.safetensors"):
         save_file({key: each.to(stored) for key, each in load_file(path).items()}, path, {"format": "pt"})
     model = load_frozen(tmp_path)
     wanted = load_model(tmp_path).state_dict()
@@ -127,7 +127,7 @@ def test_frozen_matrices_use_16_bits_whatever_the_stored_dtype(
 
 
 def test_converting_weights_in_pieces_gives_the_same_gradients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    adapter = adapter_for(make_model("llama", tmp_path))
+    adapter = adapter_for(write_tiny_checkpoint("llama", tmp_path))
     wanted = gradients_of(load_adapted(tmp_path, adapter, "nf4"))
     monkeypatch.setattr(frozen, "MOVE_PIECE_ELEMENTS", 192)
     monkeypatch.setattr(frozen_layers, "CONVERSION_PIECE_ELEMENTS", 1000)
@@ -136,7 +136,9 @@ def test_converting_weights_in_pieces_gives_the_same_gradients(tmp_path: Path, m
 
 def test_a_compiled_pass_has_the_same_gradients_and_keeps_no_converted_weights(tmp_path: Path) -> None:
     layer = (
-        load_adapted(tmp_path, adapter_for(make_model("llama", tmp_path)), "nf4").model.layers[0].mlp.up_proj.base_layer
+        load_adapted(tmp_path, adapter_for(write_tiny_checkpoint("llama", tmp_path)), "nf4")
+        .model.layers[0]
+        .mlp.up_proj.base_layer
     )
     inputs = torch.randn(5, 32, requires_grad=True)
     kept = list[int]()
@@ -147,7 +149,7 @@ def test_a_compiled_pass_has_the_same_gradients_and_keeps_no_converted_weights(t
 
 
 def test_truncated_weights_file_is_reported(tmp_path: Path) -> None:
-    path = make_model("llama", tmp_path) / "model.safetensors"
+    path = write_tiny_checkpoint("llama", tmp_path) / "model.safetensors"
     path.write_bytes(path.read_bytes()[:-10])
     with pytest.raises(ModelError, match=r"model\.safetensors is damaged"):
         load_frozen(tmp_path)
@@ -159,7 +161,7 @@ def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.
     )
     with pytest.raises(DeviceError, match=r"\(no kernel\): give --frozen bf16"):
         FrozenWeights(
-            load_frozen(make_checkpoint(tmp_path)), AdapterLayout("nf4", "fp32", uses_checkpointing=False), cpu()
+            load_frozen(write_llama_checkpoint(tmp_path)), AdapterLayout("nf4", "fp32", uses_checkpointing=False), cpu()
         ).place()
 
 
@@ -167,7 +169,7 @@ def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.
 @pytest.mark.parametrize("name", ["llama", "mixtral"])
 def test_adapter_trains_after_compiling(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
-    model = frozen.map_adapted(tmp_path, adapter_for(make_model(name, tmp_path)))
+    model = frozen.map_adapted(tmp_path, adapter_for(write_tiny_checkpoint(name, tmp_path)))
     weights = FrozenWeights(model, AdapterLayout("nf4", "fp32", uses_checkpointing=False), cpu())
     step = InnerStep(model, Training(batch_size=2, sequence_length=12), cpu(), StepOptions(frozen=weights))
     outcome = step.compile()
@@ -188,7 +190,7 @@ def test_a_cpu_that_is_short_of_memory_returns_what_layers_free(
     uses_checkpointing: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peers.training.accumulation.return_freed", returned := Mock(return_value=None))
-    model = frozen.map_adapted(tmp_path, adapter_for(make_model("llama", tmp_path)))
+    model = frozen.map_adapted(tmp_path, adapter_for(write_tiny_checkpoint("llama", tmp_path)))
     weights = FrozenWeights(model, AdapterLayout("bf16", "fp32", uses_checkpointing), cpu())
     step = InnerStep(model, Training(batch_size=1, sequence_length=12), cpu(), StepOptions(frozen=weights))
     returned.reset_mock()

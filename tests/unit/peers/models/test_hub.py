@@ -16,7 +16,7 @@ from peers.models import hub_download
 from peers.models.hub import INDEX_NAME, WEIGHTS_NAME, find_cached_snapshot
 from peers.models.locate import LocatedModel, resolve
 from swarm.errors import ModelError, UsageError
-from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
+from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, StandInHub, stand_in_hub
 
 ORIGIN = f"{REPO}@{COMMIT}"
 SMALL = (
@@ -28,19 +28,19 @@ UNWANTED = ("pytorch_model.bin", "consolidated.safetensors", "onnx/config.json",
 
 
 @pytest.fixture(autouse=True)
-def hub(tmp_path: Path) -> Iterator[Hub]:
+def hub(tmp_path: Path) -> Iterator[StandInHub]:
     with stand_in_hub(tmp_path / "cache") as hub:
         hub.files = {name: name.encode() for name in (*SMALL, *UNWANTED, WEIGHTS_NAME)}
         yield hub
 
 
-def in_shards(hub: Hub, *names: str) -> None:
+def in_shards(hub: StandInHub, *names: str) -> None:
     del hub.files[WEIGHTS_NAME]
     hub.files |= {name: name.encode() for name in names}
     hub.files[INDEX_NAME] = json.dumps({"weight_map": dict(enumerate(names))}).encode()
 
 
-def test_only_needed_files_are_downloaded_and_only_once(hub: Hub, capfd: pytest.CaptureFixture[str]) -> None:
+def test_only_needed_files_are_downloaded_and_only_once(hub: StandInHub, capfd: pytest.CaptureFixture[str]) -> None:
     found = resolve(REPO, weights=False)
     assert sorted(hub.downloaded) == sorted(SMALL)
     assert find_cached_snapshot(ORIGIN) is None
@@ -68,7 +68,7 @@ def test_all_spellings_of_a_model_id_resolve(typed: str | Path, revision: str) -
     assert find_cached_snapshot(f"{REPO}@{revision}") == found.folder
 
 
-def test_shards_are_downloaded_by_their_index(hub: Hub) -> None:
+def test_shards_are_downloaded_by_their_index(hub: StandInHub) -> None:
     in_shards(hub, "a.safetensors", "b.safetensors")
     folder = resolve(REPO).folder
     assert hub.downloaded[len(SMALL) :] == [INDEX_NAME, "a.safetensors", "b.safetensors"]
@@ -77,13 +77,13 @@ def test_shards_are_downloaded_by_their_index(hub: Hub) -> None:
 
 
 @pytest.mark.parametrize("name", ["../a.safetensors", "pytorch_model.bin"])
-def test_index_cannot_name_other_files(hub: Hub, name: str) -> None:
+def test_index_cannot_name_other_files(hub: StandInHub, name: str) -> None:
     in_shards(hub, name)
     with pytest.raises(ModelError, match="no list of safetensors"):
         resolve(REPO)
 
 
-def test_rate_limit_is_waited_out_unless_the_model_is_cached(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limit_is_waited_out_unless_the_model_is_cached(hub: StandInHub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.utils._http.time", clock := Mock())
     hub.limited = 5
     with pytest.raises(ModelError, match="answers 429"):
@@ -94,7 +94,7 @@ def test_rate_limit_is_waited_out_unless_the_model_is_cached(hub: Hub, monkeypat
     assert clock.sleep.call_count == 4
 
 
-def test_cached_model_is_used_without_a_network(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_model_is_used_without_a_network(hub: StandInHub, monkeypatch: pytest.MonkeyPatch) -> None:
     found = resolve(REPO)
     monkeypatch.setattr(hub_download, "LISTING_TIMEOUT_S", 0.05)
     hub.shutdown()  # its port stays open, and silent
@@ -112,7 +112,7 @@ def test_mistyped_id_is_refused(typed: str, said: str) -> None:
 
 
 @pytest.mark.parametrize("typed", ["", "model", "./a/b", "/a/b", "a/b/c", "a/b/", "a/b@x/../../y", "x" * 300, __file__])
-def test_local_paths_are_never_sent_to_the_hub(hub: Hub, typed: str) -> None:
+def test_local_paths_are_never_sent_to_the_hub(hub: StandInHub, typed: str) -> None:
     with pytest.raises(UsageError, match="Hugging Face id"):
         resolve(typed)
     assert find_cached_snapshot(typed) is None
@@ -129,7 +129,7 @@ def test_local_paths_are_never_sent_to_the_hub(hub: Hub, typed: str) -> None:
         ("damaged", "arrived damaged"),
     ],
 )
-def test_failed_download_can_be_retried(hub: Hub, fault: str, said: str) -> None:
+def test_failed_download_can_be_retried(hub: StandInHub, fault: str, said: str) -> None:
     hub.fault = fault
     with pytest.raises(ModelError, match=said):
         resolve(REPO)
@@ -147,7 +147,7 @@ def test_full_disk_is_reported_with_a_remedy(monkeypatch: pytest.MonkeyPatch) ->
         resolve(REPO)
 
 
-def test_pickled_weights_are_refused_before_any_download(hub: Hub, tmp_path: Path) -> None:
+def test_pickled_weights_are_refused_before_any_download(hub: StandInHub, tmp_path: Path) -> None:
     del hub.files[WEIGHTS_NAME], hub.files["consolidated.safetensors"]
     (tmp_path / "pytorch_model.bin").touch()
     for model in (REPO, tmp_path):

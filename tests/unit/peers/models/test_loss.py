@@ -15,7 +15,7 @@ from peers.models.loss import causal_loss, causal_loss_in_pieces, loss_for
 from peers.models.model import build
 from peers.models.weights import weightless
 from tests.long import LAB, LONG
-from tests.unit.peers.models.operations import Operations, compiled_by, outcome, worst_error
+from tests.unit.peers.models.operations import OperationRecorder, compile_loss, loss_and_gradients, max_relative_error
 
 WORDS = 600
 SMALL = {"vocab_size": WORDS, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 1}
@@ -42,9 +42,11 @@ def _three_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_pieces_give_the_same_loss_and_gradients(kind: str) -> None:
     model = model_of(kind)
-    before = outcome(causal_loss, model, TOKENS_BL)
+    before = loss_and_gradients(causal_loss, model, TOKENS_BL)
     assert loss_for(model, tokens=1000, memory_bytes=2**24) is causal_loss_in_pieces
-    torch.testing.assert_close(outcome(causal_loss_in_pieces, model, TOKENS_BL), before, rtol=1e-4, atol=1e-6)
+    torch.testing.assert_close(
+        loss_and_gradients(causal_loss_in_pieces, model, TOKENS_BL), before, rtol=1e-4, atol=1e-6
+    )
     with torch.no_grad():
         torch.testing.assert_close(causal_loss_in_pieces(model, TOKENS_BL), before["loss"])
         assert torch.equal(causal_loss(model, TOKENS_BL), before["loss"]), "the model still gives its logits"
@@ -77,11 +79,11 @@ def test_model_that_postprocesses_its_logits_keeps_the_plain_loss(change: Any) -
 @pytest.mark.parametrize(("dtype", "error"), [(torch.bfloat16, 0.02), (torch.float16, 0.003)])
 def test_products_have_the_precision_of_autocast(dtype: torch.dtype, error: float) -> None:
     model = model_of("untied")
-    with Operations() as seen:
-        ours = outcome(causal_loss_in_pieces, model, TOKENS_BL, dtype, scale=1024)
+    with OperationRecorder() as seen:
+        ours = loss_and_gradients(causal_loss_in_pieces, model, TOKENS_BL, dtype, scale=1024)
     assert seen.product_dtypes == {dtype}
     assert seen.largest == 120 * 256
-    assert worst_error(ours, outcome(causal_loss, model, TOKENS_BL)) < error
+    assert max_relative_error(ours, loss_and_gradients(causal_loss, model, TOKENS_BL)) < error
 
 
 def test_small_gradients_survive_fp16_by_the_scalers_factor() -> None:
@@ -89,9 +91,14 @@ def test_small_gradients_survive_fp16_by_the_scalers_factor() -> None:
         return causal_loss_in_pieces(model, tokens_BL) / 4096
 
     model = model_of("untied")
-    wanted = outcome(of_one_in_many_batches, model, TOKENS_BL)
-    assert worst_error(outcome(of_one_in_many_batches, model, TOKENS_BL, torch.float16, scale=65536), wanted) < 0.003
-    assert worst_error(outcome(of_one_in_many_batches, model, TOKENS_BL, torch.float16), wanted) > 0.1
+    wanted = loss_and_gradients(of_one_in_many_batches, model, TOKENS_BL)
+    assert (
+        max_relative_error(
+            loss_and_gradients(of_one_in_many_batches, model, TOKENS_BL, torch.float16, scale=65536), wanted
+        )
+        < 0.003
+    )
+    assert max_relative_error(loss_and_gradients(of_one_in_many_batches, model, TOKENS_BL, torch.float16), wanted) > 0.1
 
 
 @LONG
@@ -101,8 +108,8 @@ def test_loss_is_chosen_and_its_memory_counted_without_weights() -> None:
     with FakeTensorMode(allow_non_fake_inputs=True):
         model = model_of("capped")
         loss = loss_for(model, tokens=1000, memory_bytes=2**24)
-        with Operations() as seen:
-            gradients = outcome(loss, model, torch.zeros(3, 101, dtype=torch.int64), torch.bfloat16)
+        with OperationRecorder() as seen:
+            gradients = loss_and_gradients(loss, model, torch.zeros(3, 101, dtype=torch.int64), torch.bfloat16)
     assert len(gradients) == 1 + len(list(model.parameters()))
     assert seen.largest == 300 * 256
 
@@ -132,12 +139,12 @@ def test_a_sharded_model_gets_the_same_loss_and_gradients(mesh: Any, kind: str, 
     ours, wanted = (
         {
             name: getattr(each, "_local_tensor", each)
-            for name, each in outcome(loss, model, TOKENS_BL, torch.bfloat16).items()
+            for name, each in loss_and_gradients(loss, model, TOKENS_BL, torch.bfloat16).items()
         }
         for loss in (causal_loss_in_pieces, causal_loss)
     )
     assert all(each.any() for each in wanted.values())
-    assert worst_error(ours, wanted) < 0.02
+    assert max_relative_error(ours, wanted) < 0.02
 
 
 @LONG
@@ -146,11 +153,11 @@ def test_a_sharded_model_gets_the_same_loss_and_gradients(mesh: Any, kind: str, 
 def test_compiled_loss_gives_the_same_gradients_and_keeps_no_logits(kind: str, backend: str) -> None:
     model = model_of(kind)
     loss = loss_for(model, tokens=1000, memory_bytes=2**24)
-    compiled = compiled_by(backend, loss, model)
+    compiled = compile_loss(backend, loss, model)
     kept: list[torch.Size] = []
     with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each.shape) or each, lambda each: each):
-        ours = outcome(compiled, model, TOKENS_BL)
-    torch.testing.assert_close(ours, outcome(causal_loss, model, TOKENS_BL), rtol=1e-4, atol=1e-6)
+        ours = loss_and_gradients(compiled, model, TOKENS_BL)
+    torch.testing.assert_close(ours, loss_and_gradients(causal_loss, model, TOKENS_BL), rtol=1e-4, atol=1e-6)
     assert max(shape.numel() for shape in kept) < 120 * 256
     with torch.compiler.set_stance("fail_on_recompile"):
         assert compiled(model, TOKENS_BL.flip(0)).isfinite()

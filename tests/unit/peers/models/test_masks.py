@@ -16,7 +16,7 @@ from peers.models.model import build
 from peers.models.packing import after_bos, within_documents
 from peers.training.accumulation import Accumulator
 from tests.long import LONG
-from tests.unit.peers.models.operations import compiled_by, outcome
+from tests.unit.peers.models.operations import compile_loss, loss_and_gradients
 
 BOS = 1
 END = 2
@@ -46,7 +46,9 @@ def alone(model: Any, conversations: list[list[int]]) -> dict[str, Tensor]:
     """Loss and gradients by `transformers`: a row for each conversation, padded at its end."""
     signed_BL = torch.tensor([each + [0] * (LENGTH + 1 - len(each)) for each in conversations])
     labels_BL = torch.where(signed_BL < 0, -signed_BL, -100)
-    return outcome(lambda model, ids_BL: model(input_ids=ids_BL, labels=labels_BL).loss, model, signed_BL.abs())
+    return loss_and_gradients(
+        lambda model, ids_BL: model(input_ids=ids_BL, labels=labels_BL).loss, model, signed_BL.abs()
+    )
 
 
 def whole(model: Any, loss: Any) -> Any:
@@ -99,8 +101,8 @@ def test_plain_text_loss_is_bit_identical_to_a_mean_weighted_by_sequences() -> N
 def test_a_loss_compiled_on_plain_text_takes_conversations_without_compiling_again() -> None:
     model = model_of()
     loss = after_bos(causal_loss_in_pieces, BOS)
-    wanted = outcome(loss, model, sequences(ROWS))
-    compiled = compiled_by("aot_eager", loss, model)
-    outcome(compiled, model, torch.full((len(ROWS), LENGTH + 1), 5))
+    wanted = loss_and_gradients(loss, model, sequences(ROWS))
+    compiled = compile_loss("aot_eager", loss, model)
+    loss_and_gradients(compiled, model, torch.full((len(ROWS), LENGTH + 1), 5))
     with torch.compiler.set_stance("fail_on_recompile"):
-        torch.testing.assert_close(outcome(compiled, model, sequences(ROWS)), wanted)
+        torch.testing.assert_close(loss_and_gradients(compiled, model, sequences(ROWS)), wanted)

@@ -23,12 +23,12 @@ from peers.models.weights import load_model
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
 from tests.long import lab_after
-from tests.unit.peers.models.architectures import CONFIGS, make_model
+from tests.unit.peers.models.architectures import TINY_CONFIGS, write_tiny_checkpoint
 from tests.unit.peers.tools.export.adopted_run import make_model_table
 
 _IN_CI = ("gpt2", "gpt_neox", "deepseek_v3")
 """Transposed and tied layers; renamed ones; fused experts with an adapter, and buffers in float32."""
-_OTHERS = sorted(CONFIGS.keys() - {*_IN_CI, "mamba2"})
+_OTHERS = sorted(TINY_CONFIGS.keys() - {*_IN_CI, "mamba2"})
 """peft adapts no Mamba."""
 
 
@@ -49,7 +49,7 @@ def _off(model: Any, wanted_LV: torch.Tensor) -> float:
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft asks for it
 @pytest.mark.parametrize("name", lab_after(len(_IN_CI), (*_IN_CI, *_OTHERS)))
 def test_merged_and_peft_compute_what_the_trainer_does(name: str, tmp_path: Path) -> None:
-    frozen = make_model(name, tmp_path / "frozen")
+    frozen = write_tiny_checkpoint(name, tmp_path / "frozen")
     model, base_N = _trained(frozen)
     exact = load_model(frozen)
     trainers = load_adapted(frozen, model.adapter)
@@ -74,7 +74,7 @@ def test_merged_and_peft_compute_what_the_trainer_does(name: str, tmp_path: Path
 
 
 def test_a_checkpoint_without_the_prefix_is_merged_in_shards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    frozen = make_model("gpt2", tmp_path / "frozen")
+    frozen = write_tiny_checkpoint("gpt2", tmp_path / "frozen")
     model, base_N = _trained(frozen)
     save_merged(model, base_N, frozen, None, tmp_path / "whole", "bfloat16")
     bare = {key.removeprefix("transformer."): each.clone() for key, each in _stored(frozen).items()}
@@ -88,7 +88,7 @@ def test_a_checkpoint_without_the_prefix_is_merged_in_shards(tmp_path: Path, mon
 
 
 def test_adapter_with_other_factors_or_scale_does_not_match_the_base(tmp_path: Path) -> None:
-    frozen = make_model("llama", tmp_path / "frozen")
+    frozen = write_tiny_checkpoint("llama", tmp_path / "frozen")
     model, base_N = _trained(frozen)
     save_adapter(model, base_N, None, tmp_path / "peft")
     save_merged(model, base_N, frozen, None, tmp_path / "merged", "bfloat16")

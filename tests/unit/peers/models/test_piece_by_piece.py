@@ -27,7 +27,7 @@ from swarm.errors import ModelError, StateError
 from swarm.storage.resume import read_initial_weights
 from swarm.vector.grid import Readable, Vector
 from tests.long import LONG
-from tests.unit.peers.models.architectures import CONFIGS
+from tests.unit.peers.models.architectures import TINY_CONFIGS
 
 OUTER = Nesterov()
 REDUCE = Reduce()
@@ -40,14 +40,14 @@ LARGE = json.dumps(
 
 
 def config_of(kind: str, **changes: Any) -> str:
-    return AutoConfig.for_model(kind, **CONFIGS[kind] | changes).to_json_string()
+    return AutoConfig.for_model(kind, **TINY_CONFIGS[kind] | changes).to_json_string()
 
 
 def model_of(config_json: str) -> Model:
     return Model(config_json=config_json, parameters=1, schema_digest="", state_digest="")
 
 
-@pytest.mark.parametrize("kind", CONFIGS)
+@pytest.mark.parametrize("kind", TINY_CONFIGS)
 def test_seeded_weights_and_exported_bytes_match_transformers(kind: str, tmp_path: Path) -> None:
     config = config_of(kind)
     whole: Any = build(config, 3)

@@ -12,14 +12,14 @@ from peers.data.shards.pieces import DocumentPart
 from peers.data.tokens import boundary_of, read_tokenizer
 from peers.models.scoring import bits_per_byte_of_tokens
 from swarm.errors import ModelError
-from tests.unit.peers.models.architectures import BOS, EOS, make_model
+from tests.unit.peers.models.architectures import BOS, EOS, write_tiny_checkpoint
 
 TEXT = "The river holds a small bright stone. " * 40
 BOUNDARY = 0
 
 
 def test_the_string_of_a_special_token_is_text(tmp_path: Path) -> None:
-    tokenizer = read_tokenizer(make_model("llama", tmp_path))
+    tokenizer = read_tokenizer(write_tiny_checkpoint("llama", tmp_path))
     text = "Close it with </s>, not <s>."
     packed = TokenizerEncoding(tokenizer, EOS).encode([DocumentPart(text.encode(), True, True)]).tokens_T
     assert packed.tolist() == tokenizer.encode(text)

@@ -35,7 +35,7 @@ from swarm.node.lifecycle.credentials import import_initial_weights
 from swarm.storage.resume import read_initial_weights
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
-from tests.unit.peers.models.architectures import WITH_TOWERS, make_model
+from tests.unit.peers.models.architectures import VISION_CONFIGS, write_tiny_checkpoint
 from tests.unit.peers.tools.build.inputs import MemberData
 from tests.unit.peers.tools.export.adopted_run import tapestry_json
 
@@ -44,7 +44,7 @@ WEIGHTS = "model.safetensors"
 
 def published(name: str, folder: Path) -> Path:
     """Writes a tiny checkpoint. Like the real ones, Qwen's also holds a head that transformers never loads."""
-    make_model(name, folder)
+    write_tiny_checkpoint(name, folder)
     if name.startswith("qwen"):
         tensors = load_file(folder / WEIGHTS) | {"mtp.fc.weight": torch.randn(32, 64).bfloat16()}
         save_file(tensors, folder / WEIGHTS, {"format": "pt"})
@@ -79,7 +79,7 @@ def assert_same_layout(export: Path, original: Path) -> None:
     assert load_file(export / WEIGHTS).keys() == load_file(original / WEIGHTS).keys()
 
 
-@pytest.mark.parametrize("name", WITH_TOWERS)
+@pytest.mark.parametrize("name", VISION_CONFIGS)
 def test_exports_have_the_original_layout(name: str, tmp_path: Path) -> None:
     original = published(name, tmp_path / "original")
     charter, state, base_N = found(original, tmp_path)
@@ -163,7 +163,7 @@ def test_lineage_notices_a_changed_tower(tmp_path: Path) -> None:
 
 
 def test_mistral_keeps_a_separate_head_that_its_config_omits(tmp_path: Path) -> None:
-    original = make_model("mistral3", tmp_path / "original", tie_word_embeddings=False)
+    original = write_tiny_checkpoint("mistral3", tmp_path / "original", tie_word_embeddings=False)
     config = json.loads((original / "config.json").read_text())
     del config["tie_word_embeddings"]
     (original / "config.json").write_text(json.dumps(config))

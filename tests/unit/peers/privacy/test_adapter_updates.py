@@ -28,7 +28,7 @@ from swarm.vector.flatten import gather
 from tests.command_line import tapestry
 from tests.lab.privacy.sums import SecureMeans
 from tests.long import LONG
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.privacy.fixed import fixed_entropy
 
 ROUNDS, PRIVATE = 3, 3
@@ -44,7 +44,7 @@ def new(folder: Path, *more: object, code: int = 0) -> str:
 
 @pytest.fixture(scope="module")
 def founded(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Charter, str]:
-    folder = make_checkpoint(tmp_path_factory.mktemp("run") / "model").parent
+    folder = write_llama_checkpoint(tmp_path_factory.mktemp("run") / "model").parent
     said = new(folder)
     return folder, files.read(folder / "charter.toml").charter, said
 
@@ -80,7 +80,7 @@ def updates_RPN(founded: tuple[Path, Charter, str]) -> NDArray[np.float32]:
 
 @LONG
 def test_secure_sums_keep_uniform_weights_and_waiting_trainers(tmp_path: Path) -> None:
-    make_checkpoint(tmp_path / "model")
+    write_llama_checkpoint(tmp_path / "model")
     new(tmp_path, "--round-seconds", 60)
     charter = files.read(tmp_path / "charter.toml").charter
     assert (charter.weights.policy, charter.training.waits, charter.training.due) == ("uniform", True, "seconds")

@@ -26,7 +26,7 @@ from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.privacy import Budget
 from swarm.vector.flatten import trained_parameters
 from tests.long import LONG
-from tests.unit.peers.models.architectures import make_model
+from tests.unit.peers.models.architectures import write_tiny_checkpoint
 from tests.unit.peers.privacy.fixed import fixed_entropy
 
 LLAMA = {
@@ -246,7 +246,7 @@ def test_steps_on_sequences_are_never_accounted_as_steps_on_documents(tmp_path: 
 @LONG
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 def test_per_example_gradients_of_an_adapter_work_with_checkpointing(tmp_path: Path, form: FrozenFormat) -> None:
-    folder = make_model("llama", tmp_path)
+    folder = write_tiny_checkpoint("llama", tmp_path)
     model = load_adapted(folder, Adapter(rank=2, alpha=4, targets=("q_proj", "down_proj")), form).train()
     factors = list(trained_parameters(model).values())
     for each in factors:

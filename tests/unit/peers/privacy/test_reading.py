@@ -15,7 +15,7 @@ from peers.data.tokens import read_tokenizer
 from peers.privacy.examples import BYTES_PER_TOKEN, ExampleReader, Examples
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.policy import Unit
-from tests.unit.peers.models.chat import chat_tokenizer
+from tests.unit.peers.models.chat import write_chat_tokenizer
 
 L = 40
 END = 0
@@ -45,7 +45,7 @@ def reader_of(tokenizer: Path, bos: int | None = None) -> ExampleReader:
 
 @pytest.fixture(scope="module")
 def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return chat_tokenizer(tmp_path_factory.mktemp("tokenizer"))
+    return write_chat_tokenizer(tmp_path_factory.mktemp("tokenizer"))
 
 
 def test_conversation_is_one_example_independent_of_its_neighbours(tmp_path: Path, tokenizer: Path) -> None:
@@ -105,6 +105,6 @@ def test_a_unit_that_does_not_fit_is_refused_with_one_that_does(
 def test_no_usable_conversation_and_a_missing_template_are_reported(tmp_path: Path, tokenizer: Path) -> None:
     with pytest.raises(DataError, match=r"no conversation to train on; .* no answer: 1"):
         reader_of(tokenizer).read([rows(tmp_path / "a.jsonl", [chat("no answer")])], "conversation")
-    without = chat_tokenizer(tmp_path / "without", template="")
+    without = write_chat_tokenizer(tmp_path / "without", template="")
     with pytest.raises(ModelError, match="no chat template"):
         reader_of(without).read([rows(tmp_path / "a.jsonl", [chat("what?", "this")])], "conversation")

@@ -34,12 +34,12 @@ from swarm.sovereignty.permit import Kind
 from swarm.vector.grid import Grid
 from tests.simulated.acceptance.papers import dataset_table
 from tests.unit.charter import samples
-from tests.unit.peers.machine.charters import large, written
+from tests.unit.peers.machine.charters import large_charter, write_signed_charter
 from tests.unit.peers.running.command_lines import PEER
 from tests.unit.peers.running.samples import INVITE
 from tests.unit.peers.running.ways_to_start import WAYS_IN
 
-CHARTER = replace(large(), model=replace(large().model, config_json='{"model_type": "llama"}'))
+CHARTER = replace(large_charter(), model=replace(large_charter().model, config_json='{"model_type": "llama"}'))
 LINE = f"{INVITE} --cluster folder --data site/text"
 DP = "[dp]\nepsilon = 8.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
 
@@ -55,7 +55,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     for name in ("site/text", "keys", "home"):
         Path(name).mkdir(parents=True)
     label(dataset_table())
-    charter = written(tmp_path, CHARTER)
+    charter = write_signed_charter(tmp_path, CHARTER)
     PEER.save(tmp_path / "keys/peer")
     signed = passports.issue(samples.ADA, CHARTER, PEER.peer_id, "FR", unix_s() + 86_400, unix_s())
     Path("pass").write_bytes(passports.encode(signed))

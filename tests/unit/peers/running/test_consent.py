@@ -34,11 +34,11 @@ from swarm.node.lifecycle.preflight_process import Findings
 from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.simulated.acceptance.papers import dataset_table, write_data_folder
 from tests.unit.charter import samples
-from tests.unit.peers.machine.charters import large, written
+from tests.unit.peers.machine.charters import large_charter, write_signed_charter
 from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS, PEER
 from tests.unit.peers.running.samples import INVITE
 
-CHARTER = with_needs(msgspec.structs.replace(large(), training=Training(waits=False, round_seconds=300.0)))
+CHARTER = with_needs(msgspec.structs.replace(large_charter(), training=Training(waits=False, round_seconds=300.0)))
 WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {BOOTSTRAP_ADDRESS}"], ids=["invite", "address"])
 
 
@@ -47,7 +47,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Runs command lines on a PC with a card of 12 GB. Its node gets the charter, and ends."""
     monkeypatch.chdir(tmp_path)
     write_data_folder(tmp_path / "data", dataset_table())
-    charter = written(tmp_path, CHARTER)
+    charter = write_signed_charter(tmp_path, CHARTER)
     PEER.save(tmp_path / "key")
     signed = passports.issue(samples.ADA, CHARTER, PEER.peer_id, "FR", unix_s() + 86_400, unix_s())
     Path("pass").write_bytes(passports.encode(signed))

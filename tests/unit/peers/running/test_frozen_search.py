@@ -29,11 +29,11 @@ from tests.unit.corpora.frozen_weights import (
     make_weights,
     read_weight_files,
 )
-from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
+from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, StandInHub, stand_in_hub
 
 
 class Machine:
-    def __init__(self, place: Path, hub: Hub) -> None:
+    def __init__(self, place: Path, hub: StandInHub) -> None:
         self.hub = hub
         self.state = place / "state"
         self.weights = make_weights(place / "weights")

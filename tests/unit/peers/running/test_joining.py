@@ -27,7 +27,7 @@ from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.errors import CharterError, DeviceError, StateError, UsageError
 from swarm.node.lifecycle.preflight import check_not_ended
 from swarm.node.lifecycle.preflight_process import Findings
-from tests.unit.peers.machine.charters import written
+from tests.unit.peers.machine.charters import write_signed_charter
 from tests.unit.peers.running.samples import CHARTER, INVITE, ME, OTHER, committed, estimated, samples_started
 
 
@@ -69,7 +69,7 @@ def test_worldwide_run_accepts_a_machine_with_no_known_country(tmp_path: Path) -
 
 def test_too_small_machine_is_refused_with_a_remedy(tmp_path: Path) -> None:
     plenty = Resources(memory_bytes=10**11, disk_bytes=10**11, link_bps=1e9)
-    charter = written(tmp_path, CHARTER)
+    charter = write_signed_charter(tmp_path, CHARTER)
     assert check_fit(charter, PlannedPeer(resources=plenty)) == []
     with pytest.raises(UsageError, match="--upload-limit"):
         check_fit(charter, PlannedPeer(resources=plenty, upload_bps=10))
@@ -83,7 +83,7 @@ def test_too_small_machine_is_refused_with_a_remedy(tmp_path: Path) -> None:
 
 
 def test_a_returning_machine_is_only_warned_of_its_link(tmp_path: Path) -> None:
-    charter = written(tmp_path, CHARTER)
+    charter = write_signed_charter(tmp_path, CHARTER)
     slow = Resources(memory_bytes=10**11, link_bps=10.0)
     (warning,) = check_fit(charter, PlannedPeer(resources=slow, is_returning=True))
     assert "link speed" in warning

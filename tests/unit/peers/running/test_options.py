@@ -21,7 +21,7 @@ from swarm.node.lifecycle.preflight_process import Findings
 from swarm.sovereignty.policy import read_policy
 from tests.simulated.acceptance.papers import dataset_table, write_data_folder
 from tests.unit.charter import samples
-from tests.unit.peers.machine.charters import written
+from tests.unit.peers.machine.charters import write_signed_charter
 from tests.unit.peers.running.command_lines import PEER
 from tests.unit.peers.running.samples import INVITE
 from tests.unit.peers.running.ways_to_start import WAYS_IN
@@ -33,7 +33,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     write_data_folder(tmp_path / "data", dataset_table())
-    charter = written(tmp_path, samples.charter())
+    charter = write_signed_charter(tmp_path, samples.charter())
     PEER.save(tmp_path / "key")
     signed = passports.issue(samples.ADA, samples.charter(), PEER.peer_id, "FR", unix_s() + 86_400, unix_s())
     Path("pass").write_bytes(passports.encode(signed))

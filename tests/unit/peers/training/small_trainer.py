@@ -19,7 +19,7 @@ from swarm.node.training.messages import Base, FromTrainer, Skipped
 from swarm.vector.outer import OuterStep
 from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
 
-CONFIG = json.dumps(
+SMALL_MODEL_CONFIG = json.dumps(
     {
         "model_type": "llama",
         "vocab_size": 256,
@@ -31,12 +31,12 @@ CONFIG = json.dumps(
     }
 )
 CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
-OLD = Training(inner_steps=4, batch_size=3, sequence_length=24)
-NEW = msgspec.structs.replace(
-    OLD,
+PLAIN_TRAINING = Training(inner_steps=4, batch_size=3, sequence_length=24)
+TUNED_TRAINING = msgspec.structs.replace(
+    PLAIN_TRAINING,
     recipe=Recipe(beta2=0.95, decays_vectors=False, max_grad_norm=0.5, warmup_steps=6),
 )
-DECAY = RateDecay(from_round=2, rounds=1)
+LR_DECAY = RateDecay(from_round=2, rounds=1)
 ROUNDS = 2
 
 
@@ -62,17 +62,17 @@ def halve(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.nda
     return (base_N - 0.5 * update_N).astype(np.float32)
 
 
-def sampler_of(shard: Path) -> PackedSampler:
-    return PackedSampler([shard], OLD.batch_size, OLD.sequence_length, seed=5)
+def make_sampler(shard: Path) -> PackedSampler:
+    return PackedSampler([shard], PLAIN_TRAINING.batch_size, PLAIN_TRAINING.sequence_length, seed=5)
 
 
-def trained(
+def run_trainer(
     training: Training, shard: Path, folder: Path, *, is_adaptive: bool = False
 ) -> tuple[list[np.ndarray], list[str]]:
     """The updates of the built-in trainer, and its reports."""
-    model = build(CONFIG, seed=2)
+    model = build(SMALL_MODEL_CONFIG, seed=2)
     node = Node(flatten_weights(model).size)
-    node.said, node.decay = [], RateDecay() if training == OLD else DECAY
+    node.said, node.decay = [], RateDecay() if training == PLAIN_TRAINING else LR_DECAY
     node.is_adaptive = is_adaptive
     updates: list[np.ndarray] = []
     base_N = flatten_weights(model)
@@ -81,7 +81,7 @@ def trained(
             step = InnerStep(model, training, CPU, on_change=lambda _, reason: node.said.append(reason))
             kept = InnerState(folder, model, step.inner, "these")
             optimizer = SwarmOptimizer(model, step.inner, node.trainer, node.shared, training)
-            with Feed(sampler_of(shard).batches(), CPU) as feed:
+            with Feed(make_sampler(shard).batches(), CPU) as feed:
                 run_inner_loop(optimizer, step, feed, node.trainer, kept)
         finally:
             node._trainer_socket.close()  # a trainer that failed is not waited for

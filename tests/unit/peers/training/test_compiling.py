@@ -24,7 +24,7 @@ from peers.training.lean.weights import make_lean
 from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Training
 from tests.long import LAB, LONG
-from tests.unit.peers.models.operations import compiled_by, outcome, worst_error
+from tests.unit.peers.models.operations import compile_loss, loss_and_gradients, max_relative_error
 
 CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
 TRAINING = Training(batch_size=2, sequence_length=8)
@@ -173,9 +173,9 @@ def test_layers_share_one_graph_and_hand_in_their_gradients_one_by_one() -> None
         graphs.append(graph)
         return torch._dynamo.lookup_backend("aot_eager")(graph, inputs)
 
-    wanted, (first, _, last) = outcome(causal_loss, model, tokens_BL), model.model.layers
+    wanted, (first, _, last) = loss_and_gradients(causal_loss, model, tokens_BL), model.model.layers
     first.register_full_backward_pre_hook(lambda *_: had_gradient.append(last.mlp.up_proj.weight.grad is not None))
-    torch.testing.assert_close(outcome(compiled_by(backend, causal_loss, model), model, tokens_BL), wanted)
+    torch.testing.assert_close(loss_and_gradients(compile_loss(backend, causal_loss, model), model, tokens_BL), wanted)
     causal_loss(model, tokens_BL[:1])
     assert had_gradient == [True] and len(graphs) == 3, "a layer, the final norm and the loss; other calls are plain"
 
@@ -190,8 +190,8 @@ def test_a_tiny_model_on_a_cpu_compiles_once_for_all_documents(monkeypatch: pyte
     for border, stance in ((3, "default"), (5, "fail_on_recompile"), (8, "fail_on_recompile")):
         tokens_BL = torch.randint(1, 256, (2, 9)).index_fill(1, torch.tensor(border), 0)
         with torch.compiler.set_stance(stance):
-            ours = outcome(compiled, model, tokens_BL)
-        torch.testing.assert_close(ours, outcome(step.loss_of_text, model, tokens_BL))
+            ours = loss_and_gradients(compiled, model, tokens_BL)
+        torch.testing.assert_close(ours, loss_and_gradients(step.loss_of_text, model, tokens_BL))
 
 
 @LONG
@@ -200,8 +200,10 @@ def test_compiled_layers_keep_the_routers_loss(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("torch.compile", partial(torch.compile, backend="eager"))
     routed = {"num_local_experts": 4, "output_router_logits": True, "router_aux_loss_coef": 1.0}
     model = model_with(model_type="mixtral", num_hidden_layers=2, num_key_value_heads=2, **routed)
-    wanted = outcome(routed_loss, model, tokens_BL := torch.randint(256, (2, 9)), torch.bfloat16)
-    torch.testing.assert_close(outcome(compile_by_layer(routed_loss, model), model, tokens_BL, torch.bfloat16), wanted)
+    wanted = loss_and_gradients(routed_loss, model, tokens_BL := torch.randint(256, (2, 9)), torch.bfloat16)
+    torch.testing.assert_close(
+        loss_and_gradients(compile_by_layer(routed_loss, model), model, tokens_BL, torch.bfloat16), wanted
+    )
 
 
 @LONG
@@ -219,15 +221,17 @@ def test_products_that_add_into_gradients_give_the_batchs_gradient_as_weights_ch
         make_lean(model, "cpu")
     linear = [each for each in model.modules() if isinstance(each, torch.nn.Linear)]
     accumulator = Accumulator(model, causal_loss, CPU, 2, lambda *_: None, "bf16")
-    accumulator.compiled = compiled_by(backend, causal_loss, model, linear)
+    accumulator.compiled = compile_loss(backend, causal_loss, model, linear)
     for stance in ("default", "fail_on_recompile"):
-        wanted = outcome(causal_loss, model, tokens_BL := torch.randint(256, (5, 9)))  # the fifth is a plain pass
+        wanted = loss_and_gradients(
+            causal_loss, model, tokens_BL := torch.randint(256, (5, 9))
+        )  # the fifth is a plain pass
         with _scoped_library("aten", "IMPL") as library, torch.compiler.set_stance(stance):
             library.impl("addmm.dtype_out", as_cublas, "CPU")
             with torch._dynamo.config.patch(recompile_limit=1):  # both layers share their code
                 assert accumulator.attempt(tokens_BL) is None
         del wanted["loss"]
-        assert worst_error({name: each.grad for name, each in model.named_parameters()}, wanted) < 0.02
+        assert max_relative_error({name: each.grad for name, each in model.named_parameters()}, wanted) < 0.02
         for each in linear:
             torch.nn.init.normal_(each.weight, std=0.02)
 
@@ -269,7 +273,7 @@ def test_a_bf16_residual_stream_gives_the_embeddings_their_gradient(
     tokens_BL = torch.randint(8, (4, 9), generator=torch.Generator().manual_seed(0))  # with repeats and padding
     step = summing_step(model)
     weight = model.get_input_embeddings().weight
-    outcome(causal_loss, model, tokens_BL)
+    loss_and_gradients(causal_loss, model, tokens_BL)
     wanted = weight.grad
     with model.get_decoder().layers[-1].register_forward_pre_hook(lambda _, inputs: types.add(inputs[0].dtype)):
         step.accumulator.backward(tokens_BL)
@@ -287,7 +291,7 @@ def test_gradient_sums_reset_after_a_step_a_spot_check_and_a_failed_pass(summing
         found = {"loss": step.accumulator.backward(tokens_BL)}
     found |= {name: each.grad for name, each in model.named_parameters()}
     assert step.accumulator.compiled
-    assert worst_error(found, outcome(causal_loss, model, tokens_BL)) < 0.02
+    assert max_relative_error(found, loss_and_gradients(causal_loss, model, tokens_BL)) < 0.02
 
 
 @pytest.mark.lab  # tests/unit/sandbox/test_libraries.py compiles in CI

@@ -18,7 +18,7 @@ from peers.training.state.inner_state import InnerState, setup_digest
 from swarm.charter.manifest import Recipe, Training
 from swarm.errors import DeviceError, StateError
 from tests.unit.charter.samples import charter
-from tests.unit.peers.models.operations import Operations
+from tests.unit.peers.models.operations import OperationRecorder
 
 CONFIG = {
     "vocab_size": 300,  # enough for states of 8 bits
@@ -111,7 +111,7 @@ def test_muon_multiplies_in_the_fastest_dtype_that_the_device_supports() -> None
         device = Device(kind, "a card", 2**30, precisions)
         matrix = model.get_parameter("model.layers.0.mlp.up_proj.weight")
         before = matrix.detach().clone()
-        with Operations() as seen, torch.autocast("cpu", torch.bfloat16):
+        with OperationRecorder() as seen, torch.autocast("cpu", torch.bfloat16):
             step(model, inner_optimizer(model, MUON, device=device), 1)
         assert seen.product_dtypes == {dtype}
         moved.append(matrix.detach() - before)

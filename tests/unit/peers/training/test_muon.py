@@ -7,7 +7,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.distributed._tools.mem_tracker import MemTracker
 
 from peers.training.muon import Muon, normalise, orthogonalise, scratch_bytes
-from tests.unit.peers.models.operations import Operations
+from tests.unit.peers.models.operations import OperationRecorder
 
 SHAPES = [(32, 32), (32, 32), (96, 32), (32, 96), (32, 40), (4, 32)]
 """Among them a fused qkv, and the same as GPT-2's Conv1D stores it."""
@@ -91,7 +91,7 @@ def test_singular_values_stay_bounded_whatever_the_spectrum(dtype: torch.dtype) 
 def test_equal_shapes_share_their_products() -> None:
     def products(copies: int) -> int:
         muon = Muon(matrices([(32, 64), (64, 32)] * copies), lr=0.01, weight_decay=0.1, dtype=torch.float32)
-        with Operations() as seen:
+        with OperationRecorder() as seen:
             step(muon, 0)
         return sum("bmm" in name for name, _, _ in seen.made)
 

@@ -31,7 +31,7 @@ from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, flatten_weights, play_rounds
 from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
-from tests.unit.peers.training.small_trainer import CONFIG as UNTIED
+from tests.unit.peers.training.small_trainer import SMALL_MODEL_CONFIG as UNTIED
 
 CONFIG = json.dumps(json.loads(UNTIED) | {"tie_word_embeddings": True})
 TRAINING = Training(inner_steps=3, batch_size=4, sequence_length=24, recipe=Recipe(max_grad_norm=0.5))

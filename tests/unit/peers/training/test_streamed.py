@@ -20,7 +20,7 @@ from peers.training.streamed.accumulator import ACTIVE_HIDDEN_STATES, plan_passa
 from peers.training.streamed.parts import NotStreamableError
 from swarm.charter.manifest import Training
 from tests.long import lab_after
-from tests.unit.peers.models.architectures import BOS, CONFIGS, EOS
+from tests.unit.peers.models.architectures import BOS, EOS, TINY_CONFIGS
 
 TRAINING = Training(inner_steps=2, batch_size=3, sequence_length=16, router_loss=True)
 TOKENS_BL = torch.randint(256, (3, 17), generator=torch.Generator().manual_seed(0))
@@ -28,14 +28,14 @@ TOKENS_BL[0, 5] = TOKENS_BL[2, 9] = EOS
 PACKED = StepOptions(boundary=EOS, bos=BOS)
 NO_DROPOUT = {"resid_pdrop": 0, "embd_pdrop": 0, "attn_pdrop": 0}
 CHAINS = sorted(
-    set(CONFIGS) - {"gemma4", "gemma4_text"}, key=lambda name: (name not in ("llama", "olmoe", "gpt2"), name)
+    set(TINY_CONFIGS) - {"gemma4", "gemma4_text"}, key=lambda name: (name not in ("llama", "olmoe", "gpt2"), name)
 )
 
 
 def step_of(
     name: str, memory_mode: MemoryMode, options: StepOptions = PACKED, room_bytes: int = 2**30, **config: Any
 ) -> InnerStep:
-    model = build(json.dumps({"model_type": name} | CONFIGS[name] | config))
+    model = build(json.dumps({"model_type": name} | TINY_CONFIGS[name] | config))
     step = InnerStep(
         model, TRAINING, replace(cpu(), memory_bytes=room_bytes), replace(options, memory_mode=memory_mode)
     )

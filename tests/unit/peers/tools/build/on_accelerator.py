@@ -18,8 +18,8 @@ from peers.models.scoring import bits_per_byte_of_tokens
 from peers.privacy.gradients import PerSample
 from peers.tools.build.jobs import Done, TrainStage
 from peers.tools.build.worker import load, run_job
-from tests.unit.peers.models.architectures import CONFIGS, EOS
-from tests.unit.peers.models.operations import outcome
+from tests.unit.peers.models.architectures import EOS, TINY_CONFIGS
+from tests.unit.peers.models.operations import loss_and_gradients
 
 
 def figures(job: TrainStage, kind: str) -> dict[str, Any]:
@@ -47,11 +47,11 @@ def figures(job: TrainStage, kind: str) -> dict[str, Any]:
 
 def packed_step(kind: str) -> float:
     """The size of the gradient of a model with grouped heads, in bf16, inside documents and in pieces."""
-    config = CONFIGS["llama"] | {"model_type": "llama", "num_key_value_heads": 1}
+    config = TINY_CONFIGS["llama"] | {"model_type": "llama", "num_key_value_heads": 1}
     model = build(json.dumps(config)).to(kind)
     tokens_BL = torch.arange(600).remainder(EOS + 1).view(2, 300).to(kind)
     loss = within_documents(model, loss_for(model, 600, memory_bytes=1), EOS)
-    return sum(float(each.norm()) for each in outcome(loss, model, tokens_BL, torch.bfloat16).values())
+    return sum(float(each.norm()) for each in loss_and_gradients(loss, model, tokens_BL, torch.bfloat16).values())
 
 
 if __name__ == "__main__":

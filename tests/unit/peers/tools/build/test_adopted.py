@@ -16,14 +16,14 @@ from peers.tools.lineage.history import read_run
 from swarm.errors import LineageError
 from tests.command_line import tapestry
 from tests.long import LONG
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.tools.build.inputs import ROUNDS, MemberData, write_model_state_folder
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 
 @pytest.fixture(scope="module")
 def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return make_checkpoint(tmp_path_factory.mktemp("adopted") / "checkpoint")
+    return write_llama_checkpoint(tmp_path_factory.mktemp("adopted") / "checkpoint")
 
 
 @pytest.fixture(scope="module")

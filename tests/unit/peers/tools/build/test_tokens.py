@@ -8,7 +8,7 @@ from transformers import AutoTokenizer, LlamaConfig
 from peers.data.byte_tokens import SPECIAL
 from peers.data.tokenizer import copy_tokenizer
 from peers.models.reading import encoder, reading_of, write_tokenizer
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
 TEXTS = (
     "Plain words, and: a\ttab\nand a line.  Two spaces ",
@@ -60,7 +60,7 @@ def test_a_saved_tokenizer_still_reads_bytes(folder: Path, tmp_path: Path) -> No
 
 
 def test_build_uses_the_tokenizer_stored_with_its_base(tmp_path: Path) -> None:
-    checkpoint = make_checkpoint(tmp_path / "checkpoint")
+    checkpoint = write_llama_checkpoint(tmp_path / "checkpoint")
     base = tmp_path / "base"
     base.mkdir()
     copy_tokenizer(checkpoint, base)

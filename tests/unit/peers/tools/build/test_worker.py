@@ -40,8 +40,8 @@ from swarm.errors import DataError, ModelError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB, LONG, long_after
 from tests.simulated_device import KIND, Card, Machine
-from tests.unit.peers.models.checkpoints import make_checkpoint
-from tests.unit.peers.models.operations import Operations
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
+from tests.unit.peers.models.operations import OperationRecorder
 from tests.unit.peers.tools.build.inputs import MemberData
 from tests.unit.peers.tools.build.manifests import write_weights
 from tests.unit.peers.tools.build.sync_recorder import SyncRecorder
@@ -176,7 +176,7 @@ def test_an_adapter_warns_of_an_end_token_that_its_base_never_learnt(
 
 
 def test_builds_use_the_tokenizer_of_their_run(member: MemberData, tmp_path: Path) -> None:
-    checkpoint = make_checkpoint(tmp_path / "checkpoint")
+    checkpoint = write_llama_checkpoint(tmp_path / "checkpoint")
     settings = Settings(steps=STEPS, batch_size=2, sequence_length=64, learning_rate=1e-2)
     work = job(checkpoint, member, tmp_path / "out", settings=settings)
     ended, _ = told(work)
@@ -324,7 +324,7 @@ def test_stage_begun_in_fp16_resumes_in_bf16_and_keeps_float32_weights(
     checkpoint = tmp_path / CHECKPOINTS_FOLDER / "checkpoint-1"
     torch.save(torch.amp.GradScaler("cpu").state_dict(), checkpoint / "scaler.pt")  # as a GPU with fp16 leaves it
     checkpoints.register(checkpoint)
-    with Operations() as seen:
+    with OperationRecorder() as seen:
         ended, said = told(work)
     assert isinstance(ended, Done)
     assert ended.final_loss is not None

@@ -18,7 +18,7 @@ from swarm.charter.model import Model
 from swarm.corpora import frozen, model_files
 from tests.command_line import tapestry
 from tests.simulation import make_charter
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.tools.build.inputs import ROUNDS, simulate_run_into
 
 ORIGIN = f"acme/loom@{'a' * 40}"
@@ -26,7 +26,7 @@ ORIGIN = f"acme/loom@{'a' * 40}"
 
 def make_chat_model(folder: Path) -> Path:
     """The model has BOS, a chat template, generation settings and a licence."""
-    model = AutoModelForCausalLM.from_pretrained(make_checkpoint(folder), dtype=torch.bfloat16)
+    model = AutoModelForCausalLM.from_pretrained(write_llama_checkpoint(folder), dtype=torch.bfloat16)
     for path in list(folder.glob("model*")):
         path.unlink()
     model.save_pretrained(folder)

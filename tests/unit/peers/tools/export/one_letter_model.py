@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
-from tests.unit.peers.models.chat import CHATML, chat_tokenizer
+from tests.unit.peers.models.chat import CHATML, write_chat_tokenizer
 
 TURN_END, TURN_END_ID = "<|over|>", 4
 """llama.cpp would know <|im_end|> by its text."""
@@ -17,7 +17,9 @@ def write_one_letter_model(
     folder: Path, template: str = TEMPLATE, *, bos: bool = False, is_learnt: bool = True
 ) -> Path:
     """Writes "k" and the end of a turn again and again. Its settings name three other stop tokens."""
-    k = AutoTokenizer.from_pretrained(chat_tokenizer(folder, template, [TURN_END], bos=bos)).convert_tokens_to_ids("k")
+    k = AutoTokenizer.from_pretrained(
+        write_chat_tokenizer(folder, template, [TURN_END], bos=bos)
+    ).convert_tokens_to_ids("k")
     shape = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     torch.manual_seed(0)
     config = AutoConfig.for_model("llama", vocab_size=320, eos_token_id=[0, 8, 9], **shape)

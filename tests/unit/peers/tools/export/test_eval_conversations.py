@@ -15,8 +15,8 @@ from peers.models.reading import reading_of
 from peers.training.held_out import make_vote_scorer
 from swarm.diloco.ranks import ALONE
 from tests.unit.peers.data.conversation_files import conversation_row, write_json_lines
-from tests.unit.peers.models.chat import with_chat_template
-from tests.unit.peers.models.checkpoints import make_checkpoint
+from tests.unit.peers.models.chat import add_chat_template
+from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.tools.export.adopted_run import tapestry_json
 
 PAIRS = [("What holds the river?", "A naïve stone"), ("And the loom?", "Old thread"), ("Who?", "The stone")]
@@ -24,7 +24,7 @@ PAIRS = [("What holds the river?", "A naïve stone"), ("And the loom?", "Old thr
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return with_chat_template(make_checkpoint(tmp_path_factory.mktemp("chat") / "model"))
+    return add_chat_template(write_llama_checkpoint(tmp_path_factory.mktemp("chat") / "model"))
 
 
 @pytest.fixture

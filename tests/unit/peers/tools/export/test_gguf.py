@@ -124,7 +124,7 @@ def test_llama_cpp_computes_the_same_logits_from_bytes(tmp_path: Path, kind: str
     model = save_model(tmp_path, kind, settings)
     expected = model(torch.tensor([list(TEXT.encode())])).logits[0, -1].detach().numpy()
     tolerance = 0.1 if settings.get("dtype") == "bfloat16" else 0.01  # llama.cpp rounds activations to the dtype
-    np.testing.assert_allclose(llama_cpp.logits(converted(tmp_path), TEXT), expected, atol=tolerance)
+    np.testing.assert_allclose(llama_cpp.next_token_logits(converted(tmp_path), TEXT), expected, atol=tolerance)
 
 
 @LONG
@@ -143,7 +143,7 @@ def test_llama_cpp_computes_the_same_logits_from_bytes(tmp_path: Path, kind: str
 )
 def test_llama_cpp_makes_the_same_tokens(tmp_path: Path, make: Callable[[], Tokenizer], prompt: str) -> None:
     save_with(tmp_path, tokenizer := make())
-    assert llama_cpp.tokens(converted(tmp_path), prompt) == tokenizer.encode(prompt).ids
+    assert llama_cpp.tokenize(converted(tmp_path), prompt) == tokenizer.encode(prompt).ids
 
 
 @LONG
@@ -155,7 +155,7 @@ def test_llama_cpp_takes_the_tokenizer_of_corpus_pack(tmp_path: Path, size: int)
     folder = tmp_path / "packed/tokenizer"
     prompt = f"{PROMPT}<|endoftext|>a"
     save_model(folder, "llama", {"vocab_size": size})
-    assert llama_cpp.tokens(converted(folder), prompt) == AutoTokenizer.from_pretrained(folder).encode(prompt)
+    assert llama_cpp.tokenize(converted(folder), prompt) == AutoTokenizer.from_pretrained(folder).encode(prompt)
 
 
 @LONG
@@ -165,7 +165,7 @@ def test_a_real_model_writes_the_same_text(tmp_path: Path) -> None:
     write_gguf(folder, out, name="pythia")
     tokenizer = AutoTokenizer.from_pretrained(folder)
     prompt = "Licensed under the Apache License,"
-    assert llama_cpp.tokens(out, PROMPT) == tokenizer.encode(PROMPT)
+    assert llama_cpp.tokenize(out, PROMPT) == tokenizer.encode(PROMPT)
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     (written,) = model.generate(**tokenizer(prompt, return_tensors="pt"), max_new_tokens=8, do_sample=False)
     assert prompt + llama_cpp.complete(out, prompt, 8) == tokenizer.decode(written)

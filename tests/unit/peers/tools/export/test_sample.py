@@ -10,7 +10,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.command_line import tapestry
-from tests.unit.peers.models.chat import with_chat_template
+from tests.unit.peers.models.chat import add_chat_template
 from tests.unit.peers.tools.export.adopted_run import tapestry_json
 
 
@@ -59,7 +59,7 @@ def test_bad_input_names_the_remedy(words: list[str], cause: str, of_bytes: Path
 
 def test_an_answer_ends_with_the_token_that_ends_its_turn(exported: Path, tmp_path: Path) -> None:
     """A base model's settings name a different stop token. Here, the first token that it writes ends the turn."""
-    folder = with_chat_template(shutil.copytree(exported, tmp_path / "model"))
+    folder = add_chat_template(shutil.copytree(exported, tmp_path / "model"))
     argv = ("sample", folder, "Why <|end|>?", "--greedy", "--max-tokens", 8)
     before = tapestry_json(*argv)
     tokenizer: Any = AutoTokenizer.from_pretrained(folder)
@@ -72,7 +72,7 @@ def test_an_answer_ends_with_the_token_that_ends_its_turn(exported: Path, tmp_pa
     (folder / "tokenizer.json").write_text(json.dumps(saved | {"added_tokens": [*saved["added_tokens"], end]}))
     asked = (folder / "chat_template.jinja").read_text()
     closing = f"m.content + ({json.dumps(end['content'])} if m.role == 'assistant' else eos_token)"
-    with_chat_template(folder, asked.replace("m.content + eos_token", closing))
+    add_chat_template(folder, asked.replace("m.content + eos_token", closing))
     after = tapestry_json(*argv)
     assert after["prompt_tokens"] == before["prompt_tokens"]
     assert after["tokens"] == [first]

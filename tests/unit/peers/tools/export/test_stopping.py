@@ -20,7 +20,7 @@ from peers.tools.export.gguf_file import write_gguf
 from tests import llama_cpp
 from tests.command_line import tapestry
 from tests.long import LONG
-from tests.unit.peers.models.chat import chat_tokenizer
+from tests.unit.peers.models.chat import write_chat_tokenizer
 from tests.unit.peers.tools.export import adopted_run
 from tests.unit.peers.tools.export.adopted_run import tapestry_json, write_adopted_state_folder
 from tests.unit.peers.tools.export.one_letter_model import TEMPLATE, TURN_END, TURN_END_ID, write_one_letter_model
@@ -130,7 +130,7 @@ def test_found_warns_of_an_untrained_end_token_and_its_remedy_works(
 
 @pytest.mark.parametrize("kind", ["zeros", "mean", "twin"])
 def test_the_plain_template_is_advised_only_if_its_end_was_learnt(kind: str, tmp_path: Path) -> None:
-    chat_tokenizer(tmp_path, TEMPLATE, [TURN_END])
+    write_chat_tokenizer(tmp_path, TEMPLATE, [TURN_END])
     head_VD = 10 + torch.randn(3000, 32, generator=torch.Generator().manual_seed(0))  # all rows have a high cosine
     assert not end_token_warnings(tmp_path, head_VD, has_corpus=False)
     for token in (TURN_END_ID, 0):
