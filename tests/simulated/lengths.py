@@ -148,7 +148,7 @@ class Fleet:
         for number in range(len(self.sim.charter.genesis.peers)):
             await self.sim.start(number, trains=False)
 
-    async def run_rounds(self, count: int) -> None:
+    async def rounds(self, count: int) -> None:
         await self.sim.until_round(self.sim.committed(0) + count, 0, within_s=120 + 12 * ROUND_S * count)
 
     async def amend(self, **tables: Any) -> None:
@@ -181,7 +181,7 @@ class Phase:
     """Some rounds of the run."""
 
     name: str
-    run_rounds: int = 0
+    rounds: int = 0
     most_counted: int = 0
     """Peers in one round."""
     failed_attempts: int = 0
@@ -293,7 +293,7 @@ class EventfulRun:
         self._shares.clear()
         await self.fleet.set_trainers(steps, behind_nat)
         for _ in range(rounds):
-            await self.fleet.run_rounds(1)
+            await self.fleet.rounds(1)
             phase.most_counted = max(phase.most_counted, len(counted_peers(sim, 0)))
         await asyncio.sleep(1)
         seen = [event for peer in sim.peers.values() for event in peer.event_log]
