@@ -15,7 +15,7 @@ from peers.models.locate import resolve
 from tests.lab.packing.__main__ import MODEL, _packed
 from tests.lab.packing.texts import _rows
 from tests.summary import write_summary
-from tests.unit.peers.data.made_documents import docx_paragraph, make_docx, make_epub, make_mail, make_pdf
+from tests.unit.peers.data.sample_documents import docx_paragraph, make_docx, make_epub, make_mail, make_pdf
 
 BARS = {"cpu_s": 11, "peak_bytes": 1.25}
 """The most that ten times the data may take, as multiples."""

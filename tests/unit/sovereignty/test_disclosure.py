@@ -6,7 +6,7 @@ import pytest
 
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from tests.unit.peers.cli.command_line import run_audit
+from tests.unit.peers.cli.audit_command import run_audit
 from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger
 
 NONE_LEFT = "None of this machine's text has left"

@@ -12,7 +12,7 @@ from peers.data.chat.template import MAX_ANSWERS
 from peers.founding.turn_end import prepare_tokenizer
 from swarm.errors import ModelError
 from tests.long import example_count
-from tests.unit.peers.data.chat_models import MARKED, Model
+from tests.unit.peers.data.chat_encoder import MARKED, Model
 from tests.unit.peers.data.conversations import CALL, turns
 from tests.unit.peers.models.chat import CHATML, write_chat_tokenizer
 

@@ -11,7 +11,7 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 from peers.data.chat import Tokens
 from swarm.errors import ModelError
 from tests.long import LONG, lab_after
-from tests.unit.peers.data.chat_models import MARKED, Model
+from tests.unit.peers.data.chat_encoder import MARKED, Model
 from tests.unit.peers.data.trl_targets import (
     FOR_IMAGES,
     ROWS,

@@ -21,7 +21,6 @@ from peers.data.tokens import read_tokenizer
 from peers.privacy.examples import ExampleReader
 from tests.long import LONG
 from tests.unit.peers.data.interruptions import FULL, interrupted
-from tests.unit.peers.data.made_documents import label, make_pdf
 from tests.unit.peers.data.packing import (
     pack_corpus,
     read_all_files,
@@ -30,6 +29,7 @@ from tests.unit.peers.data.packing import (
     write_tokenizer,
 )
 from tests.unit.peers.data.preview import shown
+from tests.unit.peers.data.sample_documents import label, make_pdf
 
 ALL = 'files = ["*.txt", "*.jsonl", "*.pdf"]'
 

@@ -20,7 +20,9 @@ from peers.data.documents.mail import mails
 from peers.data.documents.pdf import pdf_text
 from peers.data.formats.remarks import Remarks
 from swarm.errors import DataError
-from tests.unit.peers.data.made_documents import (
+from tests.unit.peers.data.packing import pack_corpus, read_packed_texts, write_tokenizer
+from tests.unit.peers.data.preview import shown
+from tests.unit.peers.data.sample_documents import (
     SCAN,
     docx_paragraph,
     label,
@@ -31,8 +33,6 @@ from tests.unit.peers.data.made_documents import (
     make_pdf,
     make_zip,
 )
-from tests.unit.peers.data.packing import pack_corpus, read_packed_texts, write_tokenizer
-from tests.unit.peers.data.preview import shown
 
 TEXT = "Fähre\n\nFrom May on, the quay is open."
 TITLE, BODY = TEXT.split("\n\n")

@@ -9,7 +9,7 @@ import pytest
 from swarm.sovereignty import statements
 from tests.governing import change_charter
 from tests.simulation import CREATED_S, make_charter
-from tests.unit.peers.cli.command_line import run_audit
+from tests.unit.peers.cli.audit_command import run_audit
 from tests.unit.peers.tools.lineage.state_folders import write_state_folder
 from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger
 
