@@ -76,7 +76,7 @@ class Credentials:
         admission: Literal["member", "mixed"] = "member",
     ) -> None:
         from peers.models.initial_state import initial_state
-        from tests.state0 import write_initial_weights
+        from tests.initial_weights import write_initial_weights
 
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder

@@ -13,7 +13,7 @@ from tests.processes.commands import Peer, RunningCommand, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
 from tests.unit.peers.data.conversation_files import conversation_row, numbered_conversations, write_json_lines
-from tests.unit.peers.models.chat import add_chat_template
+from tests.unit.peers.models.chat_tokenizers import add_chat_template
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
 

@@ -19,7 +19,7 @@ from tests.long import LAB
 from tests.processes.commands import Peer, RunningCommand, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
-from tests.unit.peers.models.chat import add_chat_template
+from tests.unit.peers.models.chat_tokenizers import add_chat_template
 from tests.unit.peers.models.checkpoints import random_sentences, write_llama_checkpoint
 
 COUNTRIES = ("DE", "FR", "ES")

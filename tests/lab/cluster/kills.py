@@ -28,7 +28,7 @@ from benchmarks.harness import current_commit, fingerprint, print_progress, to_j
 from peers.cluster import job, shared_files
 from swarm.charter.manifest import Training
 from swarm.node.training.messages import UpdateMade
-from tests.unit.peers.gateway.site import TIMEOUT_S, ScriptedNode, describe_tensors
+from tests.unit.peers.gateway.scripted_node import TIMEOUT_S, ScriptedNode, describe_tensors
 
 ROWS = 15
 COLUMNS = 16_384
@@ -68,7 +68,7 @@ def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> 
 def measure(folder: Path, kills: int) -> dict[str, Any]:
     context = multiprocessing.get_context("forkserver")
     draws = random.Random(SEED)
-    context.set_forkserver_preload(["benchmarks.harness", "tests.unit.peers.gateway.site"])
+    context.set_forkserver_preload(["benchmarks.harness", "tests.unit.peers.gateway.scripted_node"])
     steps = context.RawValue("i")
     fatal = context.RawValue("i")
     moments = Counter[str]()

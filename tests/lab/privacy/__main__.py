@@ -34,7 +34,7 @@ from tests.lab.consortium.conversations import MEMBERS, Member, Pair, fetch_conv
 from tests.lab.privacy.study import Study
 from tests.processes.commands import run_json
 from tests.summary import write_summary
-from tests.unit.peers.models.chat import add_chat_template
+from tests.unit.peers.models.chat_tokenizers import add_chat_template
 
 MODEL = "EleutherAI/pythia-14m"
 RANK = 8

@@ -18,9 +18,9 @@ from swarm.charter import files, passport, signing
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
 from swarm.identity.key import Identity
+from tests.initial_weights import write_initial_weights
 from tests.lab.continued.peers import typed
 from tests.lab.continued.texts import write_texts
-from tests.state0 import write_initial_weights
 
 PEERS = 4
 LINKS_MBIT = (20, 100)

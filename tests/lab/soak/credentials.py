@@ -16,9 +16,9 @@ from swarm.clock import unix_s
 from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from tests.initial_weights import write_initial_weights
 from tests.processes.commands import run_as_process
 from tests.processes.credentials import DAY_S, TINY_MODEL, write_labelled_text
-from tests.state0 import write_initial_weights
 
 REGIONS = {"eu": "DE", "asia": "JP"}
 MEMBERS = ("ada", "bo", "cy", "dee")

@@ -13,7 +13,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks.harness import fingerprint
 from tests.summary import write_summary
-from tests.unit.peers.cluster.scripted import (
+from tests.unit.peers.cluster.scripted_gateway import (
     BATCH_SIZE,
     SEQUENCE_LENGTH,
     ScriptedGateway,

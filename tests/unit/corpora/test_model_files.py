@@ -11,7 +11,7 @@ from swarm.chain.run import Run
 from swarm.corpora import model_files
 from swarm.errors import ModelError
 from swarm.sovereignty.permit import Kind
-from tests.state0 import write_initial_weights
+from tests.initial_weights import write_initial_weights
 from tests.unit.corpora.corpus_swarm import CorpusSwarm, make_random_corpus
 
 FILES = {"tokenizer.json": b"t" * 1_500_000, "LICENSE": b"Keep it.", "NOTICE": b"", "more/tools.jinja": b"{{ x }}"}

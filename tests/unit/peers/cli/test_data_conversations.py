@@ -6,7 +6,7 @@ from pathlib import Path
 from peers.data.policy_help import suggested_policy
 from tests.unit.peers.data.conversations import turns, written
 from tests.unit.peers.data.data_folder import fill, run
-from tests.unit.peers.models.chat import write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 
 _LISTS = (turns("1", "2"), turns("3"), turns("4" * 40, "5"), turns("6", "7", "8", "9" * 40))
 CHATS = written([{"messages": each} for each in _LISTS], "a.jsonl").getvalue()

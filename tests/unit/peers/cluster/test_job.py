@@ -27,8 +27,8 @@ from peers.cluster.ranks import OrderError
 from peers.models.mapped import DTYPE_NAMES
 from swarm.diloco.hyperparameters import apply_outer_step_limits
 from tests.source_files import read
-from tests.unit.peers.cluster.scripted import ScriptedGateway, assert_same_bits
-from tests.unit.peers.cluster.toy import Toy
+from tests.unit.peers.cluster.scripted_gateway import ScriptedGateway, assert_same_bits
+from tests.unit.peers.cluster.toy_model import Toy
 
 SHAPES = {name: each.shape for name, each in Toy().checkpoint().items()}
 TRAIN = {"first_step": 0, "weight_decay_share": 1.0, "most_lag": None}

@@ -10,7 +10,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from peers.training.muon import Muon
 from tests.long import LONG, lab_after
-from tests.unit.peers.cluster.scripted import (
+from tests.unit.peers.cluster.scripted_gateway import (
     BATCH_SIZE,
     SEQUENCE_LENGTH,
     ScriptedGateway,
@@ -20,12 +20,12 @@ from tests.unit.peers.cluster.scripted import (
     job_launcher,
     select_rows,
 )
-from tests.unit.peers.cluster.toy import Toy
+from tests.unit.peers.cluster.toy_model import Toy
 
 
 @pytest.fixture(scope="module")
 def start() -> Iterator[StartJob]:
-    with job_launcher("tests/unit/peers/cluster/jobs.py") as start:
+    with job_launcher("tests/unit/peers/cluster/mesh_jobs.py") as start:
         yield start
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from tokenizers import Tokenizer
 
 from peers.data.chat import ChatTemplate, Conversation, ConversationTally, Tokens, conversation_of
-from tests.unit.peers.models.chat import CHATML
+from tests.unit.peers.models.chat_tokenizers import CHATML
 
 MARKED = CHATML.replace(
     "{{ '<|im_start|>' + m.role + '\\n' + m.content + '<|im_end|>\\n' }}",

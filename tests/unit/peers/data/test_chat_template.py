@@ -14,7 +14,7 @@ from swarm.errors import ModelError
 from tests.long import example_count
 from tests.unit.peers.data.chat_encoder import MARKED, Model
 from tests.unit.peers.data.conversations import CALL, turns
-from tests.unit.peers.models.chat import CHATML, write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import CHATML, write_chat_tokenizer
 
 END = "<|im_end|>"
 _EACH = "{% for m in messages %}"

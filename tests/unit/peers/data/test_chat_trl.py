@@ -23,7 +23,7 @@ from tests.unit.peers.data.trl_targets import (
     summarise,
     tokenizer_for,
 )
-from tests.unit.peers.models.chat import CHATML, write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import CHATML, write_chat_tokenizer
 
 pytestmark = LONG
 TRL_TARGETS = json.loads(TARGETS_FILE.read_text())

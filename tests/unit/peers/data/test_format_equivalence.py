@@ -24,7 +24,7 @@ from swarm.errors import DataError
 from tests.long import LONG, example_count
 from tests.unit.peers.data.container_templates import SHOWS_ALL
 from tests.unit.peers.data.conversations import NAMES, Row, read, said, turns, written
-from tests.unit.peers.models.chat import write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 
 _PIECES = ("a", "Zoë", " ", "\n", '"', "'", ",", "\\", "}\n {", "[{", "漢", "🙂", "None", "\t", "/", "array(", ";")
 _LAYOUTS = ("alpaca", "faq", "numbers", "marks", "calls", "parts", "chosen", "lists")

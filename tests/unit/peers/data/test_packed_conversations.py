@@ -32,7 +32,7 @@ from swarm.errors import DataError
 from swarm.versioning import serialization
 from tests.unit.peers.data.conversation_files import conversation_row, numbered_conversations, write_json_lines
 from tests.unit.peers.data.packing import invoke_pack, pack_corpus, read_all_files
-from tests.unit.peers.models.chat import write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 
 COUNT = 200
 LENGTH = 96

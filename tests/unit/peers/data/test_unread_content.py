@@ -19,7 +19,7 @@ from tests.long import example_count
 from tests.unit.peers.data.container_templates import SHOWS_ALL
 from tests.unit.peers.data.conversations import CALL, Row, said, turns, written
 from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
-from tests.unit.peers.models.chat import CHATML, write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import CHATML, write_chat_tokenizer
 
 Q, A = turns("q", "a")
 TOOL = {"name": "add", "parameters": {"type": "object"}}

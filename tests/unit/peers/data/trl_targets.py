@@ -22,7 +22,7 @@ from jinja2 import TemplateError
 from transformers import AutoTokenizer
 
 from tests.unit.peers.data.conversations import CALL, turns
-from tests.unit.peers.models.chat import write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 
 TARGETS_FILE = Path(__file__).with_suffix(".json")
 FOLDER = Path(str(files("trl") / "chat_templates"))

@@ -18,7 +18,7 @@ from tests.unit.peers.data.packing import (
     read_packed_texts,
     write_tokenizer,
 )
-from tests.unit.peers.models.chat import write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 from tests.unit.peers.models.stand_in_hub import COMMIT, DATASET, StandInHub, stand_in_hub
 
 AT = f"hf://datasets/{DATASET}"

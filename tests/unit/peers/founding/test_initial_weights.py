@@ -13,7 +13,7 @@ from swarm.charter.manifest import AdamW, Nesterov, Outer, Reduce
 from swarm.errors import StateError
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
-from tests.state0 import write_initial_weights
+from tests.initial_weights import write_initial_weights
 
 CONFIG = json.dumps(
     {

@@ -42,7 +42,7 @@ from swarm.node.training.messages import (
 )
 from tests.processes.commands import wait_for
 from tests.processes.credentials import TINY_MODEL
-from tests.unit.peers.gateway.site import TIMEOUT_S, ScriptedNode, ThreadedJob, describe_tensors
+from tests.unit.peers.gateway.scripted_node import TIMEOUT_S, ScriptedNode, ThreadedJob, describe_tensors
 
 TENSORS = describe_tensors({"bias": (30,), "weight": (30, 7)})
 TRAINING = Training(inner_steps=2)

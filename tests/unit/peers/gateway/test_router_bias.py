@@ -27,7 +27,7 @@ from swarm.node.training.messages import TrainerHello
 from tests.long import LONG
 from tests.processes.commands import run_json
 from tests.unit.diloco.fake_node import FakeNode
-from tests.unit.peers.gateway.site import ScriptedNode, ThreadedJob
+from tests.unit.peers.gateway.scripted_node import ScriptedNode, ThreadedJob
 from tests.unit.peers.models.architectures import TINY_CONFIGS, write_tiny_checkpoint
 
 BIAS = "model.layers.1.mlp.gate.e_score_correction_bias"

@@ -15,7 +15,7 @@ from peers.models.model import build
 from peers.models.packing import within_documents
 from tests.long import LONG, lab_after
 from tests.unit.peers.models.architectures import EOS, TINY_CONFIGS
-from tests.unit.peers.models.flash import imitated_flash
+from tests.unit.peers.models.fake_flash_attention import imitated_flash
 from tests.unit.peers.models.operations import OperationRecorder, compile_loss, loss_and_gradients, max_relative_error
 
 GROUPED = TINY_CONFIGS["qwen3"] | {"num_key_value_heads": 1}

@@ -20,7 +20,7 @@ from swarm.corpora import model_files
 from swarm.identity.key import Identity
 from tests.command_line import tapestry
 from tests.unit.peers.models.architectures import BOS, EOS, TINY_CONFIGS, write_tiny_checkpoint
-from tests.unit.peers.models.chat import CHATML, add_chat_template
+from tests.unit.peers.models.chat_tokenizers import CHATML, add_chat_template
 
 FOUND = ("found", "run", "--name", "x", "--open")
 ADOPT = ("--adopt", "model")

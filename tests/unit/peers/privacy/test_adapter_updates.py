@@ -29,7 +29,7 @@ from tests.command_line import tapestry
 from tests.lab.privacy.sums import SecureMeans
 from tests.long import LONG
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
-from tests.unit.peers.privacy.fixed import fixed_entropy
+from tests.unit.peers.privacy.fixed_entropy import fixed_entropy
 
 ROUNDS, PRIVATE = 3, 3
 """The fourth member adds noise."""

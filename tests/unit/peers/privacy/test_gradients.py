@@ -27,7 +27,7 @@ from swarm.sovereignty.privacy import Budget
 from swarm.vector.flatten import trained_parameters
 from tests.long import LONG
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
-from tests.unit.peers.privacy.fixed import fixed_entropy
+from tests.unit.peers.privacy.fixed_entropy import fixed_entropy
 
 LLAMA = {
     "model_type": "llama",

@@ -10,7 +10,7 @@ from peers.data.gather import DataFile, gather
 from peers.privacy.examples import PoissonSampler, find_examples, round_down_count, sample_rate
 from peers.privacy.keystream import KEY_BYTES, NONCE_BYTES, Keystream
 from swarm.errors import DataError
-from tests.unit.peers.privacy.fixed import fixed_entropy
+from tests.unit.peers.privacy.fixed_entropy import fixed_entropy
 
 L = 7
 

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
-from tests.unit.peers.models.chat import CHATML, write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import CHATML, write_chat_tokenizer
 
 TURN_END, TURN_END_ID = "<|over|>", 4
 """llama.cpp would know <|im_end|> by its text."""

@@ -15,7 +15,7 @@ from peers.models.reading import reading_of
 from peers.training.held_out import make_vote_scorer
 from swarm.diloco.ranks import ALONE
 from tests.unit.peers.data.conversation_files import conversation_row, write_json_lines
-from tests.unit.peers.models.chat import add_chat_template
+from tests.unit.peers.models.chat_tokenizers import add_chat_template
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.tools.export.adopted_run import tapestry_json
 

@@ -10,7 +10,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.command_line import tapestry
-from tests.unit.peers.models.chat import add_chat_template
+from tests.unit.peers.models.chat_tokenizers import add_chat_template
 from tests.unit.peers.tools.export.adopted_run import tapestry_json
 
 

@@ -20,7 +20,7 @@ from peers.tools.export.gguf_file import write_gguf
 from tests import llama_cpp
 from tests.command_line import tapestry
 from tests.long import LONG
-from tests.unit.peers.models.chat import write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 from tests.unit.peers.tools.export import adopted_run
 from tests.unit.peers.tools.export.adopted_run import tapestry_json, write_adopted_state_folder
 from tests.unit.peers.tools.export.one_letter_model import TEMPLATE, TURN_END, TURN_END_ID, write_one_letter_model

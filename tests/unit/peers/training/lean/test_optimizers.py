@@ -15,7 +15,7 @@ from peers.training.lean.stepping import GradientSums
 from peers.training.lean.weights import make_lean
 from swarm.charter.manifest import Training
 from swarm.vector import corrected
-from tests.unit.peers.training.lean.common import distance, made, step_randomly, training_with, weights_of
+from tests.unit.peers.training.lean.small_models import distance, made, step_randomly, training_with, weights_of
 
 MIXTURE = {"model_type": "mixtral", "num_local_experts": 3}
 

@@ -15,7 +15,7 @@ from peers.training.state import forms
 from peers.training.state.files import STATE_FILE
 from peers.training.state.inner_state import InnerState
 from tests.long import LONG
-from tests.unit.peers.training.lean.common import distance, made, step_randomly, training_with, weights_of
+from tests.unit.peers.training.lean.small_models import distance, made, step_randomly, training_with, weights_of
 
 FORMS = ("full", "8bit", "lean")
 

@@ -13,7 +13,7 @@ from peers.training.lean.weights import is_lean, make_lean
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter.manifest import Recipe, Training
 from tests.long import long_after
-from tests.unit.peers.training.lean.common import LLAMA, distance, first_moments_of, training_with, weights_of
+from tests.unit.peers.training.lean.small_models import LLAMA, distance, first_moments_of, training_with, weights_of
 
 TOKENS_BL = torch.randint(40, (2, 17), generator=torch.Generator().manual_seed(0))
 NO_DROPOUT = {"resid_pdrop": 0, "embd_pdrop": 0, "attn_pdrop": 0}

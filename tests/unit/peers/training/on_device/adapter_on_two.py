@@ -8,7 +8,7 @@ from simulated_device import kernels
 from peers.machine.accelerator import cpu
 from peers.machine.trainer_memory import AdapterLayout
 from peers.training.parallel import connect_ranks, rank_and_world_size, start_devices
-from tests.unit.peers.training.on_device.common import TOKENS_BL, adapter_step_on, distance, flat
+from tests.unit.peers.training.on_device.simulated_card import TOKENS_BL, adapter_step_on, distance, flat
 
 RANKS = connect_ranks("sim", *rank_and_world_size())
 CARDS: Any = start_devices("sim", RANKS)

@@ -22,7 +22,7 @@ from swarm.diloco.inner_steps import InnerSteps
 from swarm.diloco.scoring import temporarily_load
 from swarm.vector.flatten import named_parameters, tensor_spans
 from tests.unit.diloco.fake_node import flatten_weights
-from tests.unit.peers.training.lean.common import (
+from tests.unit.peers.training.lean.small_models import (
     LLAMA,
     distance,
     first_moments_of,
@@ -31,7 +31,7 @@ from tests.unit.peers.training.lean.common import (
     training_with,
     weights_of,
 )
-from tests.unit.peers.training.on_device.common import TOKENS_BL, extra_bytes, failing, leave
+from tests.unit.peers.training.on_device.simulated_card import TOKENS_BL, extra_bytes, failing, leave
 
 CARD = probe("sim")
 TOKENS = TOKENS_BL[:2, :17]

@@ -17,8 +17,8 @@ from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.training.messages import Base
 from swarm.vector import corrected
 from tests.unit.diloco.fake_node import FakeNode, flatten_weights
-from tests.unit.peers.training.lean.common import distance, first_moments_of, training_with, weights_of
-from tests.unit.peers.training.on_device.common import MODEL, TRAINING, failing, flat, step_on
+from tests.unit.peers.training.lean.small_models import distance, first_moments_of, training_with, weights_of
+from tests.unit.peers.training.on_device.simulated_card import MODEL, TRAINING, failing, flat, step_on
 from tests.unit.peers.training.on_device.two_cards import CARDS, OURS_BL, PARTS, RANKS, on_second
 
 LEAN = StepOptions(ranks=RANKS, memory_mode="lean")

@@ -39,7 +39,7 @@ from swarm.diloco.ranks import ALONE
 from swarm.node.training.messages import Release, Released, Score, Scored, TrainerHello, Warned
 from swarm.sovereignty.privacy import Budget
 from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
-from tests.unit.peers.training.on_device.common import (
+from tests.unit.peers.training.on_device.simulated_card import (
     MODEL,
     TOKENS_BL,
     TRAINING,

@@ -31,7 +31,7 @@ from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
 from swarm.node.training.messages import TrainerHello
 from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights
-from tests.unit.peers.training.on_device.common import (
+from tests.unit.peers.training.on_device.simulated_card import (
     MODEL,
     TOKENS_BL,
     TRAINING,

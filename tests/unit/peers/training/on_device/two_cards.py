@@ -27,7 +27,7 @@ from swarm.charter.manifest import Recipe
 from swarm.diloco.parameters import drop_gathered_weights
 from swarm.diloco.ranks import ALONE, Ranks
 from tests.long import IS_THOROUGH
-from tests.unit.peers.training.on_device.common import (
+from tests.unit.peers.training.on_device.simulated_card import (
     TOKENS_BL,
     TRAINING,
     distance,

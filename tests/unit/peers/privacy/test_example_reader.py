@@ -15,7 +15,7 @@ from peers.data.tokens import read_tokenizer
 from peers.privacy.examples import BYTES_PER_TOKEN, ExampleReader, Examples
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.policy import Unit
-from tests.unit.peers.models.chat import write_chat_tokenizer
+from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 
 L = 40
 END = 0

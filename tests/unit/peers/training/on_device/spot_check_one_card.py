@@ -15,7 +15,7 @@ from peers.training.step import StepOptions
 from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.node.spot_checks.trainer_side import SpotCheck, SpotCheckFiles, chunk_slices
-from tests.unit.peers.training.on_device.common import TOKENS_BL, TRAINING, failing, step_on
+from tests.unit.peers.training.on_device.simulated_card import TOKENS_BL, TRAINING, failing, step_on
 
 
 def test_spot_check_matches_the_cpu_and_is_dropped_when_out_of_memory(tmp_path: Path) -> None:
