@@ -1,7 +1,7 @@
 """A whole swarm in one process under virtual time: real engines, made-up trainers, the in-memory network.
 
 A test describes what happens to the network; `Simulation` runs it, and `check` demands what
-tests/simulated/chaos/checks.py lists.
+tests/simulated/chaos/invariants.py lists.
 """
 
 import asyncio
@@ -61,9 +61,9 @@ from swarm.storage.resume import initial_outer_state, initial_state_leaves
 from swarm.storage.stored_chain import Archive, StoredChain
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid, Readable
-from tests.simulated.chaos.checks import check_all
-from tests.simulated.chaos.chunks import StrictStores
 from tests.simulated.chaos.disk import Disk, Mount
+from tests.simulated.chaos.invariants import check_all
+from tests.simulated.chaos.strict_chunk_stores import StrictStores
 
 CREATED_S = 1_750_000_000
 ELEMENTS = 3000

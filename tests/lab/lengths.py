@@ -1,6 +1,6 @@
 """The checks of owners' means, on real pseudo-gradients: `python -m tests.lab.lengths`.
 
-Two tiny transformers learn fortunes from scratch, through the story of `tests/simulated/lengths.py`: one with pythia's
+Two tiny transformers learn fortunes from scratch, through the story of `tests/simulated/update_lengths.py`: one with pythia's
 vocabulary, and one with bytes. Peers read German or Russian, and the one with rare tokens Chinese. Fails if an honest
 run loses an attempt or a mean, or if a negated, noisy or halved mean would pass. Needs `apt-get`, the Hugging Face hub
 and 4 GB of memory.
@@ -27,7 +27,7 @@ from peers.models.model import load_vector
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Vector
 from tests.lab.languages.updates import MODEL, fortunes
-from tests.simulated.lengths import RARE_TOKENS_PEER, STEP_TOKENS, EventfulRun, Fleet, Phase, spoilt_copies
+from tests.simulated.update_lengths import RARE_TOKENS_PEER, STEP_TOKENS, EventfulRun, Fleet, Phase, spoilt_copies
 from tests.summary import write_summary
 
 _SIZES = {"intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}

@@ -17,7 +17,7 @@ from swarm.observer.entrance import Entrance
 from swarm.observer.rollback import Rollback
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
-from tests.simulated.home import round_context
+from tests.simulated.swarm_helpers import round_context
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 
 FOUNDER = 99

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulated.acceptance.papers import GatedPeer, open_gated_peer
+from tests.simulated.acceptance.gated_peer import GatedPeer, open_gated_peer
 
 Opener = Callable[..., GatedPeer]
 

@@ -19,7 +19,7 @@ from swarm.sovereignty.permit import Decision, Denied
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.privacy import Receipt, Spent, budget_of
 from swarm.vector.grid import Grid
-from tests.simulated.acceptance.papers import NEAR, dataset_table, write_data_folder
+from tests.simulated.acceptance.gated_peer import NEAR, dataset_table, write_data_folder
 from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger, forge_ledger
 
 JOIN = f"/ip4/127.0.0.1/tcp/1/p2p/{NEAR}"

@@ -27,7 +27,7 @@ from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
 from tests.simulated.acceptance.conftest import Opener
-from tests.simulated.acceptance.papers import (
+from tests.simulated.acceptance.gated_peer import (
     AT_S,
     FAR,
     NEAR,

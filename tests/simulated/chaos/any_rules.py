@@ -31,7 +31,7 @@ from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
-from tests.simulated.chaos import checks
+from tests.simulated.chaos import invariants
 from tests.simulated.chaos.faults import MORE_ROUNDS, WITNESS, TimedSchedule
 from tests.simulated.chaos.seeds import Outcome
 from tests.simulated.chaos.shapes import Shape
@@ -152,7 +152,7 @@ class AnyRulesSchedule(TimedSchedule):
 
     def check(self) -> None:
         sim = self.sim
-        checks.check_bugs(sim)
+        invariants.check_bugs(sim)
         chains = [
             [decided for _, decided in walk_stored_chain(sim.run_info, peer.store.load_record)]
             for number, peer in sim.peers.items()
@@ -161,7 +161,7 @@ class AnyRulesSchedule(TimedSchedule):
         longest = max(chains, key=len)
         for chain in chains:
             assert [each.digest for each in chain] == [each.digest for each in longest[: len(chain)]], "two chains"
-        checks.check_replay(sim, longest)
+        invariants.check_replay(sim, longest)
         if self.quorum == "available":
             return
         _check_one_record(sim)

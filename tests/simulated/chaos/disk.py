@@ -14,7 +14,7 @@ import msgspec
 from swarm.round.acceptor import AcceptorState
 from swarm.storage.memory_store import MemoryStore
 from swarm.vector.grid import Readable
-from tests.simulated.chaos.chunks import StrictStores
+from tests.simulated.chaos.strict_chunk_stores import StrictStores
 
 
 @dataclass

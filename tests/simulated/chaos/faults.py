@@ -29,11 +29,11 @@ from swarm.net import wire
 from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.faulty_owner import faulty_owners
 from tests.simulated.chaos.chains import is_whole, last_round, voter_set_after
-from tests.simulated.chaos.checks import check_bugs, check_slots
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
+from tests.simulated.chaos.invariants import check_bugs, check_slots
 from tests.simulated.chaos.seeds import Outcome, extend_digest
 from tests.simulated.chaos.shapes import JURISDICTIONS, Shape
-from tests.simulated.home import flip_bit, narrow_broadcast_tree
+from tests.simulated.swarm_helpers import flip_bit, narrow_broadcast_tree
 from tests.simulation import Simulation, peer_identity, with_timed_rounds
 
 WITNESS = 9

@@ -3,7 +3,7 @@
 from swarm import events
 from swarm.reduce.mean_limiting import rms_of
 from swarm.storage.stored_chain import Archive
-from tests.simulated.home import round_context
+from tests.simulated.swarm_helpers import round_context
 from tests.simulation import Simulation
 
 

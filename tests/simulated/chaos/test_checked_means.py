@@ -20,7 +20,7 @@ from tests.faulty_owner import OwnerFault, faulty_owners
 from tests.long import LONG
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners
 from tests.simulated.chaos.victims import victim
-from tests.simulated.home import (
+from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,

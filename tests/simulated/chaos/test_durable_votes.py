@@ -11,7 +11,7 @@ from swarm.chain.records import value_digest
 from swarm.net import wire
 from swarm.round.acceptor import Acceptor
 from swarm.round.lead import Leader
-from tests.simulated.home import round_context
+from tests.simulated.swarm_helpers import round_context
 from tests.simulation import Simulation, make_charter
 
 PEERS = 3

@@ -18,8 +18,8 @@ from swarm.charter.manifest import Admission, Charter, Quorum
 from swarm.node.training.update_states import PARTITIONED
 from swarm.sync.forks import weight_of
 from tests.long import LONG, lab_after
-from tests.simulated.chaos.checks import check_bugs
-from tests.simulated.home import wait_until
+from tests.simulated.chaos.invariants import check_bugs
+from tests.simulated.swarm_helpers import wait_until
 from tests.simulation import Simulation, make_charter, peer_identity
 
 IDS = tuple(peer_identity(number).peer_id for number in range(8))

@@ -16,7 +16,7 @@ from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
 from swarm.sovereignty.privacy import Spent
 from tests.long import LONG
-from tests.simulated.home import (
+from tests.simulated.swarm_helpers import (
     counted_peers,
     finish_and_check,
     round_context,

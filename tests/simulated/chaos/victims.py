@@ -1,6 +1,6 @@
 """Chooses the peer that a fault strikes."""
 
-from tests.simulated.home import round_context
+from tests.simulated.swarm_helpers import round_context
 from tests.simulation import Simulation
 
 

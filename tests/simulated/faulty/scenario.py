@@ -22,9 +22,9 @@ from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.round.lead import Leader
 from swarm.storage.head import Head
-from tests.simulated.chaos.checks import check_bugs
+from tests.simulated.chaos.invariants import check_bugs
 from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter, shrink_charter
-from tests.simulated.home import round_context, voting_peers
+from tests.simulated.swarm_helpers import round_context, voting_peers
 from tests.simulation import FakeTrainer, Simulation
 
 UPDATE_RMS = 0.01

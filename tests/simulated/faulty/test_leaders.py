@@ -19,7 +19,7 @@ from swarm.round.outcome import AttemptError
 from swarm.storage.tokens import count_tokens
 from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter
 from tests.simulated.faulty.scenario import KINDS, UNSOLVED, Play, Scenario, unsolved
-from tests.simulated.home import voting_peers
+from tests.simulated.swarm_helpers import voting_peers
 from tests.simulation import peer_identity
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from swarm.chain.restarts import ballot_term
 from swarm.charter.restart import Restart
 from swarm.storage.history import History
-from tests.simulated.home import counted_peers
+from tests.simulated.swarm_helpers import counted_peers
 from tests.simulation import Simulation
 
 _PLENTY_BYTES = 10**9

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 from swarm.charter.manifest import Corpus
-from tests.simulated.home import round_context
+from tests.simulated.swarm_helpers import round_context
 from tests.simulation import Simulation
 
 TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))

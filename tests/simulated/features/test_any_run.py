@@ -28,12 +28,12 @@ from swarm.storage.head import Head
 from swarm.storage.stored_chain import load_restarts
 from swarm.telemetry.warnings import not_upgraded
 from tests.long import LONG
-from tests.simulated.chaos.checks import check_bugs, check_records, check_replay
 from tests.simulated.chaos.interrupt import say_goodbye
+from tests.simulated.chaos.invariants import check_bugs, check_records, check_replay
 from tests.simulated.chaos.secure_tap import SecureSumTap, track_spent_updates
 from tests.simulated.features.secure_runs import rounds_of_updates, secure
-from tests.simulated.home import counted_peers, finish_and_check, round_context, voting_peers, wait_until
 from tests.simulated.steering import FOUNDER, begin_rollback, roll_back, run_as_member, sign_as_founder
+from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, voting_peers, wait_until
 from tests.simulation import CREATED_S, FakeTrainer, Simulation, make_charter, peer_identity, with_timed_rounds
 
 MEMBERS = (0, 1, 2)

@@ -13,7 +13,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
 from swarm.net import wire
 from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_SOURCES, choose_sources
-from tests.simulated.home import counted_peers, finish_and_check, round_context, start_timed_run, wait_until
+from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, start_timed_run, wait_until
 from tests.simulation import Simulation, make_charter, peer_identity, with_timed_rounds
 
 CHUNKS = 32

@@ -15,7 +15,7 @@ from swarm.charter.manifest import Charter, Quorum
 from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError
 from swarm.round.followers import group_by_address
-from tests.simulated.home import ROUND_S, finish_and_check, run_more_rounds, start_timed_run, voting_peers
+from tests.simulated.swarm_helpers import ROUND_S, finish_and_check, run_more_rounds, start_timed_run, voting_peers
 from tests.simulation import REGIONS, make_charter, with_timed_rounds
 from tests.unit.chain.committee_rosters import roster_of
 

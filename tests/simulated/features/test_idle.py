@@ -12,7 +12,7 @@ from swarm import events
 from swarm.charter.manifest import MEASURED_DEADLINES, SecureSum
 from tests.long import LONG, lab_after
 from tests.simulated.features.secure_runs import rounds_of_updates
-from tests.simulated.home import finish_and_check, wait_until
+from tests.simulated.swarm_helpers import finish_and_check, wait_until
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 
 

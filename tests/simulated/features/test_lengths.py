@@ -21,8 +21,8 @@ from swarm.vector.grid import Vector
 from tests.faulty_owner import faulty_owners
 from tests.long import LAB, LONG
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners, result_lengths
-from tests.simulated.home import counted_peers, finish_and_check, round_context
-from tests.simulated.lengths import FRAGMENTS, INNER_LR, EventfulRun, Fleet, ModelFreeLearner
+from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context
+from tests.simulated.update_lengths import FRAGMENTS, INNER_LR, EventfulRun, Fleet, ModelFreeLearner
 from tests.simulation import FakeTrainer, Simulation, make_charter
 
 ELEMENTS = 4096
@@ -65,7 +65,7 @@ def test_honest_run_with_an_idle_contiguous_fragment_stays_within_the_limits(mon
         phases = await EventfulRun(fleet, crowd=6).play()
         assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
 
-    monkeypatch.setattr("tests.simulated.lengths.with_needs", contiguous)
+    monkeypatch.setattr("tests.simulated.update_lengths.with_needs", contiguous)
     with memoised():
         run_virtual(main())
 
@@ -156,7 +156,7 @@ def test_model_still_learns_with_six_broken_and_five_honest_peers(kinds: str) ->
 
 def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     """In a run without inner products, which would stop it much earlier."""
-    monkeypatch.setattr("tests.simulated.lengths.Mean", lambda **_: Mean(guarded=True))
+    monkeypatch.setattr("tests.simulated.update_lengths.Mean", lambda **_: Mean(guarded=True))
 
     async def main() -> None:
         fleet = Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)

@@ -10,7 +10,7 @@ from swarm.charter.manifest import Data
 from tests.long import LONG
 from tests.simulated.features.observed_swarm import Watched
 from tests.simulated.features.scoring import TEXT, score
-from tests.simulated.home import ROUND_S, finish_and_check, run_more_rounds
+from tests.simulated.swarm_helpers import ROUND_S, finish_and_check, run_more_rounds
 from tests.simulation import Simulation, make_charter, with_timed_rounds
 
 

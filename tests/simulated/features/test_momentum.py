@@ -16,9 +16,10 @@ from swarm.storage.tokens import TokensOnRecord
 from swarm.vector.outer import OuterStep
 from tests.governing import make_amendment
 from tests.long import LONG
-from tests.simulated.chaos.checks import check_bugs, check_replay
+from tests.simulated.chaos.invariants import check_bugs, check_replay
 from tests.simulated.chaos.quality_votes import falling_loss, quality_charter, start_scoring_swarm
-from tests.simulated.home import (
+from tests.simulated.steering import roll_back
+from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,
@@ -27,7 +28,6 @@ from tests.simulated.home import (
     start_timed_run,
     wait_until,
 )
-from tests.simulated.steering import roll_back
 from tests.simulation import (
     MEMBER_KEYS,
     REGIONS,

@@ -26,7 +26,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Kind
 from tests.simulated.features.observed_swarm import HOST, NOW_S, OBSERVER, Watched
-from tests.simulated.home import finish_and_check, start_timed_run
+from tests.simulated.swarm_helpers import finish_and_check, start_timed_run
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 LIMIT_S = 5.0

@@ -21,7 +21,7 @@ from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import ChainSwitch, RecordSeen, Seen
 from swarm.telemetry.view import View, view
 from tests.governing import make_amendment
-from tests.simulated.home import round_context
+from tests.simulated.swarm_helpers import round_context
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 IDS = tuple(peer_identity(number).peer_id for number in range(5))

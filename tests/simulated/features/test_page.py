@@ -26,7 +26,8 @@ from swarm.storage.tokens import TokensOnRecord
 from tests.governing import make_amendment, make_revocation
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.scoring import score
-from tests.simulated.home import (
+from tests.simulated.steering import run_as_member, sign_as_founder
+from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,
@@ -35,7 +36,6 @@ from tests.simulated.home import (
     start_timed_run,
     wait_until,
 )
-from tests.simulated.steering import run_as_member, sign_as_founder
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
 
 TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))

@@ -11,7 +11,14 @@ from swarm.node.membership import OVERTIME_S
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.round.polling import receive_documents
 from tests.governing import change_charter, make_amendment, make_revocation
-from tests.simulated.home import ROUND_S, counted_peers, finish_and_check, round_context, run_more_rounds, wait_until
+from tests.simulated.swarm_helpers import (
+    ROUND_S,
+    counted_peers,
+    finish_and_check,
+    round_context,
+    run_more_rounds,
+    wait_until,
+)
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
 
 DAY_S = 86_400

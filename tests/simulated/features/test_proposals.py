@@ -19,8 +19,8 @@ from swarm.errors import CharterError, StateError, UsageError
 from swarm.node import proposals
 from swarm.versioning import serialization
 from tests.long import LAB, LONG
-from tests.simulated.home import counted_peers, finish_and_check, round_context, run_more_rounds, wait_until
 from tests.simulated.steering import run_as_member
+from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, run_more_rounds, wait_until
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
 
 

@@ -11,7 +11,14 @@ from swarm.storage import write_budget
 from swarm.storage.residual import read_saved_residual
 from tests.long import LONG
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.home import ROUND_S, counted_peers, finish_and_check, run_more_rounds, start_timed_run, wait_until
+from tests.simulated.swarm_helpers import (
+    ROUND_S,
+    counted_peers,
+    finish_and_check,
+    run_more_rounds,
+    start_timed_run,
+    wait_until,
+)
 from tests.simulation import ELEMENTS
 
 EVERY_ROUNDS = 12

@@ -22,9 +22,10 @@ from swarm.node.discovery.network import request_only_transport
 from swarm.observer.recovery import Recovery, RecoveryPlan
 from swarm.sovereignty.ledger import Ledger
 from tests.long import LAB
-from tests.simulated.chaos import checks
+from tests.simulated.chaos import invariants
 from tests.simulated.chaos.disk import Disk
-from tests.simulated.home import (
+from tests.simulated.steering import make_entrance, sign_as_founder
+from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,
@@ -34,7 +35,6 @@ from tests.simulated.home import (
     voting_peers,
     wait_until,
 )
-from tests.simulated.steering import make_entrance, sign_as_founder
 from tests.simulation import CREATED_S, Simulation, make_charter, peer_identity, with_timed_rounds
 
 VISITOR = peer_identity(99)
@@ -82,8 +82,8 @@ async def end_on_one_chain(sim: Simulation, winner: Restart) -> None:
     await run_more_rounds(sim, 1)
     await wait_until(lambda: counted_peers(sim, 0) == trainers)
     await sim.finish()
-    checks.check_bugs(sim)
-    checks.check_replay(sim, checks.check_records(sim))
+    invariants.check_bugs(sim)
+    invariants.check_replay(sim, invariants.check_records(sim))
 
 
 def test_a_lost_majority_is_recovered_and_a_living_one_is_left_alone() -> None:
@@ -122,7 +122,7 @@ def test_a_record_whose_state_is_gone_is_given_up() -> None:
         await sim.until_round(last_committed + 2, 2)
         assert sim.decided(2, last_committed + 1).digest != sim.decided(0, last_committed + 1).digest
         await sim.finish()
-        checks.check_bugs(sim)
+        invariants.check_bugs(sim)
 
     run_virtual(main())
 

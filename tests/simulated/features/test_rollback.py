@@ -22,11 +22,11 @@ from swarm.storage.history import bytes_needed_to_vote
 from swarm.storage.restorer import Restorer
 from swarm.sync.download_file import Target
 from tests.long import LAB, LONG
-from tests.simulated.chaos import checks
+from tests.simulated.chaos import invariants
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.followers import all_follow, start_auxiliary
-from tests.simulated.home import ROUND_S, counted_peers, round_context, run_more_rounds, voting_peers
 from tests.simulated.steering import FOUNDER, OTHER_FOUNDER, begin_rollback, make_caller, roll_back, sign_as_founder
+from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, run_more_rounds, voting_peers
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, make_charter, peer_identity, with_timed_rounds
 
 
@@ -83,8 +83,8 @@ def test_rollback_succeeds_while_half_of_the_peers_are_offline(monkeypatch: pyte
             reported = [(event.round, event.founders) for event in peer.events_of(events.RolledBack)]
             assert reported == [(6, (MEMBER_KEYS[0].peer_id,))]
         assert fresh == set(sim.trainers.values())
-        checks.check_bugs(sim)
-        checks.check_replay(sim, checks.check_records(sim))
+        invariants.check_bugs(sim)
+        invariants.check_replay(sim, invariants.check_records(sim))
 
     run_virtual(main())
 

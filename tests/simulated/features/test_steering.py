@@ -25,7 +25,8 @@ from swarm.round.polling import receive_documents
 from tests.governing import change_charter, make_amendment
 from tests.long import LAB, LONG
 from tests.simulated.features.run_end import has_ended
-from tests.simulated.home import (
+from tests.simulated.steering import run_as_member, visitor_id
+from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,
@@ -35,7 +36,6 @@ from tests.simulated.home import (
     voting_peers,
     wait_until,
 )
-from tests.simulated.steering import run_as_member, visitor_id
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
 
 

@@ -7,7 +7,7 @@ from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.charter.needs import with_needs
 from tests.long import LONG
-from tests.simulated.home import round_context
+from tests.simulated.swarm_helpers import round_context
 from tests.simulation import REGIONS, Simulation, make_charter, peer_identity, with_timed_rounds
 
 ROUND_S = 100.0

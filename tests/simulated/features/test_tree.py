@@ -20,7 +20,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from tests.long import LAB, LONG
-from tests.simulated.home import (
+from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,

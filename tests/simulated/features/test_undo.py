@@ -28,8 +28,15 @@ from tests.long import LONG
 from tests.simulated.features.run_end import has_ended
 from tests.simulated.features.scoring import TEXT
 from tests.simulated.features.secure_runs import secure
-from tests.simulated.home import ROUND_S, finish_and_check, round_context, run_more_rounds, start_timed_run, wait_until
 from tests.simulated.steering import run_as_member
+from tests.simulated.swarm_helpers import (
+    ROUND_S,
+    finish_and_check,
+    round_context,
+    run_more_rounds,
+    start_timed_run,
+    wait_until,
+)
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
 
 

@@ -15,7 +15,7 @@ from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector.bfloat16 import Bfloat16FileVector
-from tests.simulated.chaos.checks import check_all
+from tests.simulated.chaos.invariants import check_all
 from tests.simulation import FakeTrainer, Simulation, make_charter, with_timed_rounds
 
 ROUNDS = 5

@@ -5,7 +5,7 @@ from bootstrap.node import adopt_records
 from swarm.chain.run import Run
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
-from tests.simulated.home import finish_and_check, round_context, run_more_rounds, start_timed_run
+from tests.simulated.swarm_helpers import finish_and_check, round_context, run_more_rounds, start_timed_run
 
 
 def test_node_follows_a_peer_and_switches_to_the_winning_chain() -> None:

@@ -23,7 +23,7 @@ from swarm.sovereignty.sessions import TRAINED_NAME, Session, read_sessions
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.past_rounds import find_restorable, read_trail
 from swarm.storage.store import DiskStore
-from tests.simulated.acceptance.papers import dataset_table, write_data_folder
+from tests.simulated.acceptance.gated_peer import dataset_table, write_data_folder
 
 ME = PeerId("me")
 OTHER = PeerId("other")

@@ -27,7 +27,7 @@ from swarm.sync.download_file import Target
 from swarm.sync.partial import DownloadStore
 from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.digest import chunk_bytes, state_digest
-from tests.simulated.chaos import checks
+from tests.simulated.chaos import invariants
 from tests.simulated.features.followers import all_follow, start_auxiliary
 from tests.simulated.steering import roll_back
 from tests.simulation import Simulation, initial_weights, make_charter, with_timed_rounds
@@ -124,7 +124,7 @@ def test_newcomer_and_rollback_reach_the_same_state_as_all_peers() -> None:
         last = newcomer.events_of(events.StateProgress)[-1]
         assert last.bytes_received == last.bytes_total == 6 * ELEMENTS
         await all_follow(sim, await roll_back(sim, 3))
-        checks.check_bugs(sim)
-        checks.check_replay(sim, checks.check_records(sim))
+        invariants.check_bugs(sim)
+        invariants.check_replay(sim, invariants.check_records(sim))
 
     run_virtual(main())

@@ -32,7 +32,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.permit import Kind
 from swarm.vector.grid import Grid
-from tests.simulated.acceptance.papers import dataset_table
+from tests.simulated.acceptance.gated_peer import dataset_table
 from tests.unit.charter import samples
 from tests.unit.peers.machine.charters import large_charter, write_signed_charter
 from tests.unit.peers.running.command_lines import PEER

@@ -32,7 +32,7 @@ from swarm.charter.needs import with_needs
 from swarm.clock import unix_s
 from swarm.node.lifecycle.preflight_process import Findings
 from swarm.storage.placement import IN_FILES, IN_MEMORY
-from tests.simulated.acceptance.papers import dataset_table, write_data_folder
+from tests.simulated.acceptance.gated_peer import dataset_table, write_data_folder
 from tests.unit.charter import samples
 from tests.unit.peers.machine.charters import large_charter, write_signed_charter
 from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS, PEER

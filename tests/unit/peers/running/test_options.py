@@ -19,7 +19,7 @@ from swarm.charter import passport as passports
 from swarm.clock import unix_s
 from swarm.node.lifecycle.preflight_process import Findings
 from swarm.sovereignty.policy import read_policy
-from tests.simulated.acceptance.papers import dataset_table, write_data_folder
+from tests.simulated.acceptance.gated_peer import dataset_table, write_data_folder
 from tests.unit.charter import samples
 from tests.unit.peers.machine.charters import write_signed_charter
 from tests.unit.peers.running.command_lines import PEER

@@ -14,7 +14,7 @@ from swarm.errors import NetworkError
 from swarm.observer.model_download import DownloadedBase, ModelDownload
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
-from tests.simulated.home import wait_until
+from tests.simulated.swarm_helpers import wait_until
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_download, simulate_rounds
 

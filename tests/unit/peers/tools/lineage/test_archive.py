@@ -12,7 +12,7 @@ from swarm.chain.run import KEPT_ROUNDS
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.session import open_store
 from swarm.storage.store import DiskStore, result_rounds
-from tests.simulated.acceptance.papers import dataset_table, write_data_folder
+from tests.simulated.acceptance.gated_peer import dataset_table, write_data_folder
 
 NOBODY = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"
 

@@ -8,7 +8,7 @@ from peers.tools.lineage.base import verify_base
 from peers.tools.lineage.history import spans_of
 from swarm.sync.folder import verify_folder
 from tests.command_line import tapestry
-from tests.simulated.home import counted_peers, run_more_rounds, voting_peers
+from tests.simulated.swarm_helpers import counted_peers, run_more_rounds, voting_peers
 from tests.simulation import Simulation, make_charter, peer_identity, with_timed_rounds
 from tests.unit.peers.tools.exit.bundles import MADE_AT, check_bundle_bytes
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, write_state_folder

@@ -35,7 +35,7 @@ from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid, Vector
 from tests.governing import make_amendment
-from tests.simulated.home import ROUND_S, counted_peers, round_context, wait_until
+from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, wait_until
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, make_charter, with_timed_rounds
 
 SERVERS = 3

@@ -17,7 +17,7 @@ from swarm.reduce.reduction import Reduction
 from swarm.round import shared_steps
 from swarm.round.acceptor import AcceptorState
 from tests.long import LONG
-from tests.simulated.chaos.checks import (
+from tests.simulated.chaos.invariants import (
     check_agreement,
     check_bugs,
     check_heads,

@@ -13,7 +13,7 @@ from swarm.clock import monotonic_s
 from swarm.storage.head import Head, Successor, compute_successor
 from swarm.vector.outer import OuterStep
 from tests.simulated.chaos.victims import victim
-from tests.simulated.home import (
+from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,

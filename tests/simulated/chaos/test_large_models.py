@@ -10,7 +10,7 @@ from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.charter.manifest import Deadlines
 from tests.long import LAB, LONG, lab_after
-from tests.simulated.chaos.sized import SizedSimulation
+from tests.simulated.chaos.large_models import SizedSimulation
 
 BILLION = 10**9
 VICTIM = 2

@@ -14,7 +14,7 @@ from swarm.clock import monotonic_s
 from tests.governing import make_amendment
 from tests.long import LONG
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
-from tests.simulated.home import (
+from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,

@@ -17,7 +17,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from tests.long import LONG
-from tests.simulated.chaos.checks import check_records
+from tests.simulated.chaos.invariants import check_records
 from tests.simulation import MEMBER_KEYS, SimPeer, Simulation, make_charter, peer_identity
 
 FOUNDERS = MEMBER_KEYS[:3]

@@ -14,9 +14,16 @@ from swarm.round import round as rounds
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector import chunk_store
 from swarm.vector.digest import state_digest
-from tests.simulated.chaos.checks import check_slots
-from tests.simulated.chaos.chunks import StrictStores
-from tests.simulated.home import ROUND_S, finish_and_check, flip_bit, round_context, run_more_rounds, wait_until
+from tests.simulated.chaos.invariants import check_slots
+from tests.simulated.chaos.strict_chunk_stores import StrictStores
+from tests.simulated.swarm_helpers import (
+    ROUND_S,
+    finish_and_check,
+    flip_bit,
+    round_context,
+    run_more_rounds,
+    wait_until,
+)
 from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
 
 CHUNKS = 8
