@@ -116,11 +116,11 @@ def test_interrupted_download_resumes(hub: StandInHub, tmp_path: Path, monkeypat
     monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 4000)
     hub.files = {f"{number}.jsonl": encode_text_rows(many(number, 10)) for number in range(4)}
     given = ("--tokenizer", write_tokenizer("bytes", tmp_path))
-    hub.most_bytes = 30_000
+    hub.busy_after_bytes = 30_000
     said = invoke_pack(AT, tmp_path / "out", *given).stderr
     assert "the same command resumes" in said
     assert f"answers 503 for {DATASET}" in said
-    hub.most_bytes, hub.downloaded = 2**60, []
+    hub.busy_after_bytes, hub.downloaded = 2**60, []
     assert pack_corpus(AT, tmp_path / "out", *given)["resumed_tokens"] > 20_000
     assert hub.downloaded == ["2.jsonl", "3.jsonl"]
     hub.fault = "whole"

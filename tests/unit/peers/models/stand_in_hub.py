@@ -27,10 +27,10 @@ class StandInHub(HTTPServer):
         self.card: dict[str, object] = {}
         """The front matter of the data set's card. Its files are `files`."""
         self.sent_bytes = 0
-        self.most_bytes = 2**60
+        self.busy_after_bytes = 2**60
         """After this many bytes of a data set's files, the hub answers that it is busy."""
         self.requests = 0
-        self.limited = 0
+        self.rate_limited_requests = 0
         """The number of initial requests that hit a rate limit."""
         self.downloaded: list[str] = []
 
@@ -40,7 +40,7 @@ class _Handler(BaseHTTPRequestHandler):
         hub = cast(StandInHub, self.server)
         path = unquote(urlsplit(self.path).path)
         hub.requests += 1
-        if hub.requests <= hub.limited:
+        if hub.requests <= hub.rate_limited_requests:
             self._answer(429, {"Retry-After": "0"})
         elif hub.fault in ("busy", "portal"):
             self._answer(503 if hub.fault == "busy" else 200, {}, b"<html>")
@@ -94,7 +94,7 @@ class _Handler(BaseHTTPRequestHandler):
             )
         elif hub.fault == "gated" and not self.headers["Authorization"]:
             self._answer(401, {"X-Error-Code": "GatedRepo"})
-        elif hub.sent_bytes >= hub.most_bytes:
+        elif hub.sent_bytes >= hub.busy_after_bytes:
             self._answer(503, {})
         else:
             first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))

@@ -85,11 +85,11 @@ def test_index_cannot_name_other_files(hub: StandInHub, name: str) -> None:
 
 def test_rate_limit_is_waited_out_unless_the_model_is_cached(hub: StandInHub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.utils._http.time", clock := Mock())
-    hub.limited = 5
+    hub.rate_limited_requests = 5
     with pytest.raises(ModelError, match="answers 429"):
         resolve(REPO)
     found = resolve(REPO)
-    hub.limited = hub.requests + 1
+    hub.rate_limited_requests = hub.requests + 1
     assert resolve(REPO) == found
     assert clock.sleep.call_count == 4
 

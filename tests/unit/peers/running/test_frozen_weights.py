@@ -242,10 +242,10 @@ def test_a_command_names_why_each_source_failed(machine: Machine) -> None:
 @LONG
 def test_a_command_waits_out_the_hubs_rate_limit_after_asking_peers(machine: Machine) -> None:
     asked_after: list[int] = []
-    machine.hub.limited = 8
+    machine.hub.rate_limited_requests = 8
     with pytest.raises(NetworkError, match=r"limits this address's requests[^;]*$"):
         provide(machine.state, machine.model, (), lambda *_: asked_after.append(machine.hub.requests), id)
-    machine.hub.limited = machine.hub.requests + 2
+    machine.hub.rate_limited_requests = machine.hub.requests + 2
     provide(machine.state, machine.model, (), lambda *_: None, id)
     assert asked_after == [1]
     assert frozen_of(machine.state, machine.model)
