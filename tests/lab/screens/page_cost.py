@@ -20,7 +20,7 @@ from swarm.chain.position import ChainPosition
 from swarm.net import wire
 from swarm.storage.store import DiskStore
 from tests.simulation import CREATED_S, peer_identity
-from tests.unit.chain.compact_rosters import RUN, Table
+from tests.unit.chain.compact_rosters import RUN, RoundBuilder
 
 PARTICIPANTS = 1000
 PEERS = 5000
@@ -40,7 +40,7 @@ def measure(folder: Path) -> dict[str, object]:
     mark = ChainPosition.genesis(RUN)
     records = list[bytes]()
     for _ in range(2 * RECORDS):  # more than `read_roster` remembers
-        records.append(Table(PARTICIPANTS, mark).record())
+        records.append(RoundBuilder(PARTICIPANTS, mark).record())
         mark = ChainPosition.after(RUN, mark.verify(RUN, records[-1]))
     for number, record in enumerate(records[:RECORDS], 1):
         asyncio.run(store.save_record(number, record))

@@ -18,18 +18,18 @@ from swarm.net.transport import StreamLostError
 from swarm.round.acceptor import AcceptorState
 from swarm.round.context import Context
 from tests.simulation import FakeTrainer, SimPeer, Simulation, peer_identity
-from tests.unit.chain.samples import join_of, make_chain, passport_of, small_charter, zero_head
+from tests.unit.chain.samples import initial_head, issue_passport, make_chain, make_join, small_charter
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 1)
 ROGUE = peer_identity(5)
-HELLO = wire.Hello(RUN.id, passport_of(RUN, ROGUE, member=5))
+HELLO = wire.Hello(RUN.id, issue_passport(RUN, ROGUE, member=5))
 HUGE = 2**62
 
 
 def join(**changes: object) -> wire.JoinRound:
     """A join in an attempt that the target leads, with something changed."""
-    made = join_of(RUN, zero_head(RUN), ROGUE, wire.Ballot(1, PeerId("")), member=5)
+    made = make_join(RUN, initial_head(RUN), ROGUE, wire.Ballot(1, PeerId("")), member=5)
     return wire.JoinRound(wire.seal(ROGUE, msgspec.structs.replace(made, **changes)))
 
 
@@ -46,7 +46,7 @@ def pushed(ctx: Context, round_number: int) -> wire.PushRecord:
 def ask_vote(ctx: Context, attempt: int, round_number: int = 1) -> wire.AskVote:
     """Asks for a vote on a value whose roster is the rogue alone, with the votes of all of that roster."""
     ballot = wire.Ballot(attempt, ROGUE.peer_id)
-    sealed = wire.seal(ROGUE, join_of(RUN, zero_head(RUN), ROGUE, ballot, member=5))
+    sealed = wire.seal(ROGUE, make_join(RUN, initial_head(RUN), ROGUE, ballot, member=5))
     roster = wire.seal(ROGUE, wire.Roster(RUN.id, 1, ballot, (sealed,)))
     value = msgspec.structs.replace(CHAIN[0].value, roster=roster, weights=(1,), round=round_number)
     encoded = wire.encode(value)

@@ -21,7 +21,7 @@ async def start_auxiliary(
     await sim.start(number, trains=False, history=history)
 
 
-async def all_follow(sim: Simulation, winner: Restart) -> None:
+async def assert_all_follow_restart(sim: Simulation, winner: Restart) -> None:
     """Waits until all living trainers count in the winner's term, and checks that one model remains."""
     living = [number for number in sim.peers if sim.is_alive(number)]
     engines = [sim.peers[number].engine for number in living]

@@ -28,7 +28,7 @@ OBSERVER = Identity.from_seed(bytes([7] * 32))
 HOST = Identity.from_seed(bytes([8] * 32))
 
 
-class Watched:
+class ObservedServer:
     """A server that shows the records of a run of three rounds, and a client that observes it."""
 
     def __init__(self, simulation: Simulation, label: Label = Label.OPEN, head: int = 3) -> None:

@@ -31,7 +31,7 @@ from tests.long import LONG
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.chaos.invariants import check_bugs, check_records, check_replay
 from tests.simulated.chaos.secure_tap import SecureSumTap, track_spent_updates
-from tests.simulated.features.secure_runs import rounds_of_updates, secure
+from tests.simulated.features.secure_runs import secure_charter, wait_for_rounds_with_updates
 from tests.simulated.steering import FOUNDER, begin_rollback, roll_back, run_as_member, sign_as_founder
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, voting_peers, wait_until
 from tests.simulation import CREATED_S, FakeTrainer, Simulation, make_charter, peer_identity, with_timed_rounds
@@ -72,13 +72,13 @@ def test_members_under_secure_sums_raise_the_rate_roll_back_and_finish(
     track_spent_updates(monkeypatch)
 
     async def main() -> None:
-        sim = await started(secure() if is_upgraded else without_older_peers(secure()))
+        sim = await started(secure_charter() if is_upgraded else without_older_peers(secure_charter()))
         await sim.until_round(3)
         await agreed(sim, partial(set_values, SetOptions(inner_lr=0.004)))
         assert round_context(sim, 0).run.charter.training.inner_lr == 0.004
-        await rounds_of_updates(sim, 2)
+        await wait_for_rounds_with_updates(sim, 2)
         restart = await roll_back(sim, sim.committed(0) - 2, or_earlier=True)
-        await rounds_of_updates(sim, 2)
+        await wait_for_rounds_with_updates(sim, 2)
         assert sim.decided(0, restart.round + 1).value.previous.hex() == restart.record
         assert counted_peers(sim, 0) == set(MEMBERS) == voting_peers(sim, 0)
         await agreed(sim, partial(finish_run, 3))
@@ -102,7 +102,7 @@ def test_auxiliary_peer_owns_chunks_of_secure_sums_and_sees_only_masked_parts(
     monkeypatch.setattr(FakeTrainer, "make_update", _constant(FakeTrainer.make_update))
 
     async def main() -> None:
-        sim = await started(secure())
+        sim = await started(secure_charter())
         helper = await sim.start(AUXILIARY, trains=False)
         tap = SecureSumTap(sim)
         received = list[bytes]()
@@ -136,7 +136,7 @@ def _constant(made: Callable[[FakeTrainer, Head], Update]) -> Callable[[FakeTrai
 
 def test_ten_times_slower_member_is_in_every_secure_sum_and_named_in_the_wait() -> None:
     async def main() -> None:
-        sim = Simulation(secure(ceiling_s=5.0), seed=1)
+        sim = Simulation(secure_charter(ceiling_s=5.0), seed=1)
         for number in MEMBERS:
             await sim.start(number, training_s=lambda number=number: 30.0 if number == 2 else 3.0)
         await sim.until_round(4)
@@ -155,7 +155,7 @@ def test_run_recovers_when_the_third_member_dies_after_spending_its_update(monke
     spent = track_spent_updates(monkeypatch)
 
     async def main() -> None:
-        sim = await started(secure())
+        sim = await started(secure_charter())
         await sim.until_round(2)
         sim.on_write = lambda number: sim.kill(2) if number == 2 and sim.peers[2].store.load_spent() == 3 else None
         await wait_until(lambda: not sim.is_alive(2))
@@ -164,7 +164,7 @@ def test_run_recovers_when_the_third_member_dies_after_spending_its_update(monke
         assert sim.committed(0) == 2
         assert any("3 distinct members" in event.reason for event in sim.peers[0].events_of(events.RoundAborted))
         await sim.start(2)
-        await rounds_of_updates(sim, 2)
+        await wait_for_rounds_with_updates(sim, 2)
         assert spent
         assert sim.decided(0, 3).value.is_empty
         assert counted_peers(sim, 0, 4) == set(MEMBERS)
@@ -180,7 +180,7 @@ def test_spent_update_repeated_after_an_empty_record_enters_no_sum(
     spent = track_spent_updates(monkeypatch)
 
     async def main() -> None:
-        sim = await started(secure())
+        sim = await started(secure_charter())
         sim.on_write = lambda number: sim.kill(2) if number == 2 and sim.peers[2].store.load_spent() == 1 else None
         await wait_until(lambda: not sim.is_alive(2))
         sim.on_write = lambda number: sim.kill(2) if number == 2 and sim.peers[2].store.load_record(1) else None
@@ -191,7 +191,7 @@ def test_spent_update_repeated_after_an_empty_record_enters_no_sum(
         assert sim.decided(2, 1).value.is_empty
         sim.on_write = None
         await sim.start(2)
-        await rounds_of_updates(sim, 2)
+        await wait_for_rounds_with_updates(sim, 2)
         assert counted_peers(sim, 0) == set(MEMBERS)
         await finish_and_check(sim)
 
@@ -203,7 +203,7 @@ def test_run_recovers_when_the_only_voter_for_a_secure_sum_is_cut_off(monkeypatc
     track_spent_updates(monkeypatch)
 
     async def main() -> None:
-        sim = await started(secure())
+        sim = await started(secure_charter())
         await sim.until_round(2)
         leader = round_context(sim, 0).ballot(1).leader
         voter, other = (peer for peer in sim.peers.values() if peer.id != leader)
@@ -219,7 +219,7 @@ def test_run_recovers_when_the_only_voter_for_a_secure_sum_is_cut_off(monkeypatc
         await wait_until(lambda: round_context(sim, other.number).open_round.attempt > 4)
         sim.network.on_frame = None
         sim.network.heal()
-        await rounds_of_updates(sim, 2, within_s=600)
+        await wait_for_rounds_with_updates(sim, 2, within_s=600)
         assert sim.decided(0, 3).value.is_empty
         assert counted_peers(sim, 0) == set(MEMBERS)
         await finish_and_check(sim)
@@ -238,7 +238,7 @@ def test_update_without_tokens_does_not_count_towards_a_secure_sums_minimum(monk
             return Update(np.zeros_like(update.update_N), 0) if trainer is sim.trainers[2] else update
 
         monkeypatch.setattr(FakeTrainer, "make_update", nothing_at_2)
-        sim = await started(secure())
+        sim = await started(secure_charter())
         await asyncio.sleep(30)
         assert not spent
         assert not sim.peers[0].events_of(events.RoundCommitted)
@@ -257,7 +257,7 @@ def test_auxiliary_newcomer_joins_the_roster_even_if_rounds_are_very_fast() -> N
             await sim.start(number, training_s=lambda: 0.3)
         await sim.until_round(3)
         helper = await sim.start(AUXILIARY, trains=False, dialable=False)
-        await rounds_of_updates(sim, 40)
+        await wait_for_rounds_with_updates(sim, 40)
         assert any(helper.id in event.peers for event in sim.peers[0].events_of(events.RoundCommitted))
         await finish_and_check(sim)
 
@@ -273,7 +273,7 @@ def test_rollback_to_round_0_is_refused_if_its_state_was_discarded_after_plannin
         await wait_until(lambda: not any(0 in peer.store.snapshots() for peer in sim.peers.values()))
         with pytest.raises(GoneError, match="Nothing was changed"):
             await founder.deliver(sign_as_founder(sim, restart))
-        await rounds_of_updates(sim, 2)
+        await wait_for_rounds_with_updates(sim, 2)
         await finish_and_check(sim)
 
     run_virtual(main())
@@ -369,7 +369,7 @@ def test_spent_update_repeated_after_a_rejected_round_enters_no_sum(
     spent = track_spent_updates(monkeypatch)
 
     async def main() -> None:
-        sim = await started(replace(secure(), quality=QualityVotes(silence="reject")))
+        sim = await started(replace(secure_charter(), quality=QualityVotes(silence="reject")))
         sim.on_write = lambda number: sim.kill(2) if number == 2 and sim.peers[2].store.load_record(1) else None
         await wait_until(lambda: not sim.is_alive(2))
         repeated = FakeTrainer(2, lambda: 0.0).make_update(round_context(sim, 0).head).update_N
@@ -392,7 +392,7 @@ def test_corpus_upload_without_an_auxiliary_peer_is_manual_or_refused() -> None:
             return outcome
 
         sim = await started(charter)
-        await rounds_of_updates(sim, 1)
+        await wait_for_rounds_with_updates(sim, 1)
         try:
             return await run_as_member(sim, upload)
         finally:

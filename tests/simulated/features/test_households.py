@@ -17,7 +17,7 @@ from swarm.errors import ProtocolError
 from swarm.round.followers import group_by_address
 from tests.simulated.swarm_helpers import ROUND_S, finish_and_check, run_more_rounds, start_timed_run, voting_peers
 from tests.simulation import REGIONS, make_charter, with_timed_rounds
-from tests.unit.chain.committee_rosters import roster_of
+from tests.unit.chain.committee_rosters import roster_with_traits
 
 
 def charter(*, spread: bool = True) -> Charter:
@@ -76,7 +76,7 @@ def test_a_large_run_survives_the_loss_of_its_server_and_another_voter() -> None
     ],
 )
 def test_committee_is_spread_over_households(kinds: list[str], groups: list[tuple[int, ...]], chosen: str) -> None:
-    roster = roster_of(*kinds)
+    roster = roster_with_traits(*kinds)
     roster = dataclasses.replace(roster, sites=sites_of(Run(charter()), roster.participants, groups))
     assert "".join(participant.peer for participant in choose_committee(roster, ())) == chosen
 
@@ -84,7 +84,9 @@ def test_committee_is_spread_over_households(kinds: list[str], groups: list[tupl
 @pytest.mark.parametrize("groups", [[()], [(0,)], [(0, 0)], [(0, 3)], [(-1, 0)], [(0, 1), (1, 2)], None])
 def test_a_roster_with_impossible_groups_is_refused(groups: list[tuple[int, ...]] | None) -> None:
     with pytest.raises(ProtocolError, match="groups by address"):
-        sites_of(Run(charter(spread=groups is not None)), roster_of("", "", "").participants, groups or [(0, 1)])
+        sites_of(
+            Run(charter(spread=groups is not None)), roster_with_traits("", "", "").participants, groups or [(0, 1)]
+        )
 
 
 @pytest.mark.parametrize(

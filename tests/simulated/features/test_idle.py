@@ -11,7 +11,7 @@ from peers.gateway.folder import SILENT_AFTER_S
 from swarm import events
 from swarm.charter.manifest import MEASURED_DEADLINES, SecureSum
 from tests.long import LONG, lab_after
-from tests.simulated.features.secure_runs import rounds_of_updates
+from tests.simulated.features.secure_runs import wait_for_rounds_with_updates
 from tests.simulated.swarm_helpers import finish_and_check, wait_until
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 
@@ -48,7 +48,7 @@ def test_idle_members_vote_and_count_soon_after_their_return(members: int, idle:
             trainer._step.cancel()
             trainer.finish = lambda trainer=trainer: (trainer._step.cancel(), trainer._hand_over())
             trainer._step = asyncio.create_task(trainer._make_step())
-        await rounds_of_updates(sim, 2, within_s=30.0)
+        await wait_for_rounds_with_updates(sim, 2, within_s=30.0)
         assert len(peers[0].events_of(events.RoundCommitted)[-1].trained) == members
         await finish_and_check(sim)
 

@@ -25,7 +25,7 @@ from swarm.observer.peer_claims import summary_to_seen
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Kind
-from tests.simulated.features.observed_swarm import HOST, NOW_S, OBSERVER, Watched
+from tests.simulated.features.observed_swarm import HOST, NOW_S, OBSERVER, ObservedServer
 from tests.simulated.swarm_helpers import finish_and_check, start_timed_run
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 
@@ -47,7 +47,10 @@ def credentials(charter: Charter, *, role: Literal["peer", "observer"] = "observ
 
 
 def watching(
-    script: Callable[[Watched], Coroutine[Any, Any, None]], *, charter: Charter | None = None, label: Label = Label.OPEN
+    script: Callable[[ObservedServer], Coroutine[Any, Any, None]],
+    *,
+    charter: Charter | None = None,
+    label: Label = Label.OPEN,
 ) -> None:
     """Runs a script against the records of a run of three rounds."""
 
@@ -56,7 +59,7 @@ def watching(
         for number in range(3):
             await simulation.start(number)
         await simulation.until_round(3)
-        door = Watched(simulation, label)
+        door = ObservedServer(simulation, label)
         await door.door.serve(door.server.handle)
         await script(door)
         await simulation.finish()
@@ -65,7 +68,7 @@ def watching(
 
 
 def test_an_observer_sees_verified_records_and_figures() -> None:
-    async def script(door: Watched) -> None:
+    async def script(door: ObservedServer) -> None:
         seen = await door.look(credentials(door.run.charter))
         assert seen.head == 3
         assert all(row.verified and not row.states_differ for row in seen.rounds)
@@ -89,7 +92,7 @@ def test_observer_gets_no_training_results(request_: wire.Frame, role: str) -> N
     async def main() -> None:
         simulation = Simulation(make_charter(3), rounds=1)
         await simulation.start(0)
-        door = Watched(simulation)
+        door = ObservedServer(simulation)
         await door.door.serve(door.server.handle)
         caller = door.caller(credentials(door.run.charter) if role == "observer" else b"")
         with pytest.raises(ProtocolError, match=r"an observer takes no part|refused"):
@@ -148,7 +151,7 @@ def test_observer_can_neither_join_a_round_nor_announce_itself(role: Literal["pe
 def test_only_an_observer_with_a_passport_is_let_through_to_peers_behind_relays() -> None:
     """Peers behind relays do their own admission checks, which tests/unit/net/test_relayed_streams.py covers."""
 
-    async def script(door: Watched) -> None:
+    async def script(door: ObservedServer) -> None:
         asked = wire.RelayTo(peer_identity(2).peer_id)
         (await door.caller(credentials(door.run.charter)).open(HOST.peer_id, asked, LIMIT_S)).close()
         await asyncio.sleep(1.0)
@@ -165,7 +168,7 @@ def test_only_an_observer_with_a_passport_is_let_through_to_peers_behind_relays(
 def test_same_identity_with_a_peer_passport_is_served_as_a_peer() -> None:
     """Shows that the refusals above depend on the passport's role, and not on the identity."""
 
-    async def script(door: Watched) -> None:
+    async def script(door: ObservedServer) -> None:
         stream = await door.caller(credentials(door.run.charter, role="peer")).open(
             HOST.peer_id, wire.GetStatus(), LIMIT_S
         )
@@ -177,7 +180,7 @@ def test_same_identity_with_a_peer_passport_is_served_as_a_peer() -> None:
 
 
 def test_a_members_run_tells_a_stranger_why_it_sees_little() -> None:
-    async def script(door: Watched) -> None:
+    async def script(door: ObservedServer) -> None:
         seen = await door.look(b"")
         assert seen.head == 0
         assert not seen.rounds
@@ -191,7 +194,7 @@ def test_a_members_run_tells_a_stranger_why_it_sees_little() -> None:
 def test_open_run_shows_strangers_everything_except_traffic_between_peers() -> None:
     charter = replace(make_charter(3), admission=Admission(kind="open"))
 
-    async def script(door: Watched) -> None:
+    async def script(door: ObservedServer) -> None:
         seen = await door.look(b"")
         assert seen.head == 3
         assert seen.totals.sent_bytes > 0
@@ -201,7 +204,7 @@ def test_open_run_shows_strangers_everything_except_traffic_between_peers() -> N
 
 
 def test_the_loss_on_private_data_is_not_published() -> None:
-    async def script(door: Watched) -> None:
+    async def script(door: ObservedServer) -> None:
         seen = await door.look(credentials(door.run.charter))
         host = next(row for row in seen.peers if row.peer == HOST.peer_id)
         assert host.loss is None
@@ -212,7 +215,7 @@ def test_the_loss_on_private_data_is_not_published() -> None:
 
 
 def test_client_that_asks_too_often_is_told_to_wait() -> None:
-    async def script(door: Watched) -> None:
+    async def script(door: ObservedServer) -> None:
         caller = door.caller(credentials(door.run.charter))
         answers: list[str] = []
         began_s = monotonic_s()
@@ -229,7 +232,7 @@ def test_client_that_asks_too_often_is_told_to_wait() -> None:
 
 
 def test_invalid_record_is_not_accepted() -> None:
-    async def script(door: Watched) -> None:
+    async def script(door: ObservedServer) -> None:
         shown = credentials(door.run.charter)
 
         async def answer(stream: AuditedStream, request: wire.Observe, is_admitted: bool) -> None:
@@ -288,7 +291,7 @@ def test_impossible_figures_are_refused(changes: dict[str, Any]) -> None:
 def test_an_observer_of_a_home_run_is_warned() -> None:
     async def main() -> None:
         simulation = await start_timed_run(1)
-        watched = Watched(simulation)
+        watched = ObservedServer(simulation)
         await watched.door.serve(watched.server.handle)
         watched.portrait.see(NOW_S, events.TooSlow(round=2, step_s=90.0, limit_s=60.0))
         watched.portrait.see(NOW_S, events.HardwareFault(round=2, peer=HOST.peer_id, reason="", is_repaired=True))

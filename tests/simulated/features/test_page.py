@@ -25,7 +25,7 @@ from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import make_amendment, make_revocation
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.features.scoring import score
+from tests.simulated.features.scoring import keep_reporting_loss
 from tests.simulated.steering import run_as_member, sign_as_founder
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -198,7 +198,7 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         for number in (1, 2):
             await sim.start(number)
         await sim.until_round(1)
-        scoring = [asyncio.create_task(score(sim, n, lambda at: 6.0 if at >= 4 else 3.0)) for n in (1, 2)]
+        scoring = [asyncio.create_task(keep_reporting_loss(sim, n, lambda at: 6.0 if at >= 4 else 3.0)) for n in (1, 2)]
         await sim.until_round(7)
         names = tuple(wire.seal(sim.peers[n].identity, wire.Name(sim.run_info.id, "pc", "DE", 1)) for n in (1, 2))
         jumped = await copy.figures(names)

@@ -24,7 +24,7 @@ from swarm.sync.download_file import Target
 from tests.long import LAB, LONG
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.features.followers import all_follow, start_auxiliary
+from tests.simulated.features.followers import assert_all_follow_restart, start_auxiliary
 from tests.simulated.steering import FOUNDER, OTHER_FOUNDER, begin_rollback, make_caller, roll_back, sign_as_founder
 from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, run_more_rounds, voting_peers
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, make_charter, peer_identity, with_timed_rounds
@@ -78,7 +78,7 @@ def test_rollback_succeeds_while_half_of_the_peers_are_offline(monkeypatch: pyte
             await sim.start(number)
         await sim.until_round(23, *asleep)
         sim.network.heal()
-        await all_follow(sim, restart)
+        await assert_all_follow_restart(sim, restart)
         for peer in sim.peers.values():
             reported = [(event.round, event.founders) for event in peer.events_of(events.RolledBack)]
             assert reported == [(6, (MEMBER_KEYS[0].peer_id,))]
@@ -104,7 +104,7 @@ def test_peer_stopped_while_catching_up_requests_no_rolled_back_state() -> None:
         await sim.until_round(head + 5, 0)
         with patch("swarm.sync.catchup.Target", wraps=Target) as wanted:
             await sim.start(late)
-            await all_follow(sim, restart)
+            await assert_all_follow_restart(sim, restart)
         downloaded = {call.args[1] for call in wanted.call_args_list}
         assert downloaded
         assert not downloaded & lost
@@ -134,7 +134,7 @@ def test_no_update_made_on_a_rolled_back_base_is_counted(monkeypatch: pytest.Mon
         await run_more_rounds(sim, 3)
         assert np.array_equal(round_context(sim, 0).head.base_N[:], sim.initial_weights())
         assert all(TAKEN_BACK in [late.reason for late in sim.peers[n].events_of(events.UpdateLate)] for n in (1, 2))
-        await all_follow(sim, restart)
+        await assert_all_follow_restart(sim, restart)
 
     run_virtual(main())
 
@@ -180,7 +180,7 @@ def test_later_signer_delivers_a_rollback_unless_it_would_suspend_a_new_amendmen
         await run_more_rounds(sim, 2)
         assert await (await begin_rollback(sim, OTHER_FOUNDER)).deliver(sign_as_founder(sim, restart)) == 1
         assert round_context(sim, 0).head.rules.epoch == 1
-        await all_follow(sim, restart)
+        await assert_all_follow_restart(sim, restart)
 
     run_virtual(main())
 
@@ -209,7 +209,7 @@ def test_bans_and_amendments_outlast_two_rollbacks_and_a_restart_of_all_peers() 
         await start_auxiliary(sim)
         for number in {1, 2, 3, 4} - {banned}:
             await sim.start(number)
-        await all_follow(sim, restart)
+        await assert_all_follow_restart(sim, restart)
         assert round_context(sim, 4).head.rules.in_force == in_force
         assert sim.committed(0) < 16
 
@@ -257,7 +257,7 @@ def test_a_voter_that_stops_with_the_restart_on_disk_keeps_its_state(
         with pytest.raises(NetworkError, match="did not answer"):
             await delivery
         await sim.start(0)
-        await all_follow(sim, restart)
+        await assert_all_follow_restart(sim, restart)
 
     run_virtual(main())
 
@@ -296,7 +296,7 @@ def test_one_of_two_simultaneous_rollbacks_wins_and_the_other_reports_it(wanted:
         (winner,) = (plan for plan, end in zip(plans, ends, strict=True) if isinstance(end, int))
         (refusal,) = (str(end) for end in ends if isinstance(end, StateError))
         assert f"another rollback has won (term 1): the run resumes after round {winner.round}" in refusal
-        await all_follow(sim, winner)
+        await assert_all_follow_restart(sim, winner)
 
     run_virtual(main())
 
@@ -320,7 +320,7 @@ def test_two_rollbacks_on_both_sides_of_a_partition_end_in_one_model(deeper_wins
         await asyncio.sleep(3 * ROUND_S)
         sim.network.heal()
         winner = deep if deeper_wins else shallow
-        await all_follow(sim, winner)
+        await assert_all_follow_restart(sim, winner)
         assert {peer.events_of(events.RolledBack)[-1].round for peer in sim.peers.values()} == {winner.round}
 
     run_virtual(main())
@@ -335,7 +335,7 @@ def test_more_peers_than_a_source_serves_at_once_all_download_the_old_state(trai
             await sim.start(number)
         await sim.until_round(21)
         restart = await roll_back(sim, 6)
-        await all_follow(sim, restart)
+        await assert_all_follow_restart(sim, restart)
         assert sim.committed(0) <= 6 + 4
 
     run_virtual(main())
@@ -405,7 +405,7 @@ def test_run_of_members_with_a_witness_rolls_back() -> None:
         await sim.until_round(4)
         restart = await roll_back(sim, 1)
         assert restart.witnesses == (sim.peers.pop(9).id,)
-        await all_follow(sim, restart)
+        await assert_all_follow_restart(sim, restart)
         assert voting_peers(sim, 0) == {0, 1, 2}
 
     run_virtual(main())

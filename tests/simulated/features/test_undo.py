@@ -26,8 +26,8 @@ from swarm.storage.tokens import TokensOnRecord
 from tests.governing import change_charter
 from tests.long import LONG
 from tests.simulated.features.run_end import has_ended
-from tests.simulated.features.scoring import TEXT
-from tests.simulated.features.secure_runs import secure
+from tests.simulated.features.scoring import HELD_OUT_CORPUS
+from tests.simulated.features.secure_runs import secure_charter
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -42,7 +42,8 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, w
 
 def with_text(charter: Charter, needs: str = "0.10") -> Charter:
     return replace(
-        change_charter(charter, data=Data(corpora=(TEXT,)), model={"tokenizer_digest": "cd" * 32}), needs=needs
+        change_charter(charter, data=Data(corpora=(HELD_OUT_CORPUS,)), model={"tokenizer_digest": "cd" * 32}),
+        needs=needs,
     )
 
 
@@ -180,7 +181,9 @@ def test_after_a_decay_the_last_record_waits_for_a_trainer_that_can_score(then: 
 @pytest.mark.parametrize("round_s", [ROUND_S, 0])
 def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
     async def main() -> None:
-        charter = change_charter(secure(), governance={"amend_threshold": 1}, training={"round_seconds": round_s})
+        charter = change_charter(
+            secure_charter(), governance={"amend_threshold": 1}, training={"round_seconds": round_s}
+        )
         sim = Simulation(with_text(charter))
         for number in range(3):
             await sim.start(number)

@@ -6,7 +6,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot
 
 
-def roster_of(*kinds: str) -> Roster:
+def roster_with_traits(*kinds: str) -> Roster:
     """Build a roster of peers "0", "1" and so on. Each of `kinds` lists one peer's traits, such as "member nat"."""
     participants = tuple(
         Participant(

@@ -14,12 +14,12 @@ from swarm.chain.voter_set import build_roster
 from swarm.charter import passport as passports
 from swarm.net import wire
 from tests.simulation import CREATED_S, REGIONS, make_charter, peer_identity, with_timed_rounds
-from tests.unit.chain.samples import passport_of
+from tests.unit.chain.samples import issue_passport
 
 RUN = Run(with_timed_rounds(make_charter(1, elements=240 * 64, chunk_elements=64, regions=REGIONS[:1])))
 
 
-class Table:
+class RoundBuilder:
     """The joins of the round after `mark`. Peer 0 belongs to the member, and four in five peers are behind NAT."""
 
     def __init__(self, peers: int, mark: ChainPosition | None = None, run: Run = RUN) -> None:
@@ -38,7 +38,7 @@ class Table:
             round=self.position.round + 1,
             ballot=self.ballot,
             base_digest=self.position.state_digest,
-            passport=own if number else passport_of(run, key),
+            passport=own if number else issue_passport(run, key),
             contributes=True,
             dialable=number % 5 == 0,
             tokens=1_000_000 + number,

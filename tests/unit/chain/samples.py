@@ -38,14 +38,14 @@ def small_charter(genesis: int = 3, *, witnesses: int = 0) -> Charter:
     return make_charter(genesis, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, witnesses=keys)
 
 
-def zero_head(run: Run) -> Head:
+def initial_head(run: Run) -> Head:
     base_N = StoredVector.of(run.fragments.whole, initial_weights(run.charter.model.parameters))
     leaves = initial_state_leaves(run, base_N)
     assert leaves is not None
     return Head.at(ChainPosition.genesis(run), (base_N, *initial_outer_state(run)), leaves)
 
 
-def passport_of(run: Run, identity: Identity, *, member: int = 0, jurisdiction: str = "DE") -> bytes:
+def issue_passport(run: Run, identity: Identity, *, member: int = 0, jurisdiction: str = "DE") -> bytes:
     key = MEMBER_KEYS[member]
     signed = issue(key, run.charter, identity.peer_id, jurisdiction, CREATED_S + 10**7, CREATED_S, run=run.id)
     return passports.encode(signed)
@@ -55,13 +55,13 @@ def ballot_led_by(identity: Identity, attempt: int = 1) -> wire.Ballot:
     return wire.Ballot(attempt, identity.peer_id)
 
 
-def join_of(run: Run, head: Head, identity: Identity, ballot: wire.Ballot, *, member: int = 0) -> wire.Join:
+def make_join(run: Run, head: Head, identity: Identity, ballot: wire.Ballot, *, member: int = 0) -> wire.Join:
     return wire.Join(
         run_id=run.id,
         round=head.round + 1,
         ballot=ballot,
         base_digest=head.state_digest,
-        passport=passport_of(run, identity, member=member),
+        passport=issue_passport(run, identity, member=member),
         contributes=True,
         dialable=True,
         tokens=1000,
@@ -73,19 +73,21 @@ def join_of(run: Run, head: Head, identity: Identity, ballot: wire.Ballot, *, me
     )
 
 
-def roster_of(run: Run, joins: Sequence[wire.Sealed], leader: Identity, ballot: wire.Ballot, head: Head) -> wire.Sealed:
+def sign_roster(
+    run: Run, joins: Sequence[wire.Sealed], leader: Identity, ballot: wire.Ballot, head: Head
+) -> wire.Sealed:
     return wire.seal(leader, wire.Roster(run.id, head.round + 1, ballot, tuple(joins), run.rules.in_force))
 
 
-def sealed_roster(run: Run, head: Head, fleet: Sequence[Identity], ballot: wire.Ballot) -> wire.Sealed:
+def make_signed_roster(run: Run, head: Head, fleet: Sequence[Identity], ballot: wire.Ballot) -> wire.Sealed:
     """Build a valid roster of `fleet`, which includes the ballot's leader. Each peer has its own member."""
-    joins = [wire.seal(one, join_of(run, head, one, ballot, member=n)) for n, one in enumerate(fleet)]
+    joins = [wire.seal(one, make_join(run, head, one, ballot, member=n)) for n, one in enumerate(fleet)]
     leader = next(one for one in fleet if one.peer_id == ballot.leader)
-    return roster_of(run, joins, leader, ballot, head)
+    return sign_roster(run, joins, leader, ballot, head)
 
 
 @dataclass(frozen=True)
-class MadeRound:
+class SampleRound:
     """One committed round, with everything that led to it."""
 
     before: Head
@@ -111,7 +113,7 @@ def vote_for(run: Run, round_number: int, ballot: wire.Ballot, digest: bytes) ->
     return wire.Vote(run.id, round_number, ballot, digest)
 
 
-def ballot_of(run: Run, head: Head, fleet: Sequence[Identity]) -> wire.Ballot:
+def first_ballot_led_by(run: Run, head: Head, fleet: Sequence[Identity]) -> wire.Ballot:
     """Return the first ballot of the round after `head` that a peer of `fleet` leads."""
     ballots = (head.voter_set.ballot(run.id, head.round + 1, attempt) for attempt in count(1))
     return next(ballot for ballot in ballots if ballot.leader in {one.peer_id for one in fleet})
@@ -125,15 +127,15 @@ async def make_round(
     seed: int = 0,
     documents: tuple[bytes, ...] = (),
     voters: Sequence[Identity] = (),
-) -> MadeRound:
+) -> SampleRound:
     """Commit a round of `fleet` with a random mean. The `voters` vote, or by default the whole fleet.
 
     `run` has the rules in force after the previous record, and `documents` take effect with this one.
     """
     before = run
     run = run.under(apply_record_documents(run.rules, documents, head.round + 1))
-    ballot = ballot_of(run, head, fleet)
-    sealed = sealed_roster(run, head, fleet, ballot)
+    ballot = first_ballot_led_by(run, head, fleet)
+    sealed = make_signed_roster(run, head, fleet, ballot)
     roster = read_roster(sealed, run, head.state_digest)
     mean_N = np.random.default_rng(seed).standard_normal(run.grid.elements).astype(np.float32)
     results = tuple(run.codec.encode(mean_N[run.grid.bounds(chunk)]) for chunk in range(run.grid.chunks))
@@ -172,15 +174,15 @@ async def make_round(
         base_digest=head.state_digest,
     )
     after = head_after(run, head, successor, decided)
-    return MadeRound(head, tuple(fleet), ballot, roster, value, encoded, results, record, after)
+    return SampleRound(head, tuple(fleet), ballot, roster, value, encoded, results, record, after)
 
 
-def make_chain(run: Run, rounds: int, *, fleet: int = 3) -> list[MadeRound]:
+def make_chain(run: Run, rounds: int, *, fleet: int = 3) -> list[SampleRound]:
     """Rounds 1 to `rounds`, committed one on the other by the genesis peers."""
 
-    async def main() -> list[MadeRound]:
-        made: list[MadeRound] = []
-        head = zero_head(run)
+    async def main() -> list[SampleRound]:
+        made: list[SampleRound] = []
+        head = initial_head(run)
         for number in range(rounds):
             made.append(await make_round(run, head, [peer_identity(n) for n in range(fleet)], seed=number))
             head = made[-1].after
@@ -189,7 +191,7 @@ def make_chain(run: Run, rounds: int, *, fleet: int = 3) -> list[MadeRound]:
     return asyncio.run(main())
 
 
-async def keep(store: Store, made: MadeRound, *, snapshot: bool = True) -> None:
+async def save_round(store: Store, made: SampleRound, *, snapshot: bool = True) -> None:
     """Writes the files that a peer has on disk after a round in which it took part."""
     await store.save_results(made.value.round, made.digest, made.results)
     await store.save_record(made.value.round, made.record)
@@ -197,6 +199,6 @@ async def keep(store: Store, made: MadeRound, *, snapshot: bool = True) -> None:
         await store.save_snapshot(made.after.round, (made.after.base_N, *made.after.outer_VN))
 
 
-def altered(frame: wire.Frame, field: str, value: object) -> bytes:
+def encode_with_field(frame: wire.Frame, field: str, value: object) -> bytes:
     """A frame with one field changed, encoded."""
     return wire.encode(msgspec.structs.replace(frame, **{field: value}))

@@ -23,14 +23,14 @@ from swarm.storage.stored_chain import Archive
 from tests.governing import make_amendment, make_revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import (
-    MadeRound,
-    ballot_of,
-    join_of,
+    SampleRound,
+    first_ballot_led_by,
+    initial_head,
+    make_join,
     make_round,
-    roster_of,
+    sign_roster,
     small_charter,
     vote_for,
-    zero_head,
 )
 
 RUN = Run(small_charter())
@@ -43,20 +43,20 @@ REVOKED = RUN.under(
 
 
 def roster_under(run: Run, fleet: tuple[int, ...] = (0, 1, 2), *, joins_under: Run | None = None) -> wire.Sealed:
-    head = zero_head(RUN)
-    ballot = ballot_of(RUN, head, FLEET[:2])
+    head = initial_head(RUN)
+    ballot = first_ballot_led_by(RUN, head, FLEET[:2])
     joins = []
     for number in fleet:
-        join = join_of(RUN, head, FLEET[number], ballot, member=number)
+        join = make_join(RUN, head, FLEET[number], ballot, member=number)
         join = msgspec.structs.replace(join, rules=(joins_under or run).rules.in_force)
         joins.append(wire.seal(FLEET[number], join))
     leader = next(one for one in FLEET if one.peer_id == ballot.leader)
-    plain = wire.unseal(roster_of(RUN, joins, leader, ballot, head), wire.Roster)
+    plain = wire.unseal(sign_roster(RUN, joins, leader, ballot, head), wire.Roster)
     return wire.seal(leader, msgspec.structs.replace(plain, rules=run.rules.in_force))
 
 
 def read(sealed: wire.Sealed, run: Run) -> tuple[str, ...]:
-    return read_roster(sealed, run, zero_head(RUN).state_digest).peers
+    return read_roster(sealed, run, initial_head(RUN).state_digest).peers
 
 
 def test_roster_under_different_rules_is_refused_with_both_epochs_named() -> None:
@@ -74,7 +74,7 @@ def test_roster_that_lists_a_revoked_peer_is_refused() -> None:
         read(roster_under(REVOKED), REVOKED)
 
 
-def governed(made: MadeRound, **changes: object) -> bytes:
+def governed(made: SampleRound, **changes: object) -> bytes:
     """The record of a round with a changed value and new votes."""
     value = wire.encode(msgspec.structs.replace(made.value, **changes))
     vote = vote_for(RUN, made.value.round, made.ballot, value_digest(value))
@@ -84,8 +84,8 @@ def governed(made: MadeRound, **changes: object) -> bytes:
 def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alone() -> None:
     document = make_amendment(RUN.rules, MEMBERS, deadlines={"floor_s": 0.5}, from_round=2)
 
-    async def main() -> tuple[list[MadeRound], MemoryStore]:
-        head: Head = zero_head(RUN)
+    async def main() -> tuple[list[SampleRound], MemoryStore]:
+        head: Head = initial_head(RUN)
         made = [await make_round(RUN, head, FLEET)]
         for documents in ((document,), ()):
             head = made[-1].after
@@ -123,8 +123,8 @@ def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> Non
     """The peer remains in the previous record's voter set, but its vote no longer counts."""
     document = make_revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id)
 
-    async def main() -> tuple[MadeRound, MadeRound]:
-        first = await make_round(RUN, zero_head(RUN), FLEET)
+    async def main() -> tuple[SampleRound, SampleRound]:
+        first = await make_round(RUN, initial_head(RUN), FLEET)
         return first, await make_round(RUN, first.after, FLEET[:2], documents=(document,))
 
     first, second = asyncio.run(main())

@@ -23,15 +23,15 @@ from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import (
-    MadeRound,
-    join_of,
+    SampleRound,
+    issue_passport,
     make_chain,
-    passport_of,
-    roster_of,
+    make_join,
+    sign_roster,
     small_charter,
     vote_for,
 )
-from tests.unit.sync.source_peers import ME, NOW_S, Answer, Crowd, assert_is
+from tests.unit.sync.source_peers import NEWCOMER, NOW_S, Answer, SourcePeers, assert_same_head
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 2)
@@ -39,14 +39,14 @@ TRUE, NEXT = CHAIN
 OTHER_RUN = Run(small_charter(2))
 OTHER_CHAIN = make_chain(OTHER_RUN, 2, fleet=2)
 NO_MEMBER = Identity.from_seed(bytes(range(32)))
-GOOD = passports.decode(passport_of(RUN, TRUE.fleet[0]))
+GOOD = passports.decode(issue_passport(RUN, TRUE.fleet[0]))
 
 
-def record_with(votes: Sequence[wire.Sealed], made: MadeRound = NEXT) -> bytes:
+def record_with(votes: Sequence[wire.Sealed], made: SampleRound = NEXT) -> bytes:
     return wire.encode(Record(made.encoded, tuple(votes)))
 
 
-def votes_of(fleet: Sequence[Identity], made: MadeRound = NEXT) -> list[wire.Sealed]:
+def votes_of(fleet: Sequence[Identity], made: SampleRound = NEXT) -> list[wire.Sealed]:
     return [wire.seal(one, vote_for(RUN, made.value.round, made.ballot, made.digest)) for one in fleet]
 
 
@@ -59,11 +59,11 @@ def forged() -> bytes:
 def with_passport(signed: SignedPassport) -> bytes:
     """Build a record that all peers voted for, and in whose roster one peer has this passport."""
     fleet = NEXT.fleet
-    joins = [join_of(RUN, NEXT.before, one, NEXT.ballot, member=number) for number, one in enumerate(fleet)]
+    joins = [make_join(RUN, NEXT.before, one, NEXT.ballot, member=number) for number, one in enumerate(fleet)]
     joins[0] = msgspec.structs.replace(joins[0], passport=passports.encode(signed))
     leader = next(one for one in fleet if one.peer_id == NEXT.ballot.leader)
     sealed = [wire.seal(one, join) for one, join in zip(fleet, joins, strict=True)]
-    roster = roster_of(RUN, sealed, leader, NEXT.ballot, NEXT.before)
+    roster = sign_roster(RUN, sealed, leader, NEXT.ballot, NEXT.before)
     encoded = wire.encode(msgspec.structs.replace(NEXT.value, roster=roster))
     vote = vote_for(RUN, 2, NEXT.ballot, value_digest(encoded))
     return wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in fleet)))
@@ -129,10 +129,10 @@ def test_a_record_that_no_quorum_of_the_run_signed_is_refused_with_the_reason(na
     make, reason = RECORDS[name]
 
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN[:1])
+        crowd = SourcePeers(RUN, CHAIN[:1])
         sources = [await crowd.add(50, offering(make())), await crowd.add(51)]
         caught = await crowd.catch_up(sources)
-        assert_is(caught.head, TRUE.after)
+        assert_same_head(caught.head, TRUE.after)
         notes = [event.text for event in crowd.seen if isinstance(event, events.Note)]
         assert any(reason in note and sources[0] in note for note in notes), notes
         assert crowd.store.load_record(2) is None
@@ -146,19 +146,19 @@ def test_same_offer_with_the_valid_record_is_accepted() -> None:
     """The records above are refused for their faults, and for nothing else."""
 
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         caught = await crowd.catch_up([await crowd.add(50, offering(NEXT.record))])
-        assert_is(caught.head, NEXT.after)
+        assert_same_head(caught.head, NEXT.after)
 
     run_virtual(main())
 
 
-def other_charter(crowd: Crowd) -> Caller:
+def other_charter(crowd: SourcePeers) -> Caller:
     """A newcomer with the hello, passport and charter of another run."""
     return crowd.caller(run=OTHER_RUN)
 
 
-def other_model(crowd: Crowd) -> Caller:
+def other_model(crowd: SourcePeers) -> Caller:
     """A newcomer whose charter has the same name, but another model configuration: that is another run."""
     charter = msgspec.structs.replace(
         RUN.charter, model=msgspec.structs.replace(RUN.charter.model, schema_digest="b" * 64)
@@ -166,28 +166,28 @@ def other_model(crowd: Crowd) -> Caller:
     return crowd.caller(run=Run(charter))
 
 
-def foreign_passport(crowd: Crowd) -> Caller:
+def foreign_passport(crowd: SourcePeers) -> Caller:
     """A newcomer that names this run, with a passport of another one."""
-    return Caller(crowd.audited(ME), wire.Hello(RUN.id, passport_of(OTHER_RUN, ME)))
+    return Caller(crowd.audited(NEWCOMER), wire.Hello(RUN.id, issue_passport(OTHER_RUN, NEWCOMER)))
 
 
-def expired_passport(crowd: Crowd) -> Caller:
+def expired_passport(crowd: SourcePeers) -> Caller:
     return crowd.caller(expires_s=NOW_S - 1)
 
 
-def revoked_passport(crowd: Crowd) -> Caller:
+def revoked_passport(crowd: SourcePeers) -> Caller:
     """A passport signed by a key that the charter does not name."""
-    payload = msgspec.structs.replace(GOOD.payload, peer_id=ME.peer_id)
+    payload = msgspec.structs.replace(GOOD.payload, peer_id=NEWCOMER.peer_id)
     signature = NO_MEMBER.sign(PASSPORT_DOMAIN, passports.encode_payload(payload)).hex()
     signed = SignedPassport(payload=payload, signer=NO_MEMBER.peer_id, signature=signature)
-    return Caller(crowd.audited(ME), wire.Hello(RUN.id, passports.encode(signed)))
+    return Caller(crowd.audited(NEWCOMER), wire.Hello(RUN.id, passports.encode(signed)))
 
 
-def anothers_passport(crowd: Crowd) -> Caller:
-    return Caller(crowd.audited(ME), wire.Hello(RUN.id, passport_of(RUN, peer_identity(41))))
+def anothers_passport(crowd: SourcePeers) -> Caller:
+    return Caller(crowd.audited(NEWCOMER), wire.Hello(RUN.id, issue_passport(RUN, peer_identity(41))))
 
 
-NEWCOMERS: dict[str, tuple[Callable[[Crowd], Caller], str]] = {
+NEWCOMERS: dict[str, tuple[Callable[[SourcePeers], Caller], str]] = {
     "another charter": (other_charter, "another run"),
     "another model config": (other_model, "another run"),
     "a passport of another run": (foreign_passport, "wrong_run"),
@@ -202,16 +202,16 @@ def test_inadmissible_newcomer_gets_a_reason_and_sources_keep_serving(name: str)
     caller_of, reason = NEWCOMERS[name]
 
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         sources = [await crowd.add(50), await crowd.add(51)]
         with pytest.raises(NetworkError, match=reason):
             await crowd.catch_up(sources, caller=caller_of(crowd))
         assert crowd.store.snapshots() == []
         refused = [event for event in crowd.refused if isinstance(event, events.FrameRefused)]
         assert refused
-        assert all(event.peer == ME.peer_id and reason in event.reason for event in refused)
+        assert all(event.peer == NEWCOMER.peer_id and reason in event.reason for event in refused)
         caught = await crowd.catch_up(sources, caller=crowd.caller(peer_identity(42)))
-        assert_is(caught.head, NEXT.after)
+        assert_same_head(caught.head, NEXT.after)
         assert crowd.network.errors == []
 
     run_virtual(main())
@@ -221,14 +221,14 @@ def test_sources_of_another_run_are_not_trusted() -> None:
     """The given addresses lead to a swarm with another charter: the newcomer takes nothing from it."""
 
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         strangers: list[PeerId] = [
             await crowd.add(50 + number, run=OTHER_RUN, chain=OTHER_CHAIN) for number in range(2)
         ]
         with pytest.raises(NetworkError, match="another run"):
             await crowd.catch_up(strangers)
         caught = await crowd.catch_up([*strangers, await crowd.add(60)])
-        assert_is(caught.head, NEXT.after)
+        assert_same_head(caught.head, NEXT.after)
 
     run_virtual(main())
 

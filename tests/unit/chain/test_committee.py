@@ -15,7 +15,7 @@ from swarm.reduce.shares import OwnerLimits
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Fragments, Grid
 from tests.simulation import make_charter, with_timed_rounds
-from tests.unit.chain.committee_rosters import roster_of
+from tests.unit.chain.committee_rosters import roster_with_traits
 
 
 @pytest.mark.parametrize(
@@ -32,11 +32,13 @@ from tests.unit.chain.committee_rosters import roster_of
     ],
 )
 def test_committee_has_three_voters_if_two_are_dialable_and_otherwise_one(kinds: tuple[str, ...], chosen: str) -> None:
-    assert {participant.peer for participant in choose_committee(roster_of(*kinds), ((PeerId("4"), 9),))} == set(chosen)
+    assert {
+        participant.peer for participant in choose_committee(roster_with_traits(*kinds), ((PeerId("4"), 9),))
+    } == set(chosen)
 
 
 def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
-    roster = roster_of("member auxiliary", "", "")
+    roster = roster_with_traits("member auxiliary", "", "")
     before = ((PeerId("1"), 1), (PeerId("2"), 3), (PeerId("gone"), 1))
     after = service_after(before, roster, [roster.bitmap([1])])
     assert dict(after) == {"0": 1, "1": 2, "2": 1}
@@ -45,14 +47,14 @@ def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
 
 @pytest.mark.parametrize(("behind_nat", "new", "owned"), [(8, "", 47), (8, "12", 95), (48, "", 95)])
 def test_a_server_owns_half_if_proven_pcs_can_carry_the_rest(behind_nat: int, new: str, owned: int) -> None:
-    roster = roster_of("member auxiliary", "", "", *["nat"] * behind_nat)
+    roster = roster_with_traits("member auxiliary", "", "", *["nat"] * behind_nat)
     plan = ReducePlan(roster, 95, 2, limits=OwnerLimits(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
     assert plan.root.owned[0] == owned
     assert plan.root.owned.total() == 95
 
 
 def test_a_straggler_owns_no_chunks_and_does_not_limit_the_lanes_of_others() -> None:
-    roster = roster_of("member auxiliary", "", "", "slow")
+    roster = roster_with_traits("member auxiliary", "", "", "slow")
     plan = ReducePlan(roster, 95, 2, limits=OwnerLimits(frozenset(), 3_500_000, 10**7, 5_250_000))
     assert not plan.root.owned[3]
     assert plan.lane_rate_bps(1, 95) == 10**7
@@ -102,7 +104,7 @@ def test_committee_is_refused_in_a_run_with_several_members() -> None:
 
 def test_one_server_sums_for_more_peers_than_a_cohort_holds() -> None:
     plan = ReducePlan(
-        roster_of("member auxiliary", *["nat"] * 99),
+        roster_with_traits("member auxiliary", *["nat"] * 99),
         95,
         2,
         limits=OwnerLimits(frozenset(), 3_500_000, 10**7, 5_250_000),

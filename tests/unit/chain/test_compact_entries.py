@@ -27,22 +27,22 @@ from swarm.storage.tokens import TokensOnRecord
 from tests.governing import make_revocation
 from tests.long import LONG
 from tests.simulation import MEMBER_KEYS, REGIONS, peer_identity
-from tests.unit.chain.compact_rosters import RUN, Table
-from tests.unit.chain.samples import passport_of
+from tests.unit.chain.compact_rosters import RUN, RoundBuilder
+from tests.unit.chain.samples import issue_passport
 
 SPENT = Spent("sequence", 1.0, 1e-6, 1.0, 1.0, 3, "made up")
 
 
 @pytest.mark.parametrize(("peers", "most_bytes"), [(50, 17_000), pytest.param(1000, 85_000, marks=LONG)])
 def test_a_record_of_240_chunks_is_short(peers: int, most_bytes: int) -> None:
-    table = Table(peers, Table(peers).committed())
+    table = RoundBuilder(peers, RoundBuilder(peers).committed())
     record = table.record()
     assert len(record) < most_bytes
     assert len(table.position.verify(RUN, record).roster.participants) == peers
 
 
 def test_compact_entry_matches_the_join() -> None:
-    table = Table(20)
+    table = RoundBuilder(20)
     table.joins[7] = table.join(7, contributes=False, is_auxiliary=True, leaves=True, is_part_time=True, held_out=None)
     roster = table.read(table.listed)
     assert len(roster.signed.participants) == 3
@@ -56,33 +56,33 @@ def test_compact_entry_matches_the_join() -> None:
 
 
 def test_compact_value_round_trips_and_its_tokens_count() -> None:
-    table = Table(20, Table(20, Table(20).committed()).committed())
+    table = RoundBuilder(20, RoundBuilder(20, RoundBuilder(20).committed()).committed())
     table.joins = [join for join in table.joins if join[1].dialable]
     value = table.value(table.listed)
     assert len(value.service) == 20
     assert wire.decode(pack_value(value), Value) == value
-    first = Table(12)
+    first = RoundBuilder(12)
     tokens = TokensOnRecord(RUN.charter, lambda _: first.record()).at(1, first.committed().digest)
     assert tokens == sum(participant.tokens for _, participant in first.joins)
 
 
 @pytest.mark.parametrize("forms", [{"bitmap_of": (10,)}, {"bitmap_of": (-1,)}, {"seated_service": (1, 2)}])
 def test_inconsistent_compact_forms_are_refused(forms: dict[str, object]) -> None:
-    table = Table(12)
+    table = RoundBuilder(12)
     with pytest.raises(ProtocolError, match="a value with"):
         table.position.read(RUN, wire.with_fields(pack_value(table.value(table.listed)), **forms))
 
 
 def test_joins_of_members_and_joins_with_privacy_statements_stay_signed() -> None:
-    table = Table(12)
-    table.joins[3] = table.join(3, passport=passport_of(RUN, peer_identity(3)))
+    table = RoundBuilder(12)
+    table.joins[3] = table.join(3, passport=issue_passport(RUN, peer_identity(3)))
     table.joins[4] = table.join(4, privacy=SPENT, is_part_time=True)
     assert {peer_identity(3).peer_id, peer_identity(4).peer_id} < set(table.read(table.listed).signed.peers)
 
 
 def test_voter_of_this_round_or_the_next_cannot_have_a_compact_entry() -> None:
-    first = Table(12)
-    second = Table(12, first.committed())
+    first = RoundBuilder(12)
+    second = RoundBuilder(12, first.committed())
     for table in (first, second):
         listed = table.listed
         for sealed in (sealed for sealed in listed.joins if sealed.author != peer_identity(0).peer_id):
@@ -94,7 +94,7 @@ def test_voter_of_this_round_or_the_next_cannot_have_a_compact_entry() -> None:
 
 
 def test_duplicate_or_banned_compact_entry_is_refused() -> None:
-    table = Table(12)
+    table = RoundBuilder(12)
     listed = table.listed
     twice = msgspec.structs.replace(listed, short_seats=listed.short_seats + listed.short_seats[:COMPACT_ENTRY_BYTES])
     with pytest.raises(ProtocolError, match="twice"):
@@ -117,7 +117,7 @@ def test_duplicate_or_banned_compact_entry_is_refused() -> None:
     ],
 )
 def test_compact_entry_has_the_same_limits_as_a_join(place: int, data: bytes) -> None:
-    good = pack_entries([Table(2).joins[1][1]])
+    good = pack_entries([RoundBuilder(2).joins[1][1]])
     with pytest.raises(ProtocolError, match="compact entr"):
         unpack_entries(good[:place] + data + good[place + len(data) :], RUN)
 
@@ -135,15 +135,15 @@ def test_other_runs_take_signed_joins_only(changes: dict[str, object]) -> None:
     assert allows_compact_entries(RUN)
     assert not allows_compact_entries(other)
     with pytest.raises(ProtocolError, match="signed joins only"):
-        unpack_entries(Table(12).listed.short_seats, other)
+        unpack_entries(RoundBuilder(12).listed.short_seats, other)
 
 
 @pytest.mark.parametrize("added", ["a stranger's vote", "a vote of a later term", "a field twice"])
 def test_source_peer_cannot_add_anything_to_a_record(added: str) -> None:
     """Peers keep a record's very bytes, and read its term from its votes when they start again."""
-    table = Table(12, Table(12).committed())
+    table = RoundBuilder(12, RoundBuilder(12).committed())
     good = table.record()
-    after = Table(12, table.committed()).record()
+    after = RoundBuilder(12, table.committed()).record()
     record = wire.decode(good, Record)
     vote = wire.decode(record.votes[0].payload, wire.Vote)
     if added == "a field twice":

@@ -15,7 +15,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from tests.governing import make_amendment
 from tests.simulation import MEMBER_KEYS, peer_identity
-from tests.unit.chain.samples import join_of, make_round, roster_of, small_charter, vote_for, zero_head
+from tests.unit.chain.samples import initial_head, make_join, make_round, sign_roster, small_charter, vote_for
 
 FLEET = [peer_identity(number) for number in range(3)]
 
@@ -28,13 +28,13 @@ class OldRound:
     documents: tuple[bytes, ...] = ()
 
     def value(self, **of_last_join: object) -> Value:
-        head = zero_head(self.run)
+        head = initial_head(self.run)
         under = self.run.under(apply_record_documents(self.run.rules, self.documents, 1))
         made = asyncio.run(make_round(self.run, head, FLEET, documents=self.documents))
-        joins = [replace(join_of(under, head, one, made.ballot, member=n), release="") for n, one in enumerate(FLEET)]
+        joins = [replace(make_join(under, head, one, made.ballot, member=n), release="") for n, one in enumerate(FLEET)]
         joins[-1] = replace(joins[-1], contributes=False, **of_last_join)
         leader = next(one for one in FLEET if one.peer_id == made.ballot.leader)
-        sealed = roster_of(under, list(map(wire.seal, FLEET, joins)), leader, made.ballot, head)
+        sealed = sign_roster(under, list(map(wire.seal, FLEET, joins)), leader, made.ballot, head)
         roster = read_roster(sealed, under, head.state_digest)
         contributors = (roster.update_bitmap,) * len(made.value.contributors)
         return replace(made.value, roster=sealed, weights=roster.weights, contributors=contributors, service=())
@@ -44,7 +44,7 @@ class OldRound:
         ballot = wire.unseal(wire.decode(encoded, Value).roster, wire.Roster).ballot
         vote = vote_for(self.run, 1, ballot, value_digest(encoded))
         record = wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in FLEET)))
-        return zero_head(self.run).position.verify(self.run, record).roster.weights
+        return initial_head(self.run).position.verify(self.run, record).roster.weights
 
 
 OLD = OldRound(Run(small_charter()))

@@ -31,9 +31,9 @@ from tests.simulation import peer_identity
 from tests.unit.chain.samples import (
     STRANGER,
     ballot_led_by,
-    ballot_of,
+    first_ballot_led_by,
     make_chain,
-    sealed_roster,
+    make_signed_roster,
     small_charter,
     vote_for,
 )
@@ -199,7 +199,7 @@ def test_a_piece_replaced_anywhere_never_changes_what_was_decided(start: int, le
 
 def value_of(fleet: Sequence[Identity], ballot: wire.Ballot) -> bytes:
     """The first value with another roster, all of whose peers contribute."""
-    sealed = sealed_roster(RUN, MADE.before, fleet, ballot)
+    sealed = make_signed_roster(RUN, MADE.before, fleet, ballot)
     roster = read_roster(sealed, RUN, MADE.before.state_digest)
     everyone = (roster.bitmap(set(range(len(fleet)))),) * RUN.grid.chunks
     return wire.encode(
@@ -215,7 +215,7 @@ def read(value: bytes, voter_set: VoterSet = MADE.before.voter_set) -> Value:
 
 
 def test_roster_must_be_led_by_the_leader_of_its_attempt() -> None:
-    turn = ballot_of(RUN, MADE.before, FLEET)
+    turn = first_ballot_led_by(RUN, MADE.before, FLEET)
     assert read(value_of(FLEET, turn)).round == 1
     other = next(one for one in FLEET if one.peer_id != turn.leader)
     for invalid in (
@@ -229,7 +229,7 @@ def test_roster_must_be_led_by_the_leader_of_its_attempt() -> None:
 
 
 def test_roster_must_contain_a_quorum_of_the_voter_set() -> None:
-    turn = ballot_of(RUN, MADE.before, FLEET)
+    turn = first_ballot_led_by(RUN, MADE.before, FLEET)
     leader = next(one for one in FLEET if one.peer_id == turn.leader)
     newcomers = [peer_identity(number) for number in (5, 6, 7)]
     with pytest.raises(ProtocolError, match="no quorum of round 1"):

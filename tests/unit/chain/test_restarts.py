@@ -17,7 +17,7 @@ from swarm.net import wire
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from tests.simulation import MEMBER_KEYS, peer_identity
-from tests.unit.chain.samples import MadeRound, make_chain, make_round, small_charter
+from tests.unit.chain.samples import SampleRound, make_chain, make_round, small_charter
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 2)
@@ -36,14 +36,14 @@ def document(mark: ChainPosition, *, term: int = 1, record: bytes | None = None,
     return encode(sign_restart(SignedRestart(restart=payload), run.charter, MEMBER_KEYS[0]))
 
 
-def after_restart(made: MadeRound, *, term: int = 1) -> MadeRound:
+def after_restart(made: SampleRound, *, term: int = 1) -> SampleRound:
     """Commit the next round with the peers that the founders named."""
     position = made.after.position.restarted(RUN, (document(made.after.position, term=term),))
     head = replace(made.after, voter_set=position.voter_set)
     return asyncio.run(make_round(RUN, head, FLEET, seed=9))
 
 
-def carrying(made: MadeRound, *documents: bytes) -> bytes:
+def carrying(made: SampleRound, *documents: bytes) -> bytes:
     record = wire.decode(made.record, Record)
     return wire.encode(msgspec.structs.replace(record, restarts=documents))
 

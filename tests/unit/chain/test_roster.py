@@ -20,26 +20,26 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 from tests.unit.chain.samples import (
     STRANGER,
     ballot_led_by,
-    join_of,
-    passport_of,
-    roster_of,
-    sealed_roster,
+    initial_head,
+    issue_passport,
+    make_join,
+    make_signed_roster,
+    sign_roster,
     small_charter,
-    zero_head,
 )
 
 RUN = Run(small_charter())
-HEAD = zero_head(RUN)
+HEAD = initial_head(RUN)
 FLEET = [peer_identity(number) for number in range(3)]
 BALLOT = ballot_led_by(FLEET[0])
 
 
 def good_join(number: int) -> wire.Join:
-    return join_of(RUN, HEAD, FLEET[number], BALLOT, member=number)
+    return make_join(RUN, HEAD, FLEET[number], BALLOT, member=number)
 
 
 def read(*joins: wire.Sealed, run: Run = RUN) -> Roster:
-    return read_roster(roster_of(run, joins, FLEET[0], BALLOT, HEAD), run, HEAD.state_digest)
+    return read_roster(sign_roster(run, joins, FLEET[0], BALLOT, HEAD), run, HEAD.state_digest)
 
 
 def test_participants_are_sorted_regardless_of_the_order_of_joins() -> None:
@@ -62,7 +62,7 @@ def test_weights_keep_the_cap_and_ignore_claims_under_the_uniform_policy() -> No
     joins = []
     for number, one in enumerate(FLEET):
         member = min(number, 1)  # the second member has two peers
-        join = join_of(capped, HEAD, one, BALLOT, member=member)
+        join = make_join(capped, HEAD, one, BALLOT, member=member)
         joins.append(wire.seal(one, msgspec.structs.replace(join, tokens=10**number)))
     roster = read(*joins, run=capped)
     of_second = sum(
@@ -74,7 +74,7 @@ def test_weights_keep_the_cap_and_ignore_claims_under_the_uniform_policy() -> No
 def test_a_cap_that_this_roster_cannot_keep_is_refused() -> None:
     charter = small_charter()
     capped = Run(msgspec.structs.replace(charter, weights=msgspec.structs.replace(charter.weights, cap_percent=40)))
-    joins = [wire.seal(one, join_of(capped, HEAD, one, BALLOT, member=n)) for n, one in enumerate(FLEET[:2])]
+    joins = [wire.seal(one, make_join(capped, HEAD, one, BALLOT, member=n)) for n, one in enumerate(FLEET[:2])]
     with pytest.raises(ProtocolError, match="cap"):
         read(*joins, run=capped)
 
@@ -143,25 +143,25 @@ def test_a_forged_signature_is_refused() -> None:
 
 
 def test_the_passport_must_be_the_authors_own() -> None:
-    borrowed = msgspec.structs.replace(good_join(1), passport=passport_of(RUN, FLEET[2], member=2))
+    borrowed = msgspec.structs.replace(good_join(1), passport=issue_passport(RUN, FLEET[2], member=2))
     with pytest.raises(ProtocolError, match="wrong_peer"):
         read_join(wire.seal(FLEET[1], borrowed), RUN)
 
 
 def test_a_stranger_is_refused_and_one_with_a_members_passport_is_not() -> None:
     outsider = Run(msgspec.structs.replace(RUN.charter, members=RUN.charter.members[3:]))
-    foreign = msgspec.structs.replace(good_join(1), passport=passport_of(outsider, STRANGER, member=5))
+    foreign = msgspec.structs.replace(good_join(1), passport=issue_passport(outsider, STRANGER, member=5))
     with pytest.raises(ProtocolError, match="wrong_run"):
         read_join(wire.seal(STRANGER, foreign), RUN)
-    welcome = msgspec.structs.replace(good_join(1), passport=passport_of(RUN, STRANGER, member=5))
+    welcome = msgspec.structs.replace(good_join(1), passport=issue_passport(RUN, STRANGER, member=5))
     assert read_join(wire.seal(STRANGER, welcome), RUN)[1].member == "m5"
 
 
 def test_roster_must_be_signed_by_the_leader_of_its_ballot() -> None:
     joins = [wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)]
     with pytest.raises(ProtocolError, match="leader"):
-        read_roster(roster_of(RUN, joins, FLEET[1], BALLOT, HEAD), RUN, HEAD.state_digest)
-    good = sealed_roster(RUN, HEAD, FLEET, BALLOT)
+        read_roster(sign_roster(RUN, joins, FLEET[1], BALLOT, HEAD), RUN, HEAD.state_digest)
+    good = make_signed_roster(RUN, HEAD, FLEET, BALLOT)
     with pytest.raises(ProtocolError, match="base"):
         read_roster(good, RUN, bytes(32))
 
@@ -244,7 +244,7 @@ def test_result_digest_binds_the_contributors() -> None:
 
 def test_cached_roster_is_reused_but_still_checked_against_base_run_and_signature() -> None:
     joins = [wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)]
-    sealed = roster_of(RUN, joins, FLEET[0], BALLOT, HEAD)
+    sealed = sign_roster(RUN, joins, FLEET[0], BALLOT, HEAD)
     again = wire.Sealed(sealed.author, bytes(bytearray(sealed.payload)), sealed.signature)
     assert read_roster(sealed, RUN, HEAD.state_digest) is read_roster(again, RUN, HEAD.state_digest)
     with pytest.raises(ProtocolError, match="base"):

@@ -20,20 +20,20 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from tests.long import example_count
 from tests.simulation import CREATED_S, peer_identity
-from tests.unit.chain.samples import ballot_led_by, join_of, make_chain, passport_of, small_charter, zero_head
+from tests.unit.chain.samples import ballot_led_by, initial_head, issue_passport, make_chain, make_join, small_charter
 from tests.unit.fuzz.frame_strategies import of
 
 RUN = Run(small_charter())
-HEAD = zero_head(RUN)
+HEAD = initial_head(RUN)
 (MADE,) = make_chain(RUN, 1)
 ROGUE = peer_identity(5)
 BALLOT = ballot_led_by(ROGUE)
-GOOD_JOIN = join_of(RUN, HEAD, ROGUE, BALLOT, member=5)
+GOOD_JOIN = make_join(RUN, HEAD, ROGUE, BALLOT, member=5)
 GOOD_ENTRY = wire.Announcement(
     run_id=RUN.id,
     peer=ROGUE.peer_id,
     region="eu",
-    passport=passport_of(RUN, ROGUE, member=5),
+    passport=issue_passport(RUN, ROGUE, member=5),
     addresses=(),
     round=1,
     tokens=0,

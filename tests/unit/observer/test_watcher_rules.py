@@ -20,7 +20,7 @@ from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
 from tests.governing import change_charter, make_amendment, make_revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
-from tests.unit.chain.samples import make_round, small_charter, zero_head
+from tests.unit.chain.samples import initial_head, make_round, small_charter
 from tests.unit.node.discovery.bootstrap_stand_in import NOW_S, BootstrapStandIn, make_request_only_caller, wall_clock
 
 RUN = Run(small_charter())
@@ -43,7 +43,7 @@ WITHDRAWN = make_revocation(RUN.id, NEW_MEMBER.peer_id, [NEW_MEMBER], peer=NEWCO
 async def records() -> tuple[bytes, ...]:
     """The records of three rounds: the second one brings the amendment, the third one the revocation."""
     made: list[bytes] = []
-    head = zero_head(RUN)
+    head = initial_head(RUN)
     for number, documents in enumerate([(), (AMENDED,), (WITHDRAWN,)]):
         done = await make_round(RUN.under(head.rules), head, FLEET, seed=number, documents=documents)
         made.append(done.record)

@@ -13,24 +13,24 @@ CODEC = Float32Codec()
 ME = PeerId("me")
 
 
-def part(seed: int, length: float = 1.0, common: float = 0.0) -> Vector:
+def random_part(seed: int, length: float = 1.0, common: float = 0.0) -> Vector:
     """A random direction, mixed with the direction that all updates share."""
     own, shared = (np.random.default_rng(one).standard_normal(LENGTH) for one in (seed + 1, 0))
     mixed = own + common * shared
     return (length * mixed / np.linalg.norm(mixed)).astype(np.float32)
 
 
-def merging(judge: Judge | None = None, weight: int = 8) -> GuardedSum:
+def make_guarded_sum(judge: Judge | None = None, weight: int = 8) -> GuardedSum:
     return GuardedSum(CODEC, judge or Judge(), weight, np.full(LENGTH, np.nan, np.float32))
 
 
-def rounds_with(judge: Judge, rogue: float, rounds: int, common: float) -> frozenset[PeerId]:
+def left_out_after_rounds(judge: Judge, rogue: float, rounds: int, common: float) -> frozenset[PeerId]:
     """The last of six peers gives its update times `rogue`. Returns the peers that are left out in the end."""
     left_out = frozenset[PeerId]()
     for round_number in range(rounds):
-        updates = merging(judge)
+        updates = make_guarded_sum(judge)
         for number in range(6):
-            x_n = part(100 * round_number + number, 1, common)
+            x_n = random_part(100 * round_number + number, 1, common)
             data = CODEC.encode(x_n * np.float32(rogue) if number == 5 else x_n)
             updates.add_part(PeerId(f"p{number}"), data, 1)
         left_out = updates.merge().left_out

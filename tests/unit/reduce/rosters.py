@@ -11,7 +11,7 @@ BALLOT = wire.Ballot(1, PeerId("p0"))
 MBIT = 1_000_000
 
 
-def roster_of(
+def roster_in_regions(
     regions: Sequence[str],
     *,
     undialable: frozenset[int] = frozenset(),

@@ -10,10 +10,10 @@ from swarm.errors import ProtocolError
 from swarm.net.wire import ChunkResult
 from swarm.reduce.attempt import ChunkResults, check_requested
 from swarm.vector.chunk_store import ChunkStore
-from tests.unit.round.crew import RUN, roster_of
+from tests.unit.round.crew import RUN, roster_with_weights
 from tests.unit.vector.full_store import make_full_store
 
-ROSTER = roster_of((1, 1, 1))
+ROSTER = roster_with_weights((1, 1, 1))
 LAST = RUN.grid.chunks - 1
 
 

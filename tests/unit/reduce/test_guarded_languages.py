@@ -9,8 +9,8 @@ from swarm.reduce.judge import Judge
 from swarm.reduce.magnitudes import structure_score
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Vector
-from tests.unit.reduce.guarded_sums import LENGTH, part, rounds_with
-from tests.unit.reduce.idle_parts import ZEROS, left_out, merge
+from tests.unit.reduce.guarded_sums import LENGTH, left_out_after_rounds, random_part
+from tests.unit.reduce.idle_parts import ZEROS, ever_left_out, merge_parts
 
 
 def uneven(x_n: Vector, width: int = 128) -> Vector:
@@ -20,7 +20,7 @@ def uneven(x_n: Vector, width: int = 128) -> Vector:
 
 
 def beside_three(last_n: Vector, common: float) -> list[Vector]:
-    return [*(part(seed, common=common) for seed in range(3)), last_n]
+    return [*(random_part(seed, common=common) for seed in range(3)), last_n]
 
 
 @pytest.mark.parametrize("codec_name", ["int8", "int2"])
@@ -41,30 +41,30 @@ def test_an_orthogonalised_update_has_structure_and_noise_has_none(codec_name: s
 
 
 def test_an_unrelated_update_is_noise_only_without_structure() -> None:
-    assert not left_out(beside_three(uneven(part(3)), common=2))
-    assert left_out(beside_three(part(3), common=2)) == {"p3"}
+    assert not ever_left_out(beside_three(uneven(random_part(3)), common=2))
+    assert ever_left_out(beside_three(random_part(3), common=2)) == {"p3"}
 
 
 def test_a_structured_update_may_oppose_the_others_a_little() -> None:
     """As in a model's head. Its cosine with the others is -0.2, and theirs 0.3."""
     places_n = np.where(np.arange(LENGTH) % 2, 1, 0.4).astype(np.float32)
-    others = [places_n * part(seed, common=0.65) for seed in range(3)]
-    assert not left_out([*others, uneven(-part(3, common=0.5))])
-    assert left_out([*others, places_n * -part(3, common=0.5)]) == {"p3"}, "with the others' magnitudes"
+    others = [places_n * random_part(seed, common=0.65) for seed in range(3)]
+    assert not ever_left_out([*others, uneven(-random_part(3, common=0.5))])
+    assert ever_left_out([*others, places_n * -random_part(3, common=0.5)]) == {"p3"}, "with the others' magnitudes"
 
 
 def test_negated_update_is_excluded_even_if_it_has_structure() -> None:
-    assert left_out(beside_three(uneven(-np.sign(part(3, common=2))), common=2)) == {"p3"}
+    assert ever_left_out(beside_three(uneven(-np.sign(random_part(3, common=2))), common=2)) == {"p3"}
 
 
 def test_weak_agreement_readmits_an_honest_peer_but_not_a_negated_one() -> None:
     judge = Judge()
-    assert rounds_with(judge, -1, 1, common=0.5) == {"p5"}
-    assert rounds_with(judge, -1, 3, common=0.3) == {"p5"}
-    assert rounds_with(judge, 1, 10, common=0.3) == frozenset()
-    assert not rounds_with(Judge(), -1, 3, common=0.3), "faint agreement leaves nobody out"
+    assert left_out_after_rounds(judge, -1, 1, common=0.5) == {"p5"}
+    assert left_out_after_rounds(judge, -1, 3, common=0.3) == {"p5"}
+    assert left_out_after_rounds(judge, 1, 10, common=0.3) == frozenset()
+    assert not left_out_after_rounds(Judge(), -1, 3, common=0.3), "faint agreement leaves nobody out"
 
 
 def test_judge_reports_a_peers_shares() -> None:
-    merge(judge := Judge(), beside_three(-part(3, common=2), common=2))
+    merge_parts(judge := Judge(), beside_three(-random_part(3, common=2), common=2))
     assert judge.shares(PeerId("p3")) == pytest.approx((-1, 1), abs=0.1)

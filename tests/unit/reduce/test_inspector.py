@@ -20,12 +20,22 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.shares import OwnerLimits
 from swarm.round.suspects import Suspects
 from tests.simulation import make_charter
-from tests.unit.reduce.inspectors import ALL, BEFORE, IDS, KEYS, ROSTER, RUN, USUAL, inspector, roster_of
+from tests.unit.reduce.inspectors import (
+    ALL_CONTRIBUTORS,
+    EARLIER_LENGTHS,
+    IDS,
+    KEYS,
+    ROSTER,
+    RUN,
+    USUAL_LENGTHS,
+    make_inspector,
+    make_volunteer_roster,
+)
 
 
 def result(rms: float, chunk: int = 0, by: int = 1) -> wire.ChunkResult:
     data = RUN.codec.encode(np.full(512, rms, np.float32))
-    return inspector(by).sign(wire.ChunkResult(chunk, ALL, memoryview(data)))
+    return make_inspector(by).sign(wire.ChunkResult(chunk, ALL_CONTRIBUTORS, memoryview(data)))
 
 
 def statement(rms: float, by: int = 1) -> wire.Sealed:
@@ -36,14 +46,14 @@ def statement(rms: float, by: int = 1) -> wire.Sealed:
 
 @pytest.mark.parametrize(("rms", "chunk"), [(0.01, 0), (0.15, 0), (1e-9, 0), (0.15, 3), (0.0, 3)])
 def test_a_result_within_the_limits_passes_from_any_peer(rms: float, chunk: int) -> None:
-    inspector(0).check(result(rms, chunk), IDS[2])
+    make_inspector(0).check(result(rms, chunk), IDS[2])
 
 
 @pytest.mark.parametrize(("rms", "chunk"), [(0.2, 0), (0.2, 3), (0.0, 0), (1e25, 0)])
 def test_wrong_result_is_blamed_on_its_owner_and_not_on_the_relaying_peer(rms: float, chunk: int) -> None:
     seen: list[wire.Sealed] = []
     with pytest.raises(WrongMeanError):
-        inspector(0, seen=seen).check(result(rms, chunk), IDS[2])
+        make_inspector(0, seen=seen).check(result(rms, chunk), IDS[2])
     assert [sealed.author for sealed in seen] == [IDS[1]]
 
 
@@ -60,14 +70,14 @@ def test_relaying_peer_cannot_frame_the_owner_of_a_result() -> None:
         result(0.01, by=3),
     ):
         with pytest.raises(ProtocolError):
-            inspector(0, seen=seen).check(tampered, IDS[2])
+            make_inspector(0, seen=seen).check(tampered, IDS[2])
     with pytest.raises(ProtocolError):
-        inspector(0, roster=roster_of(10), seen=seen).check(good, IDS[2])
+        make_inspector(0, roster=make_volunteer_roster(10), seen=seen).check(good, IDS[2])
     with pytest.raises(ProtocolError):
-        inspector(0, seen=seen).check(wire.Sum(0, ALL, good.data, made=good.made), IDS[2])
+        make_inspector(0, seen=seen).check(wire.Sum(0, ALL_CONTRIBUTORS, good.data, made=good.made), IDS[2])
     assert not seen
     with pytest.raises(ProtocolError):
-        inspector(0, seen=seen).check(replace(good, data=result(5.0).data), IDS[1])
+        make_inspector(0, seen=seen).check(replace(good, data=result(5.0).data), IDS[1])
     assert seen == [good.made]
     assert not convicted_owners(seen, 10)
 
@@ -76,8 +86,8 @@ def test_relaying_peer_cannot_frame_the_owner_of_a_result() -> None:
 def test_no_updates_make_an_honest_owner_fail(codec: str) -> None:
     """Blocks of one large value and many small ones are those that quantising lengthens most."""
     run = Run(with_codec(RUN.charter, codec))
-    owner = inspector(1, run)
-    receiver = inspector(0, run)
+    owner = make_inspector(1, run)
+    receiver = make_inspector(0, run)
     for small in (0.0, *np.geomspace(1e-3, 1, 60)):
         for scale in (0.0, 1e-30, 1e-14, 1e-12, 1e6):
             mean_n = np.where(np.arange(512) % 256, small * scale, scale).astype(np.float32)
@@ -88,32 +98,40 @@ def test_no_updates_make_an_honest_owner_fail(codec: str) -> None:
 
 def test_the_charters_rate_bounds_the_first_round_and_any_history() -> None:
     run = Run(replace(RUN.charter, model=replace(RUN.charter.model, config_json="{}")))
-    roster = roster_of(tokens=100 * 1024)
+    roster = make_volunteer_roster(tokens=100 * 1024)
     rate = run.charter.training.inner_lr
-    grown = MeanLimits(run, roster, Lengths()).after([ALL] * 4, [5.0] * 4)
+    grown = MeanLimits(run, roster, Lengths()).after([ALL_CONTRIBUTORS] * 4, [5.0] * 4)
     for before in (Lengths(), grown):
-        assert MeanLimits(run, roster, before).max_rms(0, ALL) == pytest.approx(MAX_REACHES * 100 * rate)
+        assert MeanLimits(run, roster, before).max_rms(0, ALL_CONTRIBUTORS) == pytest.approx(MAX_REACHES * 100 * rate)
 
 
 def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:
     limits = MeanLimits(RUN, ROSTER, Lengths())
-    assert lengths_agree(limits.after([ALL] * 4, [rms * 1.1 for rms in USUAL]), BEFORE)
-    assert not lengths_agree(limits.after([ALL] * 4, [rms * 1.5 for rms in USUAL]), BEFORE)
-    for tampered in (replace(BEFORE, reach=math.nan), replace(BEFORE, loose_until=99), replace(BEFORE, ratios=b"")):
-        assert not lengths_agree(tampered, BEFORE)
+    assert lengths_agree(limits.after([ALL_CONTRIBUTORS] * 4, [rms * 1.1 for rms in USUAL_LENGTHS]), EARLIER_LENGTHS)
+    assert not lengths_agree(
+        limits.after([ALL_CONTRIBUTORS] * 4, [rms * 1.5 for rms in USUAL_LENGTHS]), EARLIER_LENGTHS
+    )
+    for tampered in (
+        replace(EARLIER_LENGTHS, reach=math.nan),
+        replace(EARLIER_LENGTHS, loose_until=99),
+        replace(EARLIER_LENGTHS, ratios=b""),
+    ):
+        assert not lengths_agree(tampered, EARLIER_LENGTHS)
 
 
 def test_only_a_proof_bars_an_owner_and_the_bar_expires() -> None:
-    roster = roster_of(10, statements=(statement(5.0), statement(0.01, by=2)))
-    service = service_after(((IDS[1], 500),), roster, [ALL])
+    roster = make_volunteer_roster(10, statements=(statement(5.0), statement(0.01, by=2)))
+    service = service_after(((IDS[1], 500),), roster, [ALL_CONTRIBUTORS])
     assert barred_owners(service) == {IDS[1]: BARRED_ROUNDS - 1}
     assert refused_owners(roster, ()) == set(IDS[1:3])
     for _ in range(BARRED_ROUNDS - 1):
         assert refused_owners(ROSTER, service) == {IDS[1]}
-        service = service_after(service, ROSTER, [ALL])
+        service = service_after(service, ROSTER, [ALL_CONTRIBUTORS])
     assert not barred_owners(service)
     assert unproven_volunteers(ROSTER, service) == {IDS[1]}
-    assert not barred_owners(service_after(service, roster_of(9 + BARRED_ROUNDS, statements=roster.refused), [ALL]))
+    assert not barred_owners(
+        service_after(service, make_volunteer_roster(9 + BARRED_ROUNDS, statements=roster.refused), [ALL_CONTRIBUTORS])
+    )
 
 
 def test_leader_accepts_only_proofs_against_known_peers() -> None:
@@ -134,14 +152,14 @@ def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
     older = wire.seal(KEYS[1], replace(wire.decode(proof.payload, wire.MeanMade), round=1))
     suspects.receive_proofs((proof, older), {IDS[1]})
     assert suspects.statements == (proof,)
-    late = roster_of(BARRED_ROUNDS, statements=(older,))
-    assert barred_owners(service_after(((IDS[1], -200),), late, [ALL])) == {IDS[1]: 199}
+    late = make_volunteer_roster(BARRED_ROUNDS, statements=(older,))
+    assert barred_owners(service_after(((IDS[1], -200),), late, [ALL_CONTRIBUTORS])) == {IDS[1]: 199}
 
 
 def test_service_credit_requires_tokens_and_a_contribution_to_most_chunks() -> None:
     few = [ROSTER.bitmap(participants) for participants in ((0, 1, 2), (0, 1, 2), (0, 1), (0,), (), ())]
     assert dict(service_after((), ROSTER, few)).keys() == set(IDS[:2])
-    assert not service_after((), roster_of(tokens=0), [ALL])
+    assert not service_after((), make_volunteer_roster(tokens=0), [ALL_CONTRIBUTORS])
 
 
 @pytest.mark.parametrize(("proven", "bad", "owners"), [("01", "", "01"), ("01", "0", "1"), ("0", "0", "12")])

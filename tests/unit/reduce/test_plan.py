@@ -14,7 +14,7 @@ from swarm.reduce.group_tree import MAX_GROUP_PEERS, Group
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.shares import MAX_RATE_BPS, interleave, owner_shares
 from tests.long import example_count
-from tests.unit.reduce.rosters import MBIT, roster_of
+from tests.unit.reduce.rosters import MBIT, roster_in_regions
 
 
 def leaves(group: Group) -> list[Group]:
@@ -34,7 +34,7 @@ def plans(draw: st.DrawFn) -> tuple[ReducePlan, Roster, int, frozenset[int]]:
     rates = draw(st.lists(st.integers(0, 200), min_size=len(regions), max_size=len(regions)))
     number = draw(st.integers(1, 50))
     chunks = draw(st.integers(1, 20))
-    roster = roster_of(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates], number=number)
+    roster = roster_in_regions(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates], number=number)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(group_tree, "MAX_GROUP_PEERS", draw(st.sampled_from((2, 3, 5, 64))))
         plan = ReducePlan(roster, chunks, draw(st.sampled_from((1, 2))))
@@ -147,7 +147,7 @@ def test_groups_contain_every_participant_once_and_do_not_mix_regions(
 
 
 def test_two_levels_never_put_two_regions_in_one_group_of_peers() -> None:
-    roster = roster_of(["eu", "asia"] * 5 + ["us"])
+    roster = roster_in_regions(["eu", "asia"] * 5 + ["us"])
     assert all(
         len({roster.participants[participant].region for participant in leaf.indices}) == 1
         for leaf in leaves(ReducePlan(roster, 4, 2).root)
@@ -160,7 +160,7 @@ def test_two_levels_never_put_two_regions_in_one_group_of_peers() -> None:
 
 @pytest.mark.parametrize("peers", [65, 128, 129, 200, 500, 1000])
 def test_large_regions_form_even_cohorts(peers: int) -> None:
-    roster = roster_of(["eu"] * peers, undialable=frozenset(range(0, peers, 3)))
+    roster = roster_in_regions(["eu"] * peers, undialable=frozenset(range(0, peers, 3)))
     plan = ReducePlan(roster, 7, 2)
     groups = leaves(plan.root)
     sizes = [len(group.indices) for group in groups]
@@ -176,20 +176,20 @@ def test_large_regions_form_even_cohorts(peers: int) -> None:
 
 def test_cohorts_are_reshuffled_every_round() -> None:
     def cohort_of_first(number: int) -> frozenset[int]:
-        plan = ReducePlan(roster_of(["eu"] * 130, number=number), 3, 2)
+        plan = ReducePlan(roster_in_regions(["eu"] * 130, number=number), 3, 2)
         return next(group.indices for group in leaves(plan.root) if 0 in group.indices)
 
     assert len({cohort_of_first(number) for number in range(1, 6)}) == 5
 
 
 def test_cohorts_are_children_of_their_region() -> None:
-    plan = ReducePlan(roster_of(["eu"] * 65 + ["asia"] * 3), 4, 2)
+    plan = ReducePlan(roster_in_regions(["eu"] * 65 + ["asia"] * 3), 4, 2)
     assert plan.depth == 3
     assert sorted(len(child.children) for child in plan.root.children) == [0, 2]
 
 
 def test_undialable_region_contributes_nothing_and_gets_results_from_the_root() -> None:
-    plan = ReducePlan(roster_of(["eu", "eu", "asia", "asia"], undialable=frozenset({2, 3})), 6, 2)
+    plan = ReducePlan(roster_in_regions(["eu", "eu", "asia", "asia"], undialable=frozenset({2, 3})), 6, 2)
     for chunk in range(6):
         root = plan.owner(plan.root, chunk, set())
         assert root in (0, 1)
@@ -200,7 +200,7 @@ def test_undialable_region_contributes_nothing_and_gets_results_from_the_root() 
 
 
 def test_lone_undialable_peer_of_a_region_sends_its_sum_and_owns_no_result() -> None:
-    plan = ReducePlan(roster_of(["eu", "eu", "asia"], undialable=frozenset({2})), 6, 2)
+    plan = ReducePlan(roster_in_regions(["eu", "eu", "asia"], undialable=frozenset({2})), 6, 2)
     for chunk in range(6):
         for failed in (set[int](), {0}, {1}):
             root = plan.owner(plan.root, chunk, failed)
@@ -214,7 +214,7 @@ def test_lone_undialable_peer_of_a_region_sends_its_sum_and_owns_no_result() -> 
 
 def test_region_with_too_few_members_to_export_a_mean_owns_no_results() -> None:
     """A mean made there could not hold the region's own updates, so the region asks others for results."""
-    roster = roster_of(["eu"] * 3 + ["asia"] * 2)
+    roster = roster_in_regions(["eu"] * 3 + ["asia"] * 2)
     plan = ReducePlan(roster, 12, 2, min_members=3)
     least = 3
     assert not roster.may_cross([0, 1, 2, 3, 4], least)
@@ -227,14 +227,14 @@ def test_region_with_too_few_members_to_export_a_mean_owns_no_results() -> None:
 
 
 def test_no_owner_is_left_when_all_dialable_peers_have_failed() -> None:
-    plan = ReducePlan(roster_of(["eu"] * 3, undialable=frozenset({2})), 1, 2)
+    plan = ReducePlan(roster_in_regions(["eu"] * 3, undialable=frozenset({2})), 1, 2)
     with pytest.raises(LookupError):
         plan.upstream(2, 0, {0, 1})
 
 
 @pytest.mark.parametrize("regions", [["eu"] * 4, ["eu", "eu", "asia", "asia"]])
 def test_fallback_owners_share_the_chunks_of_a_failed_owner(regions: list[str]) -> None:
-    plan = ReducePlan(roster_of(regions), 48, 2)
+    plan = ReducePlan(roster_in_regions(regions), 48, 2)
     chunks = range(48)
     lost = [chunk for chunk in chunks if plan.owner(plan.root, chunk, set()) == 0]
     heirs = Counter(plan.owner(plan.root, chunk, {0}) for chunk in lost)
@@ -313,7 +313,7 @@ def test_interleaved_turns_match_the_weights_within_one_and_are_evenly_spread(we
 
 
 def test_owners_with_unequal_rates_own_their_computed_shares() -> None:
-    plan = ReducePlan(roster_of(["eu"] * 4, rates_bps=[100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]), 64, 2)
+    plan = ReducePlan(roster_in_regions(["eu"] * 4, rates_bps=[100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]), 64, 2)
     owned = Counter(plan.owner(plan.root, chunk, set()) for chunk in range(64))
     assert owned == {0: 28, 1: 28, 2: 4, 3: 4}
 
@@ -322,14 +322,14 @@ def test_owners_take_turns_from_round_to_round() -> None:
     """With fewer chunks than peers, a peer without a chunk gets one in a later round."""
     firsts = {
         plan.owner(plan.root, 0, set())
-        for plan in (ReducePlan(roster_of(["eu"] * 3, number=n), 3, 2) for n in (1, 2, 3))
+        for plan in (ReducePlan(roster_in_regions(["eu"] * 3, number=n), 3, 2) for n in (1, 2, 3))
     }
     assert firsts == {0, 1, 2}
 
 
 def test_lane_rates_make_all_links_of_unequal_owners_finish_together() -> None:
     rates_bps = [100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]
-    plan = ReducePlan(roster_of(["eu"] * 4, rates_bps=rates_bps), 1600, 1)
+    plan = ReducePlan(roster_in_regions(["eu"] * 4, rates_bps=rates_bps), 1600, 1)
     owned = Counter(plan.root.first_owners)
     for participant, rate_bps in enumerate(rates_bps):
         parts = sum(plan.lane_rate_bps(participant, owned[other]) or 0 for other in range(4) if other != participant)
@@ -339,11 +339,11 @@ def test_lane_rates_make_all_links_of_unequal_owners_finish_together() -> None:
 
 @pytest.mark.parametrize("rates_bps", [(), (100 * MBIT, 100 * MBIT, 90 * MBIT)])
 def test_lanes_of_equal_owners_are_not_limited(rates_bps: tuple[int, ...]) -> None:
-    plan = ReducePlan(roster_of(["eu"] * 3, rates_bps=rates_bps), 100, 1)
+    plan = ReducePlan(roster_in_regions(["eu"] * 3, rates_bps=rates_bps), 100, 1)
     assert plan.lane_rate_bps(0, 33) is None
 
 
 def test_links_above_a_gigabit_count_only_if_the_charter_says_so() -> None:
-    roster = roster_of(["eu"] * 4, rates_bps=[10_000 * MBIT, 10_000 * MBIT, 1000 * MBIT, 1000 * MBIT])
+    roster = roster_in_regions(["eu"] * 4, rates_bps=[10_000 * MBIT, 10_000 * MBIT, 1000 * MBIT, 1000 * MBIT])
     assert ReducePlan(roster, 64, 2).root.owned == dict.fromkeys(range(4), 16)
     assert ReducePlan(roster, 64, 2, fastest_bps=10_000 * MBIT).root.owned == {0: 32, 1: 32}

@@ -20,7 +20,7 @@ from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.grid import Vector
 from tests.long import example_count
-from tests.unit.reduce.inspectors import IDS, ROSTER, RUN, inspector
+from tests.unit.reduce.inspectors import IDS, ROSTER, RUN, make_inspector
 
 CHECKED = with_needs(replace(RUN.charter, aggregation=Mean(guarded=True, checked=True)))
 LENGTH = RUN.grid.length(0)
@@ -30,7 +30,7 @@ USUAL_Pn = 0.01 * np.random.default_rng(0).standard_normal((4, LENGTH), np.float
 def made(run: Run, parts_Pn: Vector, rounding: AuxiliaryResidual | None = None, times: float = 1.0) -> wire.ChunkResult:
     """The result of an owner whose only fault is to multiply it."""
     sums = GuardedOpenSums(run, ROSTER, Judge())
-    owner = inspector(1, run)
+    owner = make_inspector(1, run)
     codec = run.result_codec
     for participant, x_n in enumerate(parts_Pn):
         sums.add_part(0, participant, run.codec.encode(x_n))
@@ -44,7 +44,7 @@ def made(run: Run, parts_Pn: Vector, rounding: AuxiliaryResidual | None = None, 
 
 
 def disputes(run: Run, result: wire.ChunkResult, x_n: Vector) -> bool:
-    sender = inspector(0, run)
+    sender = make_inspector(0, run)
     seen = []
     sender.on_disputed = seen.append
     sender.compare(
@@ -74,7 +74,7 @@ def test_no_updates_make_an_honest_owner_fail(codec: str, is_auxiliary: bool) ->
     rounding = AuxiliaryResidual(run.fragments) if is_auxiliary else None
     for _ in range(example_count(150)):
         result = made(run, parts_Pn := odd_parts(random), rounding)
-        inspector(0, run).check(result, IDS[1])
+        make_inspector(0, run).check(result, IDS[1])
         assert not disputes(run, result, parts_Pn[0])
 
 
@@ -85,15 +85,15 @@ def test_mean_shrunk_by_coarse_quantisation_passes_below_and_at_its_limit(size: 
     x_n = (size * ((places_n % 32 == 0) + 0.1 * (places_n % 8 == 1))).astype(np.float32)
     plain_n = run.result_codec.decode(run.result_codec.encode(x_n), LENGTH)
     assert x_n @ plain_n > MAX_AGREEMENT * (plain_n @ plain_n)
-    inspector(0, run).check(made(run, np.tile(x_n, (4, 1))), IDS[1])
+    make_inspector(0, run).check(made(run, np.tile(x_n, (4, 1))), IDS[1])
 
 
 @pytest.mark.parametrize("times", [-1.0, 0.5, 2.0])
 def test_a_scaled_mean_within_the_limits_is_refused(times: float) -> None:
     unchecked = Run(replace(CHECKED, aggregation=Mean(guarded=True)))
-    inspector(0, unchecked).check(made(unchecked, USUAL_Pn, times=times), IDS[1])
+    make_inspector(0, unchecked).check(made(unchecked, USUAL_Pn, times=times), IDS[1])
     with pytest.raises(WrongMeanError, match=f"their agreement is {1 / times:.2f}"):
-        inspector(0, Run(CHECKED)).check(made(Run(CHECKED), USUAL_Pn, times=times), IDS[1])
+        make_inspector(0, Run(CHECKED)).check(made(Run(CHECKED), USUAL_Pn, times=times), IDS[1])
 
 
 def test_sender_disputes_a_result_computed_from_a_different_update() -> None:
@@ -105,7 +105,7 @@ def test_relaying_peer_cannot_change_the_products_of_a_result() -> None:
     seen = []
     for products in (b"", bytes(32)):
         with pytest.raises(ProtocolError, match="not the one that its owner has signed"):
-            inspector(0, run, seen=seen).check(replace(made(run, USUAL_Pn), products=products), IDS[2])
+            make_inspector(0, run, seen=seen).check(replace(made(run, USUAL_Pn), products=products), IDS[2])
     assert not seen
 
 
@@ -118,10 +118,10 @@ def test_any_signed_bytes_are_refused_or_read_without_an_error() -> None:
     for _ in range(count):
         odd = random.choice([0, 1, 1, -1, np.nan, np.inf, -np.inf, 3e38], 8).astype("<f4").tobytes()
         products = odd if random.random() < 0.5 else random.bytes(random.choice([0, 7, 24, 32, 33]))
-        result = inspector(1, run).sign(replace(good, products=products))
+        result = make_inspector(1, run).sign(replace(good, products=products))
         disputes(run, result, USUAL_Pn[0])
         with suppress(WrongMeanError):
-            inspector(0, run).check(result, IDS[1])
+            make_inspector(0, run).check(result, IDS[1])
             passed += 1
     assert passed < count / 20
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from swarm.errors import ProtocolError
 from swarm.reduce.open_sums import OpenSums
 from tests.long import example_count
-from tests.unit.round.crew import RUN, roster_of
+from tests.unit.round.crew import RUN, roster_with_weights
 
 PEERS = 4
 CHUNK = 0
@@ -22,7 +22,7 @@ def mean_of(
     weights: tuple[int, ...], honest: list[np.ndarray], rogue: list[tuple[frozenset[int], bytes]]
 ) -> np.ndarray:
     """Return the mean when the last participant sends every frame of `rogue`, interleaved with the honest parts."""
-    open_sums = OpenSums(RUN, roster_of(weights))
+    open_sums = OpenSums(RUN, roster_with_weights(weights))
     for participant, x_n in enumerate(honest):
         for participants, data in rogue[participant :: len(honest)]:
             try:
@@ -72,7 +72,7 @@ def test_further_frames_of_a_sender_do_not_change_the_mean(
 def test_a_part_above_the_norm_bound_is_refused_and_one_within_it_is_not() -> None:
     largest = RUN.charter.reduce.max_rms
     for factor, is_refused in ((0.99, False), (1.0, False), (1.1, True), (100.0, True)):
-        open_sums = OpenSums(RUN, roster_of((1, 1)))
+        open_sums = OpenSums(RUN, roster_with_weights((1, 1)))
         data = RUN.codec.encode(np.full(LENGTH, factor * largest, np.float32))
         try:
             assert open_sums.add(CHUNK, {1}, data)

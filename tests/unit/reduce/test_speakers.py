@@ -16,7 +16,7 @@ from swarm.net import wire
 from swarm.reduce.branch_senders import BranchSenders
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import ReducePlan
-from tests.unit.round.crew import RUN, roster_of
+from tests.unit.round.crew import RUN, roster_with_weights
 
 HOME = frozenset({0, 1, 2})
 AWAY = frozenset({3, 4, 5})
@@ -39,7 +39,7 @@ class Table:
     """One peer's sum of one chunk, and the other region's owners of that chunk in fallback order."""
 
     def __init__(self) -> None:
-        self.roster = roster_of((1,) * 6, ("eu",) * 3 + ("asia",) * 3)
+        self.roster = roster_with_weights((1,) * 6, ("eu",) * 3 + ("asia",) * 3)
         plan = ReducePlan(self.roster, RUN.grid.chunks, 2)
         self.open_sums = OpenSums(RUN, self.roster)
         self.speakers = BranchSenders(View(self.roster, plan), self.open_sums)  # type: ignore[arg-type]

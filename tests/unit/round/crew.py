@@ -23,10 +23,10 @@ from tests.unit.chain.samples import small_charter
 
 RUN = Run(small_charter())
 BALLOT = wire.Ballot(1, PeerId("p0"))
-LENGTHS = [RUN.grid.length(chunk) for chunk in range(RUN.grid.chunks)]
+CHUNK_LENGTHS = [RUN.grid.length(chunk) for chunk in range(RUN.grid.chunks)]
 
 
-def permit() -> Permit:
+def make_permit() -> Permit:
     """A permit for tests in which no frame is sent."""
     gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
     found = gate.check_aggregate(members=1, recipient=PeerId("p0"), recipient_region="eu")
@@ -34,19 +34,21 @@ def permit() -> Permit:
     return found
 
 
-def roster_of(weights: Sequence[int], regions: Sequence[str] = (), *, number: int = 1, attempt: int = 1) -> Roster:
+def roster_with_weights(
+    weights: Sequence[int], regions: Sequence[str] = (), *, number: int = 1, attempt: int = 1
+) -> Roster:
     """A roster of `len(weights)` members, all in one region unless `regions` says where each is."""
     where = regions or ("eu",) * len(weights)
     participants = tuple(Participant(PeerId(f"p{n}"), f"m{n}", where[n], True, True, 0) for n in range(len(weights)))
     return Roster(number, wire.Ballot(attempt, PeerId("p0")), participants, tuple(weights))
 
 
-def updates_of(seed: int, peers: int) -> list[np.ndarray]:
+def random_updates(seed: int, peers: int) -> list[np.ndarray]:
     random = np.random.default_rng(seed)
     return [random.standard_normal(RUN.grid.elements).astype(np.float32) for _ in range(peers)]
 
 
-def offer(x_N: np.ndarray, *ballots: wire.Ballot) -> Offer:
+def make_offer(x_N: np.ndarray, *ballots: wire.Ballot) -> Offer:
     """A peer's offer for a round."""
     return Offer(x_N.copy(), 1, ballots=set(ballots or (BALLOT,)))
 
@@ -61,9 +63,9 @@ class HandReduction:
     delivery: Delivery
 
 
-def begin(roster: Roster, offers: Sequence[Offer], levels: int = 2) -> list[HandReduction]:
+def begin_reductions(roster: Roster, offers: Sequence[Offer], levels: int = 2) -> list[HandReduction]:
     plan = ReducePlan(roster, RUN.grid.chunks, levels)
-    leave = permit()
+    leave = make_permit()
     return [
         HandReduction(roster, plan, participant, Delivery(RUN, Contribution(given.x_N, leave)))
         for participant, given in enumerate(offers)
@@ -77,7 +79,7 @@ def reduce_by_hand(
 
     Returns the decided round, each peer's reduction, and the applied mean as float32 [N].
     """
-    members = begin(roster, offers, levels)
+    members = begin_reductions(roster, offers, levels)
     plan = members[0].plan
     results: list[wire.ChunkResult] = []
     for chunk, participants in enumerate(counted):
@@ -94,12 +96,12 @@ def reduce_by_hand(
         if owner in participants:
             members[owner].delivery.note_mean(chunk, digest)
         results.append(wire.ChunkResult(chunk, bitmap, memoryview(data)))
-    decided = decided_on(results, roster)
+    decided = make_decided(results, roster)
     applied_N = np.concatenate([RUN.codec.decode(made.data, RUN.grid.length(made.chunk)) for made in results])
     return decided, members, applied_N
 
 
-def decided_on(results: Sequence[wire.ChunkResult], roster: Roster) -> Decided:
+def make_decided(results: Sequence[wire.ChunkResult], roster: Roster) -> Decided:
     value = Value(
         run_id=RUN.id,
         epoch=0,

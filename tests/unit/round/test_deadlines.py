@@ -11,7 +11,7 @@ from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines
 from swarm.reduce.plan import ReducePlan
 from swarm.round.deadlines import HEADROOM, Phase, reduce_limit_s, scaled_deadlines
 from tests.simulation import make_charter
-from tests.unit.reduce.rosters import MBIT, roster_of
+from tests.unit.reduce.rosters import MBIT, roster_in_regions
 
 PEERS = 4
 VECTORS = 1.5
@@ -27,7 +27,7 @@ MEASURED = run_with(MEASURED_DEADLINES)
 
 
 def limit_s(run: Run, learnt_s: float, rates_bps: Sequence[int] = ()) -> float:
-    roster = roster_of(["eu"] * PEERS, rates_bps=rates_bps)
+    roster = roster_in_regions(["eu"] * PEERS, rates_bps=rates_bps)
     roster = replace(
         roster, participants=tuple(replace(participant, reduce_s=learnt_s) for participant in roster.participants)
     )
@@ -50,7 +50,7 @@ def test_plan_predicts_the_traffic_of_each_link(
 ) -> None:
     """Counted part by part: each goes up once, and its result comes back the same way."""
     chunks = 840
-    roster = roster_of(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates])
+    roster = roster_in_regions(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates])
     plan = ReducePlan(roster, chunks, 2, least_members)
     passed = [0] * len(regions)
     for participant in range(len(regions)):

@@ -5,7 +5,7 @@ from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.round.followers import FollowerConnection, Followers
 from tests.simulation import peer_identity
-from tests.unit.chain.samples import join_of, small_charter, zero_head
+from tests.unit.chain.samples import initial_head, make_join, small_charter
 
 RUN = Run(small_charter())
 BALLOT = wire.Ballot(1, peer_identity(0).peer_id)
@@ -13,7 +13,7 @@ BALLOT = wire.Ballot(1, peer_identity(0).peer_id)
 
 def guest(number: int) -> FollowerConnection:
     identity = peer_identity(number)
-    join = join_of(RUN, zero_head(RUN), identity, BALLOT)
+    join = make_join(RUN, initial_head(RUN), identity, BALLOT)
     participant = Participant(identity.peer_id, "m0", "eu", contributes=True, dialable=True, tokens=0)
     return FollowerConnection(None, wire.seal(identity, join), join, participant)  # pyright: ignore[reportArgumentType]
 

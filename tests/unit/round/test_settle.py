@@ -20,16 +20,16 @@ from tests.unit.round.crew import (
     BALLOT,
     RUN,
     HandReduction,
-    begin,
-    decided_on,
-    offer,
+    begin_reductions,
+    make_decided,
+    make_offer,
+    random_updates,
     reduce_by_hand,
-    roster_of,
-    updates_of,
+    roster_with_weights,
 )
 
 NAMES = tuple(PeerId(f"p{n}") for n in range(6))
-THREE = roster_of((1, 1, 1))
+THREE = roster_with_weights((1, 1, 1))
 ALL = [[0, 1, 2]] * RUN.grid.chunks
 CHUNK = 0
 
@@ -80,11 +80,11 @@ def test_applied_mean_plus_residuals_equals_the_sum_of_updates(
     This holds where every peer that quantised a mean is counted in it, up to the int8 rounding of the residuals. A peer
     that was not counted carries its whole update on.
     """
-    roster = roster_of(weights, regions)
+    roster = roster_with_weights(weights, regions)
     participants_of = st.lists(st.integers(0, 5), min_size=1, max_size=6, unique=True)
     counted = [data.draw(participants_of) for _ in range(RUN.grid.chunks)]
-    updates = updates_of(seed, 6)
-    offers = [offer(update) for update in updates]
+    updates = random_updates(seed, 6)
+    offers = [make_offer(update) for update in updates]
     decided, members, applied_N = reduce_by_hand(offers, counted, roster, levels)
     for participant, name in enumerate(NAMES):
         settle_in_place(name, offers[participant], decided, members[participant])
@@ -108,14 +108,14 @@ def test_applied_mean_plus_residuals_equals_the_sum_of_updates(
 
 @pytest.mark.parametrize("regions", [("eu",) * 6, ("eu", "asia") * 3])
 def test_over_many_rounds_the_error_does_not_grow(regions: tuple[str, ...]) -> None:
-    updates = updates_of(3, 6)
+    updates = random_updates(3, 6)
     carried = [np.zeros(RUN.grid.elements, np.float32) for _ in NAMES]
     applied_N = np.zeros(RUN.grid.elements)
     meant_N = np.zeros(RUN.grid.elements)
     gaps = []
     for number in range(1, 41):
-        offers = [offer(update + residual) for update, residual in zip(updates, carried, strict=True)]
-        roster = roster_of((1,) * 6, regions, number=number)
+        offers = [make_offer(update + residual) for update, residual in zip(updates, carried, strict=True)]
+        roster = roster_with_weights((1,) * 6, regions, number=number)
         decided, members, mean_N = reduce_by_hand(offers, [list(range(6))] * RUN.grid.chunks, roster)
         for participant, name in enumerate(NAMES):
             settle_in_place(name, offers[participant], decided, members[participant])
@@ -131,8 +131,8 @@ def test_over_many_rounds_the_error_does_not_grow(regions: tuple[str, ...]) -> N
 
 def member_of(updates: list[np.ndarray]) -> tuple[HandReduction, np.ndarray]:
     """The first of three peers, and the slice of its update that the tests below are about."""
-    mine = offer(updates[0])
-    (member,) = begin(THREE, [mine])
+    mine = make_offer(updates[0])
+    (member,) = begin_reductions(THREE, [mine])
     return member, updates[0][RUN.grid.bounds(CHUNK)]
 
 
@@ -140,17 +140,17 @@ def settled(member: HandReduction, participants: set[int], data: bytes) -> np.nd
     """The residual of the chunk that `member` keeps after these bytes with these contributors were committed."""
     result = result_of(participants, data)
     others = [result_of(participants, b"", chunk) for chunk in range(1, RUN.grid.chunks)]
-    decided = decided_on([result, *others], THREE)
+    decided = make_decided([result, *others], THREE)
     assert member.delivery.contribution is not None
-    given = offer(member.delivery.contribution.x_N)
-    (kept,) = begin(THREE, [given])
+    given = make_offer(member.delivery.contribution.x_N)
+    (kept,) = begin_reductions(THREE, [given])
     kept.delivery._mean_errors, kept.delivery._mean_ids = member.delivery._mean_errors, member.delivery._mean_ids
     settle_in_place(NAMES[0], given, decided, kept)
     return given.x_N[RUN.grid.bounds(CHUNK)]
 
 
 def test_counted_part_leaves_its_quantisation_error_as_residual() -> None:
-    member, x_n = member_of(updates_of(1, 3))
+    member, x_n = member_of(random_updates(1, 3))
     sent = member.delivery.encode_part(CHUNK)
     assert np.array_equal(settled(member, {0, 1}, b"made by another"), own_loss(x_n))
     assert np.array_equal(x_n - own_loss(x_n), RUN.codec.decode(sent, x_n.size))
@@ -158,7 +158,7 @@ def test_counted_part_leaves_its_quantisation_error_as_residual() -> None:
 
 @pytest.mark.parametrize("before", ["nothing", "part", "mean", "sum"])
 def test_uncounted_update_stays_in_the_residual_in_full(before: str) -> None:
-    updates = updates_of(2, 3)
+    updates = random_updates(2, 3)
     member, x_n = member_of(updates)
     if before == "part":
         member.delivery.encode_part(CHUNK)
@@ -170,10 +170,10 @@ def test_uncounted_update_stays_in_the_residual_in_full(before: str) -> None:
 
 
 def test_own_committed_mean_leaves_its_error_scaled_by_the_weight() -> None:
-    member, x_n = member_of(updates_of(3, 3))
-    mean_n = ((x_n + updates_of(4, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
+    member, x_n = member_of(random_updates(3, 3))
+    mean_n = ((x_n + random_updates(4, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
     data = member.delivery.encode_mean(CHUNK, mean_n, 2, RUN.codec)
-    decided = decided_on([result_of({0, 1}, data)], THREE)
+    decided = make_decided([result_of({0, 1}, data)], THREE)
     member.delivery.note_mean(CHUNK, decided.value.chunk_digests[0])
     lost_n = settled(member, {0, 1}, data)
     assert np.allclose(lost_n, 2 * (mean_n - RUN.codec.decode(data, x_n.size)), atol=1e-4)
@@ -181,7 +181,7 @@ def test_own_committed_mean_leaves_its_error_scaled_by_the_weight() -> None:
 
 def test_own_uncommitted_mean_leaves_the_error_of_the_earlier_part() -> None:
     """The peer's part was counted by an owner that it believed dead, so its own result went unused."""
-    member, x_n = member_of(updates_of(5, 3))
+    member, x_n = member_of(random_updates(5, 3))
     member.delivery.encode_part(CHUNK)
     data = member.delivery.encode_mean(CHUNK, (x_n / 2).astype(np.float32), 2, RUN.codec)
     member.delivery.note_mean(CHUNK, b"digest of " + data[:8])
@@ -189,8 +189,8 @@ def test_own_uncommitted_mean_leaves_the_error_of_the_earlier_part() -> None:
 
 
 def test_own_group_sum_leaves_its_error_whichever_result_included_it() -> None:
-    member, x_n = member_of(updates_of(6, 3))
-    mean_n = ((x_n + updates_of(7, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
+    member, x_n = member_of(random_updates(6, 3))
+    mean_n = ((x_n + random_updates(7, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
     data = member.delivery.encode_mean(CHUNK, mean_n, 2, RUN.codec)
     member.delivery.note_mean(CHUNK, THREE.bitmap({0, 1}))
     lost_n = settled(member, {0, 1}, b"made by the root's owner")
@@ -199,22 +199,22 @@ def test_own_group_sum_leaves_its_error_whichever_result_included_it() -> None:
 
 def test_own_group_sum_and_own_result_leave_both_errors() -> None:
     """The owner above failed and this peer, next in order, made the result of its own sum."""
-    member, x_n = member_of(updates_of(8, 3))
-    sum_n = ((x_n + updates_of(9, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
+    member, x_n = member_of(random_updates(8, 3))
+    sum_n = ((x_n + random_updates(9, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
     passed = member.delivery.encode_mean(CHUNK, sum_n, 2, RUN.codec)
     member.delivery.note_mean(CHUNK, THREE.bitmap({0, 1}))
     decoded_n = RUN.codec.decode(passed, x_n.size)
-    mean_n = ((2 * decoded_n + updates_of(10, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(3)).astype(np.float32)
+    mean_n = ((2 * decoded_n + random_updates(10, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(3)).astype(np.float32)
     data = member.delivery.encode_mean(CHUNK, mean_n, 3, RUN.codec)
     result = result_of({0, 1, 2}, data)
-    member.delivery.note_mean(CHUNK, decided_on([result], THREE).value.chunk_digests[0])
+    member.delivery.note_mean(CHUNK, make_decided([result], THREE).value.chunk_digests[0])
     expected_n = 2 * (sum_n - decoded_n) + 3 * (mean_n - RUN.codec.decode(data, x_n.size))
     assert np.allclose(settled(member, {0, 1, 2}, data), expected_n, atol=2e-4)
 
 
 def test_a_part_after_a_mean_counts_as_a_part() -> None:
     """The peer made a mean, lost its place as owner, and sent its part to the owner after it."""
-    member, x_n = member_of(updates_of(11, 3))
+    member, x_n = member_of(random_updates(11, 3))
     member.delivery.encode_mean(CHUNK, (x_n / 2).astype(np.float32), 2, RUN.codec)
     member.delivery.note_mean(CHUNK, b"digest")
     member.delivery.encode_part(CHUNK)
@@ -223,12 +223,12 @@ def test_a_part_after_a_mean_counts_as_a_part() -> None:
 
 def test_discarded_attempt_is_settled_by_encoding_the_update_again() -> None:
     """The peer was counted in an attempt whose reduction it has discarded: it encodes the same update again."""
-    updates = updates_of(12, 3)
-    given = [offer(update) for update in updates]
+    updates = random_updates(12, 3)
+    given = [make_offer(update) for update in updates]
     decided, members, _ = reduce_by_hand(given, ALL, THREE)
-    later = begin(roster_of((1, 1, 1), attempt=2), given)[0]
+    later = begin_reductions(roster_with_weights((1, 1, 1), attempt=2), given)[0]
     for reduction in (None, later):
-        mine = offer(updates[0])
+        mine = make_offer(updates[0])
         settle_in_place(NAMES[0], mine, decided, reduction)
         for chunk in range(RUN.grid.chunks):
             bounds = RUN.grid.bounds(chunk)
@@ -237,18 +237,18 @@ def test_discarded_attempt_is_settled_by_encoding_the_update_again() -> None:
 
 
 def test_a_peer_that_was_not_in_the_roster_carries_everything() -> None:
-    updates = updates_of(1, 3)
-    decided, _, _ = reduce_by_hand([offer(update) for update in updates], ALL, THREE)
-    mine = offer(updates[0])
+    updates = random_updates(1, 3)
+    decided, _, _ = reduce_by_hand([make_offer(update) for update in updates], ALL, THREE)
+    mine = make_offer(updates[0])
     settle_in_place(PeerId("elsewhere"), mine, decided, None)
     assert mine.x_N.tobytes() == updates[0].tobytes()
 
 
 def test_an_update_that_was_not_offered_in_the_committed_attempt_stays_whole() -> None:
     """The peer joined without an update, or with another one. The bitmap counts that join, not this update."""
-    updates = updates_of(2, 3)
-    decided, _, _ = reduce_by_hand([offer(update) for update in updates], ALL, THREE)
-    mine = offer(updates[0], wire.Ballot(2, NAMES[0]))
+    updates = random_updates(2, 3)
+    decided, _, _ = reduce_by_hand([make_offer(update) for update in updates], ALL, THREE)
+    mine = make_offer(updates[0], wire.Ballot(2, NAMES[0]))
     settle_in_place(NAMES[0], mine, decided, None)
     assert mine.x_N.tobytes() == updates[0].tobytes()
 
@@ -256,28 +256,28 @@ def test_an_update_that_was_not_offered_in_the_committed_attempt_stays_whole() -
 @pytest.mark.parametrize("levels", [1, 2])
 def test_an_attempt_leaves_the_update_alone(levels: int) -> None:
     """Every attempt encodes the same values: only settling may write to a peer's update."""
-    updates = updates_of(5, 3)
-    offers = [offer(update, BALLOT) for update in updates]
-    reduce_by_hand(offers, ALL, roster_of((1, 2, 3), ("eu", "eu", "asia")), levels)
+    updates = random_updates(5, 3)
+    offers = [make_offer(update, BALLOT) for update in updates]
+    reduce_by_hand(offers, ALL, roster_with_weights((1, 2, 3), ("eu", "eu", "asia")), levels)
     assert [given.x_N.tobytes() for given in offers] == [update.tobytes() for update in updates]
 
 
 def test_an_update_that_diverged_is_dropped_and_does_not_spoil_the_rounds_after_it() -> None:
     size = RUN.grid.elements
-    offers = [offer(np.full(size, 0.5, np.float32)) for _ in range(3)]
+    offers = [make_offer(np.full(size, 0.5, np.float32)) for _ in range(3)]
     decided, _, _ = reduce_by_hand(offers, [[0, 1]] * RUN.grid.chunks, THREE)
     for bad in (np.nan, np.inf, 2.0**101, 1000 * RUN.charter.reduce.max_rms):
         x_N = np.full(size, 0.5, np.float32)
         x_N[7] = bad
-        mine = offer(x_N)
+        mine = make_offer(x_N)
         settle_in_place(NAMES[2], mine, decided, None)
         assert not mine.x_N.any()
 
 
 def test_rejected_chunks_are_dropped_and_uncounted_chunks_are_kept() -> None:
-    roster = roster_of([1, 1])
-    given = updates_of(4, 2)
-    offers = [offer(x_N) for x_N in given]
+    roster = roster_with_weights([1, 1])
+    given = random_updates(4, 2)
+    offers = [make_offer(x_N) for x_N in given]
     counted = [[0, 1], [1], [0, 1]]
     decided, members, _ = reduce_by_hand(offers, counted, roster)
     rejected = replace(decided, value=msgspec.structs.replace(decided.value, is_rejected=True))

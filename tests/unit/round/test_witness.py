@@ -13,7 +13,7 @@ from swarm.round.witness import Elsewhere, Witness
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from tests.simulation import peer_identity
-from tests.unit.chain.samples import MadeRound, make_chain, small_charter, vote_for
+from tests.unit.chain.samples import SampleRound, make_chain, small_charter, vote_for
 
 RUN = Run(small_charter(witnesses=1))
 FIRST, SECOND = make_chain(RUN, 2)
@@ -26,7 +26,7 @@ def make_witness() -> Witness:
     return Witness(RUN, SELF, Acceptor(store), StoredChain(RUN, store))
 
 
-def question(made: MadeRound, voters: int, ballot: wire.Ballot | None = None) -> wire.AskVote:
+def question(made: SampleRound, voters: int, ballot: wire.Ballot | None = None) -> wire.AskVote:
     """Build a request to vote on `made`, in its own ballot or a later one, that carries `voters` votes."""
     ballot = made.ballot if ballot is None else ballot
     leader = next(one for one in made.fleet if one.peer_id == ballot.leader)
@@ -36,7 +36,7 @@ def question(made: MadeRound, voters: int, ballot: wire.Ballot | None = None) ->
     return wire.AskVote(proposal, made.encoded, tuple(wire.seal(one, vote) for one in fleet[:voters]))
 
 
-def prepare(witness: Witness, made: MadeRound, asker: Identity | None = None) -> wire.PromiseIs | Elsewhere:
+def prepare(witness: Witness, made: SampleRound, asker: Identity | None = None) -> wire.PromiseIs | Elsewhere:
     remote = made.ballot.leader if asker is None else asker.peer_id
     return asyncio.run(witness.prepare(wire.Prepare(made.value.round, made.ballot), remote))
 

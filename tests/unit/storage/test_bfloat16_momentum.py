@@ -28,10 +28,10 @@ from swarm.sync.partial import DownloadStore
 from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.digest import chunk_bytes, state_digest
 from tests.simulated.chaos import invariants
-from tests.simulated.features.followers import all_follow, start_auxiliary
+from tests.simulated.features.followers import assert_all_follow_restart, start_auxiliary
 from tests.simulated.steering import roll_back
 from tests.simulation import Simulation, initial_weights, make_charter, with_timed_rounds
-from tests.unit.chain.samples import keep, make_chain
+from tests.unit.chain.samples import make_chain, save_round
 
 ELEMENTS = 701
 """Odd, so that the last chunk of the momentum ends within a word."""
@@ -72,8 +72,8 @@ def test_the_charter_names_the_release_that_it_needs() -> None:
 def test_a_restart_replays_from_a_snapshot_that_torch_can_read(tmp_path: Path, placement: Placement) -> None:
     async def main() -> None:
         store = DiskStore(tmp_path, chunks=ChunkStores(placement, tmp_path))
-        await keep(store, FIRST)
-        await keep(store, SECOND, snapshot=False)
+        await save_round(store, FIRST)
+        await save_round(store, SECOND, snapshot=False)
         head = await resume(RUN, store, pytest.fail)
         assert head is not None
         assert head.state_digest == SECOND.after.state_digest
@@ -123,7 +123,7 @@ def test_newcomer_and_rollback_reach_the_same_state_as_all_peers() -> None:
         await sim.until_round(8)
         last = newcomer.events_of(events.StateProgress)[-1]
         assert last.bytes_received == last.bytes_total == 6 * ELEMENTS
-        await all_follow(sim, await roll_back(sim, 3))
+        await assert_all_follow_restart(sim, await roll_back(sim, 3))
         invariants.check_bugs(sim)
         invariants.check_replay(sim, invariants.check_records(sim))
 

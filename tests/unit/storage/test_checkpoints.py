@@ -25,7 +25,7 @@ from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore, Store
 from swarm.storage.tensors import safetensors_parts
 from tests.long import LONG
 from tests.simulation import peer_identity
-from tests.unit.chain.samples import ELEMENTS, MadeRound, keep, make_chain, small_charter
+from tests.unit.chain.samples import ELEMENTS, SampleRound, make_chain, save_round, small_charter
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 4)
@@ -308,7 +308,7 @@ def test_older_residual_is_restored_only_if_the_peer_missed_the_rounds_since(tmp
     """A peer in a roster may have been counted, and its residual with it. A peer that missed the round still has it."""
     store = DiskStore(tmp_path)
     for made in CHAIN[:3]:
-        asyncio.run(keep(store, made, snapshot=False))
+        asyncio.run(save_round(store, made, snapshot=False))
     saved(store, CHAIN[1].after)
     assert left_over(store, CHAIN[2].after, SOMEBODY_ELSE)[0].any()
     residual_N, messages = left_over(store, CHAIN[2].after)
@@ -346,7 +346,7 @@ class Killer:
         return call
 
 
-def live(folder: Path, rounds: list[MadeRound], committed: list[int]) -> None:
+def live(folder: Path, rounds: list[SampleRound], committed: list[int]) -> None:
     """A peer's disk through some rounds, each followed by its checkpoint; `committed` gets the committed rounds."""
     store = DiskStore(folder)
 
@@ -407,11 +407,11 @@ from swarm.storage.residual import Residual
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
 from tests.unit.storage.test_checkpoints import CHAIN, RUN, saved
-from tests.unit.chain.samples import keep
+from tests.unit.chain.samples import save_round
 
 folder = Path(sys.argv[1])
 store = DiskStore(folder)
-asyncio.run(keep(store, CHAIN[0]))
+asyncio.run(save_round(store, CHAIN[0]))
 with (folder / "ballast").open("wb", buffering=0) as file:
     try:
         while file.write(bytes(512)):

@@ -22,7 +22,7 @@ from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 from swarm.vector.stored import StoredVector
 from tests.simulation import make_charter
-from tests.unit.chain.samples import keep, make_chain, small_charter
+from tests.unit.chain.samples import make_chain, save_round, small_charter
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 2)
@@ -107,8 +107,8 @@ def test_a_restart_on_files_holds_no_whole_vector(tmp_path: Path) -> None:
 
     async def main() -> None:
         store = DiskStore(tmp_path, chunks=ChunkStores(IN_FILES, tmp_path))
-        await keep(store, chain[0])
-        await keep(store, chain[1], snapshot=False)
+        await save_round(store, chain[0])
+        await save_round(store, chain[1], snapshot=False)
         tracemalloc.start()
         try:
             head = await resume(run, store, print)
@@ -131,7 +131,7 @@ def test_only_an_unreadable_checkpoint_is_set_aside(
         raise OSError(code, os.strerror(code))
 
     store = DiskStore(tmp_path, chunks=ChunkStores(IN_FILES, tmp_path))
-    asyncio.run(keep(store, CHAIN[0]))
+    asyncio.run(save_round(store, CHAIN[0]))
     monkeypatch.setattr(os, call, refuse)
     if code == errno.EIO:
         assert asyncio.run(resume(RUN, store, print)) is None

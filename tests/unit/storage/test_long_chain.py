@@ -35,8 +35,8 @@ from swarm.sync.survey import survey
 from swarm.versioning import serialization
 from tests.governing import make_amendment, make_revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
-from tests.unit.chain.samples import MadeRound, make_chain, make_round, small_charter
-from tests.unit.sync.source_peers import Answer, Crowd, assert_is
+from tests.unit.chain.samples import SampleRound, make_chain, make_round, small_charter
+from tests.unit.sync.source_peers import Answer, SourcePeers, assert_same_head
 
 RUN = Run(small_charter())
 ROUNDS = 200
@@ -44,11 +44,11 @@ BACK_TO = 70
 
 
 @cache
-def chain() -> list[MadeRound]:
+def chain() -> list[SampleRound]:
     return make_chain(RUN, ROUNDS)
 
 
-async def rolled_back(rounds: int) -> list[MadeRound]:
+async def rolled_back(rounds: int) -> list[SampleRound]:
     """Build the chain after a rollback to `BACK_TO`: two peers resume, a third joins, and an amendment follows."""
     head = chain()[BACK_TO - 1].after
     fleet = [peer_identity(number) for number in (0, 1, 5)]
@@ -68,8 +68,8 @@ async def rolled_back(rounds: int) -> list[MadeRound]:
     return made
 
 
-def crowd_of(made: Sequence[MadeRound]) -> Crowd:
-    crowd = Crowd(RUN, made)
+def crowd_of(made: Sequence[SampleRound]) -> SourcePeers:
+    crowd = SourcePeers(RUN, made)
     crowd.network.releases.update(
         {peer_identity(number).peer_id: serialization.CURRENT_RELEASE for number in (50, 51, 52)}
     )
@@ -77,7 +77,7 @@ def crowd_of(made: Sequence[MadeRound]) -> Crowd:
 
 
 class Counting(MemoryStore):
-    def __init__(self, made: Sequence[MadeRound] = ()) -> None:
+    def __init__(self, made: Sequence[SampleRound] = ()) -> None:
         super().__init__()
         self._records = {each.value.round: each.record for each in made}
         self.reads = 0
@@ -120,7 +120,7 @@ def test_witness_starts_from_a_few_records_and_stops_before_a_damaged_one() -> N
 
 
 def test_position_lookup_rereads_only_the_last_record_with_documents() -> None:
-    async def banning() -> list[MadeRound]:
+    async def banning() -> list[SampleRound]:
         made = chain()[:1]
         for number in range(10, 20):
             ban = make_revocation(RUN.id, MEMBER_KEYS[0].peer_id, MEMBER_KEYS[:1], peer=peer_identity(number).peer_id)
@@ -155,7 +155,7 @@ def test_cached_token_totals_save_reads_and_stay_correct_after_a_rollback(
     path = tmp_path / "tokens"
     other = asyncio.run(rolled_back(30))
 
-    def count(made: Sequence[MadeRound], lost: int = 0) -> tuple[int, int]:
+    def count(made: Sequence[SampleRound], lost: int = 0) -> tuple[int, int]:
         store = Counting(made)
         store.set_aside_record(lost)
         return TokensOnRecord(RUN.charter, store.load_record, path).at(len(made), made[-1].digest), store.reads
@@ -214,7 +214,7 @@ def test_newcomer_fetches_batches_from_all_sources_and_verifies_few_joins(roster
         given = Counter[PeerId]()
         crowd.network.on_send = lambda source, target: given.update([source])
         caught = await crowd.catch_up(sources)
-        assert_is(caught.head, chain()[-1].after)
+        assert_same_head(caught.head, chain()[-1].after)
         assert [store.load_record(one.value.round) for one in chain()] == [one.record for one in chain()]
         assert sum(store.batches) == ROUNDS - RECENT
         assert len(store.batches) <= 11
@@ -257,7 +257,7 @@ def test_one_bad_source_delays_a_newcomer_only_by_seconds(answer: Answer) -> Non
         bad = await crowd.add(50, answer)
         caught = await crowd.catch_up([bad, await crowd.add(51)])
         assert crowd.asked.count(bad) > 1
-        assert_is(caught.head, chain()[-1].after)
+        assert_same_head(caught.head, chain()[-1].after)
         assert monotonic_s() < 5
         assert sum(crowd.store.batches) == ROUNDS - RECENT
 
@@ -275,7 +275,7 @@ def test_newcomer_reports_progress_and_resumes_after_an_interruption() -> None:
         assert kept > ROUNDS / 4
         assert any(isinstance(note, events.Note) and f"of {ROUNDS}" in note.text for note in crowd.seen)
         caught = await crowd.catch_up([source])
-        assert_is(caught.head, chain()[-1].after)
+        assert_same_head(caught.head, chain()[-1].after)
         assert caught.bytes_received < (ROUNDS - kept + 5) * len(chain()[-1].record)
 
     run_virtual(main())
@@ -286,7 +286,7 @@ def test_newcomer_ignores_a_chain_that_the_founders_abandoned() -> None:
         other = await rolled_back(80)
         crowd = crowd_of(other)
         stale = await crowd.add(50, chain=chain())
-        assert_is((await crowd.catch_up([stale, await crowd.add(51)])).head, other[-1].after)
+        assert_same_head((await crowd.catch_up([stale, await crowd.add(51)])).head, other[-1].after)
         assert load_restarts(crowd.store) == other[BACK_TO].before.voter_set.restarts
 
     run_virtual(main())
@@ -320,7 +320,7 @@ def test_a_fork_is_not_taken_if_the_chain_has_moved_meanwhile() -> None:
 # --- visitors ---------------------------------------------------------------------------------------------------------
 
 
-async def visit(crowd: Crowd, store: Store, *source_peers: PeerId) -> VisitorChain:
+async def visit(crowd: SourcePeers, store: Store, *source_peers: PeerId) -> VisitorChain:
     visitor = VisitorChain(RUN, crowd.caller(), lambda text: None, store)
     await visitor.query_peers(source_peers)
     await visitor.update()

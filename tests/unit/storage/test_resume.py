@@ -15,7 +15,7 @@ from swarm.storage.resume import initial_state_leaves, resume
 from swarm.storage.store import DiskStore, Store
 from swarm.vector.digest import merkle_root
 from tests.simulation import initial_weights, make_charter
-from tests.unit.chain.samples import ELEMENTS, keep, make_chain, small_charter
+from tests.unit.chain.samples import ELEMENTS, make_chain, save_round, small_charter
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 3)
@@ -26,7 +26,7 @@ def filled(store: Store, *, through: int = 3, snapshots: tuple[int, ...] = (0, 2
         if 0 in snapshots:
             await store.save_snapshot(0, (CHAIN[0].before.base_N, *CHAIN[0].before.outer_VN))
         for made in CHAIN[:through]:
-            await keep(store, made, snapshot=made.value.round in snapshots)
+            await save_round(store, made, snapshot=made.value.round in snapshots)
 
     asyncio.run(fill())
     return store

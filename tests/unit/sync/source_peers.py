@@ -27,19 +27,19 @@ from swarm.sync.partial import DownloadStore
 from swarm.sync.state_server import StateServer
 from swarm.sync.upload import Upload, unlimited_upload
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
-from tests.unit.chain.samples import MadeRound, keep
+from tests.unit.chain.samples import SampleRound, save_round
 
-ME = peer_identity(40)
+NEWCOMER = peer_identity(40)
 NOW_S = CREATED_S + 1000.0
 
 Answer = Callable[[AuditedStream, wire.Request], Awaitable[bool]]
 """Either handles a request as a faulty source would and returns True, or leaves it to the honest code."""
 
 
-class Crowd:
+class SourcePeers:
     """A set of source peers, which by default all hold `chain` of `run`."""
 
-    def __init__(self, run: Run, chain: Sequence[MadeRound], *, link: Link | None = None) -> None:
+    def __init__(self, run: Run, chain: Sequence[SampleRound], *, link: Link | None = None) -> None:
         self.run = run
         self.chain = chain
         self.network = MemoryNetwork(1, link or Link(bytes_per_s=20e6))
@@ -62,7 +62,7 @@ class Crowd:
         number: int,
         answer: Answer | None = None,
         *,
-        chain: Sequence[MadeRound] | None = None,
+        chain: Sequence[SampleRound] | None = None,
         run: Run | None = None,
         upload: Upload | None = None,
     ) -> PeerId:
@@ -73,7 +73,7 @@ class Crowd:
         store = MemoryStore()
         await store.save_snapshot(0, (chain[0].before.base_N, *chain[0].before.outer_VN))
         for made in chain:
-            await keep(store, made)
+            await save_round(store, made)
         source = StateServer(run, store, upload or unlimited_upload())
         archive = Archive(run, store)
         head = chain[-1].after
@@ -117,7 +117,9 @@ class Crowd:
     def permit(self, peer: PeerId):
         return self._gate.check_aggregate(members=1, recipient=peer, recipient_region="eu")
 
-    def caller(self, identity: Identity = ME, *, run: Run | None = None, expires_s: float = NOW_S + 10**6) -> Caller:
+    def caller(
+        self, identity: Identity = NEWCOMER, *, run: Run | None = None, expires_s: float = NOW_S + 10**6
+    ) -> Caller:
         """A caller with a passport of its own."""
         run = run or self.run
         passport = issue(MEMBER_KEYS[4], run.charter, identity.peer_id, "DE", expires_s, CREATED_S)
@@ -135,7 +137,7 @@ class Crowd:
         return {PeerId(event.peer): event.reason for event in self.seen if isinstance(event, events.PeerLost)}
 
 
-def assert_is(head: Head, wanted: Head) -> None:
+def assert_same_head(head: Head, wanted: Head) -> None:
     assert (head.round, head.record_digest, head.state_digest, head.voter_set) == (
         wanted.round,
         wanted.record_digest,

@@ -23,8 +23,8 @@ from swarm.sync.partial import DownloadStore
 from swarm.sync.records import SOURCE_LIMIT_S
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.simulation import peer_identity
-from tests.unit.chain.samples import make_chain, small_charter, zero_head
-from tests.unit.sync.source_peers import ME, Answer, Crowd, assert_is
+from tests.unit.chain.samples import initial_head, make_chain, small_charter
+from tests.unit.sync.source_peers import NEWCOMER, Answer, SourcePeers, assert_same_head
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 3)
@@ -143,11 +143,11 @@ LIARS: dict[str, Answer] = {
 @pytest.mark.parametrize("liar", LIARS.values(), ids=LIARS)
 def test_state_comes_from_the_honest_source_when_a_bad_one_is_asked_first(liar: Answer) -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         bad = await crowd.add(50, liar)
         good = await crowd.add(51)
         caught = await crowd.catch_up([bad, good])
-        assert_is(caught.head, CHAIN[2].after)
+        assert_same_head(caught.head, CHAIN[2].after)
         assert {bad, good} <= set(crowd.asked)
         assert crowd.store.load_record(3) is not None
         assert crowd.store.load_record(1) is not None
@@ -158,7 +158,7 @@ def test_state_comes_from_the_honest_source_when_a_bad_one_is_asked_first(liar: 
 @pytest.mark.parametrize("liar", LIARS.values(), ids=LIARS)
 def test_no_wrong_state_is_accepted_when_all_sources_are_bad(liar: Answer) -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         sources = [await crowd.add(50 + number, liar) for number in range(2)]
         try:
             caught = await crowd.catch_up(sources)
@@ -166,14 +166,14 @@ def test_no_wrong_state_is_accepted_when_all_sources_are_bad(liar: Answer) -> No
             assert list(crowd.store.snapshots()) == []
             return
         right = {made.after.round: made.after for made in CHAIN} | {0: CHAIN[0].before}
-        assert_is(caught.head, right[caught.head.round])
+        assert_same_head(caught.head, right[caught.head.round])
 
     run_virtual(main())
 
 
 def test_source_that_dies_midway_is_replaced_by_the_next() -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         first = await crowd.add(50)
         second = await crowd.add(51)
         sent = 0
@@ -186,35 +186,35 @@ def test_source_that_dies_midway_is_replaced_by_the_next() -> None:
 
         crowd.network.on_send = die_at_the_sixth_frame
         caught = await crowd.catch_up([first, second])
-        assert_is(caught.head, CHAIN[2].after)
+        assert_same_head(caught.head, CHAIN[2].after)
 
     run_virtual(main())
 
 
 def test_having_no_reachable_source_is_a_network_error() -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         with pytest.raises(NetworkError):
             await crowd.catch_up([])
         with pytest.raises(NetworkError):
-            await crowd.catch_up([peer_identity(60).peer_id, ME.peer_id])
+            await crowd.catch_up([peer_identity(60).peer_id, NEWCOMER.peer_id])
 
     run_virtual(main())
 
 
 def test_a_few_missed_rounds_are_replayed() -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         caught = await crowd.catch_up([await crowd.add(50)], CHAIN[0].after)
         assert caught.replayed
-        assert_is(caught.head, CHAIN[2].after)
+        assert_same_head(caught.head, CHAIN[2].after)
 
     run_virtual(main())
 
 
 def test_up_to_date_head_is_kept() -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         caught = await crowd.catch_up([await crowd.add(50)], CHAIN[2].after)
         assert (caught.head.position, caught.head.base_N.version.table) == (
             CHAIN[2].after.position,
@@ -243,23 +243,23 @@ def test_results_that_nobody_signed_are_not_replayed(change: str) -> None:
             await stream.send(wire.ChunkResult(chunk, who, data), crowd.permit(stream.remote))
         return True
 
-    crowd = Crowd(RUN, CHAIN)
+    crowd = SourcePeers(RUN, CHAIN)
 
     async def main() -> None:
         sources = [await crowd.add(50, lie), await crowd.add(51)]
         caught = await crowd.catch_up(sources, CHAIN[0].after)
         assert caught.replayed
-        assert_is(caught.head, CHAIN[2].after)
+        assert_same_head(caught.head, CHAIN[2].after)
         crowd.store = MemoryStore()
         lonely = await crowd.catch_up(sources[:1], CHAIN[0].after)
         assert not lonely.replayed  # the state itself was downloaded instead, and verified
-        assert_is(lonely.head, CHAIN[2].after)
+        assert_same_head(lonely.head, CHAIN[2].after)
 
     run_virtual(main())
 
 
 def test_results_from_one_source_are_kept_when_another_takes_over() -> None:
-    crowd = Crowd(RUN, CHAIN)
+    crowd = SourcePeers(RUN, CHAIN)
 
     async def give_one(stream: AuditedStream, request: wire.Request) -> bool:
         if not isinstance(request, wire.GetResults):
@@ -275,7 +275,7 @@ def test_results_from_one_source_are_kept_when_another_takes_over() -> None:
         sources = [await crowd.add(50, give_one), await crowd.add(51, give_one), await crowd.add(52)]
         caught = await crowd.catch_up(sources, CHAIN[0].after)
         assert caught.replayed
-        assert_is(caught.head, CHAIN[2].after)
+        assert_same_head(caught.head, CHAIN[2].after)
         assert caught.bytes_received == sum(len(made.record) for made in CHAIN[1:]) + 2 * RUN.encoded_bytes_total
 
     run_virtual(main())
@@ -300,11 +300,11 @@ def test_trickling_source_causes_only_a_bounded_delay() -> None:
                 return False
 
     async def main() -> None:
-        crowd = Crowd(RUN, chain)
+        crowd = SourcePeers(RUN, chain)
         sources = [await crowd.add(50, trickle), await crowd.add(51)]
         began_s = asyncio.get_running_loop().time()
         caught = await crowd.catch_up(sources)
-        assert_is(caught.head, chain[-1].after)
+        assert_same_head(caught.head, chain[-1].after)
         # Once for the records, and once to see that nothing newer has come.
         assert asyncio.get_running_loop().time() - began_s < 2 * SOURCE_LIMIT_S
 
@@ -313,7 +313,7 @@ def test_trickling_source_causes_only_a_bounded_delay() -> None:
 
 def test_downloaded_initial_state_is_checked_against_the_charter() -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
 
         async def no_records(stream: AuditedStream, request: wire.Request) -> bool:
             if isinstance(request, wire.GetRecords):
@@ -322,7 +322,7 @@ def test_downloaded_initial_state_is_checked_against_the_charter() -> None:
             return False
 
         caught = await crowd.catch_up([await crowd.add(50, no_records, chain=CHAIN[:1])])
-        assert_is(caught.head, zero_head(RUN))
+        assert_same_head(caught.head, initial_head(RUN))
 
     run_virtual(main())
 
@@ -337,12 +337,12 @@ def test_partial_download_resumes_after_the_swarm_has_advanced() -> None:
     ]
 
     async def main() -> None:
-        crowd = Crowd(RUN, chain)
+        crowd = SourcePeers(RUN, chain)
         partial = await crowd.partials.open(Target(3, begun.state_digest))
         for index in range(len(pieces) - 1):
             await crowd.partials.keep(partial, index, pieces[index])
         caught = await crowd.catch_up([await crowd.add(50), await crowd.add(51)])
-        assert_is(caught.head, chain[3].after)
+        assert_same_head(caught.head, chain[3].after)
         progress = [event for event in crowd.seen if isinstance(event, events.StateProgress)]
         assert {event.round for event in progress} == {4}
         assert progress[0].pieces == len(pieces) - 2  # one chunk could take no outer step without its momentum
@@ -355,11 +355,11 @@ def test_partial_download_resumes_after_the_swarm_has_advanced() -> None:
 def test_unavailable_or_unrecorded_partial_download_is_replaced() -> None:
     async def main() -> None:
         for target in (Target(1, CHAIN[0].after.state_digest), Target(2, bytes(32)), Target(9, bytes(32))):
-            crowd = Crowd(RUN, CHAIN)
+            crowd = SourcePeers(RUN, CHAIN)
             partial = await crowd.partials.open(target)
             await crowd.partials.keep(partial, 0, bytes(4 * RUN.grid.length(0)))
             caught = await crowd.catch_up([await crowd.add(50)])
-            assert_is(caught.head, CHAIN[2].after)
+            assert_same_head(caught.head, CHAIN[2].after)
 
     run_virtual(main())
 
@@ -369,9 +369,9 @@ def test_missed_rounds_are_replayed_up_to_a_limit_and_then_the_state_is_download
     chain = make_chain(RUN, missed + 1)
 
     async def main() -> None:
-        crowd = Crowd(RUN, chain)
+        crowd = SourcePeers(RUN, chain)
         caught = await crowd.catch_up([await crowd.add(50)], chain[0].after)
-        assert_is(caught.head, chain[-1].after)
+        assert_same_head(caught.head, chain[-1].after)
         records = sum(len(made.record) for made in chain[1:])
         state_bytes = 4 * RUN.grid.elements * (1 + RUN.outer_optimizer.vectors)
         if missed <= KEPT_ROUNDS:
@@ -393,7 +393,7 @@ def test_outage_loses_no_downloaded_pieces(cut_s: float) -> None:
         for vector_N in (newest.base_N, *newest.outer_VN)
         for chunk in range(RUN.grid.chunks)
     ]
-    crowd = Crowd(RUN, CHAIN)
+    crowd = SourcePeers(RUN, CHAIN)
     sources = list[PeerId]()
     cuts = list[PeerId]()
 
@@ -402,7 +402,7 @@ def test_outage_loses_no_downloaded_pieces(cut_s: float) -> None:
         if not isinstance(request, wire.GetState) or cuts:
             return False
         cuts.append(stream.remote)
-        crowd.network.partition([ME.peer_id], sources)
+        crowd.network.partition([NEWCOMER.peer_id], sources)
         asyncio.get_running_loop().call_later(cut_s, crowd.network.heal)
         return True
 
@@ -420,7 +420,7 @@ def test_outage_loses_no_downloaded_pieces(cut_s: float) -> None:
                 await asyncio.sleep(1.0)
         else:
             raise AssertionError("never caught up")
-        assert_is(caught.head, newest)
+        assert_same_head(caught.head, newest)
         progress = [event for event in crowd.seen if isinstance(event, events.StateProgress)]
         assert {event.round for event in progress} == {3}
         assert progress[0].pieces == len(pieces) - 1
@@ -439,11 +439,11 @@ def test_partial_download_is_replaced_when_only_an_older_state_is_available() ->
         return isinstance(request, wire.GetState)
 
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         partial = await crowd.partials.open(Target(3, CHAIN[2].after.state_digest))
         await crowd.partials.keep(partial, 0, bytes(4 * RUN.grid.length(0)))
         caught = await crowd.catch_up([await crowd.add(50, give_no_state), await crowd.add(51, have_no_newest)])
-        assert_is(caught.head, CHAIN[2].after)  # round 2 was downloaded, and round 3 replayed
+        assert_same_head(caught.head, CHAIN[2].after)  # round 2 was downloaded, and round 3 replayed
 
     run_virtual(main())
 
@@ -468,13 +468,13 @@ def test_source_of_a_wrong_piece_is_banned_but_one_on_another_chain_is_retried(l
             times += isinstance(request, wire.GetState)
             return await LIARS[liar](stream, request)
 
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         bad = await crowd.add(50, lie)
         good = await crowd.add(51)
         with pytest.raises(NetworkError):
             await crowd.catch_up([bad])
         first = times
-        assert_is((await crowd.catch_up([bad, good])).head, CHAIN[2].after)
+        assert_same_head((await crowd.catch_up([bad, good])).head, CHAIN[2].after)
         assert (times > first) == is_asked_again
 
     run_virtual(main())
@@ -488,7 +488,7 @@ def test_restarted_process_refetches_no_record_or_piece_after_further_rounds(tmp
         return isinstance(request, wire.GetState) and await have_nothing(stream, request)
 
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         with pytest.raises(NetworkError):
             await crowd.catch_up([await crowd.add(50, give_only_records)])
         earlier = DownloadStore(RUN, tmp_path, print)
@@ -499,7 +499,7 @@ def test_restarted_process_refetches_no_record_or_piece_after_further_rounds(tmp
                 await earlier.keep(partial, vector * RUN.grid.chunks + chunk, data)
         crowd.partials = DownloadStore(RUN, tmp_path, print)
         caught = await crowd.catch_up([await crowd.add(51)])
-        assert_is(caught.head, CHAIN[2].after)
+        assert_same_head(caught.head, CHAIN[2].after)
         assert caught.bytes_received == 2 * kept * RUN.encoded_bytes(0) + 2 * 4 * RUN.grid.length(kept)
 
     asyncio.run(main())  # a real loop, since files are written in threads
@@ -508,7 +508,7 @@ def test_restarted_process_refetches_no_record_or_piece_after_further_rounds(tmp
 
 def test_any_number_of_rounds_is_replayed_without_a_checkpoint_if_no_state_is_served() -> None:
     chain = make_chain(RUN, KEPT_ROUNDS + 4)
-    crowd = Crowd(RUN, chain)
+    crowd = SourcePeers(RUN, chain)
 
     async def archive(stream: AuditedStream, request: wire.Request) -> bool:
         if isinstance(request, wire.GetResults):
@@ -520,7 +520,7 @@ def test_any_number_of_rounds_is_replayed_without_a_checkpoint_if_no_state_is_se
 
     async def main() -> None:
         caught = await crowd.catch_up([await crowd.add(50, archive)], chain[0].after)
-        assert_is(caught.head, chain[-1].after)
+        assert_same_head(caught.head, chain[-1].after)
         assert caught.replayed
         assert not crowd.store.snapshots()
 
@@ -530,9 +530,9 @@ def test_any_number_of_rounds_is_replayed_without_a_checkpoint_if_no_state_is_se
 @pytest.mark.parametrize("record", [OTHER_CHAIN[0].record, CHAIN[0].record[:-9]], ids=["lost chain", "damaged"])
 def test_damaged_or_abandoned_saved_records_are_replaced(record: bytes) -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         await crowd.store.save_record(1, record)
-        assert_is((await crowd.catch_up([await crowd.add(50)])).head, CHAIN[2].after)
+        assert_same_head((await crowd.catch_up([await crowd.add(50)])).head, CHAIN[2].after)
         assert crowd.store.load_record(1) == CHAIN[0].record
 
     run_virtual(main())
@@ -548,7 +548,7 @@ def test_source_that_keeps_sending_records_does_not_time_out() -> None:
         return await have_nothing(stream, request)
 
     async def main() -> None:
-        crowd = Crowd(RUN, chain)
+        crowd = SourcePeers(RUN, chain)
         kept = StoredChain(RUN, MemoryStore())
         faults = list[str]()
         await ChainClient(kept, notify=faults.append).fetch(crowd.caller(), await crowd.add(50, slowly))
@@ -562,14 +562,14 @@ def test_source_with_only_later_records_does_not_cost_downloaded_pieces() -> Non
         return isinstance(request, wire.GetState | wire.GetResults) and await have_nothing(stream, request)
 
     async def main() -> None:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         begun = CHAIN[0].after
         partial = await crowd.partials.open(Target(1, begun.state_digest))
         for vector, vector_N in enumerate(begun.vectors):
             await crowd.partials.keep(partial, vector * RUN.grid.chunks, chunk_bytes(vector_N[RUN.grid.bounds(0)]))
         with pytest.raises(NetworkError):
             await crowd.catch_up([await crowd.add(50, give_only_records)])
-        assert_is((await crowd.catch_up([await crowd.add(51)])).head, CHAIN[2].after)
+        assert_same_head((await crowd.catch_up([await crowd.add(51)])).head, CHAIN[2].after)
         assert next(event for event in crowd.seen if isinstance(event, events.StateProgress)).pieces == 2
 
     run_virtual(main())

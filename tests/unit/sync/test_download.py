@@ -26,7 +26,7 @@ from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.long import long_after
 from tests.simulation import make_charter, peer_identity
 from tests.unit.chain.samples import make_chain
-from tests.unit.sync.source_peers import ME, Answer, Crowd
+from tests.unit.sync.source_peers import NEWCOMER, Answer, SourcePeers
 
 CHUNKS = 64
 CHUNK_ELEMENTS = 256
@@ -43,7 +43,7 @@ FEW = Run(make_charter(3, elements=2 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEM
 FEW_CHAIN = make_chain(FEW, 1)
 
 
-class PacedCrowd(Crowd):
+class PacedCrowd(SourcePeers):
     """Honest sources that serve ten pieces a second, unless a test sets another rate."""
 
     def __init__(self) -> None:
@@ -68,7 +68,7 @@ def piece(index: int) -> bytes:
 class Asker:
     """A client that downloads the state from source peers, and measures the time."""
 
-    def __init__(self, crowd: Crowd, partials: DownloadStore | None = None) -> None:
+    def __init__(self, crowd: SourcePeers, partials: DownloadStore | None = None) -> None:
         self.crowd = crowd
         self.bad_sources: set[PeerId] = set()
         self.download = Download(
@@ -95,13 +95,13 @@ class Asker:
 class Count:
     """Counts the whole pieces that each source sends to the newcomer from now on."""
 
-    def __init__(self, crowd: Crowd) -> None:
+    def __init__(self, crowd: SourcePeers) -> None:
         self.of = Counter[PeerId]()
         self._changed = Signal()
         crowd.network.on_frame = self._on_frame
 
     def _on_frame(self, source: PeerId, target: PeerId, frame: bytes) -> None:
-        if target == ME.peer_id and len(frame) > PIECE_BYTES:
+        if target == NEWCOMER.peer_id and len(frame) > PIECE_BYTES:
             self.of[source] += 1
             self._changed.fire()
 
@@ -309,7 +309,7 @@ def test_briefly_unreachable_source_is_used_again() -> None:
         client = Asker(crowd)
         running = asyncio.create_task(client.run([source]))
         await count.reaches(source, 30)
-        crowd.network.partition([ME.peer_id], [source])
+        crowd.network.partition([NEWCOMER.peer_id], [source])
         await asyncio.sleep(1.0)
         crowd.network.heal()
         assert await running
@@ -322,7 +322,7 @@ def test_interrupted_download_resumes(tmp_path: Path) -> None:
     """The pieces survive on disk, as after SIGKILL. The loop is real, since files are written in threads."""
 
     async def first() -> int:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         count = Count(crowd)
         source = await crowd.add(50)
         partials = DownloadStore(RUN, tmp_path, print)
@@ -333,7 +333,7 @@ def test_interrupted_download_resumes(tmp_path: Path) -> None:
         return len((await partials.open(TARGET)).verified)
 
     async def second() -> tuple[int, int]:
-        crowd = Crowd(RUN, CHAIN)
+        crowd = SourcePeers(RUN, CHAIN)
         liar = await crowd.add(51, bending())
         source = await crowd.add(50)
         partials = DownloadStore(RUN, tmp_path, print)
@@ -387,7 +387,7 @@ def test_rate_limited_source_is_not_mistaken_for_a_stalled_one() -> None:
     """The only source delays every piece by 40 s, which is longer than a source may stay silent."""
 
     async def main() -> None:
-        crowd = Crowd(FEW, FEW_CHAIN)
+        crowd = SourcePeers(FEW, FEW_CHAIN)
         began_s = monotonic_s()
         head = FEW_CHAIN[0].after
         target = Target(1, head.state_digest)
@@ -406,7 +406,7 @@ def test_four_newcomers_all_finish_downloading_from_a_slow_source() -> None:
     """As on links that no round has measured, each of the four newcomers waits for 33.6 s for a piece."""
 
     async def main() -> None:
-        crowd = Crowd(FEW, FEW_CHAIN)
+        crowd = SourcePeers(FEW, FEW_CHAIN)
         source = await crowd.add(50, upload=capped(per_s=4 / 33.6))
         target = Target(1, FEW_CHAIN[0].after.state_digest)
         done = list[bool]()

@@ -17,12 +17,12 @@ from swarm.storage.stored_chain import Archive
 from swarm.sync.results import MAX_ASKED, fetch_results
 from tests.simulation import make_charter
 from tests.unit.chain.samples import make_chain, small_charter
-from tests.unit.sync.source_peers import Crowd, assert_is
+from tests.unit.sync.source_peers import SourcePeers, assert_same_head
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 2)
 MADE = CHAIN[1]
-CROWD = Crowd(RUN, CHAIN)
+CROWD = SourcePeers(RUN, CHAIN)
 
 
 async def lack_the_first(stream: AuditedStream, request: wire.Request) -> bool:
@@ -57,7 +57,7 @@ def test_results_missing_at_one_holder_come_from_the_next() -> None:
         assert found == {chunk: MADE.results[chunk] for chunk in (1, 2)}
         caught = await CROWD.catch_up(holders, CHAIN[0].after)
         assert caught.replayed
-        assert_is(caught.head, MADE.after)
+        assert_same_head(caught.head, MADE.after)
         assert caught.bytes_received == len(MADE.record) + RUN.encoded_bytes_total
 
     run_virtual(main())
@@ -67,7 +67,7 @@ def test_a_holder_that_stalls_is_not_waited_for_again_and_the_next_completes_a_v
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("swarm.sync.results.MAX_ASKED", 1)
-    crowd = Crowd(RUN, CHAIN)
+    crowd = SourcePeers(RUN, CHAIN)
 
     async def stall(stream: AuditedStream, request: wire.Request) -> bool:
         await asyncio.sleep(10_000)
@@ -90,7 +90,7 @@ def test_a_holder_that_stalls_is_not_waited_for_again_and_the_next_completes_a_v
 
 
 def test_a_holder_that_gets_the_results_later_relieves_a_slow_one() -> None:
-    crowd = Crowd(RUN, CHAIN)
+    crowd = SourcePeers(RUN, CHAIN)
 
     async def be_slow(stream: AuditedStream, request: wire.Request) -> bool:
         await asyncio.sleep(9)
@@ -116,7 +116,7 @@ def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.Monk
     largest = wire.GetResults(wire.MAX_ROUND, bytes(32), tuple(range(2**20 - MAX_ASKED, 2**20)))
     assert len(wire.encode(largest)) <= wire.MAX_REQUEST_BYTES
     monkeypatch.setattr("swarm.sync.results.MAX_ASKED", 2)
-    crowd = Crowd(RUN, CHAIN)
+    crowd = SourcePeers(RUN, CHAIN)
 
     async def main() -> None:
         holder = await crowd.add(50)
@@ -130,7 +130,7 @@ def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.Monk
 def test_the_uplinks_of_several_holders_add_up() -> None:
     run = Run(make_charter(3, elements=96 * 256, chunk_elements=256))
     (made,) = make_chain(run, 1)
-    crowd = Crowd(run, [made])
+    crowd = SourcePeers(run, [made])
     sent = list[int]()
 
     async def one_a_second(stream: AuditedStream, request: wire.Request) -> bool:

@@ -26,7 +26,7 @@ from swarm.sync.upload import SHARE, Upload
 from swarm.vector.digest import merkle_root, state_leaf
 from swarm.vector.stored import StoredVector
 from tests.simulation import peer_identity
-from tests.unit.chain.samples import keep, make_chain, make_round, small_charter
+from tests.unit.chain.samples import make_chain, make_round, save_round, small_charter
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 4)
@@ -74,7 +74,7 @@ class Booth:
 
     async def move_to(self, round_number: int) -> None:
         for number in range(self.head.round + 1, round_number + 1):
-            await keep(self.store, CHAIN[number - 1])
+            await save_round(self.store, CHAIN[number - 1])
         self.head = HEADS[round_number]
 
 
@@ -309,8 +309,8 @@ def test_state_of_the_new_chain_is_served_after_a_change_of_chains(is_further: b
         fleet = [peer_identity(number) for number in range(3)]
         other = await make_round(RUN, HEADS[1], fleet, seed=100)
         further = await make_round(RUN, other.after, fleet, seed=101)
-        await keep(server.store, other)
-        await keep(server.store, further)
+        await save_round(server.store, other)
+        await save_round(server.store, further)
         server.head = further.after if is_further else other.after
         assert other.after.state_digest != HEADS[2].state_digest
         assert await leaves_of(await server.ask(2, 2)) == other.after.state_digest

@@ -17,7 +17,7 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.outer import OuterStep
 from tests.governing import change_charter
-from tests.unit.chain.samples import small_charter, zero_head
+from tests.unit.chain.samples import initial_head, small_charter
 
 
 @pytest.mark.parametrize("decay", [RateDecay(from_round=5, rounds=3), RateDecay(tokens=900)])
@@ -25,7 +25,7 @@ def test_trainer_gets_the_decay_of_the_amended_charter(decay: RateDecay) -> None
     async def heard() -> object:
         ours, theirs = socket.socketpair()
         trainer = TrainerEnd(theirs)
-        head = zero_head(Run(small_charter()))
+        head = initial_head(Run(small_charter()))
         charter = msgspec.structs.replace(head.rules.charter, lr_decay=decay)
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
@@ -48,7 +48,7 @@ def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() 
     async def heard() -> object:
         ours, theirs = socket.socketpair()
         trainer = TrainerEnd(theirs)
-        head = zero_head(Run(small_charter()))
+        head = initial_head(Run(small_charter()))
         charter = change_charter(head.rules.charter, training={"inner_lr": 0.5}, lr_decay={"tokens": 60})
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", reported.append)

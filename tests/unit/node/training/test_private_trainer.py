@@ -25,7 +25,7 @@ from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Receipt, Spent
 from swarm.vector.grid import Fragments, Grid
 from tests.simulation import peer_identity
-from tests.unit.chain.samples import MadeRound, ballot_led_by, join_of, make_chain, small_charter, zero_head
+from tests.unit.chain.samples import SampleRound, ballot_led_by, initial_head, make_chain, make_join, small_charter
 
 STEP_TOKENS = 128
 
@@ -90,7 +90,7 @@ def test_restored_state_folder_is_checked_against_the_commit_records(tmp_path: P
     assert newest_spending({1: b"damaged", **records}.get, 3, me.peer_id) == receipt(40).spent
 
 
-def stating(made: MadeRound, me: Identity, spent: Spent) -> bytes:
+def stating(made: SampleRound, me: Identity, spent: Spent) -> bytes:
     """The record of a round whose roster has this statement in one join."""
     roster = wire.unseal(made.value.roster, wire.Roster)
     joins = tuple(
@@ -120,7 +120,7 @@ def test_an_update_without_a_good_receipt_reaches_nobody(tmp_path: Path) -> None
 
     async def updates() -> list[tuple[Update, float]]:
         ours, theirs = socket.socketpair()
-        head = zero_head(Run(small_charter()))
+        head = initial_head(Run(small_charter()))
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         private = PrivacySettings(Spending(tmp_path, lambda _: None), STEP_TOKENS)
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", heard.append, private)
@@ -175,7 +175,7 @@ def test_join_carries_the_privacy_spent_and_invalid_values_are_refused(epsilon: 
     run = Run(small_charter())
     ada = peer_identity(0)
     spent = msgspec.structs.replace(receipt(10).spent, epsilon=epsilon)
-    made = msgspec.structs.replace(join_of(run, zero_head(run), ada, ballot_led_by(ada)), privacy=spent)
+    made = msgspec.structs.replace(make_join(run, initial_head(run), ada, ballot_led_by(ada)), privacy=spent)
     if epsilon == 2.5:
         join, _ = read_join(wire.seal(ada, made), run)
         assert join.privacy == spent

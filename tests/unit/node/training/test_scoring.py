@@ -26,9 +26,9 @@ from swarm.node.training.messages import (
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector
-from tests.unit.chain.samples import small_charter, zero_head
+from tests.unit.chain.samples import initial_head, small_charter
 
-HEAD = zero_head(Run(small_charter()))
+HEAD = initial_head(Run(small_charter()))
 CANDIDATE_N = np.full_like(HEAD.base_N[:], 3.0)
 Told = Begin | Base | Release | Score | Finish | GoOn
 

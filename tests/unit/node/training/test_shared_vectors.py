@@ -17,7 +17,7 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.storage.placement import Placement
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector
-from tests.unit.chain.samples import small_charter, zero_head
+from tests.unit.chain.samples import initial_head, small_charter
 
 FRAGMENTS = Fragments(Grid(1_000_000, 50_000), 4)
 BASE_N = np.linspace(-1, 1, 1_000_000, dtype=np.float32)
@@ -51,7 +51,7 @@ def test_a_trainer_that_makes_no_step_holds_only_the_newest_base() -> None:
     async def main() -> None:
         ours, theirs = socket.socketpair()
         trainer = TrainerEnd(theirs)
-        head = zero_head(Run(small_charter()))
+        head = initial_head(Run(small_charter()))
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
         listening = asyncio.create_task(end.listen())
@@ -76,7 +76,7 @@ def test_pause_just_before_a_new_base_keeps_the_trainers_previous_base() -> None
     async def main() -> None:
         ours, theirs = socket.socketpair()
         trainer = TrainerEnd(theirs)
-        head = zero_head(Run(small_charter()))
+        head = initial_head(Run(small_charter()))
         heard = asyncio.Queue[object]()
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", heard.put_nowait)

@@ -44,7 +44,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.residual import Residual
 from swarm.vector.stored import int8_slot_bytes
 from tests.simulation import make_charter, peer_identity
-from tests.unit.chain.samples import zero_head
+from tests.unit.chain.samples import initial_head
 from tests.unit.vector.full_store import make_full_store
 
 ME = peer_identity(0).peer_id
@@ -109,7 +109,7 @@ class Stage:
     ) -> None:
         training = Training(late=late, target_tokens=target_tokens)
         self.run = Run(msgspec.structs.replace(make_charter(2, elements=N, chunk_elements=256), training=training))
-        self._head = zero_head(self.run)
+        self._head = initial_head(self.run)
         self.trainer = Stepper()
         self.residual = Residual(self.run.fragments)
         self.late: list[events.UpdateLate] = []

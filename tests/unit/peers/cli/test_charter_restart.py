@@ -16,7 +16,7 @@ from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.storage.store import DiskStore
 from tests.governing import change_charter, make_amendment
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
-from tests.unit.chain.samples import MadeRound, make_chain, make_round, small_charter, zero_head
+from tests.unit.chain.samples import SampleRound, initial_head, make_chain, make_round, small_charter
 
 CHARTER = small_charter()
 RUN = Run(CHARTER)
@@ -40,7 +40,7 @@ def place(tmp_path: Path) -> Path:
     return lay_out(tmp_path, CHARTER, CHAIN)
 
 
-def lay_out(folder: Path, charter: Charter, chain: list[MadeRound]) -> Path:
+def lay_out(folder: Path, charter: Charter, chain: list[SampleRound]) -> Path:
     files.write(folder / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
     MEMBER_KEYS[0].save(folder / "founder.key")
     MEMBER_KEYS[1].save(folder / "stranger.key")
@@ -97,7 +97,7 @@ def test_run_with_an_amended_expiry_can_restart_after_the_original_expiry(tmp_pa
     extended = make_amendment(run.rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
     fleet = [peer_identity(number) for number in range(3)]
     documents = (extended,) if is_on_record else ()
-    made = asyncio.run(make_round(run, zero_head(run), fleet, documents=documents))
+    made = asyncio.run(make_round(run, initial_head(run), fleet, documents=documents))
     place = lay_out(tmp_path, run.charter, [made])
     out = place / "restart.json"
     charter = ("--charter", place / "charter.toml")
