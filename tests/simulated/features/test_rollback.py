@@ -24,7 +24,7 @@ from swarm.sync.download_file import Target
 from tests.long import LAB, LONG
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.features.followers import assert_all_follow_restart, start_auxiliary
+from tests.simulated.features.helpers import assert_all_follow_restart, start_auxiliary
 from tests.simulated.steering import FOUNDER, OTHER_FOUNDER, begin_rollback, make_caller, roll_back, sign_as_founder
 from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, run_more_rounds, voting_peers
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, make_charter, peer_identity, with_timed_rounds

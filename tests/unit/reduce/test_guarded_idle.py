@@ -14,7 +14,7 @@ from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
 from tests.unit.reduce.guarded_sums import CODEC, LENGTH, ME, make_guarded_sum, random_part
 from tests.unit.reduce.idle_parts import ZEROS, ever_left_out, merge_parts
-from tests.unit.round.crew import RUN, roster_with_weights
+from tests.unit.round.hand_reduction import RUN, roster_with_weights
 
 DECAY = random_part(99, 0.003)
 ROWS = np.arange(LENGTH) // 16

@@ -21,7 +21,7 @@ from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
 from tests.long import example_count
 from tests.unit.reduce.guarded_sums import CODEC, LENGTH, ME, left_out_after_rounds, make_guarded_sum, random_part
-from tests.unit.round.crew import RUN, roster_with_weights
+from tests.unit.round.hand_reduction import RUN, roster_with_weights
 
 
 def merged(parts: Sequence[Vector], weights: Sequence[int] | None = None) -> Vector:

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from swarm.errors import ProtocolError
 from swarm.reduce.open_sums import OpenSums
 from tests.long import example_count
-from tests.unit.round.crew import RUN, roster_with_weights
+from tests.unit.round.hand_reduction import RUN, roster_with_weights
 
 PEERS = 4
 CHUNK = 0

@@ -28,7 +28,7 @@ from swarm.sync.partial import DownloadStore
 from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.digest import chunk_bytes, state_digest
 from tests.simulated.chaos import invariants
-from tests.simulated.features.followers import assert_all_follow_restart, start_auxiliary
+from tests.simulated.features.helpers import assert_all_follow_restart, start_auxiliary
 from tests.simulated.steering import roll_back
 from tests.simulation import Simulation, initial_weights, make_charter, with_timed_rounds
 from tests.unit.chain.samples import make_chain, save_round

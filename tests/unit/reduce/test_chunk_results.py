@@ -10,7 +10,7 @@ from swarm.errors import ProtocolError
 from swarm.net.wire import ChunkResult
 from swarm.reduce.attempt import ChunkResults, check_requested
 from swarm.vector.chunk_store import ChunkStore
-from tests.unit.round.crew import RUN, roster_with_weights
+from tests.unit.round.hand_reduction import RUN, roster_with_weights
 from tests.unit.vector.full_store import make_full_store
 
 ROSTER = roster_with_weights((1, 1, 1))

@@ -16,7 +16,7 @@ from swarm.net import wire
 from swarm.reduce.branch_senders import BranchSenders
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import ReducePlan
-from tests.unit.round.crew import RUN, roster_with_weights
+from tests.unit.round.hand_reduction import RUN, roster_with_weights
 
 HOME = frozenset({0, 1, 2})
 AWAY = frozenset({3, 4, 5})

@@ -16,7 +16,7 @@ from swarm.round.outcome import Offer
 from swarm.round.residual import settle_residual
 from swarm.vector.stored import Int8Chunks
 from tests.long import example_count
-from tests.unit.round.crew import (
+from tests.unit.round.hand_reduction import (
     BALLOT,
     RUN,
     HandReduction,
