@@ -22,7 +22,6 @@ _OPTIMIZER_HOOKS = (
     "receipt",
     "score_with",
     "score_pieces_with",
-    "before_update",
     "handed_over",
     "at_final_base",
     "base_N",

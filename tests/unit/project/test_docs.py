@@ -11,10 +11,12 @@ from tests.reference import markdown, pages
 
 MANUAL = sorted(ROOT.glob("docs/**/*.md"))
 PAGES = [*sorted(ROOT.glob("*.md")), *MANUAL]
+TOP_FOLDER = "(?:swarm|peers|bootstrap|benchmarks|tests|examples|deploy|docs)"
 every_page = pytest.mark.parametrize("page", PAGES, ids=[str(page.relative_to(ROOT)) for page in PAGES])
 
 
 def _prose(page: Path) -> str:
+    """Return a page's text without its code blocks."""
     return re.sub(r"```.*?```", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
 
 
@@ -27,6 +29,11 @@ def _leads_somewhere(page: Path, link: str) -> bool:
     return anchor in map(markdown.anchor, headings)
 
 
+def _is_runnable(module: str) -> bool:
+    path = ROOT / module.replace(".", "/")
+    return path.with_suffix(".py").exists() or (path / "__main__.py").exists()
+
+
 @every_page
 def test_links_and_anchors_exist(page: Path) -> None:
     links = re.findall(r"\]\((?!https?:)([^)\s]+)\)", _prose(page))
@@ -36,11 +43,12 @@ def test_links_and_anchors_exist(page: Path) -> None:
 @every_page
 def test_paths_and_modules_exist(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    top = "(?:swarm|peers|bootstrap|benchmarks|tests|examples|deploy|docs)"
-    paths = re.findall(rf"(?<![\w/.-]){top}/[\w/.*@-]*[\w*]", text)
+    paths = re.findall(rf"(?<![\w/.-]){TOP_FOLDER}/[\w/.*@-]*[\w*]", text)
+    modules = re.findall(rf"python -m ({TOP_FOLDER}[a-z_.]*[a-z])(?![\w.])", text)
+
+    # NAME is a placeholder that the reader fills in.
     assert [path for path in paths if "NAME" not in path and not any(ROOT.glob(path))] == []
-    modules = [ROOT / name.replace(".", "/") for name in re.findall(rf"python -m ({top}[a-z_.]*[a-z])(?![\w.])", text)]
-    assert [one for one in modules if not (one.with_suffix(".py").exists() or (one / "__main__.py").exists())] == []
+    assert [module for module in modules if not _is_runnable(module)] == []
 
 
 def test_the_navigation_has_every_page() -> None:
@@ -49,14 +57,19 @@ def test_the_navigation_has_every_page() -> None:
 
 
 def test_the_reference_is_current() -> None:
-    wanted = pages.generated()
-    found = {path: path.read_text(encoding="utf-8") for path in (pages.README, *pages.FOLDER.rglob("*.md"))}
-    assert [path.name for path in wanted | found if wanted.get(path) != found.get(path)] == [], "run: make reference"
+    generated = pages.generated()
+    stored = {path: path.read_text(encoding="utf-8") for path in (pages.README, *pages.FOLDER.rglob("*.md"))}
+
+    outdated = [path.name for path in generated | stored if generated.get(path) != stored.get(path)]
+    assert outdated == [], "run: make reference"
 
 
-def test_the_only_marked_table_is_the_headline() -> None:
-    marks = [(page, name) for page in PAGES for name in re.findall(r"(?m)^<!-- table: (\w+)", _prose(page))]
-    assert marks == [(pages.README, "headline")], "other tables belong in tests/reference/results"
+def test_only_generated_table_outside_the_reference_is_the_readmes() -> None:
+    tables: list[tuple[Path, str]] = []
+    for page in PAGES:
+        tables += [(page, name) for name in re.findall(r"(?m)^<!-- table: (\w+)", _prose(page))]
+
+    assert tables == [(pages.README, "headline")], "other tables belong in tests/reference/results"
 
 
 def test_every_named_lab_suite_exists() -> None:

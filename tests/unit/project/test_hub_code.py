@@ -1,4 +1,7 @@
-"""No process loads code from the Hugging Face Hub, whatever a model's files or the user's environment say."""
+"""No process loads code from the Hugging Face Hub, whatever a model's files or the user's environment say.
+
+`transformers` has two ways to do so: a model's own *remote code*, and GPU kernels that the package `kernels` downloads.
+"""
 
 import ast
 import json
@@ -23,6 +26,7 @@ LOADS_NO_CODE = ("GenerationConfig", "PeftModel")
 
 
 def users_environment() -> dict[str, str]:
+    """Return this environment without the variables with which importing Tapestry has turned kernels off."""
     return {name: value for name, value in os.environ.items() if name not in NO_HUB_KERNELS}
 
 
@@ -52,7 +56,7 @@ def test_every_loading_call_refuses_remote_code_and_kernels() -> None:
     ("module", "arguments"),
     [("peers", ["--help"]), ("peers.training.trainer", []), ("peers.gateway", []), ("peers.tools.build.worker", [])],
 )
-def test_programs_override_the_users_wish_for_kernels(module: str, arguments: list[str]) -> None:
+def test_programs_turn_kernels_off_even_if_the_user_turned_them_on(module: str, arguments: list[str]) -> None:
     code = f"""
 import contextlib, importlib.util, os, runpy
 with contextlib.suppress(SystemExit, IndexError):  # a worker without its argument ends at once
@@ -70,7 +74,7 @@ def test_importing_the_library_turns_kernels_off() -> None:
     assert subprocess.check_output(command, env=users_environment(), cwd=ROOT, text=True) == "NO\n"
 
 
-def test_child_processes_hide_the_package_but_not_a_scripts_own_module(tmp_path: Path) -> None:
+def test_child_processes_hide_the_kernels_package_but_not_a_scripts_own_kernels_module(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "import importlib.util, swarm; print(bool(importlib.util.find_spec('kernels')))"]
     environment = os.environ | NO_HUB_KERNELS
     assert subprocess.check_output(command, env=environment, cwd=tmp_path, text=True) == "False\n"
@@ -78,12 +82,14 @@ def test_child_processes_hide_the_package_but_not_a_scripts_own_module(tmp_path:
     assert subprocess.check_output(command, env=environment, cwd=tmp_path, text=True) == "True\n"
 
 
-def test_a_users_own_script_only_gets_another_default(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_users_own_script_may_still_turn_kernels_on(monkeypatch: pytest.MonkeyPatch) -> None:
     integration = SimpleNamespace(_KERNEL_MAPPING_CACHE=None)
     monkeypatch.setitem(sys.modules, "transformers.integrations.hub_kernels", integration)
     monkeypatch.setenv("USE_HUB_KERNELS", "YES")
     disable_hub_kernels_by_default()
     assert os.environ.pop("USE_HUB_KERNELS") == "YES"
+
+    # Now that the variable is unset, the default applies.
     disable_hub_kernels_by_default()
     assert os.environ.pop("USE_HUB_KERNELS") == "NO"
 
@@ -93,6 +99,7 @@ def test_a_users_own_script_only_gets_another_default(monkeypatch: pytest.Monkey
 
 
 def edit_config(folder: Path, **fields: object) -> str:
+    """Change fields in a model's config.json, and return its new text."""
     config_json = json.dumps(json.loads((folder / "config.json").read_text()) | fields)
     (folder / "config.json").write_text(config_json)
     return config_json

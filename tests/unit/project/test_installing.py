@@ -21,6 +21,7 @@ from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.version import RELEASE, running_version, source_version
 from tests.long import LONG
 from tests.paths import ROOT
+from tests.source_files import SHIPPED, name_of
 
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PINS = {
@@ -30,22 +31,39 @@ PINS = {
 NEWEST_TORCH = Version((ROOT / "tests/lab/cuda/requirements.txt").read_text().partition("torch==")[2])
 """The release that `make newest` tests."""
 USED_INTERNALS = (
-    *("torch", "transformers", "peft", "trl", "bitsandbytes", "huggingface-hub"),
-    *("datasets", "opacus", "lm-eval", "hivemind", "typer", "wakepy"),
+    "torch",
+    "transformers",
+    "peft",
+    "trl",
+    "bitsandbytes",
+    "huggingface-hub",
+    "datasets",
+    "opacus",
+    "lm-eval",
+    "hivemind",
+    "typer",
+    "wakepy",
 )
+"""The libraries of which Tapestry uses more than the public API."""
 AS_WINDOWS = """
 import ctypes, runpy, sys
 sys.platform, ctypes.CDLL = "win32", None
 sys.modules.update(dict.fromkeys(("fcntl", "resource", "termios", "uvloop", "hivemind")))
 """
+"""Code that makes an interpreter look like native Windows, where these modules do not exist."""
 
 
 def test_every_lower_bound_is_the_version_that_the_tests_run_with() -> None:
     project = SETTINGS["project"]
-    extras = (line for name, lines in project["optional-dependencies"].items() if name != "dev" for line in lines)
-    for needed in map(Requirement, (*SETTINGS["build-system"]["requires"], *project["dependencies"], *extras)):
-        lowest = [Version(each.version) for each in needed.specifier if each.operator in (">=", "==")]
-        assert lowest == [PINS[canonicalize_name(needed.name)]], f"{needed}: write the version of constraints.txt"
+    lines = [*SETTINGS["build-system"]["requires"], *project["dependencies"]]
+    for extra, extra_lines in project["optional-dependencies"].items():
+        if extra != "dev":
+            lines += extra_lines
+
+    for requirement in map(Requirement, lines):
+        lower_bounds = [Version(bound.version) for bound in requirement.specifier if bound.operator in (">=", "==")]
+        pinned = PINS[canonicalize_name(requirement.name)]
+        assert lower_bounds == [pinned], f"{requirement}: write the version of constraints.txt"
 
 
 def test_libraries_whose_internals_we_use_are_bounded_to_the_tested_releases() -> None:
@@ -71,10 +89,12 @@ def test_all_places_name_one_version_of_torch() -> None:
 
 
 def test_make_and_pip_take_the_same_pythons() -> None:
-    first, beyond = re.fullmatch(r">=3\.(\d+),<3\.(\d+)", SETTINGS["project"]["requires-python"]).groups()
-    check = f'(3, {first}) <= sys.version_info < (3, {beyond}) else "Tapestry needs Python 3.{first} to '
-    check += f"3.{int(beyond) - 1}:"
-    assert check in (ROOT / "Makefile").read_text()
+    requires_python = SETTINGS["project"]["requires-python"]
+    oldest, too_new = map(int, re.fullmatch(r">=3\.(\d+),<3\.(\d+)", requires_python).groups())
+
+    makefile = (ROOT / "Makefile").read_text()
+    assert f"(3, {oldest}) <= sys.version_info < (3, {too_new})" in makefile
+    assert f"Tapestry needs Python 3.{oldest} to 3.{too_new - 1}:" in makefile
 
 
 def test_shared_memory_works_without_os_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,55 +120,71 @@ def test_native_windows_gets_a_one_sentence_error_that_names_wsl(before: str, li
     assert re.fullmatch(r"[^.\n]*WSL2[^.\n]*`wsl --install`[^.\n]*\.\n", done.stderr), done.stderr
 
 
-def shadowed(kind: ast.ClassDef) -> set[str]:
-    """Names in a class's annotations that the class binds afterwards. Python 3.14 evaluates annotations late."""
-    used: set[str] = set()
-    found: set[str] = set()
-    for statement in kind.body:
+def shadowed_names(class_node: ast.ClassDef) -> set[str]:
+    """Return the names in a class's annotations that the class binds afterwards.
+
+    Python 3.14 evaluates annotations late, so such a name would there mean the class's own attribute.
+    """
+    annotated: set[str] = set()
+    shadowed: set[str] = set()
+    for statement in class_node.body:
         match statement:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
-                hints = [each.annotation for each in ast.walk(statement.args) if isinstance(each, ast.arg)]
-                hints = [*hints, statement.returns]
+                annotations = [node.annotation for node in ast.walk(statement.args) if isinstance(node, ast.arg)]
+                annotations.append(statement.returns)
                 bound = {name}
             case ast.AnnAssign(target=ast.Name(id=name)):
-                hints = [statement.annotation]
+                annotations = [statement.annotation]
                 bound = {name}
             case ast.Assign(targets=targets):
-                hints = []
-                bound = {each.id for each in targets if isinstance(each, ast.Name)}
+                annotations = []
+                bound = {target.id for target in targets if isinstance(target, ast.Name)}
             case _:
                 continue
-        used |= {node.id for hint in filter(None, hints) for node in ast.walk(hint) if isinstance(node, ast.Name)}
-        found |= used & bound
-    return found
+
+        for annotation in filter(None, annotations):
+            annotated.update(node.id for node in ast.walk(annotation) if isinstance(node, ast.Name))
+        shadowed |= annotated & bound
+    return shadowed
+
+
+def test_method_named_like_a_module_in_its_annotation_counts_as_shadowing() -> None:
+    (class_node,) = ast.parse("class A:\n  def events(self) -> list[events.Event]: ...").body
+
+    assert shadowed_names(class_node) == {"events"}
 
 
 @LONG
 def test_annotations_mean_the_same_on_every_python() -> None:
-    (example,) = ast.parse("class A:\n  def events(self) -> list[events.Event]: ...").body
-    assert shadowed(example) == {"events"}
-    paths = (path for name in ("swarm", "peers", "bootstrap", "benchmarks") for path in (ROOT / name).rglob("*.py"))
-    kinds = [(path, node) for path in paths for node in ast.parse(path.read_bytes()).body if type(node) is ast.ClassDef]
-    assert [(path.name, kind.name, names) for path, kind in kinds if (names := shadowed(kind))] == []
+    for path in SHIPPED:
+        for node in ast.parse(path.read_bytes()).body:
+            if isinstance(node, ast.ClassDef):
+                assert shadowed_names(node) == set(), f"{name_of(path)}: {node.name}"
 
 
 def test_every_commit_has_a_later_version_also_in_a_shallow_clone(tmp_path: Path) -> None:
-    def git(*words: str, at_s: int = 0) -> None:
-        line = ("git", "-c", "user.name=a", "-c", "user.email=a@example.org", *words)
-        subprocess.run(line, cwd=tmp_path, env=os.environ | {"GIT_COMMITTER_DATE": f"@{at_s} +0000"}, check=True)
+    def git(*arguments: str, at_s: int = 0) -> None:
+        command = ("git", "-c", "user.name=a", "-c", "user.email=a@example.org", *arguments)
+        subprocess.run(command, cwd=tmp_path, env=os.environ | {"GIT_COMMITTER_DATE": f"@{at_s} +0000"}, check=True)
 
     git("init")
-    found = [source_version(tmp_path)]
-    for at_s in (1_800_000_000, 1_800_000_001):
-        git("commit", "--allow-empty", "-m", "a", at_s=at_s)
-        found.append(source_version(tmp_path))
-    assert Version(RELEASE) == Version(found[0]) < Version(found[1]) < Version(found[2])
+    without_commits = source_version(tmp_path)
+    git("commit", "--allow-empty", "-m", "first", at_s=1_800_000_000)
+    first = source_version(tmp_path)
+    git("commit", "--allow-empty", "-m", "one second later", at_s=1_800_000_001)
+    second = source_version(tmp_path)
+
+    assert Version(RELEASE) == Version(without_commits) < Version(first) < Version(second)
+
     git("clone", "--depth=1", f"file://{tmp_path}", "shallow")
-    assert source_version(tmp_path / "shallow") == found[2]
-    (copy := tmp_path / "copy").mkdir()
+    assert source_version(tmp_path / "shallow") == second
+
+    # A copy without git has the release's version, unless it is a source distribution, which states its own.
+    copy = tmp_path / "copy"
+    copy.mkdir()
     assert source_version(copy) == RELEASE
-    (copy / "PKG-INFO").write_text(f"Name: a\nVersion: {found[1]}\n")
-    assert source_version(copy) == found[1]
+    (copy / "PKG-INFO").write_text(f"Name: a\nVersion: {first}\n")
+    assert source_version(copy) == first
 
 
 def test_the_command_prints_its_version() -> None:

@@ -1,9 +1,14 @@
-"""A printed command can be pasted into a shell, whatever its paths and names contain."""
+"""A printed command can be pasted into a shell, whatever its paths and names contain.
+
+Every path or name in such a command must pass through `shell_word`, which quotes it. The first tests check that in the
+source, and the others paste real output into bash.
+"""
 
 import ast
 import os
 import random
 import re
+import stat
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,45 +22,54 @@ from peers.cli.app import app
 from peers.terminal.wrapping import print_line
 from swarm.identity.key import Identity
 from swarm.text.escaping import one_line, shell_word
+from tests.source_files import SHIPPED, name_of
 
-ROOT = Path(__file__).parents[3]
 PROGRAMS = "tapestry|chmod|chown|rm|mv|cp|ln|mkdir|sudo|systemctl|ssh|scp|rsync|iconv|unzip|ocrmypdf|pip install"
 COMMAND = re.compile(
     rf"\b(?:{PROGRAMS}) [^`\n]*"  # up to the end of its line
     r"|(?<![\w}])`(?:[a-z][\w-]*|\{[^}]*\}) [^`\n]*`"  # any program, between backticks
     r"|(?:^|\}|\b(?:give|take|add|with|in)) --[a-z0-9-]+[ =]\{[^}]*\}"  # an option that is advised or appended
 )
-PLAIN = {
-    *("invite", "visit.invite", "encode(decode_any(options.invite))", "draft.py:text", "members.py:invitation"),
-    *("peer_id", "findings.peer_id", "''.join(peers)", "run.id", "short_id", "preview.fields['proposal']", "uuids"),
-    *("code", "codeor'COUNTRY'", "dataset.residency", "codec", "override", "running_version()"),
-    *(
-        "rate",
-        "safe_rate",
-        "most",
-        "context",
-        "port",
-        "rounds",
-        "seeds",
-        "good_round",
-        "1",
-        "jump.before",
-        "os.getuid()",
-    ),
-    *(
-        "min(hard,_SUGGESTED_DESCRIPTORS)",
-        "setup.peers",
-        "setup.outer.lr",
-        "day.MAX_DOWNLOADING",
-        "CPU_TFLOPS",
-        "_LARGE_PARAMETERS",
-    ),
-    *("_INDEX", "'--dataFOLDER'*(notfigures.has_text)", "output.py:command", "pausing.py:name"),
-    *("app.py:name", "app.py:purpose", "max_tflops"),
-    *("run.py:part", "run.py:options", "setting.py:*arguments"),
+"""Matches the commands in a message, in which each interpolated expression is written as `{expression}`."""
+
+INVITES = {"invite", "visit.invite", "encode(decode_any(options.invite))", "draft.py:text", "members.py:invitation"}
+IDS = {"peer_id", "findings.peer_id", "''.join(peers)", "run.id", "short_id", "preview.fields['proposal']", "uuids"}
+CODES = {"code", "codeor'COUNTRY'", "dataset.residency", "codec", "override", "running_version()"}
+NUMBERS = {
+    "1",
+    "_LARGE_PARAMETERS",
+    "context",
+    "CPU_TFLOPS",
+    "day.MAX_DOWNLOADING",
+    "good_round",
+    "inner_lr",
+    "jump.before",
+    "max_tflops",
+    "min(hard,_SUGGESTED_DESCRIPTORS)",
+    "most",
+    "os.getuid()",
+    "port",
+    "rate",
+    "rounds",
+    "safe_rate",
+    "seeds",
+    "setup.outer.lr",
+    "setup.peers",
 }
-"""Expressions that are numbers, ids, invites or our own words. A vague one is listed with its file."""
-ODD = [
+OWN_TEXTS = {
+    "_INDEX",
+    "app.py:name",
+    "app.py:purpose",
+    "output.py:command",
+    "pausing.py:name",
+    "run.py:options",
+    "run.py:part",
+    "setting.py:*arguments",
+}
+NEED_NO_QUOTES = INVITES | IDS | CODES | NUMBERS | OWN_TEXTS
+"""Expressions whose values are safe in a shell, written without spaces. A vague name counts only in its file."""
+
+AWKWARD_NAMES = [
     "a b",
     "a  b",
     "it's",
@@ -71,49 +85,62 @@ ODD = [
 ]
 
 
-def unquoted(source: str) -> Iterator[tuple[int, str]]:
-    """The expressions that a module puts into commands as they are, each with its line."""
-    nodes = list(ast.walk(ast.parse(source)))
+def as_template(node: ast.AST) -> str:
+    """Return the text that an expression builds, with `{expression}` in place of each part that is no literal."""
+    match node:
+        case ast.Constant(value=str(text)):
+            return text
+        case ast.JoinedStr(values=parts):
+            return "".join(map(as_template, parts))
+        case ast.BinOp(left=first, op=ast.Add(), right=second) | ast.IfExp(body=first, orelse=second):
+            return as_template(first) + as_template(second)
+        case ast.FormattedValue(value=value):
+            return as_template(value)
+        case ast.Call(func=ast.Attribute(ast.Constant(" "), "join"), args=[ast.List(items) | ast.Tuple(items)]):
+            return " ".join(map(as_template, items))
+        case ast.Call(func=ast.Attribute(ast.Constant(str(text)), "format")):
+            return text
+        case _:
+            return "{" + re.sub(r"[{}` ]", "", ast.unparse(node)) + "}"
 
-    def text_of(node: ast.AST) -> str:
-        match node:
-            case ast.Constant(str() as text):
-                return text
-            case ast.JoinedStr(parts):
-                return "".join(map(text_of, parts))
-            case ast.BinOp(left, ast.Add(), right) | ast.IfExp(_, left, right):
-                return text_of(left) + text_of(right)
-            case ast.FormattedValue(value):
-                return text_of(value)
-            case ast.Call(ast.Attribute(ast.Constant(" "), "join"), [ast.List(words) | ast.Tuple(words)]):
-                return " ".join(map(text_of, words))
-            case ast.Call(ast.Attribute(ast.Constant(str() as text), "format")):
-                return text
-            case _:
-                return "{" + re.sub(r"[{}` ]", "", ast.unparse(node)) + "}"
 
-    assigned = (node for node in nodes if isinstance(node, ast.Assign) and isinstance(node.value, ast.Call | ast.IfExp))
-    quoted = {ast.unparse(node.targets[0]) for node in assigned if "shell_word(" in ast.unparse(node.value)}
-    for node in nodes:
+def quoted_variables(tree: ast.AST) -> set[str]:
+    """Return the variables that are assigned the result of `shell_word`."""
+    variables: set[str] = set()
+    for node in ast.walk(tree):
+        is_computed = isinstance(node, ast.Assign) and isinstance(node.value, ast.Call | ast.IfExp)
+        if is_computed and "shell_word(" in ast.unparse(node.value):
+            variables.add(ast.unparse(node.targets[0]))
+    return variables
+
+
+def unquoted_expressions(source: str) -> Iterator[tuple[int, str]]:
+    """Yield the line and the text of each expression that a module puts into a command without quoting it."""
+    tree = ast.parse(source)
+    quoted = quoted_variables(tree)
+    for node in ast.walk(tree):
         match node:
-            case ast.JoinedStr() | ast.BinOp(op=ast.Add()) | ast.Call(ast.Attribute(ast.Constant())):
-                used = re.findall(r"\{([^{}]*)\}", " ".join(COMMAND.findall(text_of(node))))
-                yield from ((node.lineno, each) for each in used if "shell_word" not in each and each not in quoted)
-            case ast.Attribute(ast.Name("shlex"), "quote" | "join"):
-                yield node.lineno, "shlex"
+            case ast.JoinedStr() | ast.BinOp(op=ast.Add()) | ast.Call(func=ast.Attribute(value=ast.Constant())):
+                commands = " ".join(COMMAND.findall(as_template(node)))
+                for expression in re.findall(r"\{([^{}]*)\}", commands):
+                    if "shell_word" not in expression and expression not in quoted:
+                        yield node.lineno, expression
+            case ast.Attribute(value=ast.Name("shlex"), attr="quote" | "join"):
+                yield node.lineno, "shlex"  # it leaves a leading dash, which a program would read as an option
             case _:
                 pass
 
 
 def test_every_path_and_name_in_a_command_is_quoted() -> None:
-    paths = (path for top in ("swarm", "peers", "bootstrap", "benchmarks") for path in (ROOT / top).rglob("*.py"))
-    found = {
-        f"{path.relative_to(ROOT)}:{line}: {expression}"
-        for path in paths
-        for line, expression in unquoted(path.read_text())
-        if PLAIN.isdisjoint((expression, f"{path.name}:{expression}")) and path.name != "escaping.py"
-    }
-    assert not found, "pass these through `shell_word`:\n" + "\n".join(sorted(found))
+    unquoted: set[str] = set()
+    for path in SHIPPED:
+        if path.name == "escaping.py":  # it implements `shell_word`
+            continue
+        for line, expression in unquoted_expressions(path.read_text()):
+            if expression not in NEED_NO_QUOTES and f"{path.name}:{expression}" not in NEED_NO_QUOTES:
+                unquoted.add(f"{name_of(path)}:{line}: {expression}")
+
+    assert not unquoted, "pass these through `shell_word`:\n" + "\n".join(sorted(unquoted))
 
 
 @pytest.mark.parametrize(
@@ -128,36 +155,48 @@ def test_every_path_and_name_in_a_command_is_quoted() -> None:
         '"tapestry export {out}".format(out=out)',
     ],
 )
-def test_the_guard_sees_each_way_to_write_a_command(source: str) -> None:
-    assert set(unquoted(source)) == {(1, "out")}
+def test_check_recognises_each_way_to_write_a_command(source: str) -> None:
+    assert set(unquoted_expressions(source)) == {(1, "out")}
 
 
-def pasted(words: str) -> list[str]:
-    """The arguments that a program gets from bash."""
-    done = subprocess.run(["bash", "-c", f"printf '%s\\0' {words}"], capture_output=True, check=True)
-    return os.fsdecode(done.stdout).split("\0")[:-1]
+def parse_with_bash(line: str) -> list[str]:
+    """Return the arguments that a program gets if this line is pasted into bash."""
+    bash = subprocess.run(["bash", "-c", f"printf '%s\\0' {line}"], capture_output=True, check=True)
+    return os.fsdecode(bash.stdout).split("\0")[:-1]
 
 
-def test_a_path_survives_every_width_of_the_terminal(
+def between_backticks(message: str) -> str:
+    return message.split("`")[1]
+
+
+def test_path_can_be_pasted_however_narrow_the_terminal_is(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     rng = random.Random(0)
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((rng.randrange(10, 90), 24)))
-    paths = [Path(" ".join(rng.choices([*ODD, "'", "\\"], k=rng.randint(1, 4)))) for _ in range(400)]
+    fragments = [*AWKWARD_NAMES, "'", "\\"]
+    paths = [Path(" ".join(rng.choices(fragments, k=rng.randint(1, 4)))) for _ in range(400)]
+
     for path in paths:
         print_line(Console(file=sys.stdout), one_line(f"{path} is no build: type `{shell_word(path)}`"))
+
     lines = capfd.readouterr().out.splitlines()
-    words = pasted(" ".join(line.split("`")[1] for line in lines))
-    assert list(map(Path, words)) == paths
-    assert not any(word[0] in "-~" for word in words)
-    assert any("is no build: type `" not in line for line in lines), "some rows were filled up between words"
+    arguments = parse_with_bash(" ".join(map(between_backticks, lines)))
+    assert list(map(Path, arguments)) == paths
+    assert not any(argument.startswith(("-", "~")) for argument in arguments)
+    # Long lines are wrapped by padding them with spaces, so this shows that some were.
+    assert any("is no build: type `" not in line for line in lines)
 
 
-@pytest.mark.parametrize("name", ODD)
-def test_the_remedy_in_an_error_works(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("folder", AWKWARD_NAMES)
+def test_command_that_an_error_recommends_works(folder: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path(name).mkdir(parents=True)
-    Identity.generate().save(key := Path(name, "my.key"))
-    key.chmod(0o644)
-    subprocess.run(pasted(CliRunner().invoke(app, ["keys", "show", f"./{key}"]).stderr.split("`")[1]), check=True)
-    assert key.stat().st_mode & 0o777 == 0o600
+    key = Path(folder, "my.key")
+    key.parent.mkdir(parents=True)
+    Identity.generate().save(key)
+    key.chmod(0o644)  # A key that others can read is refused, with a `chmod` command as the remedy.
+
+    error = CliRunner().invoke(app, ["keys", "show", f"./{key}"]).stderr
+    subprocess.run(parse_with_bash(between_backticks(error)), check=True)
+
+    assert stat.S_IMODE(key.stat().st_mode) == 0o600

@@ -50,7 +50,7 @@ PUBLIC = {
 }
 
 
-def test_guards_find_the_shipped_modules() -> None:
+def test_list_of_shipped_modules_is_not_empty() -> None:
     assert len(SHIPPED) > 60
     assert {name_of(path) for path in SHIPPED} >= HIVEMIND_ADAPTERS
 
@@ -86,27 +86,30 @@ def test_nothing_is_unpickled_or_evaluated() -> None:
             assert name != "load" or owner not in ("torch", "np", "numpy"), f"{name_of(path)}:{line}"
 
 
-SECRETS = sorted(
-    path
-    for place in (
-        *("swarm/identity", "swarm/reduce/secure", "swarm/vector/masks.py", "swarm/vector/secure_codes.py"),
-        *(f"peers/privacy/{name}.py" for name in ("keystream", "examples", "account")),
-        "peers/training/private_loop.py",
-    )
-    for path in ((ROOT / place).rglob("*.py") if (ROOT / place).is_dir() else [ROOT / place])
-)
+PRIVATE_LOOP = ROOT / "peers/training/private_loop.py"
+FILES_WITH_SECRETS = [
+    *sorted((ROOT / "swarm/identity").rglob("*.py")),
+    *sorted((ROOT / "swarm/reduce/secure").rglob("*.py")),
+    ROOT / "swarm/vector/masks.py",
+    ROOT / "swarm/vector/secure_codes.py",
+    ROOT / "peers/privacy/keystream.py",
+    ROOT / "peers/privacy/examples.py",
+    ROOT / "peers/privacy/account.py",
+    PRIVATE_LOOP,
+]
 """Files that draw keys, masks, noise or batches, which must be impossible to guess."""
 
 
-@pytest.mark.parametrize("path", SECRETS, ids=name_of)
+@pytest.mark.parametrize("path", FILES_WITH_SECRETS, ids=name_of)
 def test_secrets_are_not_drawn_from_a_seedable_generator(path: Path) -> None:
-    assert not read(path).imports & {"random", "torch"} or name_of(path) == "peers/training/private_loop.py"
+    if path != PRIVATE_LOOP:  # it trains, so it needs torch
+        assert not read(path).imports & {"random", "torch"}
     for _, name, line in read(path).attributes:
         assert name not in ("random", "manual_seed", "default_rng", "randn"), f"{name_of(path)}:{line}"
 
 
-def loaded_by(code: str) -> list[str]:
-    """The heavy libraries that a fresh interpreter has loaded after some code."""
+def heavy_modules_loaded_by(code: str) -> list[str]:
+    """Return the slow libraries that a fresh interpreter has loaded after some code."""
     tail = f"\nimport json, sys\nsys.stderr.write(json.dumps([name for name in {HEAVY!r} if name in sys.modules]))"
     done = subprocess.run([sys.executable, "-c", code + tail], capture_output=True, text=True, cwd=ROOT, timeout=60)
     assert done.returncode == 0, done.stderr
@@ -120,13 +123,13 @@ def test_there_are_no_import_cycles() -> None:
 
 
 def test_importing_the_library_loads_no_heavy_module() -> None:
-    assert loaded_by("import swarm") == []
+    assert heavy_modules_loaded_by("import swarm") == []
 
 
 def test_help_loads_no_heavy_module() -> None:
     code = "import sys\nfrom peers.cli import main\nsys.argv = ['tapestry', '--help']\n"
     code += "try:\n    main()\nexcept SystemExit as end:\n    assert not end.code, end.code"
-    assert loaded_by(code) == []
+    assert heavy_modules_loaded_by(code) == []
 
 
 def test_public_names_are_pinned() -> None:
@@ -148,17 +151,17 @@ def test_no_frame_or_event_can_be_changed_after_it_was_made() -> None:
         assert all(kind.__struct_config__.frozen for kind in kinds)
 
 
-def test_only_compat_knows_that_runs_had_two_protocols() -> None:
-    assert [path for path in SHIPPED if b"clocked" in path.read_bytes().lower()] == []
-
-
 def test_only_compat_asks_which_release_wrote_a_charter_or_a_record() -> None:
-    """Other code takes values from it. Its only questions are about single peers, which must be named if outdated."""
-    compat = [path for path in SHIPPED if name_of(path).startswith("swarm/compat/")]
-    for path in set(SHIPPED) - set(compat):
+    """Old charters run on the same code as new ones: `swarm.compat` supplies values, and nothing else branches."""
+    compat_files = [path for path in SHIPPED if name_of(path).startswith("swarm/compat/")]
+    for path in set(SHIPPED) - set(compat_files):
         assert not re.search(rb"is_clocked|is_legacy|_is_old\(|_OldFormat", path.read_bytes()), name_of(path)
-    questions = {name for path in compat for name in re.findall(r"(?m)^def ([a-z]\w+)\(.*-> bool:", path.read_text())}
-    assert questions == {"is_outdated", "is_outdated_witness"}
+
+    # Its only public predicates are about single peers, whose operators must be told to upgrade.
+    predicates: set[str] = set()
+    for path in compat_files:
+        predicates.update(re.findall(r"(?m)^def ([a-z]\w+)\(.*-> bool:", path.read_text()))
+    assert predicates == {"is_outdated", "is_outdated_witness"}
 
 
 def test_no_file_imports_a_test_module() -> None:

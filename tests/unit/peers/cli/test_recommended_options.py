@@ -1,11 +1,16 @@
 """Every option that a message or a help text recommends exists on the command that prints it.
 
 An option after `tapestry x y` belongs to that command instead, and one in another program's backticks to that program.
+
+A command's messages are found by following names through the source (`strings_from`). That also finds messages which
+the command can never print, so `NEVER_PRINTED` excuses those, each with its reason.
 """
 
 import inspect
 import re
+from collections import defaultdict
 from functools import partial
+from typing import Any
 
 import pytest
 
@@ -86,7 +91,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "run rollback",
         *_AMENDING,
     ),  # they replace the message
-    "swarm.sovereignty.auditing.audit.audit": (
+    "swarm.sovereignty.auditing.stored_heads.collect_heads": (
         "demo",
         "exit write",
         "exit verify",
@@ -104,69 +109,95 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "swarm.node.run_files.with_corpus_policy": ("bootstrap",),
 }
 """Definitions whose advice these commands reach by name, but never print."""
-_OF_PIP = (
+_PIP_COMMAND_LINES = (
     "swarm.runtime.install_commands.pip_command",
     "peers.machine.torch_builds.command",
     "peers.tools.page.markup._INSTALL",
 )
-"""They put a command line of pip or uv together."""
+"""Definitions that assemble a command line of pip or uv, whose options are not ours."""
 
 _OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*")
 _COMMAND_LINE = re.compile(r"`([a-z][^`]*)`|(tapestry [a-z][^`;\n]*)")
 
 
-OPTIONS = {
-    name: {"--help", *(word for each in command.params for word in (*each.opts, *each.secondary_opts))}
-    for name, command in COMMANDS.items()
-}
-del COMMANDS["service run"]  # it is `join`, with the same options
-OPTIONS["exit"] = OPTIONS["exit write"]
+def options_of(command: Any) -> set[str]:
+    """Return every spelling of a command's options."""
+    options = {"--help"}
+    for parameter in command.params:
+        options.update(parameter.opts, parameter.secondary_opts)
+    return options
 
 
-def missing(text: str, own: set[str]) -> set[str]:
-    """The options in a text that its reader cannot type."""
-    found = set(_OPTION.findall(_COMMAND_LINE.sub("", text))) - own
-    for line in map("".join, _COMMAND_LINE.findall(text)):
-        named = [name for name in OPTIONS if re.match(f"(tapestry )?{name}[ X]", line)]
-        if named or line.startswith("tapestry "):
-            found |= set(_OPTION.findall(line)) - OPTIONS.get(max(named, key=len, default=""), {"--help"})
-    return found
+OPTIONS = {name: options_of(command) for name, command in COMMANDS.items()}
+OPTIONS["exit"] = OPTIONS["exit write"]  # the group runs this command if none is named
+CHECKED_COMMANDS = [name for name in COMMANDS if name != "service run"]  # that one is `join`, with the same options
 
 
-def messages(name: str) -> list[tuple[str, str]]:
+def unknown_options(text: str, own_options: set[str]) -> set[str]:
+    """Return the options in a text that do not exist, given the options of the command that prints the text."""
+    outside_command_lines = _COMMAND_LINE.sub("", text)
+    unknown = set(_OPTION.findall(outside_command_lines)) - own_options
+
+    for in_backticks, bare in _COMMAND_LINE.findall(text):
+        line = in_backticks or bare
+        # `strings_from` writes X in place of each expression in an f-string.
+        commands = [name for name in OPTIONS if re.match(f"(tapestry )?{name}[ X]", line)]
+        if commands:
+            unknown |= set(_OPTION.findall(line)) - OPTIONS[max(commands, key=len)]
+        elif line.startswith("tapestry "):
+            unknown |= set(_OPTION.findall(line)) - {"--help"}
+    return unknown
+
+
+def advice_of(name: str) -> list[tuple[str, str]]:
+    """Return a command's help texts and messages that mention an option, each after the name of its definition."""
     command = COMMANDS[name]
-    bound = inspect.unwrap(command.callback, stop=lambda each: isinstance(each, partial))  # to a tool, by app.py
-    functions = (inspect.unwrap(command.callback), *getattr(bound, "args", ()))
-    starts = [f"{each.__module__}.{each.__qualname__.partition('.')[0]}" for each in functions]
-    helps = [("help", each.help or "") for each in (command, *command.params)]
+    texts = [("help", part.help or "") for part in (command, *command.params)]
+
+    # app.py wraps each command, and binds the commands of tools to their function with `partial`.
+    binding = inspect.unwrap(command.callback, stop=lambda function: isinstance(function, partial))
+    for function in (inspect.unwrap(command.callback), *getattr(binding, "args", ())):
+        outermost_name = function.__qualname__.partition(".")[0]
+        texts += strings_from(f"{function.__module__}.{outermost_name}")
+
     # A string of one word is an argument for some program, and one with `var(--` is CSS.
-    found = (*helps, *(each for start in starts for each in strings_from(start) if each[0] not in _OF_PIP))
-    return [(place, text) for place, text in found if "--" in text and " " in text and "var(--" not in text]
+    return [
+        (definition, text)
+        for definition, text in texts
+        if "--" in text and " " in text and "var(--" not in text and definition not in _PIP_COMMAND_LINES
+    ]
 
 
 def test_recommended_options_exist() -> None:
-    wrong: dict[tuple[str, str], list[str]] = {}
-    for name in COMMANDS:
-        for place, text in messages(name):
-            if missing(text, OPTIONS[name]):
-                wrong.setdefault((place, text), []).append(name)
-    excused = {(place, name) for place, names in NEVER_PRINTED.items() for name in names}
-    left = [
-        f"{place}: {text!r} in {unexcused}"
-        for (place, text), names in sorted(wrong.items())
-        if (unexcused := [name for name in names if (place, name) not in excused])
-    ]
-    assert not left, "\n".join(left)
-    assert not excused - {(place, name) for (place, _), names in wrong.items() for name in names}, "stale exceptions"
+    wrong_advice: list[str] = []
+    unused_excuses = {(definition, name) for definition, names in NEVER_PRINTED.items() for name in names}
+
+    for name in CHECKED_COMMANDS:
+        for definition, text in advice_of(name):
+            if not unknown_options(text, OPTIONS[name]):
+                continue
+            if name in NEVER_PRINTED.get(definition, ()):
+                unused_excuses.discard((definition, name))
+            else:
+                wrong_advice.append(f"{definition}: {text!r} in `{name}`")
+
+    assert wrong_advice == []
+    assert unused_excuses == set()
 
 
 def test_check_detects_the_missing_options_of_an_earlier_join_command() -> None:
-    released = {"--data", "--state", "--max-rounds", "--yes", "--jurisdiction", "--upload-limit", "--hours", "--json"}
-    found = {(place.rpartition(".")[0], each) for place, text in messages("join") for each in missing(text, released)}
-    assert ("peers.machine.fit", "--anyway") in found
-    assert {("peers.machine.comparison", option) for option in ("--device", "--checkpoints")} <= found
-    assert ("swarm.node.lifecycle.credentials", "--passport") in found, "the node process"
-    assert ("peers.training.set_up", "--inner-state") in found, "the trainer process"
+    earlier = {"--data", "--state", "--max-rounds", "--yes", "--jurisdiction", "--upload-limit", "--hours", "--json"}
+
+    unknown_by_module: dict[str, set[str]] = defaultdict(set)
+    for definition, text in advice_of("join"):
+        module = definition.rpartition(".")[0]
+        unknown_by_module[module] |= unknown_options(text, earlier)
+
+    assert "--anyway" in unknown_by_module["peers.machine.fit"]
+    assert {"--device", "--checkpoints"} <= unknown_by_module["peers.machine.comparison"]
+    # The messages of child processes count too: those of the node, and those of the trainer.
+    assert "--passport" in unknown_by_module["swarm.node.lifecycle.credentials"]
+    assert "--inner-state" in unknown_by_module["peers.training.set_up"]
 
 
 @pytest.mark.parametrize(
@@ -180,4 +211,4 @@ def test_check_detects_the_missing_options_of_an_earlier_join_command() -> None:
     ],
 )
 def test_an_option_belongs_to_the_command_before_it(text: str, options: set[str]) -> None:
-    assert missing(text, {"--own"}) == options
+    assert unknown_options(text, {"--own"}) == options
