@@ -76,9 +76,7 @@ def collect_own_scores(models: Mapping[str, Model], untrained: Mapping[str, floa
     # Every build starts from the Shared Base, so any build's score before its first stage is that of the Shared Base.
     any_model = next(iter(models.values()))
     shared_scores = any_model.stages[0].before
-    final_scores = {
-        region: model.accepted_stages[-1].after for region, model in models.items() if model.accepted_stages
-    }
+    final_scores = {region: model.accepted[-1].after for region, model in models.items() if model.accepted}
 
     scores: dict[str, OwnScore] = {}
     for language, untrained_score in untrained.items():
