@@ -1,10 +1,9 @@
-"""Starts one confined command, on request below a filter that makes this kernel look like a poorer one. A program.
+"""A program that plays a node: it starts one command in the sandbox and waits for it.
 
-    python start_one.py {"command", "data", "scratch", "programs", "required", "absent": {system call: error number}}
+    python stand_in_node.py REQUEST_JSON
 
-The optional key "more" has further arguments of `start_sandboxed`.
-
-Prints what the launcher told the node (one JSON line, or nothing), then its exit code and what it complained of.
+`build_node_command` in launch.py writes the request. The program prints two lines: at once the process id of the
+launcher, which builds the sandbox, and in the end the fields of a `SandboxResult` as JSON.
 """
 
 import json
@@ -17,31 +16,38 @@ from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.sandbox import kernel, seccomp
 from swarm.sandbox.start import Scratch, start_sandboxed
 
+MAX_REPORT_BYTES = 65536
+
 
 def main() -> None:
-    asked = json.loads(sys.argv[1])
+    request = json.loads(sys.argv[1])
+
+    # The launcher inherits these filters, so that it sees an older or more restricted host.
     kernel.forbid_new_privileges()
-    for name, code in asked["absent"].items():
-        seccomp.install(seccomp.refusing_filter([name], code))
-    node, trainer = socket.socketpair()
-    process = start_sandboxed(
-        asked["command"],
-        control_fd=trainer.fileno(),
+    for system_call, error_number in request["failing_calls"].items():
+        seccomp.install(seccomp.refusing_filter([system_call], error_number))
+
+    node_socket, trainer_socket = socket.socketpair()
+    launcher = start_sandboxed(
+        request["command"],
+        control_fd=trainer_socket.fileno(),
         shared_fd=make_shared_fd(),
-        programs=asked["programs"],
-        data=[Path(path) for path in asked["data"]],
-        scratch=Scratch(Path(asked["scratch"])),
+        programs=request["programs"],
+        data=[Path(path) for path in request["data"]],
+        scratch=Scratch(Path(request["scratch"])),
         output=subprocess.DEVNULL,
         errors=subprocess.PIPE,
-        required=asked["required"],
+        required=request["required"],
         withheld=("SECRET",),
-        **asked.get("more", {}),
+        **request["sandbox_options"],
     )
-    trainer.close()
-    print(process.pid, flush=True)
-    _, errors = process.communicate()
-    reported = node.recv(65536)
-    print(json.dumps([json.loads(reported) if reported else None, process.returncode, errors.decode()]))
+    trainer_socket.close()
+    print(launcher.pid, flush=True)
+
+    _, stderr = launcher.communicate()
+    report_line = node_socket.recv(MAX_REPORT_BYTES)
+    report = json.loads(report_line) if report_line else None
+    print(json.dumps({"report": report, "exit_code": launcher.returncode, "stderr": stderr.decode()}))
 
 
 if __name__ == "__main__":

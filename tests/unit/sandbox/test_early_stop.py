@@ -1,4 +1,4 @@
-"""Ctrl+C may end a node while its trainer's sandbox is still being built."""
+"""Ctrl+C may end a node while the launcher is still building its trainer's sandbox."""
 
 import socket
 import subprocess
@@ -9,11 +9,21 @@ from swarm.sandbox.start import Scratch, start_sandboxed
 
 
 def test_launcher_does_not_fail_if_its_node_is_already_gone(tmp_path: Path) -> None:
-    node, trainer = socket.socketpair()
-    node.close()
-    with trainer, (tmp_path / "shared").open("wb") as shared:
-        fds = {"control_fd": trainer.fileno(), "shared_fd": shared.fileno()}
-        streams = {"output": subprocess.DEVNULL, "errors": subprocess.PIPE}
-        command = [sys.executable, "-c", ""]
-        process = start_sandboxed(command, programs=(), data=(), scratch=Scratch(tmp_path), **fds, **streams)
-    assert (process.communicate()[1][-50:], process.returncode) == (b"", 0)
+    node_socket, trainer_socket = socket.socketpair()
+    node_socket.close()
+
+    with trainer_socket, (tmp_path / "shared").open("wb") as shared_file:
+        launcher = start_sandboxed(
+            [sys.executable, "-c", ""],
+            programs=(),
+            data=(),
+            scratch=Scratch(tmp_path),
+            control_fd=trainer_socket.fileno(),
+            shared_fd=shared_file.fileno(),
+            output=subprocess.DEVNULL,
+            errors=subprocess.PIPE,
+        )
+    _, stderr = launcher.communicate()
+
+    assert stderr == b""
+    assert launcher.returncode == 0

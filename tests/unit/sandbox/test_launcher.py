@@ -1,20 +1,29 @@
-"""The launcher of a sandboxed program: exit codes, signals, clean-up, and what it reports to the node."""
+"""The launcher of a sandboxed program: exit codes, signals, clean-up, and what it reports to the node.
+
+The *launcher* is the process that a node starts in place of its trainer. It builds the sandbox, reports the level of
+isolation that it has reached, and runs the program as its descendant.
+"""
 
 import errno
 import json
 import os
 import signal
 import subprocess
-import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from swarm.sandbox import launcher, levels
 from tests.processes.commands import is_alive, wait_for
-from tests.unit.sandbox.launch import HERE, start_one
+from tests.unit.sandbox.launch import SandboxResult, build_node_command, run_in_sandbox
 
 LIMIT_S = 30.0
+# States of a process in /proc/PID/stat.
+STOPPED = "T"
+SLEEPING = "S"
 
 
 @pytest.fixture
@@ -23,151 +32,196 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize(
-    ("script", "code"),
-    [
-        ("exit 0", 0),
-        ("exit 7", 7),
-        ("kill -KILL $$", -signal.SIGKILL),
-        ("kill -SEGV $$", -signal.SIGSEGV),
-        # Orphans end as well, whatever they wait for.
-        ("sleep 600 & exit 3", 3),
-    ],
-)
-def test_launcher_exits_with_the_programs_code(folder: Path, script: str, code: int) -> None:
-    reported, ended, errors = start_one(folder, "it", ["/bin/sh", "-c", script])
-    assert (reported["t"], ended, errors) == ("Confined", code, "")
+def run_script(folder: Path, script: str, **options: object) -> SandboxResult:
+    return run_in_sandbox(folder, ["/bin/sh", "-c", script], **options)
 
 
-def test_orphans_end_without_a_pid_namespace_too(folder: Path) -> None:
-    """The test reads standard error to its end, and an orphan would hold it."""
-    reported, code, _ = start_one(folder, "it", ["/bin/sh", "-c", "sleep 600 & exit 3"], highest=levels.NONE)
-    assert (reported["isolation"], code) == (levels.NONE, 3)
+def list_descendants(pid: int) -> list[int]:
+    descendants: list[int] = []
+    for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+        descendants.append(int(child))
+        descendants += list_descendants(int(child))
+    return descendants
 
 
-def test_proc_is_that_of_the_programs_own_pid_namespace(folder: Path) -> None:
-    script = 'read pid rest < /proc/self/stat; test "$pid" = $$'
-    assert start_one(folder, "it", ["/bin/sh", "-c", script], {"mount": errno.EPERM})[1:] == [0, ""]
-
-
-def test_a_program_that_cannot_be_started_is_named(folder: Path) -> None:
-    _, code, errors = start_one(folder, "it", ["/no/such/program"])
-    assert (code, errors) == (1, "tapestry-cause: cannot start /no/such/program: No such file or directory\n")
-
-
-def test_a_variable_can_be_withheld(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SECRET", "xxx")
-    monkeypatch.setenv("OTHER", "xx")
-    _, code, _ = start_one(folder, "it", ["/bin/sh", "-c", "exit ${#SECRET}${#OTHER}"])
-    assert code == 2
-
-
-def test_terminal_signals_do_not_reach_the_program(folder: Path) -> None:
-    _, code, _ = start_one(folder, "it", ["/bin/sh", "-c", "kill -INT $$; kill -TERM $$; exit 5"])
-    assert code == 5
-
-
-@pytest.mark.parametrize(
-    ("victim", "highest"),
-    [
-        ("launcher", levels.CONFINED),
-        ("starter", levels.CONFINED),
-        ("launcher", levels.NONE),
-        ("stopped", levels.FILTERED),
-    ],
-)
-def test_no_process_outlives_the_launcher_or_its_parent(folder: Path, victim: str, highest: str) -> None:
-    asked = {
-        "more": {"highest": highest},
-        "command": ["/bin/sh", "-c", "sleep 600 & sleep 601"],
-        "data": [],
-        "scratch": str(folder / "it"),
-        "programs": [],
-        "required": levels.NONE,
-        "absent": {},
-    }
-    argv = [sys.executable, str(HERE / "start_one.py"), json.dumps(asked)]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE) as starter:
-        assert starter.stdout is not None
-        launcher = int(starter.stdout.readline())
-        family: list[int] = []
-
-        def is_up() -> bool:
-            family[:] = [launcher, *_below(launcher)]
-            return sum(_name(pid) == "sleep" for pid in family) == 2
-
-        wait_for("the confined program", is_up, LIMIT_S)
-        if victim == "stopped":
-            os.kill(launcher, signal.SIGTSTP)
-            wait_for("all to stop", lambda: {_state(pid) for pid in family} == {"T"}, LIMIT_S)
-        os.kill(starter.pid if victim == "starter" else launcher, signal.SIGKILL)
-        wait_for("the end of all", lambda: not any(is_alive(pid) for pid in family), LIMIT_S)
-        if victim != "starter":
-            assert json.loads(starter.stdout.read())[1] == -signal.SIGKILL
-
-
-def test_program_is_suspended_and_resumed_with_its_launcher(folder: Path) -> None:
-    """The program is in a session of its own, where no terminal reaches it."""
-    asked = {
-        "command": ["/bin/sh", "-c", "sleep 600 & sleep 601"],
-        "data": [],
-        "scratch": str(folder / "it"),
-        "programs": [],
-        "required": levels.NONE,
-        "absent": {},
-    }
-    argv = [sys.executable, str(HERE / "start_one.py"), json.dumps(asked)]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE) as starter:
-        assert starter.stdout is not None
-        launcher = int(starter.stdout.readline())
-
-        def states() -> list[str]:
-            return [_state(pid) for pid in (launcher, *_below(launcher)) if _name(pid) in ("sh", "sleep")]
-
-        wait_for("the confined program", lambda: len(states()) == 3, LIMIT_S)
-        for number, state in ((signal.SIGTSTP, "T"), (signal.SIGCONT, "S")):
-            os.kill(launcher, number)
-            wait_for(f"all in state {state}", lambda state=state: states() == [state] * 3, LIMIT_S)
-            # A shell, too, continues a job only after it has stopped. The launcher stops last.
-            wait_for("the launcher", lambda state=state: _state(launcher) == state, LIMIT_S)
-        starter.kill()
-
-
-def test_isolation_level_is_reached_only_if_all_lower_ones_are() -> None:
-    assert levels.level_reached({}, "all") == (levels.CONFINED, "all")
-    assert levels.level_reached({levels.CONFINED: "a"}, "all") == (levels.NAMESPACES, "a")
-    assert levels.level_reached({levels.FILTERED: "no filter", levels.CONFINED: "a"}, "all") == (
-        levels.NONE,
-        "no filter; a",
-    )
-    assert levels.level_reached({levels.NETWORK_NAMESPACE: "b"}, "all") == (levels.FILTERED, "b")
-    for number, required in enumerate(levels.LADDER):
-        assert [levels.is_enough(reached, required) for reached in levels.LADDER] == [
-            position >= number for position in range(len(levels.LADDER))
-        ]
-
-
-def _below(pid: int) -> list[int]:
-    found: list[int] = []
-    for line in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-        found += [int(line), *_below(int(line))]
-    return found
-
-
-def _name(pid: int) -> str:
+def read_name(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text().strip()
     except FileNotFoundError:
         return ""
 
 
-def _state(pid: int) -> str:
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+def read_state(pid: int) -> str:
+    _, _, fields_after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")
+    return fields_after_name.split()[0]
+
+
+def wait_for_state(pids: list[int], state: str) -> None:
+    wait_for(f"state {state}", lambda: all(read_state(pid) == state for pid in pids), LIMIT_S)
+
+
+@dataclass
+class RunningSandbox:
+    node: subprocess.Popen[bytes]
+    launcher_pid: int
+    pids: list[int]
+    """The launcher and all its descendants."""
+
+    def wait_until_all_have_ended(self) -> None:
+        wait_for("the end of all", lambda: not any(is_alive(pid) for pid in self.pids), LIMIT_S)
+
+    def read_exit_code(self) -> int:
+        """Return the launcher's exit code, as the node saw it."""
+        assert self.node.stdout is not None
+        return json.loads(self.node.stdout.read())["exit_code"]
+
+
+@contextmanager
+def start_sleeping_program(folder: Path, **options: object) -> Iterator[RunningSandbox]:
+    """Start a shell with two sleeping children in the sandbox, and wait until both run."""
+    command = build_node_command(["/bin/sh", "-c", "sleep 600 & sleep 601"], scratch=folder / "it", **options)
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as node:
+        assert node.stdout is not None
+        launcher_pid = int(node.stdout.readline())
+
+        def are_both_sleeping() -> bool:
+            names = [read_name(pid) for pid in list_descendants(launcher_pid)]
+            return names.count("sleep") == 2
+
+        try:
+            wait_for("the confined program", are_both_sleeping, LIMIT_S)
+            yield RunningSandbox(node, launcher_pid, pids=[launcher_pid, *list_descendants(launcher_pid)])
+        finally:
+            node.kill()
+
+
+@pytest.mark.parametrize(
+    ("script", "exit_code"),
+    [
+        ("exit 0", 0),
+        ("exit 7", 7),
+        ("kill -KILL $$", -signal.SIGKILL),
+        ("kill -SEGV $$", -signal.SIGSEGV),
+        pytest.param("sleep 600 & exit 3", 3, id="an orphan does not delay the exit"),
+    ],
+)
+def test_launcher_exits_with_the_programs_code(folder: Path, script: str, exit_code: int) -> None:
+    result = run_script(folder, script)
+
+    assert result.exit_code == exit_code
+    assert result.stderr == ""
+    assert result.report is not None
+    assert result.report["t"] == "Confined", "this tag is the type of the launcher's message"
+
+
+def test_orphans_end_without_a_pid_namespace_too(folder: Path) -> None:
+    """The node reads standard error to its end, so a surviving orphan would make this test time out."""
+    result = run_script(folder, "sleep 600 & exit 3", highest=levels.NONE)
+
+    assert result.isolation == levels.NONE
+    assert result.exit_code == 3
+
+
+def test_proc_is_that_of_the_programs_own_pid_namespace(folder: Path) -> None:
+    compare_own_pid_with_proc = 'read pid rest < /proc/self/stat; test "$pid" = $$'
+
+    result = run_script(folder, compare_own_pid_with_proc, failing_calls={"mount": errno.EPERM})
+
+    assert result.exit_code == 0
+    assert result.stderr == ""
+
+
+def test_a_program_that_cannot_be_started_is_named(folder: Path) -> None:
+    result = run_in_sandbox(folder, ["/no/such/program"])
+
+    assert result.exit_code == 1
+    assert result.stderr == "tapestry-cause: cannot start /no/such/program: No such file or directory\n"
+
+
+def test_a_variable_can_be_withheld(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stand-in node withholds the variable SECRET."""
+    monkeypatch.setenv("SECRET", "xxx")
+    monkeypatch.setenv("OTHER", "xx")
+
+    result = run_script(folder, 'test -z "$SECRET" && test "$OTHER" = xx')
+
+    assert result.exit_code == 0
+
+
+def test_terminal_signals_do_not_reach_the_program(folder: Path) -> None:
+    result = run_script(folder, "kill -INT $$; kill -TERM $$; exit 5")
+
+    assert result.exit_code == 5
+
+
+@pytest.mark.parametrize("level", [levels.CONFINED, levels.NONE])
+def test_no_process_outlives_the_launcher(folder: Path, level: str) -> None:
+    with start_sleeping_program(folder, highest=level) as sandbox:
+        os.kill(sandbox.launcher_pid, signal.SIGKILL)
+
+        sandbox.wait_until_all_have_ended()
+        assert sandbox.read_exit_code() == -signal.SIGKILL
+
+
+def test_no_process_outlives_a_suspended_launcher(folder: Path) -> None:
+    with start_sleeping_program(folder, highest=levels.FILTERED) as sandbox:
+        os.kill(sandbox.launcher_pid, signal.SIGTSTP)
+        wait_for_state(sandbox.pids, STOPPED)
+
+        os.kill(sandbox.launcher_pid, signal.SIGKILL)
+
+        sandbox.wait_until_all_have_ended()
+        assert sandbox.read_exit_code() == -signal.SIGKILL
+
+
+def test_no_process_outlives_the_node(folder: Path) -> None:
+    with start_sleeping_program(folder, highest=levels.CONFINED) as sandbox:
+        sandbox.node.kill()
+
+        sandbox.wait_until_all_have_ended()
+
+
+def test_program_is_suspended_and_resumed_with_its_launcher(folder: Path) -> None:
+    """The program is in a session of its own, where no terminal reaches it, so the launcher must pass Ctrl+Z on."""
+    with start_sleeping_program(folder) as sandbox:
+        program_pids = [pid for pid in sandbox.pids if read_name(pid) in ("sh", "sleep")]
+        assert len(program_pids) == 3
+
+        # The launcher stops last. Like a shell, the test continues it only after that.
+        os.kill(sandbox.launcher_pid, signal.SIGTSTP)
+        wait_for_state([*program_pids, sandbox.launcher_pid], STOPPED)
+
+        os.kill(sandbox.launcher_pid, signal.SIGCONT)
+        wait_for_state([*program_pids, sandbox.launcher_pid], SLEEPING)
+
+
+@pytest.mark.parametrize(
+    ("failed_levels", "level", "explanation"),
+    [
+        ({}, levels.CONFINED, "all is well"),
+        ({levels.CONFINED: "no Landlock"}, levels.NAMESPACES, "no Landlock"),
+        ({levels.FILTERED: "no filter", levels.CONFINED: "no Landlock"}, levels.NONE, "no filter; no Landlock"),
+        ({levels.NETWORK_NAMESPACE: "no namespace"}, levels.FILTERED, "no namespace"),
+    ],
+)
+def test_isolation_level_is_reached_only_if_all_lower_ones_are(
+    failed_levels: dict[str, str], level: str, explanation: str
+) -> None:
+    assert levels.level_reached(failed_levels, done="all is well") == (level, explanation)
+
+
+def test_level_satisfies_demands_for_itself_and_for_weaker_levels() -> None:
+    for required_rank, required in enumerate(levels.LADDER):
+        for reached_rank, reached in enumerate(levels.LADDER):
+            assert levels.is_enough(reached, required) == (reached_rank >= required_rank)
 
 
 def test_open_descriptors_are_found_including_high_ones() -> None:
-    high = 900
-    os.dup2(2, high)
-    assert {2, high} <= launcher._open_descriptors()
-    os.close(high)
-    assert high not in launcher._open_descriptors()
+    stderr_fd = 2
+    high_fd = 900
+
+    os.dup2(stderr_fd, high_fd)
+    assert {stderr_fd, high_fd} <= launcher._open_descriptors()
+
+    os.close(high_fd)
+    assert high_fd not in launcher._open_descriptors()

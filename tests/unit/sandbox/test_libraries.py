@@ -1,4 +1,4 @@
-"""torch's workers, compiled models and ranks work inside the sandbox."""
+"""torch's data loading workers, compiled models and distributed ranks work inside the trainer's sandbox."""
 
 import sys
 from pathlib import Path
@@ -6,18 +6,17 @@ from pathlib import Path
 import pytest
 
 from swarm.sandbox import levels
-from tests.long import LONG, long_after
-from tests.unit.sandbox.launch import HERE, start_one
+from tests.long import LONG
+from tests.unit.sandbox.launch import PROGRAMS_FOLDER, run_in_sandbox
 
 
 @LONG
-@pytest.mark.parametrize(
-    "what",
-    long_after(1, ("fork", "spawn", "gloo", "compile")),
-)
-def test_torch_works_in_the_sandbox(tmp_path: Path, what: str) -> None:
+@pytest.mark.parametrize("feature", ["fork", "spawn", "gloo", "compile"])
+def test_torch_works_in_the_sandbox(tmp_path: Path, feature: str) -> None:
     (tmp_path / "data").mkdir()
-    reported, code, errors = start_one(tmp_path, "it", [sys.executable, str(HERE / "libraries.py"), what])
-    if not levels.is_enough(reported["isolation"], levels.NAMESPACES):
-        pytest.skip(f"this machine reaches only {reported['isolation']}: {reported['detail']}")
-    assert code == 0, errors
+
+    result = run_in_sandbox(tmp_path, [sys.executable, str(PROGRAMS_FOLDER / "use_torch.py"), feature])
+
+    if not levels.is_enough(result.isolation, levels.NAMESPACES):
+        pytest.skip(f"this machine reaches only {result.isolation}: {result.detail}")
+    assert result.exit_code == 0, result.stderr

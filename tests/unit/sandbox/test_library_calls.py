@@ -1,109 +1,140 @@
-"""Which system calls among a sandboxed program's own processes still work at each level of isolation."""
+"""Which system calls among a sandboxed program's own processes still work at each level of isolation.
+
+Libraries name their threads and connect their workers through sockets. try_library_calls.py makes such calls as named
+*checks*. The tests imitate hosts that offer less isolation by making one system call fail: without `mount` the sandbox
+has no private file system, and without `unshare` it has no namespaces at all.
+"""
 
 import errno
 import json
 import shutil
 import sys
-import tempfile
-from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from swarm.sandbox import levels, view
-from tests.unit.sandbox.launch import HERE, start_one
+from tests.unit.sandbox.launch import PROGRAMS_FOLDER, SandboxResult, build_mount_wrapper, run_in_sandbox
 
-BY_NETWORK = {"tcp", "tcp6", "udp", "interfaces"}
-BY_FILES = {
-    *("name another thread", "name as a child", "abstract unix socket", "unix socket in the scratch folder"),
-    *("unix socket in the temporary folder", "unix socket in /tmp"),
+ALWAYS_WORKING = {"name this thread", "localhost"}
+NEED_PRIVATE_NETWORK = {"tcp", "tcp6", "udp", "interfaces"}
+NEED_PRIVATE_FILE_SYSTEM = {
+    "name another thread",
+    "name as a child",
+    "abstract unix socket",
+    "unix socket in the scratch folder",
+    "unix socket in the temporary folder",
+    "unix socket in /tmp",
 }
-ALWAYS = {"name this thread", "localhost"}
+
+
+@dataclass
+class Checks:
+    """The result of one run of try_library_calls.py."""
+
+    sandbox: SandboxResult
+    outcomes: dict[str, str]
+    """Each check's name, with "done" or the name of its error."""
+
+    @property
+    def working(self) -> set[str]:
+        return {name for name, outcome in self.outcomes.items() if outcome == "done"}
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
-    """A folder with a short path, since sockets in it need one."""
-    with tempfile.TemporaryDirectory(dir="/tmp") as name:
-        (Path(name) / "data").mkdir()
-        yield Path(name)
+def folder(short_folder: Path) -> Path:
+    """A folder with an empty `data` folder in it, whose path is short enough for Unix sockets."""
+    (short_folder / "data").mkdir()
+    return short_folder
 
 
-def attempt(
-    folder: Path, absent: dict[str, int] | None = None, within: tuple[str, ...] = (), **more: object
-) -> tuple[dict[str, str], set[str], dict[str, str]]:
-    """Run inside.py in the sandbox. Return the launcher's report, the names of the calls that worked, and all
-    outcomes.
-    """
+def run_checks(folder: Path, **options: object) -> Checks:
+    """Run all checks in a sandbox, which `options` describe as for `run_in_sandbox`."""
     scratch = folder / "it" / "trainer"
-    argv = [sys.executable, str(HERE / "inside.py"), str(scratch), str(scratch / "report.json")]
-    reported, code, errors = start_one(folder, "it", argv, absent, within=within, **more)
-    assert (code, errors) == (0, "")
-    outcomes = json.loads((scratch / "report.json").read_text())
-    if not Path("/proc/net/if_inet6").exists():
-        outcomes["tcp6"] = outcomes["tcp"]  # this machine has no IPv6
-    return reported, {what for what, result in outcomes.items() if result == "done"}, outcomes
+    report_path = scratch / "report.json"
+    command = [sys.executable, str(PROGRAMS_FOLDER / "try_library_calls.py"), str(scratch), str(report_path)]
+
+    result = run_in_sandbox(folder, command, scratch_name="it", **options)
+    assert result.stderr == ""
+    assert result.exit_code == 0
+
+    outcomes = json.loads(report_path.read_text())
+    has_ipv6 = Path("/proc/net/if_inet6").exists()
+    if not has_ipv6:
+        outcomes["tcp6"] = outcomes["tcp"]
+    return Checks(result, outcomes)
 
 
 @pytest.mark.parametrize(
-    "names",
+    "gpu_devices",
     [
-        ("nvidia0", "nvidia-uvm", "nvidiactl"),
-        ("dri", "kfd"),
-        ("dxg",),
-        ("host1x-fence", "nvgpu", "nvhost-ctrl", "nvmap"),
+        pytest.param({"nvidia0", "nvidia-uvm", "nvidiactl"}, id="NVIDIA"),
+        pytest.param({"dri", "kfd"}, id="AMD"),
+        pytest.param({"dxg"}, id="WSL2"),
+        pytest.param({"host1x-fence", "nvgpu", "nvhost-ctrl", "nvmap"}, id="Jetson"),
     ],
-    ids=["NVIDIA", "AMD", "WSL2", "Jetson"],
 )
-def test_the_devices_of_an_accelerator_are_shown(tmp_path: Path, names: tuple[str, ...]) -> None:
-    for name in (*names, "sda", "video0"):
+def test_sandbox_shows_the_devices_of_a_gpu_but_no_disk_or_camera(tmp_path: Path, gpu_devices: set[str]) -> None:
+    for name in gpu_devices | {"sda", "video0"}:
         (tmp_path / name).touch()
-    shown = {Path(path).name for path in view.devices(tmp_path) if path not in view.DEVICES}
-    assert shown == set(names)
+
+    visible_devices = view.devices(tmp_path)
+
+    added_devices = {Path(path).name for path in visible_devices if path not in view.DEVICES}
+    assert added_devices == gpu_devices
 
 
 def test_system_calls_that_libraries_need_work_in_the_sandbox(folder: Path) -> None:
-    reported, done, outcomes = attempt(folder)
-    if levels.is_enough(reported["isolation"], levels.NAMESPACES):
-        assert done == set(outcomes), outcomes
+    checks = run_checks(folder)
+
+    if levels.is_enough(checks.sandbox.isolation, levels.NAMESPACES):
+        assert checks.working == set(checks.outcomes), checks.outcomes
     else:
-        assert done >= ALWAYS
+        assert checks.working >= ALWAYS_WORKING
 
 
 def test_same_calls_work_without_landlock(folder: Path) -> None:
-    reported, done, outcomes = attempt(folder, {"landlock_create_ruleset": errno.ENOSYS})
-    assert reported["isolation"] != levels.NAMESPACES or done == set(outcomes), outcomes
+    checks = run_checks(folder, failing_calls={"landlock_create_ruleset": errno.ENOSYS})
+
+    if checks.sandbox.isolation == levels.NAMESPACES:
+        assert checks.working == set(checks.outcomes), checks.outcomes
 
 
 def test_only_network_sockets_work_without_a_private_file_system(folder: Path) -> None:
-    reported, done, outcomes = attempt(folder, {"mount": errno.EPERM})
-    if reported["isolation"] == levels.NETWORK_NAMESPACE:
-        assert done >= ALWAYS | BY_NETWORK, outcomes
-        assert not done & BY_FILES, outcomes
+    checks = run_checks(folder, failing_calls={"mount": errno.EPERM})
+
+    if checks.sandbox.isolation == levels.NETWORK_NAMESPACE:
+        assert checks.working >= ALWAYS_WORKING | NEED_PRIVATE_NETWORK, checks.outcomes
+        assert checks.working.isdisjoint(NEED_PRIVATE_FILE_SYSTEM), checks.outcomes
 
 
 def test_no_socket_works_without_a_network_namespace(folder: Path) -> None:
-    reported, done, outcomes = attempt(folder, {"unshare": errno.EPERM})
-    assert reported["isolation"] in (levels.NONE, levels.FILTERED)
-    assert not done & (BY_NETWORK | BY_FILES), outcomes
+    checks = run_checks(folder, failing_calls={"unshare": errno.EPERM})
+
+    assert checks.sandbox.isolation in (levels.NONE, levels.FILTERED)
+    assert checks.working.isdisjoint(NEED_PRIVATE_NETWORK | NEED_PRIVATE_FILE_SYSTEM), checks.outcomes
 
 
-@pytest.mark.parametrize("refused", ["unshare", "mount"])
-def test_gpu_driver_without_a_private_file_system_can_name_threads_but_not_connect(folder: Path, refused: str) -> None:
-    _, done, outcomes = attempt(folder, {refused: errno.EPERM}, has_driver=True)
-    assert done - {"name as a child"} == ALWAYS | {"name another thread"}, outcomes
+@pytest.mark.parametrize("failing_call", ["unshare", "mount"])
+def test_gpu_driver_without_a_private_file_system_can_name_threads_but_not_connect(
+    folder: Path, failing_call: str
+) -> None:
+    checks = run_checks(folder, failing_calls={failing_call: errno.EPERM}, has_driver=True)
+
+    may_or_may_not_work = {"name as a child"}
+    assert checks.working - may_or_may_not_work == ALWAYS_WORKING | {"name another thread"}, checks.outcomes
 
 
 @pytest.mark.skipif(shutil.which("unshare") is None, reason="mounts something in a namespace of its own")
 def test_nested_mount_in_the_data_folder_disables_unix_sockets(folder: Path) -> None:
     """No overlay can cover such a folder, and other programs may have sockets there."""
-    inner = folder / "data" / "inner"
-    inner.mkdir()
-    mount = f'mount -t tmpfs none {inner} && exec "$@"'
-    reported, done, outcomes = attempt(
-        folder, within=("unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh")
-    )
-    if levels.is_enough(reported["isolation"], levels.NAMESPACES):
-        assert f"no overlay can be put over {folder / 'data'}" in reported["detail"]
-        assert done >= BY_NETWORK | {"name another thread"}, outcomes
-        assert "abstract unix socket" not in done, outcomes
+    mount_point = folder / "data" / "inner"
+    mount_point.mkdir()
+
+    checks = run_checks(folder, wrapper=build_mount_wrapper(mount_point))
+
+    if levels.is_enough(checks.sandbox.isolation, levels.NAMESPACES):
+        assert f"no overlay can be put over {folder / 'data'}" in checks.sandbox.detail
+        assert checks.working >= NEED_PRIVATE_NETWORK | {"name another thread"}, checks.outcomes
+        assert "abstract unix socket" not in checks.working, checks.outcomes

@@ -8,7 +8,9 @@ import pytest
 
 from peers.machine import sandboxed
 
-PROGRAM = """
+MAX_NICENESS = 19
+# Where Linux schedules each session as a group (an "autogroup"), the group has a niceness of its own.
+PRINT_SETTINGS = """
 import os
 group = open("/proc/self/autogroup").read() if os.path.exists("/proc/self/autogroup") else ""
 print(os.nice(0), os.environ["TORCH_DISABLE_NATIVE_JIT"], *group.split()[-1:])
@@ -18,9 +20,11 @@ print(os.nice(0), os.environ["TORCH_DISABLE_NATIVE_JIT"], *group.split()[-1:])
 @pytest.mark.parametrize("nice", [0, 3])
 def test_a_program_and_its_session_get_the_priority(nice: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sandboxed, "start_sandboxed", partial(sandboxed.start_sandboxed, nice=nice))
-    result = sandboxed.run_inside([sys.executable, "-c", PROGRAM], 60, has_driver=True)
+
+    result = sandboxed.run_inside([sys.executable, "-c", PRINT_SETTINGS], limit_s=60, has_driver=True)
+
     assert result.code == 0, result.errors
-    own, without_jit, *session = map(int, result.output.split())
-    assert own == min(19, os.nice(0) + nice)
-    assert without_jit
-    assert session in ([], [nice])
+    process_niceness, is_jit_disabled, *group_niceness = map(int, result.output.split())
+    assert process_niceness == min(MAX_NICENESS, os.nice(0) + nice)
+    assert is_jit_disabled
+    assert group_niceness in ([], [nice]), "a kernel without autogroups prints nothing"
