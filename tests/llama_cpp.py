@@ -1,4 +1,4 @@
-"""Runs llama.cpp's own programs on a GGUF file. Tests that use them are marked `LONG`.
+"""Runs llama.cpp's own programs on a GGUF file, to check exported models. Tests that use them are marked `LONG`.
 
 The programs come from PATH. Otherwise micromamba installs conda-forge's CPU build once, below the virtual environment.
 """
@@ -18,77 +18,94 @@ import numpy as np
 from numpy.typing import NDArray
 
 BUILD = 9222
+"""The release of llama.cpp that is installed if none is on PATH."""
 _EXACT = ("--threads", "1", "--ctx-size", "1024", "--flash-attn", "off", "-ctk", "f32", "-ctv", "f32", "--fit", "off")
+"""Options for repeatable results, with the cache of keys and values in float32."""
 _GREEDY = ("--temp", "0", "--repeat-penalty", "1", "--no-conversation", "--no-display-prompt")
+"""Options that print only the likeliest continuation of the prompt."""
 
 
 def tokenize(gguf: Path, prompt: str) -> list[int]:
-    """The prompt's tokens, with BOS if the model asks for it. Special tokens in the text count as such."""
-    return json.loads(_run("llama-tokenize", gguf, prompt, "--ids"))
+    """Return the prompt's tokens, with BOS if the model asks for it. Special tokens in the text count as such."""
+    return json.loads(_run_on_prompt("llama-tokenize", gguf, prompt, "--ids"))
 
 
 def complete(gguf: Path, prompt: str, count: int) -> str:
-    """The greedy text after the prompt: `count` tokens, or those before a stop token. Applies no chat template."""
-    printed = _run("llama-completion", gguf, prompt, *_EXACT, *_GREEDY, "--no-warmup", "--predict", str(count))
-    return printed.removesuffix("\n\n").removesuffix(" [end of text]\n")
+    """Return the greedy text after the prompt: `count` tokens, or those before a stop token. Uses no chat template."""
+    output = _run_on_prompt("llama-completion", gguf, prompt, *_EXACT, *_GREEDY, "--no-warmup", "--predict", str(count))
+    return output.removesuffix("\n\n").removesuffix(" [end of text]\n")
 
 
 def chat(gguf: Path, message: str, count: int) -> tuple[list[int], str]:
-    """The prompt's tokens in the file's chat template, and the answer of at most `count` tokens, from llama-server."""
-    program = shutil.which("llama-server") or _installed() / "llama-server"
+    """Send one message to llama-server, which applies the file's chat template.
+
+    Returns:
+        The tokens of the whole prompt, and the answer of at most `count` tokens.
+    """
+    request = {"messages": [{"role": "user", "content": message}], "max_tokens": count}
     with tempfile.TemporaryDirectory() as folder:
-        path = f"{folder}/llama.sock"
-        words = [program, "--model", gguf, "--host", path, *_EXACT]
+        socket_path = f"{folder}/llama.sock"
+        command = [_find_program("llama-server"), "--model", gguf, "--host", socket_path, *_EXACT]
+        transport = httpx2.HTTPTransport(uds=socket_path)
         with (
-            subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server,
-            httpx2.Client(transport=httpx2.HTTPTransport(uds=path), base_url="http://localhost", timeout=60) as client,
+            subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server,
+            httpx2.Client(transport=transport, base_url="http://localhost", timeout=60) as client,
         ):
             try:
-                while server.poll() is None:
-                    with socket.socket(socket.AF_UNIX) as probe:  # httpx leaves its socket open if it cannot connect
-                        if probe.connect_ex(path) == 0 and client.get("/health").is_success:
-                            break
+                while server.poll() is None and not _is_ready(client, socket_path):
                     time.sleep(0.05)
-                asked = {"messages": [{"role": "user", "content": message}], "max_tokens": count}
-                prompt = client.post("/apply-template", json=asked).json()["prompt"]
-                ids = client.post("/tokenize", json={"content": prompt, "add_special": True}).json()["tokens"]
-                answer = client.post("/v1/chat/completions", json=asked).json()
+                prompt = client.post("/apply-template", json=request).json()["prompt"]
+                tokens = client.post("/tokenize", json={"content": prompt, "add_special": True}).json()["tokens"]
+                answer = client.post("/v1/chat/completions", json=request).json()
             finally:
                 server.kill()
-    assert answer["usage"]["prompt_tokens"] == len(ids)
-    return ids, answer["choices"][0]["message"]["content"]
+
+    assert answer["usage"]["prompt_tokens"] == len(tokens)
+    return tokens, answer["choices"][0]["message"]["content"]
 
 
 def next_token_logits(gguf: Path, prompt: str) -> NDArray[np.float32]:
-    """The logits of the token after the prompt, which must hold no special token."""
+    """Return the logits of the token after the prompt, which must hold no special token."""
     with tempfile.TemporaryDirectory() as folder:
-        _run("llama-debug", gguf, prompt, *_EXACT, "--no-warmup", "--save-logits", "--logits-output-dir", folder)
+        options = (*_EXACT, "--no-warmup", "--save-logits", "--logits-output-dir", folder)
+        _run_on_prompt("llama-debug", gguf, prompt, *options)
         return np.fromfile(Path(folder) / f"llamacpp-{gguf.stem}.bin", np.float32)
 
 
-def _run(name: str, gguf: Path, prompt: str, *options: str) -> str:
-    program = shutil.which(name) or _installed() / name
-    return _output(program, "--model", gguf, "--no-escape", "--prompt", prompt, *options)
+def _is_ready(client: httpx2.Client, socket_path: str) -> bool:
+    # A plain socket tries first, because httpx leaves its socket open if it cannot connect.
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(socket_path) == 0 and client.get("/health").is_success
 
 
-def _installed() -> Path:
-    """The folder with the programs."""
+def _run_on_prompt(program: str, gguf: Path, prompt: str, *options: str) -> str:
+    return _run(_find_program(program), "--model", gguf, "--no-escape", "--prompt", prompt, *options)
+
+
+def _find_program(name: str) -> str | Path:
+    return shutil.which(name) or _install_once() / name
+
+
+def _install_once() -> Path:
+    """Install llama.cpp unless an earlier test has done so, and return the folder with its programs."""
     prefix = Path(sys.prefix) / f"llama.cpp-{BUILD}"
-    whole = prefix / "installed"
+    success_marker = prefix / "installed"
     with open(f"{prefix}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # tests may run in several processes
-        if not whole.exists():
+        if not success_marker.exists():
             if shutil.which("micromamba") is None:
                 raise RuntimeError("this needs llama.cpp: put its programs on PATH, or micromamba to install them")
             shutil.rmtree(prefix, ignore_errors=True)
             package = f"llama.cpp={BUILD}=cpu*"
-            _output("micromamba", "create", "-y", "-p", prefix, "--override-channels", "-c", "conda-forge", package)
-            whole.touch()
+            _run("micromamba", "create", "-y", "-p", prefix, "--override-channels", "-c", "conda-forge", package)
+            success_marker.touch()
     return prefix / "bin"
 
 
-def _output(*command: str | Path) -> str:
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=600)
-    if done.returncode:
-        raise RuntimeError(f"{command[0]} ended with {done.returncode}: {done.stderr.decode(errors='replace')[-2000:]}")
-    return done.stdout.decode(errors="replace")
+def _run(*command: str | Path) -> str:
+    """Run a command and return its output. If it fails, raise an error that quotes the end of its stderr."""
+    process = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=600)
+    if process.returncode:
+        errors = process.stderr.decode(errors="replace")
+        raise RuntimeError(f"{command[0]} ended with {process.returncode}: {errors[-2000:]}")
+    return process.stdout.decode(errors="replace")

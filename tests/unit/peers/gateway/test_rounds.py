@@ -1,4 +1,9 @@
-"""A gateway between a scripted node and real jobs."""
+"""A gateway turns the steps of a cluster's training job into one update for each round, whatever goes wrong.
+
+The gateway and the jobs are real, and talk through files in a shared folder. The test plays the peer's node. In most
+tests the Shared Base is all zeros, a round has two steps, and each step lowers every weight by one. An update is the
+base minus the trained weights, so **every element of an update equals the number of steps in it**.
+"""
 
 import errno
 import json
@@ -42,373 +47,559 @@ from swarm.node.training.messages import (
 )
 from tests.processes.commands import wait_for
 from tests.processes.credentials import TINY_MODEL
-from tests.unit.peers.gateway.scripted_node import TIMEOUT_S, ScriptedNode, ThreadedJob, describe_tensors
+from tests.unit.peers.gateway.scripted_node import (
+    TIMEOUT_S,
+    TOKENS_PER_STEP,
+    ScriptedNode,
+    ThreadedJob,
+    describe_tensors,
+)
 
+STEPS = 2
+"""The steps in a round."""
+TRAINING = Training(inner_steps=STEPS)
 TENSORS = describe_tensors({"bias": (30,), "weight": (30, 7)})
-TRAINING = Training(inner_steps=2)
+"""The run's model, which is an `nn.Linear(7, 30)`."""
+BATCH_NORM_NAMES = ("running_mean", "running_var", "bias", "weight")
+BUFFER_SCALE = 1 / 16
+"""The factor with which a batch norm's statistics enter the parameter vector."""
 
 
-class Counting(ThreadedJob):
-    """Each step lowers every weight by one. Its held-out loss is its first weight."""
+class CountingJob(ThreadedJob):
+    """A job whose steps lower every weight by one. It reports its first weight as its held-out loss."""
 
     def __init__(self, model: nn.Module | None = None, step_s: float = 0.0) -> None:
         self.model = model or nn.Linear(7, 30)
         self.step_s = step_s
         self.may_step = threading.Event()
+        """A test clears this to make the job hang inside its next step."""
         self.may_step.set()
-        super().__init__(self.model, self._lower, held_out=lambda: self.model.bias[:1])
+        super().__init__(self.model, self._lower_weights, held_out=lambda: self.model.bias[:1])
 
-    def _lower(self) -> None:
+    @property
+    def weight_values(self) -> set[float]:
+        return set(flatten_parameters(self.model).tolist())
+
+    def _lower_weights(self) -> None:
         self.may_step.wait(TIMEOUT_S)
         time.sleep(self.step_s)
-        for each in self.model.parameters():
-            each.sub_(1)
+        for parameter in self.model.parameters():
+            parameter.sub_(1)
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, name in ((job_side, "_BEAT_S"), (folder, "_SCAN_INTERVAL_S"), (rounds, "_POLL_S"), (rounds, "RETRY_S")):
-        monkeypatch.setattr(module, name, 0.02)
+def short_polling_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_side, "_BEAT_S", 0.02)
+    monkeypatch.setattr(folder, "_SCAN_INTERVAL_S", 0.02)
+    monkeypatch.setattr(rounds, "_POLL_S", 0.02)
+    monkeypatch.setattr(rounds, "RETRY_S", 0.02)
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[ScriptedNode]:
-    with ScriptedNode(tmp_path, TENSORS, TRAINING, 16) as site:
-        yield site
+def node(tmp_path: Path) -> Iterator[ScriptedNode]:
+    with ScriptedNode(tmp_path, TENSORS, TRAINING) as node:
+        yield node
 
 
 @pytest.fixture
-def job(site: ScriptedNode, tmp_path: Path) -> Iterator[Counting]:
-    """A job that has made its first update."""
-    with (job := Counting()).on(tmp_path):
-        assert a_round(site) == {2}
+def job(node: ScriptedNode, tmp_path: Path) -> Iterator[CountingJob]:
+    """A running job that has made the update of round 1."""
+    job = CountingJob()
+    with job.running(tmp_path):
+        assert play_round(node) == {STEPS}
         yield job
 
 
-def a_round(site: ScriptedNode, **fields: Any) -> set[float]:
-    site.begin_round(**fields)
-    return set(site.wait_for_update().tolist())
+def update_values(node: ScriptedNode) -> set[float]:
+    """Wait for the current round's update, and return the distinct values in it."""
+    return set(node.wait_for_update().tolist())
 
 
-def warnings(site: ScriptedNode) -> str:
-    return "\n".join(each.text for each in site.received if isinstance(each, Warned))
+def play_round(node: ScriptedNode, **base_fields: Any) -> set[float]:
+    """Begin the next round, and return the distinct values in its update."""
+    node.begin_round(**base_fields)
+    return update_values(node)
+
+
+def last_update(node: ScriptedNode) -> UpdateMade:
+    return node.received_of_type(UpdateMade)[-1]
+
+
+def warnings_so_far(node: ScriptedNode) -> str:
+    return "\n".join(warning.text for warning in node.received_of_type(Warned))
+
+
+def next_warning(node: ScriptedNode) -> str:
+    """Wait for a warning, which must come before the next update."""
+    message = node.receive(Warned | UpdateMade)
+    assert isinstance(message, Warned)
+    return message.text
 
 
 @pytest.mark.parametrize(("layout", "waits"), [("strided", True), ("contiguous", True), ("contiguous", False)])
 def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any, waits: bool) -> None:
-    training = Training(inner_steps=6, fragments=3, fragment_layout=layout, waits=waits)
-    draws = np.random.default_rng(0)
-    job = Counting(step_s=0.005)
-    given_N = np.zeros(240)
-    with ScriptedNode(tmp_path, TENSORS, training, 16) as site, job.on(tmp_path):
-        for _ in range(11):  # past a held-out score
-            site.begin_round()
-            given_N += site.wait_for_update()
-            made = [each for each in site.received if isinstance(each, UpdateMade)]
-            assert made[-1].tokens == 10 * made[-1].steps
-            assert made[-1].steps == 2 or not waits
-            for there, _ in site.fragments.chunk_slices(site.fragments.of_round(site.round)):
-                assert set(given_N[there]) == {sum(each.steps for each in made)}
-                site.base_N[there] += draws.integers(-9, 9, 16)
-    assert [each.round for each in site.received if isinstance(each, HeldOut)] == [0, 9]
+    """Each round averages one of three fragments of the weights. Unless the job `waits`, it trains on meanwhile."""
+    chunk_elements = 16
+    training = Training(inner_steps=3 * STEPS, fragments=3, fragment_layout=layout, waits=waits)
+    generator = np.random.default_rng(0)
+    job = CountingJob(step_s=0.005)
+
+    with ScriptedNode(tmp_path, TENSORS, training, chunk_elements) as node, job.running(tmp_path):
+        update_sum_N = np.zeros(node.base_N.size)
+        for _ in range(11):
+            node.begin_round()
+            update_sum_N += node.wait_for_update()
+
+            assert last_update(node).tokens == TOKENS_PER_STEP * last_update(node).steps
+            if waits:
+                assert last_update(node).steps == STEPS
+            total_steps = sum(update.steps for update in node.received_of_type(UpdateMade))
+            for chunk, _ in node.fragments.chunk_slices(node.fragments.of_round(node.round)):
+                assert set(update_sum_N[chunk]) == {total_steps}
+                # Other peers move the base, which must not show in this peer's later updates.
+                node.base_N[chunk] += generator.integers(-9, 9, chunk_elements)
+
+    # The held-out loss is scored after every three passes over the three fragments, and that has lost no step either.
+    assert [score.round for score in node.received_of_type(HeldOut)] == [0, 9]
 
 
 def test_a_single_fragment_is_never_in_the_gateways_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_files, "MAX_JSON_BYTES", 2**16)  # the job is in this process too
-    model = nn.ModuleList(nn.Linear(256, 256, bias=False) for _ in range(64))
-    model = nn.ModuleDict({"layers": model})
-    tensors = describe_tensors({name: tuple(each.shape) for name, each in model.named_parameters()})
-    with ScriptedNode(tmp_path, tensors, TRAINING, 2**16) as site, ThreadedJob(model, list).on(tmp_path):
-        site.callback(tracemalloc.stop)
+    # The job runs in this process too, so its buffer for JSON files would count.
+    monkeypatch.setattr(shared_files, "MAX_JSON_BYTES", 2**16)
+    layers = nn.ModuleList(nn.Linear(256, 256, bias=False) for _ in range(64))
+    model = nn.ModuleDict({"layers": layers})
+    tensors = describe_tensors({name: tuple(parameter.shape) for name, parameter in model.named_parameters()})
+
+    with ScriptedNode(tmp_path, tensors, TRAINING, chunk_elements=2**16) as node, ThreadedJob(model).running(tmp_path):
+        node.callback(tracemalloc.stop)
         tracemalloc.start()
         for _ in range(2):
-            site.begin_round()
-            site.hear(UpdateMade)
-        assert tracemalloc.get_traced_memory()[1] < site.base_N.nbytes / 4
+            node.begin_round()
+            node.receive(UpdateMade)
+
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        assert peak_bytes < node.base_N.nbytes / 4
 
 
 def test_the_job_has_the_runs_warm_up_and_an_amended_rate(tmp_path: Path) -> None:
     training = replace(TRAINING, inner_lr=4.0, recipe=Recipe(warmup_steps=4))
-    with ScriptedNode(tmp_path, TENSORS, training, 16) as site, (job := Counting()).on(tmp_path):
-        for rate in (None, None, 0.5):
-            a_round(site, inner_lr=rate)
-    assert job.rates == [1, 2, 3, 4, 0.5, 0.5]
+    job = CountingJob()
+
+    with ScriptedNode(tmp_path, TENSORS, training) as node, job.running(tmp_path):
+        play_round(node)
+        play_round(node)
+        play_round(node, inner_lr=0.5)
+
+    assert job.learning_rates == [1, 2, 3, 4, 0.5, 0.5]
 
 
-def test_a_rollback_sets_the_weights_and_resets_the_optimizer(site: ScriptedNode, job: Counting) -> None:
+def test_a_rollback_sets_the_weights_and_resets_the_optimizer(node: ScriptedNode, job: CountingJob) -> None:
     job.optimizer.state[job.model.bias] = {"momentum_buffer": None}
-    site.base_N[:], site.round = 7, 0
-    assert a_round(site, keeps_steps=False, is_fresh=True) == {2}
-    assert set(flatten_parameters(job.model)) == {5}
+    node.base_N[:] = 7
+    node.round = 0
+
+    assert play_round(node, keeps_steps=False, is_fresh=True) == {STEPS}
+
+    assert job.weight_values == {7 - STEPS}
     assert not job.optimizer.state
 
 
-def test_a_candidate_is_scored_and_the_weights_stay(site: ScriptedNode, job: Counting) -> None:
-    site.tell(Score(1, site.table(site.base_N + 3)))
-    assert site.hear(Scored) == Scored(1, 3.0, pieces=(3.0,))
-    assert set(flatten_parameters(job.model)) == {-2}
+def test_a_candidate_is_scored_and_the_weights_stay(node: ScriptedNode, job: CountingJob) -> None:
+    """A candidate is a proposed next base. This job's loss is its first weight, so it shows what was scored."""
+    candidate_N = np.full_like(node.base_N, 3)
+
+    node.send(Score(number=1, table=node.share_weights(candidate_N)))
+
+    assert node.receive(Scored) == Scored(number=1, loss=3.0, pieces=(3.0,))
+    assert job.weight_values == {-STEPS}
 
 
-def test_steps_made_while_disconnected_go_into_the_next_update(site: ScriptedNode, job: Counting) -> None:
-    site.tell(GoOn())
-    wait_for("more steps", lambda: len(job.rates) > 4)
-    assert a_round(site) == {site.received[-1].steps}
-    assert site.received[-1].steps > 2
+def test_steps_made_while_disconnected_go_into_the_next_update(node: ScriptedNode, job: CountingJob) -> None:
+    node.send(GoOn())  # tells the gateway to train without a round
+    wait_for("more steps", lambda: job.steps_begun > 2 * STEPS)
+
+    values = play_round(node)
+
+    assert values == {last_update(node).steps}
+    assert last_update(node).steps > STEPS
 
 
-def test_timed_round_ends_when_due_or_on_request(site: ScriptedNode, job: Counting) -> None:
-    assert a_round(site, seconds=0.05) == {site.received[-1].steps}
-    site.begin_round(seconds=3600.0)
-    site.tell(Finish(site.round))
-    assert set(site.wait_for_update()) == {site.received[-1].steps}
+@pytest.mark.usefixtures("job")
+def test_timed_round_ends_when_due_or_on_request(node: ScriptedNode) -> None:
+    values = play_round(node, seconds=0.05)
+    assert values == {last_update(node).steps}
+
+    node.begin_round(seconds=3600.0)
+    node.send(Finish(node.round))
+    values = update_values(node)
+    assert values == {last_update(node).steps}
 
 
-def test_without_a_job_the_node_gets_all_its_answers(site: ScriptedNode) -> None:
-    site.begin_round()
-    assert site.hear(Idle).is_idle
-    site.tell(Release())
-    site.hear(Released)
-    site.tell(Score(1, site.table(site.base_N)))
-    assert site.hear(Scored).loss is None
-    assert a_round(site, seconds=0.0) == {0}
-    assert site.received[-1].tokens == 0
+def test_without_a_job_the_node_gets_all_its_answers(node: ScriptedNode) -> None:
+    node.begin_round()
+    assert node.receive(Idle).is_idle
+
+    node.send(Release())
+    node.receive(Released)
+
+    node.send(Score(number=1, table=node.share_weights(node.base_N)))
+    assert node.receive(Scored).loss is None
+
+    assert play_round(node, seconds=0.0) == {0}
+    assert last_update(node).tokens == 0
 
 
-def test_nan_discards_the_steps_and_the_optimizer_state(site: ScriptedNode, job: Counting) -> None:
-    job.model.weight.data[3, 3], job.optimizer.state[job.model.bias] = torch.nan, {}
-    assert a_round(site) == {2}
-    assert len(job.rates) == 6
+def test_nan_discards_the_steps_and_the_optimizer_state(node: ScriptedNode, job: CountingJob) -> None:
+    job.model.weight.data[3, 3] = torch.nan
+    job.optimizer.state[job.model.bias] = {}
+
+    assert play_round(node) == {STEPS}
+
+    assert job.steps_begun == 3 * STEPS, "round 1, and round 2 twice"
     assert not job.optimizer.state
-    assert "its weight has a NaN" in warnings(site)
+    assert "its weight has a NaN" in warnings_so_far(node)
 
 
 @pytest.mark.parametrize(
-    ("module", "name"), [(weights, "write_rows"), (job_side, "encode_boxes"), (os, "fsync"), (weights, "write_all")]
+    ("module", "failing_function"),
+    [(weights, "write_rows"), (job_side, "encode_boxes"), (os, "fsync"), (weights, "write_all")],
 )
-def test_a_full_disk_is_named_and_waited_out(site: ScriptedNode, job: Counting, module: Any, name: str) -> None:
+def test_a_full_disk_is_named_and_waited_out(
+    node: ScriptedNode, job: CountingJob, module: Any, failing_function: str
+) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    site.base_N += 5
+    node.base_N[:] = 5
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, name, fail)
-        site.begin_round()
-        assert "No space left" in site.hear(Warned | UpdateMade).text
-    assert set(site.wait_for_update()) == {2}
-    assert set(flatten_parameters(job.model)) == {3}
+        patch.setattr(module, failing_function, fail)
+        node.begin_round()
+        assert "No space left" in next_warning(node)
+
+    assert update_values(node) == {STEPS}
+    assert job.weight_values == {5 - STEPS}
 
 
-def test_late_files_are_awaited_up_to_a_limit(
-    site: ScriptedNode, job: Counting, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write = shared_files.write_atomically
-    delays_s = [0.1, None, 0.0]
+@pytest.mark.usefixtures("job")
+def test_late_files_are_awaited_up_to_a_limit(node: ScriptedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_write = shared_files.write_atomically
+    arrivals = ["late", "never", "at once"]
 
-    def late(path: Path, content: bytes) -> int:
-        if path.suffix != ".safetensors" or (delay_s := delays_s.pop(0)) == 0.0:
-            return write(path, content)
-        write(path, content[:-4])
-        if delay_s is not None:
-            threading.Timer(delay_s, write, (path, content)).start()
+    def write_unreliably(path: Path, content: bytes) -> int:
+        """Let the last bytes of the job's next three tensor files appear as `arrivals` says."""
+        arrival = arrivals.pop(0) if path.suffix == ".safetensors" else "at once"
+        if arrival == "at once":
+            return real_write(path, content)
+        real_write(path, content[:-4])
+        if arrival == "late":
+            threading.Timer(0.1, real_write, (path, content)).start()
         return len(content)
 
-    monkeypatch.setattr(shared_files, "write_atomically", late)
-    assert a_round(site) == {2}
-    assert not warnings(site)
+    monkeypatch.setattr(shared_files, "write_atomically", write_unreliably)
+
+    # The gateway waits for the late file.
+    assert play_round(node) == {STEPS}
+    assert not warnings_so_far(node)
+
+    # It gives up on the file that never becomes whole, and gets the update from the third one.
     monkeypatch.setattr(folder, "LATE_FILES_S", 0.1)
-    assert a_round(site) == {2}
-    assert "has not shown its files" in warnings(site)
+    assert play_round(node) == {STEPS}
+    assert "has not shown its files" in warnings_so_far(node)
 
 
-def test_a_slow_file_system_costs_no_step(site: ScriptedNode, job: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
-    write = shared_files.write_atomically
+def test_a_slow_file_system_costs_no_step(
+    node: ScriptedNode, job: CountingJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real_write = shared_files.write_atomically
+
+    def write_slowly(path: Path, content: bytes) -> int:
+        time.sleep(0.1)
+        return real_write(path, content)
+
+    # Each write takes longer than the job may be silent.
     monkeypatch.setattr(folder, "SILENT_AFTER_S", 0.02)
-    monkeypatch.setattr(shared_files, "write_atomically", lambda path, content: time.sleep(0.1) or write(path, content))
-    assert a_round(site) == {2}
-    assert len(job.rates) == 4
-    assert not warnings(site)
+    monkeypatch.setattr(shared_files, "write_atomically", write_slowly)
+
+    assert play_round(node) == {STEPS}
+
+    assert job.steps_begun == 2 * STEPS
+    assert not warnings_so_far(node)
 
 
 def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(
-    site: ScriptedNode, job: Counting, monkeypatch: pytest.MonkeyPatch
+    node: ScriptedNode, job: CountingJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    read_heartbeat = folder._read_heartbeat
+    seconds_per_beat = 10
+    skipped_s = 0.0
+
+    def read_heartbeat_and_skip_time(*arguments: Any) -> bool:
+        """Move the gateway's clock forward at each new heartbeat, so that minutes pass quickly."""
+        nonlocal skipped_s
+        has_new_beat = read_heartbeat(*arguments)
+        if has_new_beat:
+            skipped_s += seconds_per_beat
+        return has_new_beat
+
+    monkeypatch.setattr(folder, "process_s", lambda: process_s() + skipped_s)
     with pytest.MonkeyPatch.context() as patch:
-        beaten = folder._read_heartbeat
-        skipped_s = [0.0]
+        patch.setattr(folder, "_read_heartbeat", read_heartbeat_and_skip_time)
 
-        def after_ten_seconds(*arguments: Any) -> bool:
-            skipped_s[0] += 10 * (has_beaten := beaten(*arguments))
-            return has_beaten
-
-        patch.setattr(folder, "_read_heartbeat", after_ten_seconds)
-        monkeypatch.setattr(folder, "process_s", lambda: process_s() + skipped_s[0])
+        # A very long step is no problem while the heartbeat continues.
         job.may_step.clear()
-        site.begin_round()
-        wait_for("a long step", lambda: skipped_s[0] > 3 * folder.DEAD_AFTER_S)
+        node.begin_round()
+        wait_for("a long step", lambda: skipped_s > 3 * folder.DEAD_AFTER_S)
         job.may_step.set()
-        assert set(site.wait_for_update()) == {2}
-        assert "heartbeat" not in warnings(site)
-        patch.setattr(folder, "DEAD_AFTER_S", 10.1)
+        assert update_values(node) == {STEPS}
+        assert "heartbeat" not in warnings_so_far(node)
+
+        # A job whose heartbeat stops is reported.
+        patch.setattr(folder, "DEAD_AFTER_S", seconds_per_beat + 0.1)
         patch.setattr(job_side._Heartbeat, "publish", lambda self: None)
-        assert "has no heartbeat" in site.hear(Warned).text
-    assert a_round(site) == {2}, "a suspended job comes back"
+        assert "has no heartbeat" in node.receive(Warned).text
+
+    # If it was only suspended, it is used again once its heartbeat is back.
+    assert play_round(node) == {STEPS}
 
 
-def test_one_folder_has_one_job_and_one_gateway(site: ScriptedNode, job: Counting, tmp_path: Path) -> None:
-    with (second := Counting()).on(tmp_path):
-        wait_for("a refusal", lambda: bool(second.error or job.error))
-        assert "uses this folder" in second.error + job.error
-        assert a_round(site) == {2}
+def test_one_of_two_jobs_in_a_folder_is_refused(node: ScriptedNode, job: CountingJob, tmp_path: Path) -> None:
+    second_job = CountingJob()
+
+    with second_job.running(tmp_path):
+        wait_for("a refusal", lambda: bool(second_job.error or job.error))
+
+        assert "uses this folder" in second_job.error + job.error
+        assert play_round(node) == {STEPS}
+
+
+@pytest.mark.usefixtures("job")
+def test_second_gateway_in_a_folder_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="another gateway uses"):
-        folder.SharedFolder(tmp_path, "", time.sleep, print)
+        folder.SharedFolder(tmp_path, run_id="", pause=time.sleep, warn=print)
 
 
 def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
-    with (job := Counting()).on(tmp_path):
-        for value in (10, 20):
-            with ScriptedNode(tmp_path, TENSORS, TRAINING, 16) as site:
-                site.base_N[:] = value
-                assert a_round(site) == {2}
-                assert set(flatten_parameters(job.model)) == {value - 2}
+    job = CountingJob()
+
+    with job.running(tmp_path):
+        for base_value in (10, 20):
+            with ScriptedNode(tmp_path, TENSORS, TRAINING) as node:
+                node.base_N[:] = base_value
+
+                assert play_round(node) == {STEPS}
+                assert job.weight_values == {base_value - STEPS}
 
 
 def test_job_receives_the_data_position_of_the_last_update(tmp_path: Path) -> None:
-    for end in (2, 4):
-        with ScriptedNode(tmp_path, TENSORS, TRAINING, 16) as site, (job := Counting()).on(tmp_path):
-            a_round(site)
-            (path,) = tmp_path.glob("position-*.json")
-            assert json.loads(path.read_text()) == [job.position] == [end]
-    path.write_text("[4")
-    with ScriptedNode(tmp_path, TENSORS, TRAINING, 16) as site, Counting().on(tmp_path):
-        site.begin_round()
-        assert f"{path} cannot be read" in site.hear(Warned | UpdateMade).text
+    # The second job continues in the text where the first one stopped.
+    for expected_position in (STEPS, 2 * STEPS):
+        job = CountingJob()
+        with ScriptedNode(tmp_path, TENSORS, TRAINING) as node, job.running(tmp_path):
+            play_round(node)
+
+            (position_file,) = tmp_path.glob("position-*.json")
+            assert job.position == expected_position
+            assert json.loads(position_file.read_text()) == [expected_position]
+
+    # A damaged position is reported.
+    position_file.write_text("[4")
+    with ScriptedNode(tmp_path, TENSORS, TRAINING) as node, CountingJob().running(tmp_path):
+        node.begin_round()
+        assert f"{position_file} cannot be read" in next_warning(node)
 
 
-def test_a_waiting_job_does_not_serve_another_run(site: ScriptedNode, job: Counting, tmp_path: Path) -> None:
-    site.close()
-    with ScriptedNode(tmp_path, TENSORS, Training(inner_steps=3), 16) as other:
-        other.begin_round()
-        assert "started for another run" in other.hear(Warned | UpdateMade).text
-    assert len(job.rates) == 2
+def test_a_waiting_job_does_not_serve_another_run(node: ScriptedNode, job: CountingJob, tmp_path: Path) -> None:
+    node.close()
+
+    # Other training settings make another charter, and so another run.
+    with ScriptedNode(tmp_path, TENSORS, Training(inner_steps=3)) as other_node:
+        other_node.begin_round()
+        assert "started for another run" in next_warning(other_node)
+
+    assert job.steps_begun == STEPS
+
+
+def hang_in_next_round(node: ScriptedNode, job: CountingJob) -> None:
+    """Begin round 2, and wait until the job hangs in its first step."""
+    job.may_step.clear()
+    node.begin_round()
+    wait_for("a step", lambda: job.steps_begun == STEPS + 1)
 
 
 def test_a_job_that_hangs_is_replaced(
-    monkeypatch: pytest.MonkeyPatch, site: ScriptedNode, job: Counting, tmp_path: Path
+    monkeypatch: pytest.MonkeyPatch, node: ScriptedNode, job: CountingJob, tmp_path: Path
 ) -> None:
-    job.may_step.clear()
-    site.begin_round()
-    wait_for("a step", lambda: len(job.rates) == 3)
+    hang_in_next_round(node, job)
+
+    # Another round brings an order, which the job does not answer.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(folder, "SLOW_AFTER_S", 0.1)
-        site.begin_round()
-        assert "has not answered" in site.hear(Warned).text
-        assert site.hear(Idle).is_idle
-    with Counting().on(tmp_path):
-        assert set(site.wait_for_update()) == {2}
-    monkeypatch.setattr(shared_files, "LATE_FILES_S", 0.0)  # the files of its last order are gone
+        node.begin_round()
+        assert "has not answered" in node.receive(Warned).text
+        assert node.receive(Idle).is_idle
+
+    with CountingJob().running(tmp_path):
+        assert update_values(node) == {STEPS}
+
+    # Let the old job end. The files of its last order are gone, and it need not wait for them.
+    monkeypatch.setattr(shared_files, "LATE_FILES_S", 0.0)
     job.may_step.set()
 
 
 def test_a_job_that_hangs_while_no_order_waits_is_replaced(
-    monkeypatch: pytest.MonkeyPatch, site: ScriptedNode, job: Counting, tmp_path: Path
+    monkeypatch: pytest.MonkeyPatch, node: ScriptedNode, job: CountingJob, tmp_path: Path
 ) -> None:
-    job.may_step.clear()
-    site.begin_round()
-    wait_for("a step", lambda: len(job.rates) == 3)
+    hang_in_next_round(node, job)
+
     monkeypatch.setattr(folder, "LONGEST_STEP_S", 1.0)
-    assert "step is overdue" in site.hear(Warned).text
-    assert site.hear(Idle).is_idle
-    with Counting().on(tmp_path):
-        assert set(site.wait_for_update()) == {2}
+    assert "step is overdue" in node.receive(Warned).text
+    assert node.receive(Idle).is_idle
+
+    with CountingJob().running(tmp_path):
+        assert update_values(node) == {STEPS}
     job.may_step.set()
 
 
-@pytest.mark.parametrize("stops", [False, True])
-def test_slow_load_survives_a_round_but_not_a_stop(site: ScriptedNode, tmp_path: Path, stops: bool) -> None:
-    job = Counting()
-    asked = threading.Event()
-    may_end = threading.Event()
-    job._engine.held_out = lambda: [asked.set() or may_end.wait(TIMEOUT_S)]
-    with job.on(tmp_path):
-        site.begin_round()
-        assert asked.wait(TIMEOUT_S)
-        site.tell(Release())
-        site.hear(Released)
-        site.base_N += 5
-        if stops:
-            site.tell(Stop(1, "", site.table(site.base_N)))
-            site.thread.join(TIMEOUT_S / 2)
-            assert not site.thread.is_alive()
-            may_end.set()
-            return
-        site.begin_round(keeps_steps=False)
-        may_end.set()
-        assert set(site.wait_for_update()) == {2}
-        assert set(flatten_parameters(job.model)) == {3}
-    assert sum(isinstance(each, HeldOut) for each in site.received) == 1, "it has loaded only once"
+class SlowlyLoadingJob(CountingJob):
+    """A job that hangs while it loads its first base, which ends with scoring it, until `may_finish_loading` is set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_loading = threading.Event()
+        self.may_finish_loading = threading.Event()
+        self.engine.held_out = self._score_slowly
+
+    def _score_slowly(self) -> list[float]:
+        self.is_loading.set()
+        self.may_finish_loading.wait(TIMEOUT_S)
+        return [1.0]
 
 
-def test_incompatible_jobs_are_refused_and_the_next_one_is_accepted(site: ScriptedNode, tmp_path: Path) -> None:
-    site.begin_round()
-    for model, cause in ((nn.Linear(8, 30), "has the shape"), (nn.Linear(7, 30).bfloat16(), "master weights")):
-        with (job := Counting(model)).on(tmp_path) as thread:
-            assert cause in site.hear(Warned | UpdateMade).text
+def miss_first_round(node: ScriptedNode, job: SlowlyLoadingJob) -> None:
+    """Begin round 1, and let it go by while the job is still loading. Afterwards the base is all fives."""
+    node.begin_round()
+    assert job.is_loading.wait(TIMEOUT_S)
+    node.send(Release())
+    node.receive(Released)
+    node.base_N[:] = 5
+
+
+def test_slow_load_continues_into_the_next_round(node: ScriptedNode, tmp_path: Path) -> None:
+    job = SlowlyLoadingJob()
+    with job.running(tmp_path):
+        miss_first_round(node, job)
+
+        node.begin_round(keeps_steps=False)
+        job.may_finish_loading.set()
+
+        assert update_values(node) == {STEPS}
+        assert job.weight_values == {5 - STEPS}
+    assert len(node.received_of_type(HeldOut)) == 1, "it has loaded only once"
+
+
+def test_slow_load_does_not_delay_a_stop(node: ScriptedNode, tmp_path: Path) -> None:
+    job = SlowlyLoadingJob()
+    with job.running(tmp_path):
+        miss_first_round(node, job)
+
+        node.send(Stop(round=1, reason="", table=node.share_weights(node.base_N)))
+        node.gateway_thread.join(TIMEOUT_S / 2)
+
+        assert not node.gateway_thread.is_alive()
+        job.may_finish_loading.set()
+
+
+def test_incompatible_jobs_are_refused_and_the_next_one_is_accepted(node: ScriptedNode, tmp_path: Path) -> None:
+    wrong_models = {"has the shape": nn.Linear(8, 30), "master weights": nn.Linear(7, 30).bfloat16()}
+    node.begin_round()
+
+    for cause, model in wrong_models.items():
+        job = CountingJob(model)
+        with job.running(tmp_path) as thread:
+            assert cause in next_warning(node)
             thread.join(TIMEOUT_S)
         assert cause in job.error
-    with Counting().on(tmp_path):
-        assert set(site.wait_for_update()) == {2}
+
+    with CountingJob().running(tmp_path):
+        assert update_values(node) == {STEPS}
 
 
 def test_buffers_are_encoded_into_the_parameter_vector(tmp_path: Path) -> None:
+    """The vector holds a variance as its scaled square root. Two steps raise this one from 2² to 3²."""
     model = nn.BatchNorm1d(1)
-    names = ("running_mean", "running_var", "bias", "weight")
-    tensors = describe_tensors(dict.fromkeys(names, (1,)), num_batches_tracked=torch.tensor(5))
-    with (
-        ScriptedNode(tmp_path, tensors, TRAINING, 16) as site,
-        ThreadedJob(model, lambda: model.running_var.add_(2.5)).on(tmp_path),
-    ):
-        site.base_N[1] = 2 / 16
-        site.begin_round()
-        assert site.wait_for_update().tolist() == [0, (2 - 3) / 16, 0, 0]
-        assert (model.running_var, model.num_batches_tracked) == (9, 5)
+    tensors = describe_tensors(dict.fromkeys(BATCH_NORM_NAMES, (1,)), num_batches_tracked=torch.tensor(5))
+    job = ThreadedJob(model, step=lambda: model.running_var.add_(2.5))
+
+    with ScriptedNode(tmp_path, tensors, TRAINING) as node, job.running(tmp_path):
+        node.base_N[BATCH_NORM_NAMES.index("running_var")] = 2 * BUFFER_SCALE
+        node.begin_round()
+
+        assert node.wait_for_update().tolist() == [0, (2 - 3) * BUFFER_SCALE, 0, 0]
+        assert model.running_var == 3**2
+        assert model.num_batches_tracked == 5
 
 
-@pytest.mark.parametrize("rounds_gone", [0, 2])
-def test_buffer_changes_of_a_sent_update_are_not_sent_again(tmp_path: Path, rounds_gone: int) -> None:
+@pytest.mark.parametrize("next_round", [1, 3], ids=["the round again", "the fragment's next round"])
+def test_buffer_changes_of_a_sent_update_are_not_sent_again(tmp_path: Path, next_round: int) -> None:
+    """Each round has one step. The statistics are in the first of two fragments, which the odd rounds average."""
     model = nn.BatchNorm1d(16)
     training = Training(inner_steps=2, fragments=2, fragment_layout="contiguous")
-    tensors = describe_tensors(dict.fromkeys(("running_mean", "running_var", "bias", "weight"), (16,)))
-    means = [torch.tensor(mean) for mean in (0.0, 64.0)]
-    with (
-        ScriptedNode(tmp_path, tensors, training, 16) as site,
-        ThreadedJob(model, lambda: model.running_mean.lerp_(means.pop(), 0.5)).on(tmp_path),
-    ):
-        assert a_round(site) == {0, -2}
-        site.round = rounds_gone
-        assert a_round(site) == {0}
+    tensors = describe_tensors(dict.fromkeys(BATCH_NORM_NAMES, (16,)))
+    batch_means = [torch.tensor(64.0), torch.tensor(0.0)]
+    job = ThreadedJob(model, step=lambda: model.running_mean.lerp_(batch_means.pop(0), 0.5))
+
+    with ScriptedNode(tmp_path, tensors, training) as node, job.running(tmp_path):
+        # The first step moves the running mean half way from 0 to 64.
+        assert play_round(node) == {0, -32 * BUFFER_SCALE}
+
+        # The second step leaves a mean of 0 unchanged, so anything in its update would stem from the first.
+        node.round = next_round - 1
+        assert play_round(node) == {0}
 
 
-@pytest.mark.parametrize("is_reordered", [False, True])
-@pytest.mark.parametrize("precision", ["float32", "bfloat16"])
-def test_another_row_order_is_refused_even_in_an_untrained_model(
-    tmp_path: Path, precision: str, is_reordered: bool
-) -> None:
-    model = build(config := json.dumps(TINY_MODEL))
+def play_first_round_with_probe(tmp_path: Path, model: Any, precision: str) -> ScriptedNode:
+    """Let a gateway compare a job's losses on probe tokens with those of the run's model, which is `TINY_MODEL`."""
     with weightless():
-        made = build(config)
-    attention = model.model.layers[0].self_attn
-    for each in (attention.q_proj, attention.k_proj) if is_reordered else ():
-        each.register_forward_hook(lambda _, __, out: out.unflatten(-1, (2, 8, 2)).transpose(-1, -2).flatten(-3))
+        run_model = build(json.dumps(TINY_MODEL))
+    tensors = CheckpointTensors.of_model(run_model)
+    probe = Probe(run_model, sequence_length=32)
 
-    def losses(row: torch.Tensor) -> torch.Tensor:
+    def token_losses(tokens: torch.Tensor) -> torch.Tensor:
         with torch.autocast("cpu", enabled=precision == "bfloat16"):
-            logits = model(row[None, :-1]).logits[0]
-        return nn.functional.cross_entropy(logits.float(), row[1:], reduction="none")
+            logits = model(tokens[None, :-1]).logits[0]
+        return nn.functional.cross_entropy(logits.float(), tokens[1:], reduction="none")
 
-    with ScriptedNode(tmp_path, CheckpointTensors.of_model(made), TRAINING, 1024, Probe(made, 32)) as site:
-        site.base_N[:] = flatten_parameters(model)
-        with ThreadedJob(model, list, token_losses=losses, precision=precision).on(tmp_path):
-            site.begin_round()
-            site.hear(Warned | UpdateMade)
-    assert ("computes another model" in warnings(site)) == is_reordered
-    assert is_reordered or np.array_equal(flatten_parameters(model), site.base_N)
+    with ScriptedNode(tmp_path, tensors, TRAINING, chunk_elements=1024, probe=probe) as node:
+        node.base_N[:] = flatten_parameters(model)
+        with ThreadedJob(model, token_losses=token_losses, precision=precision).running(tmp_path):
+            node.begin_round()
+            node.receive(Warned | UpdateMade)
+    return node
+
+
+@pytest.mark.parametrize("precision", ["float32", "bfloat16"])
+def test_job_that_computes_the_runs_model_passes_the_probe_and_keeps_the_base(tmp_path: Path, precision: str) -> None:
+    model = build(json.dumps(TINY_MODEL))
+
+    node = play_first_round_with_probe(tmp_path, model, precision)
+
+    assert "computes another model" not in warnings_so_far(node)
+    assert np.array_equal(flatten_parameters(model), node.base_N)
+
+
+@pytest.mark.parametrize("precision", ["float32", "bfloat16"])
+def test_another_row_order_is_refused_even_in_an_untrained_model(tmp_path: Path, precision: str) -> None:
+    """Frameworks differ in how they order the rows of queries and keys for the rotary embedding."""
+
+    def reorder_within_heads(_module: nn.Module, _inputs: object, output: torch.Tensor) -> torch.Tensor:
+        heads_of_pairs = output.unflatten(-1, (2, 8, 2))
+        return heads_of_pairs.transpose(-1, -2).flatten(-3)
+
+    model = build(json.dumps(TINY_MODEL))
+    attention = model.model.layers[0].self_attn
+    attention.q_proj.register_forward_hook(reorder_within_heads)
+    attention.k_proj.register_forward_hook(reorder_within_heads)
+
+    node = play_first_round_with_probe(tmp_path, model, precision)
+
+    assert "computes another model" in warnings_so_far(node)

@@ -9,6 +9,7 @@ from tests.simulated_device.nvml import SimulatedNvml
 
 @pytest.fixture
 def nvml(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimulatedNvml:
+    """A simulated NVML, the library that queries NVIDIA's driver. It is missing until the test calls `show`."""
     simulated = SimulatedNvml(tmp_path)
     for name, value in simulated.environment().items():
         monkeypatch.setenv(name, value)

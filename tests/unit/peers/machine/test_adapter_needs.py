@@ -1,8 +1,14 @@
-"""What an adapter run needs of a machine, and the precision that a peer chooses for the frozen weights."""
+"""What a run that trains a LoRA adapter needs of a machine, and how a peer chooses to hold the frozen weights.
+
+Such a run trains only a small adapter beside the model's *frozen* weights. A peer keeps those in bfloat16 if they fit,
+and otherwise in the 4-bit format NF4. Its `AdapterLayout` names that format, the precision in which it multiplies, and
+whether it saves memory by activation checkpointing.
+"""
 
 import json
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -17,10 +23,7 @@ from peers.machine.needs import needs_of
 from peers.machine.resources import Resources
 from peers.machine.trainer_memory import AdapterLayout, TrainerSetup
 from peers.models.lora.frozen import load_adapted
-from peers.tools.doctor.needs import plan_here
-from peers.tools.doctor.needs import run_findings as doctor_needs
-from swarm.charter import files
-from swarm.charter.manifest import Charter
+from peers.tools.doctor.needs import plan_here, run_findings
 from swarm.charter.model import Adapter
 from swarm.errors import DeviceError
 from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, LARGE, MEMORY_BAR_BYTES, Case
@@ -31,77 +34,107 @@ from tests.unit.peers.machine.charters import large_charter
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 GB = 10**9
-CHARTER = Case(LARGE, "nf4").charter
+LLAMA_8B_RUN = Case(LARGE, form="nf4").charter
+"""The charter of a run that trains an adapter for a Llama of 8 billion parameters."""
 
 
-def card(size_gb: int) -> TrainerSetup:
-    return TrainerSetup(on_accelerator=True, device_bytes=size_gb * GB)
+def gpu_setup(size_gb: int, **choices: object) -> TrainerSetup:
+    return replace(TrainerSetup(on_accelerator=True, device_bytes=size_gb * GB), **choices)
 
 
 @pytest.fixture
-def checked(monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The path of a file that holds `CHARTER`."""
-    monkeypatch.setattr("swarm.charter.files.read", lambda _: type("Read", (), {"charter": CHARTER}))
+def charter_path(monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A path from which `LLAMA_8B_RUN` is read, although no such file exists."""
+    monkeypatch.setattr("swarm.charter.files.read", lambda _: SimpleNamespace(charter=LLAMA_8B_RUN))
     return Path("charter.toml")
+
+
+def check_fit_on_pc(charter_path: Path, gpu_gb: int, **choices: object) -> list[str]:
+    """Return the warnings that a PC with 16 GB of memory and this GPU gets, or raise its refusal."""
+    resources = Resources(memory_bytes=16 * GB, accelerator_bytes=gpu_gb * GB)
+    return check_fit(charter_path, PlannedPeer(resources=resources, setup=gpu_setup(gpu_gb, **choices)))
 
 
 @LONG
 def test_the_step_takes_the_predicted_memory() -> None:
-    case = Case(replace(LARGE, layers=2), "nf4")
-    assert case.tensor_bytes == pytest.approx(peak_bytes(case), rel=TOLERANCE / 5)
+    case = Case(replace(LARGE, layers=2), form="nf4")
+    predicted_bytes = case.tensor_bytes
+
+    assert predicted_bytes == pytest.approx(peak_bytes(case), rel=TOLERANCE / 5)
 
 
 @pytest.mark.parametrize("has_bf16", [True, False])
 def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
-    needs = needs_of(CHARTER, replace(card(12), has_bf16=has_bf16))
+    needs = needs_of(LLAMA_8B_RUN, gpu_setup(12, has_bf16=has_bf16))
+
     assert needs.frozen == "nf4"
-    assert needs.parameters == 41_943_040
+    assert needs.parameters == 41_943_040, "only the adapter counts"
     assert 8 * GB < needs.accelerator_bytes < GPU_BAR_BYTES
     assert needs.memory_bytes < MEMORY_BAR_BYTES
-    assert not summary.small_pc_warnings(CHARTER, 12)
-    assert summary.small_pc_warnings(CHARTER, 8)
+
+
+def test_founder_is_warned_only_about_cards_that_are_too_small() -> None:
+    assert not summary.small_pc_warnings(LLAMA_8B_RUN, gpu_gb=12)
+    assert summary.small_pc_warnings(LLAMA_8B_RUN, gpu_gb=8)
 
 
 @pytest.mark.parametrize(
-    ("setup", "wanted"),
+    ("setup", "expected"),
     [
-        (card(24), AdapterLayout("bf16", "bf16", uses_checkpointing=True)),
-        (replace(card(24), frozen="nf4", has_bf16=False), AdapterLayout("nf4", "fp32", uses_checkpointing=True)),
-        (replace(card(16), devices=4, split="parts"), AdapterLayout("nf4", "bf16", uses_checkpointing=True)),
-        (TrainerSetup(memory_bytes=128 * GB), AdapterLayout("bf16", "bf16", uses_checkpointing=False)),
-        (TrainerSetup(memory_bytes=28 * GB, has_bf16=False), AdapterLayout("bf16", "fp32", uses_checkpointing=True)),
-        (TrainerSetup(memory_bytes=16 * GB), AdapterLayout("nf4", "bf16", uses_checkpointing=True)),
+        pytest.param(gpu_setup(24), AdapterLayout("bf16", "bf16", uses_checkpointing=True), id="large GPU"),
+        pytest.param(
+            gpu_setup(24, frozen="nf4", has_bf16=False),
+            AdapterLayout("nf4", "fp32", uses_checkpointing=True),
+            id="old GPU with --frozen nf4",
+        ),
+        pytest.param(
+            gpu_setup(16, devices=4, split="parts"),
+            AdapterLayout("nf4", "bf16", uses_checkpointing=True),
+            id="several small GPUs",
+        ),
+        pytest.param(
+            TrainerSetup(memory_bytes=128 * GB), AdapterLayout("bf16", "bf16", uses_checkpointing=False), id="large CPU"
+        ),
+        pytest.param(
+            TrainerSetup(memory_bytes=28 * GB, has_bf16=False),
+            AdapterLayout("bf16", "fp32", uses_checkpointing=True),
+            id="old CPU",
+        ),
+        pytest.param(
+            TrainerSetup(memory_bytes=16 * GB), AdapterLayout("nf4", "bf16", uses_checkpointing=True), id="small CPU"
+        ),
     ],
 )
-def test_peer_chooses_the_best_adapter_layout_that_fits(setup: TrainerSetup, wanted: AdapterLayout) -> None:
-    assert choose_adapter_layout(CHARTER, setup) == wanted
-    assert not is_sharded(CHARTER, setup)
+def test_peer_chooses_the_best_adapter_layout_that_fits(setup: TrainerSetup, expected: AdapterLayout) -> None:
+    assert choose_adapter_layout(LLAMA_8B_RUN, setup) == expected
+    assert not is_sharded(LLAMA_8B_RUN, setup)
 
 
-def test_a_cpu_multiplies_other_checkpoints_in_float32() -> None:
-    charter: Charter = msgspec.structs.replace(CHARTER, model=msgspec.structs.replace(CHARTER.model, dtype="float16"))
+def test_a_cpu_multiplies_a_float16_checkpoint_in_float32() -> None:
+    model = msgspec.structs.replace(LLAMA_8B_RUN.model, dtype="float16")
+    charter = msgspec.structs.replace(LLAMA_8B_RUN, model=model)
+
     assert choose_adapter_layout(charter, TrainerSetup()).precision == "fp32"
 
 
-def test_a_refusal_names_what_would_fit(checked: Path) -> None:
-    def check(size_gb: int, setup: TrainerSetup) -> list[str]:
-        return check_fit(
-            checked, PlannedPeer(resources=Resources(memory_bytes=16 * GB, accelerator_bytes=size_gb * GB), setup=setup)
-        )
+def test_card_that_fits_is_warned_only_about_a_useless_option(charter_path: Path) -> None:
+    assert check_fit_on_pc(charter_path, gpu_gb=12) == []
+    assert "--split parts has no effect" in check_fit_on_pc(charter_path, gpu_gb=12, split="parts")[0]
 
-    assert check(12, card(12)) == []
-    assert "--split parts has no effect" in check(12, replace(card(12), split="parts"))[0]
+
+def test_a_refusal_names_what_would_fit(charter_path: Path) -> None:
     with pytest.raises(DeviceError, match="it fits with --frozen nf4"):
-        check(12, replace(card(12), frozen="bf16"))
+        check_fit_on_pc(charter_path, gpu_gb=12, frozen="bf16")
     with pytest.raises(DeviceError, match=r"needs 9\.\d GB of the accelerator's memory.*a larger accelerator, or"):
-        check(8, card(8))
+        check_fit_on_pc(charter_path, gpu_gb=8)
 
 
-def test_doctor_reports_the_precision_of_the_frozen_weights(checked: Path, tmp_path: Path) -> None:
-    charter = files.read(checked).charter
-    planned = plan_here(tmp_path, "cpu")
-    needs = planned.needs(charter)
-    findings = doctor_needs(charter, planned)
+def test_doctor_reports_the_precision_of_the_frozen_weights(tmp_path: Path) -> None:
+    peer = plan_here(tmp_path, "cpu")
+
+    needs = peer.needs(LLAMA_8B_RUN)
+    findings = run_findings(LLAMA_8B_RUN, peer)
+
     assert needs.frozen is not None
     assert needs.trainer_bytes > 6 * GB
     assert "holds the frozen weights in" in findings[0].found
@@ -109,14 +142,17 @@ def test_doctor_reports_the_precision_of_the_frozen_weights(checked: Path, tmp_p
 
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 def test_stacked_experts_stay_in_16_bits(form: FrozenFormat, tmp_path: Path) -> None:
+    """NF4 does not apply to the experts of a Mixtral, and the predicted size of the frozen weights allows for that."""
     adapter = Adapter(rank=1, alpha=1, targets=("q_proj",))
     model = load_adapted(write_tiny_checkpoint("mixtral", tmp_path), adapter, form)
-    held = [each for each in (*model.parameters(), *model.buffers()) if not each.requires_grad]
-    count = sum(
-        each.numel() * (2 if each.itemsize == 1 else 1) for each in model.parameters() if not each.requires_grad
+    frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
+    actual_bytes = sum(tensor.nbytes for tensor in (*frozen, *model.buffers()))
+
+    # Describe the model as a charter would. A tensor of bytes holds NF4, with two weights in each byte.
+    frozen_count = sum(2 * tensor.numel() if tensor.itemsize == 1 else tensor.numel() for tensor in frozen)
+    description = msgspec.structs.replace(
+        large_charter(parameters=1, config_json=json.dumps(model.config.to_dict())).model,
+        adapter=msgspec.structs.replace(adapter, frozen_parameters=frozen_count),
     )
-    described = large_charter(1, json.dumps(model.config.to_dict())).model
-    shape = shape_of(
-        msgspec.structs.replace(described, adapter=msgspec.structs.replace(adapter, frozen_parameters=count))
-    )
-    assert frozen_bytes(shape, form) == pytest.approx(sum(each.nbytes for each in held), rel=0.03)
+
+    assert frozen_bytes(shape_of(description), form) == pytest.approx(actual_bytes, rel=0.03)

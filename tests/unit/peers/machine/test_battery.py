@@ -1,4 +1,4 @@
-"""Whether a machine runs on battery, on made-up power supplies."""
+"""Detecting whether a machine runs on battery, so that a volunteer's laptop can pause. The power supplies are faked."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -34,11 +34,17 @@ def test_only_the_machines_own_battery_counts(
 ) -> None:
     monkeypatch.setattr("sys.platform", "linux")
     write_supplies(tmp_path, supplies)
+
     assert is_on_battery(tmp_path) is expected
 
 
-@pytest.mark.parametrize("plugged", [None, False, True])
-def test_a_mac_asks_psutil(plugged: bool | None, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("power_plugged", "expected"),
+    [(None, False), (False, True), (True, False)],
+    ids=["unknown", "unplugged", "plugged in"],
+)
+def test_a_mac_asks_psutil(power_plugged: bool | None, expected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.platform", "darwin")
-    monkeypatch.setattr("psutil.sensors_battery", lambda: SimpleNamespace(power_plugged=plugged))
-    assert is_on_battery() is (plugged is False)
+    monkeypatch.setattr("psutil.sensors_battery", lambda: SimpleNamespace(power_plugged=power_plugged))
+
+    assert is_on_battery() is expected

@@ -1,74 +1,93 @@
-"""The daily costs that `join` and `doctor` predict, compared with the simulation of `bench home`."""
+"""The daily costs that `join` and `doctor` predict for a peer: disk growth, disk writes and traffic.
+
+They depend on whether the peer is *dialable*, which means that others can connect to it. Only such a peer can *own*
+chunks of the update, whose means it then computes for everybody. An *auxiliary* peer is a server that does not train.
+"""
 
 import pytest
-from msgspec.structs import replace
 
 from benchmarks.home import charters
 from peers.machine.daily import PeerInRun
 from peers.machine.peer_role import RunPeers
 from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.doctor.needs import ASSUMED_PEERS, daily_findings
+from swarm.charter.manifest import Charter
 from tests.lab.disk.steady import TOLERANCE, ratios, usual
 from tests.long import LAB, LONG
+from tests.unit.peers.machine.charters import change_training
 
-PUBLIC = charters.founded_charter(10**9, 20)
-SMALL = charters.founded_charter(10**6, 20)
-SMALL = replace(SMALL, training=replace(SMALL.training, round_seconds=4.0))
-ALL = ("growth_bytes", "written_bytes", "traffic_bytes")
+LINK_MBIT = 20
+PUBLIC_RUN = charters.founded_charter(parameters=10**9, link_mbit=LINK_MBIT)
+SMALL_RUN = change_training(charters.founded_charter(parameters=10**6, link_mbit=LINK_MBIT), round_seconds=4.0)
+ALL_COSTS = ("growth_bytes", "written_bytes", "traffic_bytes")
+COSTS_WITHOUT_WRITES = ("growth_bytes", "traffic_bytes")
+"""The public run's checkpoints are hours apart, so only a whole simulated day gives the mean of its writes."""
 
 
 @LONG
 @pytest.mark.parametrize(
-    ("is_public", "pcs", "dialable", "seconds", "figures"),
+    ("charter", "pcs", "dialable_pcs", "simulated_s", "compared_costs"),
     [
-        (False, 3, 1, 220, ALL),
-        # Saves are hours apart, so only a whole day gives their mean.
-        (True, 4, 2, 3000, ("growth_bytes", "traffic_bytes")),
-        pytest.param(True, 6, 2, 86_400, ALL, marks=LAB),
-        pytest.param(True, 50, 10, 6000, ("growth_bytes", "traffic_bytes"), marks=LAB),
+        pytest.param(SMALL_RUN, 3, 1, 220, ALL_COSTS, id="small run"),
+        pytest.param(PUBLIC_RUN, 4, 2, 3000, COSTS_WITHOUT_WRITES, id="public run"),
+        pytest.param(PUBLIC_RUN, 6, 2, 86_400, ALL_COSTS, id="a whole day", marks=LAB),
+        pytest.param(PUBLIC_RUN, 50, 10, 6000, COSTS_WITHOUT_WRITES, id="50 PCs", marks=LAB),
     ],
 )
 def test_prediction_is_within_a_fifth_of_the_simulation(
-    is_public: bool, pcs: int, dialable: int, seconds: float, figures: tuple[str, ...]
+    charter: Charter, pcs: int, dialable_pcs: int, simulated_s: float, compared_costs: tuple[str, ...]
 ) -> None:
-    found = usual(PUBLIC if is_public else SMALL, pcs=pcs, dialable=dialable, seconds=seconds)
-    for pair in (found.dialable, found.behind_nat):
-        assert pair is not None
-        stated = ratios(pair.stated, pair.simulated)
-        assert {name: stated[name] for name in figures} == pytest.approx(dict.fromkeys(figures, 1), abs=TOLERANCE)
+    """The simulation is that of `tapestry bench home`."""
+    typical = usual(charter, pcs=pcs, dialable=dialable_pcs, seconds=simulated_s)
+
+    for costs in (typical.dialable, typical.behind_nat):
+        assert costs is not None
+        predicted_over_simulated = ratios(costs.stated, costs.simulated)
+        for name in compared_costs:
+            assert predicted_over_simulated[name] == pytest.approx(1, abs=TOLERANCE), name
 
 
-@pytest.mark.parametrize(("is_dialable", "growth_bytes"), [(False, 100e6), (True, 400e6)])
+@pytest.mark.parametrize(
+    ("is_dialable", "owned_share", "max_growth_bytes"),
+    [(False, 0, 100e6), (True, 0.05, 400e6)],
+    ids=["behind NAT", "dialable"],
+)
 def test_daily_disk_growth_and_writes_in_the_public_run_stay_within_limits(
-    is_dialable: bool, growth_bytes: float
+    is_dialable: bool, owned_share: float, max_growth_bytes: float
 ) -> None:
-    place = PeerInRun(
-        charter=PUBLIC,
-        run_peers=RunPeers(trainers=50, auxiliary=1, dialable=11),
-        is_dialable=is_dialable,
-        is_voter=True,
-    )
-    stated = place.daily(PUBLIC.training.round_seconds)
-    assert place.owned_share == pytest.approx(0.05 * is_dialable)
-    assert stated.growth_bytes < growth_bytes
-    assert stated.written_bytes < 100e9
+    run_peers = RunPeers(trainers=50, auxiliary=1, dialable=11)
+    peer = PeerInRun(charter=PUBLIC_RUN, run_peers=run_peers, is_dialable=is_dialable, is_voter=True)
+
+    costs = peer.daily(PUBLIC_RUN.training.round_seconds)
+
+    assert peer.owned_share == pytest.approx(owned_share)
+    assert costs.growth_bytes < max_growth_bytes
+    assert costs.written_bytes < 100e9
 
 
-@pytest.mark.parametrize(("auxiliary", "owns"), [(8, False), (1, True)])
+@pytest.mark.parametrize(("servers", "owns_chunks"), [(8, False), (1, True)])
 def test_pc_in_a_large_swarm_owns_only_chunks_that_servers_leave_and_its_link_carries(
-    auxiliary: int, owns: bool
+    servers: int, owns_chunks: bool
 ) -> None:
-    run_peers = RunPeers(trainers=999, auxiliary=auxiliary, dialable=auxiliary + 6).with_new_peer(
-        trains=True, is_dialable=True
-    )
-    place = PeerInRun(charter=PUBLIC, run_peers=run_peers, is_dialable=True)
-    assert bool(place.owned_share) == owns
-    assert 8 * max(place.round_bytes) < 300 * 20e6
+    others = RunPeers(trainers=999, auxiliary=servers, dialable=servers + 6)
+    run_peers = others.with_new_peer(trains=True, is_dialable=True)
+
+    peer = PeerInRun(charter=PUBLIC_RUN, run_peers=run_peers, is_dialable=True)
+
+    assert bool(peer.owned_share) == owns_chunks
+    transfer_s = 8 * max(peer.round_bytes) / (LINK_MBIT * 1e6)
+    assert transfer_s < 300
 
 
-def test_doctor_predicts_dialable_and_nat_days_only_for_timed_rounds() -> None:
-    hidden, dialable = daily_findings(PUBLIC, ASSUMED_PEERS, TrainerSetup())
-    assert "among 51 peers, 10 of them dialable" in hidden.found
-    assert "11 of them" in dialable.found
-    assert "of writes" in hidden.found
-    assert not daily_findings(charters.charter_of_release_0_8(10**9), ASSUMED_PEERS, TrainerSetup())
+def test_doctor_predicts_a_day_behind_nat_and_a_dialable_one() -> None:
+    behind_nat, dialable = daily_findings(PUBLIC_RUN, ASSUMED_PEERS, TrainerSetup())
+
+    assert "among 51 peers, 10 of them dialable" in behind_nat.found
+    assert "of writes" in behind_nat.found
+    assert "11 of them" in dialable.found, "this peer is the eleventh"
+
+
+def test_doctor_predicts_no_day_for_a_run_whose_rounds_are_not_timed() -> None:
+    untimed_run = charters.charter_of_release_0_8(10**9)
+
+    assert not daily_findings(untimed_run, ASSUMED_PEERS, TrainerSetup())

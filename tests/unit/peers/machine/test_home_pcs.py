@@ -1,9 +1,14 @@
-"""Small cards, Macs, and Radeons beside a processor's own graphics."""
+"""The peculiarities of volunteers' PCs: small or shared cards, Macs, Radeons beside a processor's graphics, few cores.
+
+A *memory mode* says how a trainer holds the model: "float32" is the fastest, "lean" uses about half the memory, and
+"streamed" keeps the weights outside the GPU. *Headroom* is GPU memory that the trainer leaves to other programs.
+"""
 
 import json
 import os
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
@@ -19,79 +24,124 @@ from peers.machine.resources import spare_cores
 from peers.machine.sandboxed import SandboxResult
 from peers.machine.spare_memory import headroom_bytes
 from peers.machine.trainer_memory import DRIVER_BYTES
+from tests.unit.peers.machine.fake_machine import write_file
 
 GB = 10**9
-WORDS = 32_768
-SHAPE = Shape(1280, 3456, 24)
-RUN = planned_run(json.dumps(llama_config(SHAPE, 2048) | {"vocab_size": WORDS}), SHAPE.parameters(WORDS), "muon")
-RX_7900 = (192, 110000)
-RX_6700 = (80, 100301)
-OF_RYZEN = (4, 100306)
-RADEON_780M = (24, 110003)
+VOCABULARY = 32_768
+SHAPE = Shape(width=1280, inner_width=3456, layers=24)
+CONFIG_JSON = json.dumps(llama_config(SHAPE, 2048) | {"vocab_size": VOCABULARY})
+RUN = planned_run(CONFIG_JSON, SHAPE.parameters(VOCABULARY), "muon")
+"""The charter of a run that trains a Llama of about half a billion parameters."""
 
 
 @pytest.mark.parametrize(
     ("gpu_gb", "free_gb", "memory_mode"), [(8.2, 0, "lean"), (12.5, 11, "lean"), (17, 16, "float32"), (17, 10, "lean")]
 )
 def test_float32_is_taken_only_without_checkpointing(gpu_gb: float, free_gb: int, memory_mode: str) -> None:
-    assert (
-        choose_memory_mode(RUN, replace(hypothetical_peer(gpu_gb, 32).setup, device_free_bytes=free_gb * GB))
-        == memory_mode
-    )
+    """Where float32 would fit into the free memory only by computing activations twice, the lean mode is chosen."""
+    setup = replace(hypothetical_peer(gpu_gb, memory_gb=32).setup, device_free_bytes=free_gb * GB)
+
+    assert choose_memory_mode(RUN, setup) == memory_mode
 
 
-def test_headroom_applies_to_shared_cards_and_never_prevents_a_step() -> None:
-    large = hypothetical_peer(24, 32)
-    small = hypothetical_peer(5, 32)
-    assert headroom_bytes(RUN, large.setup) == 0
-    assert headroom_bytes(RUN, replace(large.setup, is_shared=True)) == 2.4 * GB
-    assert headroom_bytes(RUN, replace(small.setup, is_shared=True)) < 5 * GB - small.needs(RUN).accelerator_bytes
+def test_only_a_shared_card_keeps_a_tenth_as_headroom() -> None:
+    setup = hypothetical_peer(gpu_gb=24, memory_gb=32).setup
+
+    assert headroom_bytes(RUN, setup) == 0
+    assert headroom_bytes(RUN, replace(setup, is_shared=True)) == 2.4 * GB
+
+
+def test_headroom_never_prevents_a_step() -> None:
+    pc = hypothetical_peer(gpu_gb=5, memory_gb=32)
+    spare_bytes = 5 * GB - pc.needs(RUN).accelerator_bytes
+
+    assert headroom_bytes(RUN, replace(pc.setup, is_shared=True)) < spare_bytes
 
 
 def test_unified_memory_of_a_mac_counts_once() -> None:
-    pc = hypothetical_peer(12.7, 12.9)
+    """A Mac reports the same sizes as this PC, but they are two views of one memory."""
+    gpu_gb = 12.7
+    memory_gb = 12.9
+    pc = hypothetical_peer(gpu_gb, memory_gb)
     mac = replace(pc, setup=replace(pc.setup, found_kind="mps"))
+
     assert pc.with_memory_mode("float32").fit(RUN) is Fit.GOOD
     assert mac.with_memory_mode("float32").fit(RUN) is not Fit.GOOD
+    assert "streamed" not in available_memory_modes(RUN, mac.setup)
+
     needs = mac.needs(RUN)
     assert needs.memory_mode == "lean"
-    assert "streamed" not in available_memory_modes(RUN, mac.setup)
-    assert needs.accelerator_bytes > pc.needs(RUN).accelerator_bytes, "attention keeps its scores"
-    host_bytes = needs.memory_bytes - (needs.accelerator_bytes - DRIVER_BYTES)
-    torch_bytes = 12.7 * GB - headroom_bytes(RUN, mac.setup)
-    assert needs.accelerator_bytes <= torch_bytes <= 12.9 * GB - host_bytes + DRIVER_BYTES
+    assert needs.accelerator_bytes > pc.needs(RUN).accelerator_bytes, "a Mac's attention keeps its scores"
+
+    # The headroom leaves torch enough for the GPU's tensors, and the rest of the peer enough beside them.
+    gpu_tensor_bytes = needs.accelerator_bytes - DRIVER_BYTES
+    host_bytes = needs.memory_bytes - gpu_tensor_bytes
+    torch_limit_bytes = gpu_gb * GB - headroom_bytes(RUN, mac.setup)
+    assert torch_limit_bytes >= needs.accelerator_bytes
+    assert torch_limit_bytes <= memory_gb * GB - host_bytes + DRIVER_BYTES
 
 
-def _start(root: Path, chips: list[tuple[int, int]], environment: dict[str, str]) -> tuple[str | None, str]:
-    """Returns the devices that the probe sees, and the remedy if torch has no kernels for them."""
+class AmdChip(NamedTuple):
+    """A processor or GPU, as AMD's driver lists it."""
+
+    simd_count: int
+    gfx_version: int
+
+
+PROCESSOR = AmdChip(0, 0)
+RX_7900_CARD = AmdChip(192, 110000)
+RX_6700_CARD = AmdChip(80, 100301)
+RYZEN_GRAPHICS = AmdChip(4, 100306)
+RADEON_780M_GRAPHICS = AmdChip(24, 110003)
+
+
+class AmdProbe(NamedTuple):
+    visible_devices: str | None
+    """The indices of the GPUs that Tapestry lets torch see, or None if it hides none."""
+    remedy: str
+
+
+def probe_amd_machine(root: Path, gpus: list[AmdChip], environment: dict[str, str]) -> AmdProbe:
+    """Look for a GPU on a machine with these chips, where torch then finds that it has no kernels for them."""
     (root / "dev/kfd").mkdir(parents=True)
-    for number, (simds, version) in enumerate([(0, 0), *chips]):
-        (node := root / f"sys/class/kfd/kfd/topology/nodes/{number}").mkdir(parents=True)
-        (node / "properties").write_text(f"cpu_cores_count 0\nsimd_count {simds}\ngfx_target_version {version}\n")
-    seen: list[str | None] = []
+    for number, chip in enumerate([PROCESSOR, *gpus]):
+        properties = f"cpu_cores_count 0\nsimd_count {chip.simd_count}\ngfx_target_version {chip.gfx_version}\n"
+        write_file(root, f"sys/class/kfd/kfd/topology/nodes/{number}/properties", properties)
+    visible_by_attempt: list[str | None] = []
 
     def attempt(_: str) -> SandboxResult:
-        seen.append(os.environ.get("ROCR_VISIBLE_DEVICES"))
-        return SandboxResult(1, "confined", "", "", "RuntimeError: HIP error: invalid device function")
+        visible_by_attempt.append(os.environ.get("ROCR_VISIBLE_DEVICES"))
+        errors = "RuntimeError: HIP error: invalid device function"
+        return SandboxResult(code=1, isolation="confined", detail="", output="", errors=errors)
 
-    with patch.dict(os.environ, environment, clear=True), pytest.raises(drivers.AcceleratorError) as refusal:
+    with patch.dict(os.environ, environment, clear=True), pytest.raises(drivers.AcceleratorError) as raised:
         find(root=root, built_for={"ROCm"}, attempt=attempt)
-    return seen[0], refusal.value.remedy
+    return AmdProbe(visible_by_attempt[0], raised.value.remedy)
 
 
 @pytest.mark.parametrize(
-    ("chips", "visible"),
-    [([RX_7900, OF_RYZEN], "0"), ([RADEON_780M, RX_7900, RX_6700], "1,2"), ([RADEON_780M], None), ([], None)],
+    ("gpus", "visible_devices"),
+    [
+        ([RX_7900_CARD, RYZEN_GRAPHICS], "0"),
+        ([RADEON_780M_GRAPHICS, RX_7900_CARD, RX_6700_CARD], "1,2"),
+        ([RADEON_780M_GRAPHICS], None),
+        ([], None),
+    ],
 )
-def test_integrated_graphics_are_hidden_beside_a_card(chips: list, visible: str | None, tmp_path: Path) -> None:
-    assert _start(tmp_path, chips, {})[0] == visible
+def test_integrated_graphics_are_hidden_beside_a_card(
+    gpus: list[AmdChip], visible_devices: str | None, tmp_path: Path
+) -> None:
+    assert probe_amd_machine(tmp_path, gpus, environment={}).visible_devices == visible_devices
 
 
 def test_visible_devices_are_kept_and_an_unsupported_radeon_gets_a_remedy(tmp_path: Path) -> None:
-    visible, remedy = _start(tmp_path, [RADEON_780M, RX_6700], {"HIP_VISIBLE_DEVICES": "1"})
-    assert visible is None
-    assert "HSA_OVERRIDE_GFX_VERSION=10.3.0" in remedy
-    assert "groups" not in remedy
+    users_choice = {"HIP_VISIBLE_DEVICES": "1"}
+
+    probe = probe_amd_machine(tmp_path, [RADEON_780M_GRAPHICS, RX_6700_CARD], users_choice)
+
+    assert probe.visible_devices is None
+    assert "HSA_OVERRIDE_GFX_VERSION=10.3.0" in probe.remedy
+    assert "groups" not in probe.remedy, "the user's permissions are not the problem"
 
 
 @pytest.mark.parametrize(
@@ -102,7 +152,8 @@ def test_visible_devices_are_kept_and_an_unsupported_radeon_gets_a_remedy(tmp_pa
         "Triton Error [CUDA]: out of memory",
         "cuDNN error: CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
         "UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY",
-        'NVML_SUCCESS == r INTERNAL ASSERT FAILED at "/pytorch/c10/cuda/CUDACachingAllocator.cpp":1154',  # MIG
+        # This is how torch runs out of memory on a slice of a partitioned (MIG) card.
+        'NVML_SUCCESS == r INTERNAL ASSERT FAILED at "/pytorch/c10/cuda/CUDACachingAllocator.cpp":1154',
     ],
 )
 def test_out_of_memory_errors_are_recognised(text: str) -> None:
@@ -113,10 +164,22 @@ def test_other_allocator_assertions_are_not_out_of_memory() -> None:
     assert not is_out_of_memory(RuntimeError('!block->allocated INTERNAL ASSERT FAILED at "CUDACachingAllocator.cpp"'))
 
 
-@pytest.mark.parametrize(("allowed", "quota", "threads"), [(16, "max", 7), (4, "max", 3), (16, "300", 2), (1, "50", 1)])
-def test_one_core_stays_free(allowed: int, quota: str, threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("allowed_cpus", "quota_percent", "threads"),
+    [
+        pytest.param(16, "max", 7, id="all eight cores"),
+        pytest.param(4, "max", 3, id="pinned to four"),
+        pytest.param(16, "300", 2, id="container with three"),
+        pytest.param(1, "50", 1, id="never less than one thread"),
+    ],
+)
+def test_one_core_stays_free(
+    allowed_cpus: int, quota_percent: str, threads: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setattr("psutil.cpu_count", lambda logical: 8)
-    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(allowed))
-    with patch.object(Path, "read_text", return_value=f"{quota} 100"):
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(allowed_cpus))
+    cgroup_cpu_max = f"{quota_percent} 100"
+
+    with patch.object(Path, "read_text", return_value=cgroup_cpu_max):
         assert spare_cores() == threads
