@@ -20,7 +20,7 @@ class Host:
     """A key of `imitate.HOSTS`."""
     one: str
     """The level with one device."""
-    two: str
+    two_cards_level: str
     """The level with two devices and open text."""
 
 

@@ -69,7 +69,7 @@ def choose_on_host(host: str, home: Path, *requests: dict[str, Any], **variables
 @pytest.mark.parametrize("host", long_after(1, HOSTS), ids=lambda host: host.name)
 def test_non_open_text_requires_a_trainer_without_network(host: Host, tmp_path: Path) -> None:
     one_gpu_level = host.one
-    two_gpus_need_no_sandbox = host.two == NONE
+    two_gpus_need_no_sandbox = host.two_cards_level == NONE
 
     one_rank, two_ranks, two_ranks_or_fail = choose_on_host(
         host.name, tmp_path, PRIVATE_TEXT, PRIVATE_TEXT | {"ranks": 2}, PRIVATE_TEXT | {"ranks": 2, "needs_all": True}
