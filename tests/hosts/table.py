@@ -18,7 +18,7 @@ discovery.PROBE = (sys.executable, "-I", "-S", "-c", {(HERE / "driver.py").read_
 class Host:
     name: str
     """A key of `imitate.HOSTS`."""
-    one: str
+    one_card_level: str
     """The level with one device."""
     two_cards_level: str
     """The level with two devices and open text."""

@@ -74,7 +74,7 @@ def commits_rounds(invite: str, home: Path, command: Sequence[str], level: str, 
 def test_open_text_commits_rounds(invite: str, tmp_path: Path, host: Host, cards: int) -> None:
     command = (*imitation_prefix(host.name, tmp_path, CARDS=cards), *WITHOUT_TORCH)
     argv = ("--data", write_labelled_text(tmp_path / "text", host.name), "--trainer", SCRIPT, "--devices", cards)
-    peer = commits_rounds(invite, tmp_path, command, host.one if cards == 1 else host.two_cards_level, *argv)
+    peer = commits_rounds(invite, tmp_path, command, host.one_card_level if cards == 1 else host.two_cards_level, *argv)
     assert f"with {'2 x ' * (cards == 2)}Stand-in GPU" in peer.stdout
 
 
@@ -86,7 +86,7 @@ def test_the_built_in_trainer_commits_rounds_of_the_runs_text(
 ) -> None:
     machine = Machine(tmp_path, [Card()] * cards, starts_like_cuda=True)
     command = (*imitation_prefix(host.name, tmp_path, **machine.environment), *COMMAND)
-    peer = commits_rounds(invite, tmp_path, command, host.one if cards == 1 else host.two_cards_level)
+    peer = commits_rounds(invite, tmp_path, command, host.one_card_level if cards == 1 else host.two_cards_level)
     (set_up, *_) = peer.events_of(events.TrainerSetUp)
     assert set_up.device == KIND
     assert set_up.name.startswith("2 x ") == (cards == 2)

@@ -68,7 +68,7 @@ def choose_on_host(host: str, home: Path, *requests: dict[str, Any], **variables
 
 @pytest.mark.parametrize("host", long_after(1, HOSTS), ids=lambda host: host.name)
 def test_non_open_text_requires_a_trainer_without_network(host: Host, tmp_path: Path) -> None:
-    one_gpu_level = host.one
+    one_gpu_level = host.one_card_level
     two_gpus_need_no_sandbox = host.two_cards_level == NONE
 
     one_rank, two_ranks, two_ranks_or_fail = choose_on_host(
