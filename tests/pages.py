@@ -1,4 +1,4 @@
-"""Reads the command lines of the README and of the getting-started pages, and lists those that CI cannot run."""
+"""Reads the commands and code blocks from the pages of the manual, so that tests can run exactly what a page shows."""
 
 import re
 from collections.abc import Collection
@@ -14,7 +14,7 @@ RUN_BY = {
     "cluster.md": "tests/processes/test_cluster.py",
     "own-loop.md": "tests/processes/test_library.py",
 }
-"""Each of these tests fails unless it has run all of its page's `runnable_commands` lines."""
+"""The test that runs each getting-started page. It fails unless it has run all of the page's `runnable_commands`."""
 COVERED_ELSEWHERE = {
     "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+URL": "tests/lab/install.py",
     "tapestry service install INVITE": "tests/lab/service",
@@ -26,24 +26,30 @@ COVERED_ELSEWHERE = {
     "make test": ".ci/run",
     "make demo": "tests/lab/pilot",
 }
-"""Lines that need an installer, systemd, torchtitan or make itself, each with the lab or script that covers it."""
+"""Commands that need an installer, systemd, torchtitan or make itself, each with the lab or script that covers it."""
 
 
 def code_blocks(page: Path, language: str) -> list[str]:
+    """Return the contents of a page's fenced code blocks in this language."""
     return re.findall(rf"```{language}\n(.*?)```", page.read_text("utf-8"), re.DOTALL)
 
 
 def commands_on_page(page: Path, sections: Collection[str] = ()) -> list[str]:
-    """All lines behind a `$ ` prompt, with their continuations and without comments.
+    """Return every command behind a `$ ` prompt as one line, without its comment.
 
-    If `sections` has second-level headings, only the lines below those are returned.
+    If `sections` names second-level headings, only the commands below those are returned.
     """
     text = page.read_text("utf-8")
     if sections:
-        text = "\n".join(part for part in text.split("\n## ") if part.partition("\n")[0] in sections)
-    lines = re.findall(r"^ *\$ (.*)", text.replace("\\\n", ""), re.MULTILINE)
-    return [" ".join(line.partition("  # ")[0].split()) for line in lines]
+        chosen = [section for section in text.split("\n## ") if section.partition("\n")[0] in sections]
+        text = "\n".join(chosen)
+
+    without_continuations = text.replace("\\\n", "")
+    lines = re.findall(r"^ *\$ (.*)", without_continuations, re.MULTILINE)
+    without_comments = [line.partition("  # ")[0] for line in lines]
+    return [" ".join(line.split()) for line in without_comments]
 
 
 def runnable_commands(page: Path, sections: Collection[str] = ()) -> list[str]:
+    """Return the commands of a page that a test can run, which are all but those in `COVERED_ELSEWHERE`."""
     return [line for line in commands_on_page(page, sections) if line not in COVERED_ELSEWHERE]

@@ -1,1 +1,1 @@
-"""Real peers as processes that train, die and come back."""
+"""Tests that run Tapestry's commands as real processes, whose peers train, die and come back."""

@@ -1,4 +1,4 @@
-"""Helpers that run `run_as_process` commands as processes, and observe their output, events, ledgers and /proc entries."""
+"""Runs `tapestry` commands as processes, and observes their output, events, ledgers and entries in /proc."""
 
 import json
 import os
@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -23,46 +23,60 @@ from swarm.node.lifecycle.spawn import make_shared_fd
 from tests.no_buses import NO_BUSES
 
 LIMIT_S = 240.0
-"""Longest wait for anything; only a machine in trouble comes near it."""
+"""The longest wait for anything. Only a machine in trouble comes near it."""
 MAX_OUTPUT_BYTES = 1_000_000
 _INHERITED = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
 ENVIRONMENT = {**_INHERITED, "OMP_NUM_THREADS": "1", "TAPESTRY_DEDICATED": "1", "COLUMNS": "200", "TERM": "xterm"}
-ENVIRONMENT |= NO_BUSES  # labs run without conftest.py
+ENVIRONMENT |= NO_BUSES  # tests/conftest.py sets these too, but labs run without it
 COMMAND = (sys.executable, "-m", "peers")
+"""The command `tapestry`."""
+TORCHRUN_TWO_RANKS = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 PEER_SUBPROCESSES = ("swarm.node", "peers.training.trainer", "p2pd")
-"""Processes of a peer, by words in their command lines."""
+"""A peer's node, trainer and libp2p daemon, each by a word in its command line."""
 STAND_IN_TRAINER = ("--trainer", shlex.join(["python", str(Path(__file__).with_name("stand_in.py"))]))
-"""Options of a peer whose trainer is not under test."""
+"""Options that replace a peer's trainer with a script that starts at once and sends random updates."""
 _HAS_ENDED = (FileNotFoundError, ProcessLookupError)
 """Errors of reading about an ended process in /proc. The latter comes if it ends between opening and reading."""
+_POLL_INTERVAL_S = 0.05
 
 
 def wait_for(what: str, is_there: Callable[[], bool], limit_s: float = LIMIT_S) -> None:
-    """Returns as soon as `is_there`; fails the test after `limit_s`."""
-    until_s = time.monotonic() + limit_s
+    """Wait until `is_there` returns true. After `limit_s`, fail the test with a message that names `what`."""
+    deadline_s = time.monotonic() + limit_s
     while not is_there():
-        assert time.monotonic() < until_s, f"{what}: not within {limit_s:.0f} s"
-        time.sleep(0.05)  # the interval between two looks, not a guess of how long it takes
+        assert time.monotonic() < deadline_s, f"{what}: not within {limit_s:.0f} s"
+        time.sleep(_POLL_INTERVAL_S)
 
 
-def run_as_process(*words: object, limit_s: float = LIMIT_S) -> subprocess.CompletedProcess[str]:
-    """Runs a command to its end."""
-    command = [*COMMAND, *(str(word) for word in words)]
+def run_as_process(*arguments: object, limit_s: float = LIMIT_S) -> subprocess.CompletedProcess[str]:
+    """Run `tapestry` with these arguments in a process of its own, and wait for its end."""
+    command = [*COMMAND, *(str(argument) for argument in arguments)]
     return subprocess.run(command, capture_output=True, text=True, timeout=limit_s, env=ENVIRONMENT, check=False)
 
 
-def run_in_process(*words: object) -> subprocess.CompletedProcess[str]:
-    """The same in this process, which has the imports already."""
-    typed = [str(word) for word in words]
-    result = CliRunner().invoke(app, typed, catch_exceptions=False)
-    return subprocess.CompletedProcess(typed, result.exit_code, result.stdout, result.stderr)
+def run_in_process(*arguments: object) -> subprocess.CompletedProcess[str]:
+    """Run `tapestry` with these arguments in this process, which is faster because the imports are done."""
+    argv = [str(argument) for argument in arguments]
+    result = CliRunner().invoke(app, argv, catch_exceptions=False)
+    return subprocess.CompletedProcess(argv, result.exit_code, result.stdout, result.stderr)
 
 
-def run_json(*words: object) -> dict[str, Any]:
-    """The JSON document of a command that must succeed, run in this process."""
-    result = run_in_process(*words, "--json")
+def run_json(*arguments: object) -> dict[str, Any]:
+    """Run `tapestry ... --json` in this process, check that it succeeds, and return the document that it prints."""
+    result = run_in_process(*arguments, "--json")
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout)
+
+
+def arguments_of(printed_command: str, **placeholders: object) -> list[str]:
+    """Return the arguments of a line `tapestry ...` that a command has printed, with values for words such as KEY."""
+    arguments = shlex.split(printed_command)[1:]
+    return [str(placeholders.get(argument, argument)) for argument in arguments]
+
+
+def unwrap(text: str) -> str:
+    """Return printed text as one line, so that a search does not depend on where the terminal has wrapped it."""
+    return " ".join(text.split())
 
 
 class RunningCommand:
@@ -70,17 +84,17 @@ class RunningCommand:
 
     def __init__(
         self,
-        *words: object,
+        *arguments: object,
         command: Sequence[str] = COMMAND,
         terminal_fd: int | None = None,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        """With `terminal_fd` it runs in the foreground of that terminal, else with its output in files."""
+        """Start the command in the foreground of the terminal `terminal_fd`, or else with its output in files."""
         self._out = make_shared_fd()
         self._err = make_shared_fd()
         in_terminal = terminal_fd is not None
         self.process = subprocess.Popen(
-            [*command, *(str(word) for word in words)],
+            [*command, *(str(argument) for argument in arguments)],
             stdin=terminal_fd if in_terminal else subprocess.DEVNULL,
             stdout=terminal_fd if in_terminal else self._out,
             stderr=terminal_fd if in_terminal else self._err,
@@ -105,66 +119,75 @@ class RunningCommand:
     def stderr(self) -> str:
         return os.pread(self._err, MAX_OUTPUT_BYTES, 0).decode()
 
+    @property
+    def output(self) -> str:
+        """Everything that the command has printed so far, on both streams."""
+        return self.stdout + self.stderr
+
     def end(self, number: signal.Signals | None = None, limit_s: float = LIMIT_S) -> int:
-        """Sends a signal, if given, and waits; returns the exit code."""
+        """Send a signal if one is given, wait for the command to end, and return its exit code."""
         if number is not None:
             self.process.send_signal(number)
         return self.process.wait(limit_s)
 
     def kill(self) -> None:
-        """Ends the process with SIGKILL, if it runs, and waits."""
+        """End the process with SIGKILL if it runs, and wait for it."""
         if self.is_running:
             self.process.kill()
             self.process.wait()
 
     def child(self, name: str) -> int:
-        """The process id of the node ("swarm.node"), the trainer ("peers.training.trainer") or the daemon ("p2pd")."""
-        found = [pid for pid in descendants(self.pid) if name in command_line(pid)]
-        assert len(found) == 1, (name, found)
-        return found[0]
+        """Return the id of the one process below this one that has `name` in its command line."""
+        pids = [pid for pid in descendants(self.pid) if name in command_line(pid)]
+        assert len(pids) == 1, (name, pids)
+        return pids[0]
 
 
 class Peer(RunningCommand):
-    """`tapestry peer`, `join` or `bootstrap`, with a state folder."""
+    """A running `tapestry peer`, `join` or `bootstrap`, observed through the event log in its state folder."""
 
     def __init__(
         self,
         state: Path,
-        *words: object,
+        *arguments: object,
         command: Sequence[str] = COMMAND,
         terminal_fd: int | None = None,
         subcommand: str | None = "peer",
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        """With `by=None` the command is complete, and `state` is the folder that it takes by default."""
+        """Start `command subcommand --state state arguments`.
+
+        With `subcommand=None`, `command` has its subcommand already, and `state` is the folder that it will use.
+        """
         self.state = state
         self._events = state / "events.jsonl"
         self._from_bytes = self._events.stat().st_size if self._events.exists() else 0
         self._seen: list[events.AnyEvent] = []
-        first = (subcommand, "--state", state) if subcommand else ()
-        super().__init__(*first, *words, command=command, terminal_fd=terminal_fd, environment=environment)
+        prefix = (subcommand, "--state", state) if subcommand else ()
+        super().__init__(*prefix, *arguments, command=command, terminal_fd=terminal_fd, environment=environment)
 
     def events_of(self, kind: type[events.Event]) -> list:
-        """Events of a kind since this process was started, in order."""
+        """Return the events of one kind since this process was started, in order."""
         if not self._events.exists():
             return []
         with self._events.open("rb") as file:
             file.seek(self._from_bytes)
             lines = file.read().split(b"\n")[:-1]
         self._from_bytes += sum(len(line) + 1 for line in lines)
-        self._seen += (events.decode_line(line).event for line in lines if line.endswith(b"}}"))  # else torn
+        # A killed peer may have left a line unfinished.
+        self._seen += (events.decode_line(line).event for line in lines if line.endswith(b"}}"))
         return [event for event in self._seen if isinstance(event, kind)]
 
     @property
     def round(self) -> int:
-        """The last round that the peer has."""
-        known = [
+        """The latest round whose state the peer holds."""
+        reached = [
             *self.events_of(events.StateReady),
             *self.events_of(events.RoundCommitted),
             *self.events_of(events.RoundEmpty),
         ]
         caught_up = (event.to_round for event in self.events_of(events.CaughtUp))
-        return max([0, *(event.round for event in known), *caught_up])
+        return max([0, *(event.round for event in reached), *caught_up])
 
     @property
     def id(self) -> str:
@@ -177,44 +200,84 @@ class Peer(RunningCommand):
     def wait_for(
         self, kind: type[events.Event], matches: Callable[..., bool] = lambda event: True, limit_s: float = LIMIT_S
     ) -> events.AnyEvent:
-        """The first event of a kind that matches."""
+        """Wait for an event of this kind that matches, and return the first. Fail if the peer ends without one."""
 
-        def found() -> list:
+        def matching_events() -> list:
             assert self.is_running or any(map(matches, self.events_of(kind))), self.stderr
             return [event for event in self.events_of(kind) if matches(event)]
 
-        wait_for(f"{kind.__name__} of {self.state.name}", lambda: bool(found()), limit_s)
-        return found()[0]
+        wait_for(f"{kind.__name__} of {self.state.name}", lambda: bool(matching_events()), limit_s)
+        return matching_events()[0]
 
     def wait_for_round(self, number: int) -> None:
+        """Wait until the peer has committed this round or a later one."""
         self.wait_for(events.RoundCommitted, lambda event: event.round >= number)
 
+    def wait_for_own_update(self, *, after_round: int = 0) -> events.AnyEvent:
+        """Wait until the peer has committed a round that counts its own update, and return that event."""
+        return self.wait_for(
+            events.RoundCommitted, lambda event: event.round > after_round and self.id in event.contributors
+        )
+
+    def wait_for_updates_of(self, peer_ids: Iterable[str], *, after_round: int = 0) -> events.AnyEvent:
+        """Wait until the peer has committed a round that counts updates of all these peers, and return that event."""
+        expected = set(peer_ids)
+        return self.wait_for(
+            events.RoundCommitted, lambda event: event.round > after_round and expected <= set(event.contributors)
+        )
+
+    def wait_for_note(self, *phrases: str) -> None:
+        """Wait until the peer has logged a note that contains all these phrases."""
+        self.wait_for(events.Note, lambda note: all(phrase in note.text for phrase in phrases))
+
     def ledger(self) -> list[dict]:
+        """Return the entries of the peer's ledger, which lists everything that it has sent."""
         return [json.loads(line) for line in (self.state / "ledger.jsonl").read_text().splitlines()]
 
 
 def wait_for_bootstrap(node: RunningCommand) -> dict[str, Any]:
-    """The document of `tapestry bootstrap --json`, once it is printed."""
-    wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-    assert node.is_running, node.stderr
+    """Wait until `tapestry bootstrap --json` is up, and return its document, which has "join" and "invite"."""
+    _wait_for_first_line(node)
     return json.loads(node.stdout)
 
 
+def wait_for_address(node: RunningCommand) -> str:
+    """Wait until `tapestry bootstrap` without `--json` is up, and return the address that it prints first."""
+    _wait_for_first_line(node)
+    return node.stdout.splitlines()[0]
+
+
+def _wait_for_first_line(node: RunningCommand) -> None:
+    wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
+    assert node.is_running, node.stderr
+
+
+def wait_until_ended(pids: Sequence[int]) -> None:
+    """Wait until none of these processes is alive."""
+    wait_for(f"the end of the processes {pids}", lambda: not any(is_alive(pid) for pid in pids))
+
+
 def digests_by_round(*peers: Peer) -> dict[int, set[str]]:
-    """Every round's state digests, as the peers report them."""
-    found: dict[int, set[str]] = {}
+    """Return the state digests that the peers have reported for each round. Peers that agree give one a round."""
+    digests: dict[int, set[str]] = {}
     for peer in peers:
         for event in peer.events_of(events.RoundCommitted):
-            found.setdefault(event.round, set()).add(event.state_digest)
-    return found
+            digests.setdefault(event.round, set()).add(event.state_digest)
+    return digests
+
+
+def assert_same_states(*peers: Peer) -> None:
+    """Check that no two of these peers have committed different states for the same round."""
+    for round_number, digests in digests_by_round(*peers).items():
+        assert len(digests) == 1, f"round {round_number} has the states {digests}"
 
 
 class Terminal:
-    """A terminal without a screen; `text` is all that was written to it."""
+    """A pseudo-terminal for one process. `text` is everything that was written to it."""
 
     def __init__(self) -> None:
         self._controller, self.fd = pty.openpty()
-        """A process gets `fd`."""
+        """The process gets `fd`."""
         self._shown = bytearray()
         self._reading = threading.Thread(target=self._read, daemon=True)
         self._reading.start()
@@ -227,7 +290,7 @@ class Terminal:
         os.write(self._controller, keys.encode())
 
     def close(self) -> None:
-        """Reads the rest, once the terminal's process has ended."""
+        """Read the remaining output and close the terminal. Its process must have ended."""
         os.close(self.fd)
         self._reading.join(LIMIT_S)
         os.close(self._controller)
@@ -241,7 +304,7 @@ class Terminal:
 
 
 def descendants(pid: int) -> list[int]:
-    """Every process below `pid`, threads' children included."""
+    """Return the ids of all processes below `pid`, including the children of its threads."""
     below: list[int] = []
     for task in Path(f"/proc/{pid}/task").glob("*"):
         with suppress(*_HAS_ENDED):
@@ -258,14 +321,17 @@ def command_line(pid: int) -> str:
 
 
 def is_alive(pid: int) -> bool:
-    """Whether a process exists and is no zombie."""
+    """Return whether a process exists and is no zombie."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in ("Z", "X")
+        stat = Path(f"/proc/{pid}/stat").read_text()
     except _HAS_ENDED:
         return False
+    state = stat.rpartition(")")[2].split()[0]  # the field after the program's name, which is in parentheses
+    return state not in ("Z", "X")
 
 
 def _take_terminal() -> None:
+    """Make standard input the controlling terminal of a new process, so that Ctrl+C reaches it."""
     import fcntl
     import termios
 

@@ -1,19 +1,25 @@
 """Fixtures for process tests: a run's credentials, its bootstrap node, and a fleet of three running peers."""
 
-import json
 import random
 import socket
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
-from swarm import events
-from tests.processes.commands import COMMAND, STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for
+from tests.processes.commands import (
+    COMMAND,
+    STAND_IN_TRAINER,
+    Peer,
+    RunningCommand,
+    assert_same_states,
+    wait_for_bootstrap,
+)
 from tests.processes.credentials import Credentials
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
+"""The address to listen on for any free port of this machine."""
 
 
 def free_port() -> int:
@@ -34,29 +40,13 @@ class Bootstrap:
         self.running: RunningCommand | None = None
 
     def start(self, command: Sequence[str] = COMMAND) -> str:
-        """Starts the node if it does not run; returns the address to join."""
+        """Start the node unless it runs already, and return the address at which peers join."""
         if self.running is None or not self.running.is_running:
-            credentials = self._credentials
-            self.running = RunningCommand(
-                *(
-                    "bootstrap",
-                    "--json",
-                    "--charter",
-                    credentials.charter_path,
-                    "--identity",
-                    credentials.bootstrap_key,
-                ),
-                *("--state", self._folder, "--listen", f"/ip4/127.0.0.1/tcp/{self.port}"),
-                command=command,
-            )
-        running = self.running
-
-        def is_up() -> bool:
-            assert running.is_running, running.stderr
-            return "\n" in running.stdout
-
-        wait_for("the bootstrap node", is_up)
-        return json.loads(running.stdout)["join"]
+            arguments: list[object] = ["bootstrap", "--json", "--charter", self._credentials.charter_path]
+            arguments += ["--identity", self._credentials.bootstrap_key, "--state", self._folder]
+            arguments += ["--listen", f"/ip4/127.0.0.1/tcp/{self.port}"]
+            self.running = RunningCommand(*arguments, command=command)
+        return wait_for_bootstrap(self.running)["join"]
 
     def kill(self) -> None:
         if self.running is not None:
@@ -64,7 +54,7 @@ class Bootstrap:
 
 
 class Fleet:
-    """Three genesis peers. A test may kill any of them, and the next test gets them all back."""
+    """The running peers of a run, by name. A test may kill any of them, and `start_all` brings them back."""
 
     def __init__(
         self, credentials: Credentials, bootstrap: Bootstrap, folder: Path, stand_ins: Collection[str] = ()
@@ -79,51 +69,66 @@ class Fleet:
     def __getitem__(self, name: str) -> Peer:
         return self.peers[name]
 
-    def start(self, name: str, *more: object, join: str | None = None, terminal_fd: int | None = None) -> Peer:
-        """Starts (or restarts, with its old state folder) a peer."""
-        argv = [*self.credentials.of(name).options(), "--join", join or self.bootstrap.start(), "--listen", LOOPBACK]
+    def start(self, name: str, *options: object, join: str | None = None, terminal_fd: int | None = None) -> Peer:
+        """Start a peer, or restart it on its old state folder. It joins at the address `join` or the bootstrap node."""
+        address = join or self.bootstrap.start()
+        argv = [*self.credentials.of(name).options(), "--join", address, "--listen", LOOPBACK]
         if name in self.stand_ins:
             argv += STAND_IN_TRAINER
-        self.peers[name] = Peer(self.folder / name, *argv, *more, terminal_fd=terminal_fd)
+        self.peers[name] = Peer(self.folder / name, *argv, *options, terminal_fd=terminal_fd)
         return self.peers[name]
 
     def start_all(self) -> "Fleet":
-        """Starts the peers that do not run, and waits until the three have committed a round together."""
+        """Start each member's peer unless it runs already, and wait for a new round with the updates of all."""
         self.bootstrap.start()
-        for name in self.peers.keys() - self.credentials.members:
-            self.peers.pop(name).kill()  # still running after a failed test
-        fresh = [n for n in self.credentials.members if n not in self.peers or not self.peers[n].is_running]
-        for name in fresh:
+        members = self.credentials.members
+        for name in self.peers.keys() - members:
+            self.peers.pop(name).kill()  # a failed test has left this further peer running
+
+        stopped = [name for name in members if name not in self.peers or not self.peers[name].is_running]
+        for name in stopped:
             self.start(name)
-        latest_round = max((self[name].round for name in self.credentials.members if name not in fresh), default=0)
-        three = {self.credentials.peers[name].peer_id for name in self.credentials.members}
-        for name in self.credentials.members:
-            self[name].wait_for(
-                events.RoundCommitted, lambda event: event.round > latest_round and three <= set(event.contributors)
-            )
+
+        latest_round = max((self[name].round for name in members if name not in stopped), default=0)
+        peer_ids = {self.credentials.peers[name].peer_id for name in members}
+        for name in members:
+            self[name].wait_for_updates_of(peer_ids, after_round=latest_round)
         return self
 
     def wait_for_rounds_without_cy(self) -> None:
-        """Waits until the two peers beside cy have committed two rounds more, and compares their states."""
-        others = [self["ada"], self["bo"]]
-        for peer in others:
+        """Wait until ada and bo have committed two more rounds, and check that they agree on the states."""
+        for peer in (self["ada"], self["bo"]):
             peer.wait_for_round(peer.round + 2)
-        digests = digests_by_round(*others)
-        assert all(len(each) == 1 for each in digests.values()), digests
+        assert_same_states(self["ada"], self["bo"])
 
     def end(self) -> None:
+        """Kill all peers."""
         for peer in self.peers.values():
             peer.kill()
 
 
+@pytest.fixture
+def cleanup() -> Iterator[ExitStack]:
+    """A stack that is closed when the test ends, which kills the processes that were started with it."""
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run the test in its temporary folder, so that its commands can use short relative paths."""
+    monkeypatch.chdir(tmp_path)
+
+
 @pytest.fixture(scope="module")
 def credentials(tmp_path_factory: pytest.TempPathFactory) -> Credentials:
-    """Each module has a run of its own: a witness would remember votes of peers that have lost their state."""
-    return Credentials(tmp_path_factory.mktemp("papers"))
+    """A new run for each module, because a witness would remember votes of peers that have lost their state."""
+    return Credentials(tmp_path_factory.mktemp("credentials"))
 
 
 @pytest.fixture(scope="module")
 def bootstrap(credentials: Credentials, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bootstrap]:
+    """The running bootstrap node of the module's run."""
     node = Bootstrap(credentials, tmp_path_factory.mktemp("bootstrap"))
     node.start()
     yield node
@@ -134,12 +139,13 @@ def bootstrap(credentials: Credentials, tmp_path_factory: pytest.TempPathFactory
 def shared_fleet(
     credentials: Credentials, bootstrap: Bootstrap, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Fleet]:
-    fleet = Fleet(credentials, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("ada", "bo"))
+    """The fleet that all tests of a module share. This fixture starts none of its peers."""
+    fleet = Fleet(credentials, bootstrap, tmp_path_factory.mktemp("fleet"), stand_ins=("ada", "bo"))
     yield fleet
     fleet.end()
 
 
 @pytest.fixture
 def fleet(shared_fleet: Fleet) -> Fleet:
-    """Three peers that have just committed a round together. Only cy has the built-in trainer."""
+    """The peers ada, bo and cy, which have just committed a round together. Only cy has the built-in trainer."""
     return shared_fleet.start_all()

@@ -58,12 +58,18 @@ class PeerCredentials:
     data: Path
 
     def options(self) -> list[object]:
+        """Return the options of `tapestry peer` that name these files."""
         admission = ["--jurisdiction", "DE"] if self.passport is None else ["--passport", self.passport]
         return ["--identity", self.identity, *admission, "--data", self.data]
 
 
 class Credentials:
-    """A run of three members with one peer each, two jurisdictions in two regions, a witness, and room for one more."""
+    """The charter and all keys of a small run, with their files in `folder`.
+
+    The members ada, bo and cy have one genesis peer each, which has the member's name. The peers of ada and bo are in
+    Germany (region "eu"), and that of cy is in Japan (region "asia"). The bootstrap node is a witness, which votes but
+    holds no model. A fourth peer, dee, belongs to the member ada and can join later.
+    """
 
     def __init__(
         self,
@@ -120,16 +126,17 @@ class Credentials:
         write_initial_weights(folder / "charter.state0.safetensors", state0.base)
 
     def sign(self, charter: manifest.Charter, path: Path) -> Path:
+        """Write a charter with the founder's signature to `path`, and return that path."""
         files.write(path, sign_charter(SignedCharter(charter=charter), self.founder))
         return path
 
     def of(self, name: str) -> PeerCredentials:
-        """Return a peer's credentials. The peer dee belongs to the member ada, and is not a genesis peer."""
-        plain = self.volunteer(name)
-        return replace(plain, passport=self.passport(name, self.folder / f"{name}.passport"))
+        """Return the files of a peer, including a passport from its member."""
+        without_passport = self.volunteer(name)
+        return replace(without_passport, passport=self.passport(name, self.folder / f"{name}.passport"))
 
     def volunteer(self, name: str) -> PeerCredentials:
-        """The same without a passport."""
+        """Return the files of a peer that has no passport."""
         identity = self.peers[name]
         key = self.folder / f"{name}.key"
         data = self.folder / f"{name}-data"
@@ -139,7 +146,7 @@ class Credentials:
         return PeerCredentials(identity.peer_id, key, None, data)
 
     def passport(self, name: str, path: Path, *, expires_s: float | None = None, now_s: float | None = None) -> Path:
-        """Issues a passport, which has expired if `now_s` and `expires_s` lie in the past."""
+        """Write a peer's passport to `path`. It has expired if `now_s` and `expires_s` are in the past."""
         now_s = unix_s() if now_s is None else now_s
         signed = passports.issue(
             self.members.get(name, self.members["ada"]),
@@ -154,10 +161,10 @@ class Credentials:
 
 
 def write_labelled_text(folder: Path, seed: str) -> Path:
-    """A labelled folder with some kilobytes of made-up text."""
-    letters = random.Random(seed)
+    """Create a data folder with some kilobytes of made-up words in text.txt, and a policy that labels them as open."""
+    rng = random.Random(seed)
     folder.mkdir()
-    words = ["".join(letters.choices("abcdefgh", k=letters.randint(2, 8))) for _ in range(200)]
-    (folder / "text.txt").write_text(" ".join(letters.choices(words, k=2000)))
+    words = ["".join(rng.choices("abcdefgh", k=rng.randint(2, 8))) for _ in range(200)]
+    (folder / "text.txt").write_text(" ".join(rng.choices(words, k=2000)))
     (folder / "policy.toml").write_text(_POLICY)
     return folder

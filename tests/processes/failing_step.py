@@ -1,6 +1,8 @@
-"""As a peer's `sitecustomize`, this cuts off outer steps on files in the middle of their second chunk.
+"""Interrupts a peer's outer step halfway through writing a chunk to disk.
 
-It does so while a file `order-kill` (SIGKILL) or `order-full` (a full disk) lies beside the chunks' file.
+A test installs this file as the peer's `sitecustomize`. The fault happens while a trigger file is in the folder that
+holds the chunks: `trigger-kill` kills the process, and `trigger-full` reports a full disk. Only chunks with an odd
+index fail, so that the step has begun its work by then.
 """
 
 import errno
@@ -9,26 +11,34 @@ import signal
 import sys
 from pathlib import Path
 
-_pwrite = os.pwrite
+_real_pwrite = os.pwrite
 
 
-def _chunk_of_step() -> int | None:
+def _chunk_being_stepped() -> int | None:
+    """Return the chunk that the outer step is working on, from the call stack, or None outside an outer step."""
     frame = sys._getframe()
-    while frame is not None and frame.f_code.co_name != "_step_chunk":
+    while frame is not None:
+        if frame.f_code.co_name == "_step_chunk":
+            return frame.f_locals["chunk"]
         frame = frame.f_back
-    return None if frame is None else frame.f_locals["chunk"]
+    return None
 
 
-def _failing(fd: int, data: memoryview, offset: int) -> int:
-    if (_chunk_of_step() or 0) % 2:
-        folder = Path(f"/proc/self/fd/{fd}").readlink().parent
-        if orders := [path.name for path in folder.glob("order-*")]:
-            _pwrite(fd, data[: len(data) // 2], offset)
-            if "order-kill" in orders:
-                os.kill(os.getpid(), signal.SIGKILL)
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    return _pwrite(fd, data, offset)
+def _failing_pwrite(fd: int, data: memoryview, offset: int) -> int:
+    chunk = _chunk_being_stepped()
+    if chunk is None or chunk % 2 == 0:
+        return _real_pwrite(fd, data, offset)
+
+    folder = Path(f"/proc/self/fd/{fd}").readlink().parent
+    triggers = [path.name for path in folder.glob("trigger-*")]
+    if not triggers:
+        return _real_pwrite(fd, data, offset)
+
+    _real_pwrite(fd, data[: len(data) // 2], offset)
+    if "trigger-kill" in triggers:
+        os.kill(os.getpid(), signal.SIGKILL)
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 if __name__ == "sitecustomize":
-    os.pwrite = _failing
+    os.pwrite = _failing_pwrite

@@ -1,39 +1,42 @@
-"""A run that was founded with `tapestry found`, and its real server and peers."""
+"""An open run of a tiny model that `tapestry found` has created, with methods that start its server and peers."""
 
-import json
-import shlex
 from contextlib import ExitStack
 from pathlib import Path
 
+from tests.processes.charters import write_model_config
 from tests.processes.commands import STAND_IN_TRAINER, Peer, run_json, wait_for_bootstrap
-from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.credentials import write_labelled_text
+from tests.processes.starting import start_join, start_printed_command
 
 
 class FoundedRun:
-    """An open run, and its machines."""
+    """An open run named "x". Each of its processes has its state in a subfolder of `folder`."""
 
-    def __init__(self, folder: Path, stack: ExitStack, *more: object) -> None:
+    def __init__(self, folder: Path, stack: ExitStack, *found_options: object) -> None:
+        """Run `tapestry found`. Closing `stack` kills the processes that are started later."""
         self.folder = folder
         self._stack = stack
         self.invite = ""
-        (folder / "model.json").write_text(json.dumps(TINY_MODEL | {"max_position_embeddings": 256}))
-        made = run_json("found", folder / "run", "--name", "x", "--config", folder / "model.json", "--open", *more)
-        _, *self._next = shlex.split(made["next"])
-        self._data = write_labelled_text(folder / "data", "ada")
+        """The invite, once the server has been started."""
+        self.charter = folder / "run/charter.toml"
+        self.founder_key = folder / "run-founder.key"
+        self.server_key = folder / "run/bootstrap.key"
 
-    def bootstrap(self, *more: object) -> Peer:
-        node = self._start("server", *self._next, "--json", *more)
-        self.invite = wait_for_bootstrap(node)["invite"]
-        return node
+        config = write_model_config(folder, max_position_embeddings=256)
+        report = run_json("found", folder / "run", "--name", "x", "--config", config, "--open", *found_options)
+        self._bootstrap_command = report["next"]
+        self.data = write_labelled_text(folder / "data", "ada")
 
-    def join(self, name: str, *more: object) -> Peer:
-        return self._start(name, "join", self.invite, *more)
+    def bootstrap(self, *options: object) -> Peer:
+        """Start or restart the server with the command that `found` has printed, and wait until it is up."""
+        server = start_printed_command(self._stack, self.folder / "server", self._bootstrap_command, "--json", *options)
+        self.invite = wait_for_bootstrap(server)["invite"]
+        return server
 
-    def train(self, name: str, *more: object) -> Peer:
-        return self.join(name, "--data", self._data, *STAND_IN_TRAINER, *more)
+    def join(self, name: str, *options: object) -> Peer:
+        """Start `tapestry join` with the run's invite."""
+        return start_join(self._stack, self.folder / name, self.invite, *options)
 
-    def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(self.folder / name, *words, "--listen", LOOPBACK, subcommand=command)
-        self._stack.callback(peer.kill)
-        return peer
+    def train(self, name: str, *options: object) -> Peer:
+        """Start a volunteer that has text of its own and the stand-in trainer."""
+        return self.join(name, "--data", self.data, *STAND_IN_TRAINER, *options)

@@ -6,6 +6,7 @@ from benchmarks.python_reference import reference_pages
 
 COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES"}
 PRIVATE = "berlin"
+"""The member whose policy demands differential privacy."""
 _POLICY = """version = 2
 
 [[dataset]]
@@ -21,10 +22,15 @@ _PRIVACY = 'privacy = "dp"\n[dp]\nepsilon = 8.0\nnoise_multiplier = 1.0\nmax_gra
 
 
 def write_member_text(name: str) -> Path:
-    """A third of Python's language reference."""
+    """Create a member's data folder in the current folder, with a third of Python's language reference as its text."""
     folder = Path(f"{name}-text")
     folder.mkdir()
-    pages = reference_pages()[list(COUNTRIES).index(name) :: len(COUNTRIES)]
+    member_index = list(COUNTRIES).index(name)
+    pages = reference_pages()[member_index :: len(COUNTRIES)]
     (folder / "text.txt").write_text("\n".join(pages), "utf-8")
-    (folder / "policy.toml").write_text(_POLICY.format(country=COUNTRIES[name]) + _PRIVACY * (name == PRIVATE))
+
+    policy = _POLICY.format(country=COUNTRIES[name])
+    if name == PRIVATE:
+        policy += _PRIVACY
+    (folder / "policy.toml").write_text(policy)
     return folder

@@ -1,4 +1,4 @@
-"""Installs an earlier release beside this one."""
+"""Installs an earlier release from the git history beside this one."""
 
 import compileall
 import io
@@ -12,30 +12,35 @@ import pytest
 
 from tests.compat.released.stored import FIRST
 from tests.extensions import CAN_COMPILE, compile_into
+from tests.paths import ROOT
 from tests.processes.commands import COMMAND
 
-ROOT = Path(__file__).parents[2]
 KERNELS = Path("swarm/vector/_kernels.c")
 RELEASE_0_8 = "7b796c8"
 RELEASE_0_9 = "4de837a"
+RELEASE_0_10 = "ba25376"
 MEMFD_CREATE = "import ctypes, os\nos.memfd_create = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 1)\n"
 """Releases before 0.9 need this function, which conda-forge's Python lacks. The flag is MFD_CLOEXEC."""
 
 
-def install_release(commit: str, folder: Path, *more: str) -> Sequence[str]:
-    """Unpacks a release, with `more` of its files. Returns its command `tapestry`."""
-    archived = subprocess.run(
-        ["git", "-C", ROOT, "archive", commit, "swarm", "peers", "bootstrap", "benchmarks", *more],
+def install_release(commit: str, folder: Path, *further_paths: str) -> Sequence[str]:
+    """Unpack the packages of a release and `further_paths` into `folder`, and return its command `tapestry`.
+
+    The test is skipped if the history does not have the commit.
+    """
+    archive = subprocess.run(
+        ["git", "-C", ROOT, "archive", commit, "swarm", "peers", "bootstrap", "benchmarks", *further_paths],
         capture_output=True,
         check=False,
     )
-    if archived.returncode:
-        pytest.skip(f"the history of commit {commit} is not here: {archived.stderr.decode().strip()}")
-    with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as sources:
+    if archive.returncode:
+        pytest.skip(f"the history of commit {commit} is not here: {archive.stderr.decode().strip()}")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as sources:
         sources.extractall(folder, filter="data")
+
     if commit in (FIRST, RELEASE_0_8) and not hasattr(os, "memfd_create"):
         (folder / "sitecustomize.py").write_text(MEMFD_CREATE)
-    if CAN_COMPILE:  # or every process would import torch
+    if CAN_COMPILE:  # without its C kernels, every process of the release would import torch
         compile_into(folder / KERNELS.parent, folder / KERNELS, "-ffp-contract=off")
     compileall.compile_dir(folder, quiet=1)  # once, instead of in every process
     return ("env", f"PYTHONPATH={folder}", *COMMAND)

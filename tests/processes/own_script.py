@@ -1,25 +1,27 @@
-"""A folder in which a user runs their own training script."""
+"""An open run of one peer whose trainer is a user's own script, given with `tapestry peer --trainer`."""
 
 from pathlib import Path
 
-from swarm.identity.key import Identity
-from tests.processes.commands import Peer, run_json
+from swarm.sandbox import levels
+from tests.processes.charters import new_key, write_open_charter
+from tests.processes.commands import Peer
 from tests.processes.conftest import LOOPBACK
 
 ROUNDS = 2
-SCRIPT = """
+TEXT = "something to learn from"
+PROBING_SCRIPT = """
 import json, os, socket
 import torch
 import swarm
 
-def came_of(action):
+def outcome_of(action):
     try:
         action()
     except OSError as error:
         return type(error).__name__
     return "done"
 
-{before}
+{preamble}
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 2)
 run = swarm.join()
@@ -32,16 +34,17 @@ while not optimizer.is_finished:
 run.close()
 print("trained on", len(text), "characters")
 report = dict(
-    connection=came_of(lambda: socket.create_connection(("127.0.0.1", {port}), timeout=5)),
-    key=came_of(lambda: open({key!r})),
-    state=came_of(lambda: open({state!r} + "/ledger.jsonl")),
-    scratch=came_of(lambda: open(os.environ["TAPESTRY_SCRATCH"] + "/mine", "w").close()),
+    connection=outcome_of(lambda: socket.create_connection(("127.0.0.1", {port}), timeout=5)),
+    key=outcome_of(lambda: open({key!r})),
+    state=outcome_of(lambda: open({state!r} + "/ledger.jsonl")),
+    scratch=outcome_of(lambda: open(os.environ["TAPESTRY_SCRATCH"] + "/mine", "w").close()),
 )
 json.dump(report, open(os.environ["TAPESTRY_SCRATCH"] + "/report.json", "w"))
 """
-POLICY = """
+"""Trains, and then reports whether it can reach the bootstrap node, the peer's key, its ledger and a scratch folder."""
+POLICY = f"""
 version = 2
-isolation = "{isolation}"
+isolation = "{levels.NONE}"
 [[dataset]]
 name = "texts"
 files = ["*.txt"]
@@ -51,10 +54,11 @@ licence = "CC0-1.0"
 language = "de"
 uses = ["shared-base"]
 """
+"""The policy demands no level of isolation, so the trainer gets the best sandbox that this machine has."""
 
 
 class OwnScriptRun:
-    """An open run of one peer, its data and its script."""
+    """The charter of a run named "script" that trains one linear layer, and the key and data of its only peer."""
 
     def __init__(self, folder: Path) -> None:
         import torch
@@ -62,37 +66,48 @@ class OwnScriptRun:
 
         self.folder = folder
         torch.manual_seed(0)
-        save_file(dict(torch.nn.Linear(4, 2).named_parameters()), str(folder / "model.safetensors"))
-        for name in ("founder", "peer"):
-            Identity.generate().save(folder / f"{name}.key")
-        founder, peer = (Identity.load(folder / f"{name}.key").peer_id for name in ("founder", "peer"))
-        self.charter = folder / "run.toml"
-        argv = ["--adopt", folder / "model.safetensors", "--open", "--name", "script", "--region", "eu=DE"]
-        argv += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 3, "--genesis", peer]
-        run_json("charter", "new", self.charter, *argv)
-        run_json("charter", "sign", self.charter, "--identity", folder / "founder.key")
-        (folder / "data").mkdir()
-        (folder / "data" / "a.txt").write_text("something to learn from")
+        weights = folder / "model.safetensors"
+        save_file(dict(torch.nn.Linear(4, 2).named_parameters()), str(weights))
+
+        founder_key = folder / "founder.key"
+        self._peer_key = folder / "peer.key"
+        options = (
+            "--adopt",
+            weights,
+            "--min-contributors",
+            1,
+            "--inner-steps",
+            3,
+            "--genesis",
+            new_key(self._peer_key),
+        )
+        self.charter = write_open_charter(folder, "script", founder_key, new_key(founder_key), *options)
+
+        self._data = folder / "data"
+        self._data.mkdir()
+        (self._data / "a.txt").write_text(TEXT)
+        (self._data / "policy.toml").write_text(POLICY)
         (folder / "own").mkdir()
 
-    def peer(
-        self,
-        name: str,
-        join: str,
-        isolation: str,
-        before: str = "",
-        script: str = SCRIPT,
-        more: tuple[str, ...] = (),
+    def start_peer(
+        self, name: str, address: str, *options: object, script: str = PROBING_SCRIPT, preamble: str = ""
     ) -> Peer:
-        """Starts a peer, with a script that runs `before` first, and `more` options."""
+        """Start a peer with a new state folder, which trains for `ROUNDS` rounds.
+
+        Args:
+            name: The name of the state folder and of the script's file.
+            address: The address of the bootstrap node.
+            script: The source of the trainer.
+            preamble: Code that `PROBING_SCRIPT` runs before it joins the run.
+        """
         state = self.folder / name
-        key = self.folder / "peer.key"
-        (self.folder / "data" / "policy.toml").write_text(POLICY.format(isolation=isolation))
-        data = self.folder / "data" / "a.txt"
-        text = script.format(before=before, data=str(data), key=str(key), state=str(state), port=join.split("/")[4])
-        (self.folder / "own" / f"{name}.py").write_text(text)
-        return Peer(
-            *(state, "--join", join, "--identity", key, "--data", self.folder / "data", "--listen", LOOPBACK),
-            *("--jurisdiction", "DE", "--max-rounds", ROUNDS),
-            *("--trainer", f"python {self.folder / 'own' / name}.py", *more),
+        port = address.split("/")[4]  # /ip4/HOST/tcp/PORT/...
+        source = script.format(
+            preamble=preamble, data=str(self._data / "a.txt"), key=str(self._peer_key), state=str(state), port=port
         )
+        script_path = self.folder / "own" / f"{name}.py"
+        script_path.write_text(source)
+
+        argv: list[object] = ["--join", address, "--identity", self._peer_key, "--data", self._data]
+        argv += ["--listen", LOOPBACK, "--jurisdiction", "DE", "--max-rounds", ROUNDS]
+        return Peer(state, *argv, "--trainer", f"python {script_path}", *options)

@@ -1,4 +1,4 @@
-"""Follows a getting-started page as its reader would: every command line, in the page's order."""
+"""Follows a page of the manual as its reader would, by running every command in the page's order."""
 
 import os
 import re
@@ -26,11 +26,15 @@ _CHARACTERS_PER_MODULE = 40_000
 
 
 class PageReader(ExitStack):
-    """Works in `folder`, which stands for a clone. On exit it ends its processes, and fails if a line was not run.
+    """Runs the commands of `page` in `folder`, which stands for a clone of the repository.
 
-    Each method takes the beginning of a line, and first runs all lines before that one. `more` is appended to the line,
-    and is only for smaller sizes, loopback addresses and `--json`. `values` replaces placeholders and models' names.
-    `sections` limits the reader to those headings of the page.
+    Each method takes the beginning of a command. It first runs all commands that the page has before that one, and then
+    runs or starts the command itself, with `options` appended. Tests add options only for smaller sizes, loopback
+    addresses and `--json`. On exit the reader ends its processes, and fails if a command of the page was not run.
+
+    Args:
+        values: Replacements for words of the page, such as INVITE or the name of a model.
+        sections: The headings of the sections to follow. By default it follows the whole page.
     """
 
     def __init__(
@@ -47,21 +51,26 @@ class PageReader(ExitStack):
         for name in ("examples", "peers"):
             if any(f" {name}/" in line for line in self._lines):
                 Path(name).symlink_to(ROOT / name)
-        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        own = {"PATH": path, "GLOO_SOCKET_IFNAME": "lo", "PET_LOCAL_ADDR": "127.0.0.1"}  # the last is for torchrun
-        own |= {f"XDG_{kind}_HOME": str(self._folder / kind.lower()) for kind in ("STATE", "CONFIG")}
+
+        variables = {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "GLOO_SOCKET_IFNAME": "lo",
+            "PET_LOCAL_ADDR": "127.0.0.1",  # for torchrun
+            "XDG_STATE_HOME": str(self._folder / "state"),
+            "XDG_CONFIG_HOME": str(self._folder / "config"),
+        }
         for environment in (os.environ, ENVIRONMENT):
-            self.enter_context(patch.dict(environment, own))
+            self.enter_context(patch.dict(environment, variables))
         self.push(self._check_all_ran)
         return self
 
-    def run(self, beginning: str, *more: object) -> str:
-        """Runs a line to its end, and returns its output."""
-        return _run(self._reach(beginning, *more))
+    def run(self, beginning: str, *options: object) -> str:
+        """Run a command to its end, check that it succeeds, and return its output."""
+        return _run(self._advance_to(beginning, *options))
 
-    def answer(self, beginning: str, answers: Mapping[str, str], *more: object) -> None:
-        """Runs a line in a terminal, and answers the questions that contain these words."""
-        argv = shlex.split(self._reach(beginning, *more))
+    def answer(self, beginning: str, answers: Mapping[str, str], *options: object) -> None:
+        """Run a command in a terminal and answer its questions. Each key of `answers` is a part of a question."""
+        argv = shlex.split(self._advance_to(beginning, *options))
         with closing(Terminal()) as terminal, ExitStack() as stack:
             process = RunningCommand(command=argv, terminal_fd=terminal.fd)
             stack.callback(lambda: print(terminal.text))
@@ -72,17 +81,20 @@ class PageReader(ExitStack):
                 terminal.type(f"{answer}\n")
             assert process.end() == 0
 
-    def start(self, beginning: str, *more: object) -> RunningCommand:
-        """Starts a script, as in a terminal of its own."""
-        return self._start(shlex.split(self._reach(beginning, *more)))
+    def start(self, beginning: str, *options: object) -> RunningCommand:
+        """Start a script in the background."""
+        return self._start_script(shlex.split(self._advance_to(beginning, *options)))
 
     def restart(self, ended: RunningCommand) -> RunningCommand:
-        return self._start(ended.process.args)
+        """Start a script again with the same arguments."""
+        return self._start_script(ended.process.args)
 
     def bootstrap(self) -> Peer:
-        """Starts the server, and copies the invite from its screen."""
-        argv = shlex.split(self._reach("tapestry bootstrap"))
-        server = self._peer(bootstrap_folder(files.read(Path(argv[argv.index("--charter") + 1])).charter), argv)
+        """Start the page's `tapestry bootstrap`, and use the invite that it prints for INVITE from now on."""
+        argv = shlex.split(self._advance_to("tapestry bootstrap"))
+        charter = files.read(_path_after("--charter", argv)).charter
+        server = self._start_peer(bootstrap_folder(charter), argv)
+
         invite = re.compile(r'^(?:tapestry join |swarm\.join\(")(\w+)\W', re.MULTILINE)
         wait_for("the invite", lambda: bool(invite.search(server.stdout)) or not server.is_running)
         assert server.is_running, server.stderr
@@ -90,38 +102,41 @@ class PageReader(ExitStack):
         return server
 
     def join(self) -> Peer:
-        return self._peer(
-            state_folder_for(decode(self.values["INVITE"]).run_id), shlex.split(self._reach("tapestry join"))
-        )
+        """Start the page's `tapestry join INVITE`, which uses the run's default state folder."""
+        state = state_folder_for(decode(self.values["INVITE"]).run_id)
+        return self._start_peer(state, shlex.split(self._advance_to("tapestry join")))
 
-    def start_peer(self, beginning: str, *more: object) -> Peer:
-        """Starts a `tapestry` command whose line or `more` names its `--state`."""
-        argv = shlex.split(self._reach(beginning, *more))
-        return self._peer(Path(argv[argv.index("--state") + 1]).absolute(), argv)
+    def start_peer(self, beginning: str, *options: object) -> Peer:
+        """Start a `tapestry` command that has a `--state`, either on the page or in `options`."""
+        argv = shlex.split(self._advance_to(beginning, *options))
+        return self._start_peer(_path_after("--state", argv).absolute(), argv)
 
-    def _start(self, words: list[str]) -> RunningCommand:
-        process = RunningCommand(command=words)
+    def _start_script(self, argv: list[str]) -> RunningCommand:
+        process = RunningCommand(command=argv)
         self.callback(lambda: print(process.stdout[-2000:], process.stderr[-2000:]))
         self.callback(process.kill)
         self.callback(process.end, signal.SIGTERM)  # a killed torchrun would leave its ranks behind
         return process
 
-    def _peer(self, state: Path, words: list[str]) -> Peer:
-        peer = Peer(state, "--listen", LOOPBACK, command=words, subcommand=None)
+    def _start_peer(self, state: Path, argv: list[str]) -> Peer:
+        peer = Peer(state, "--listen", LOOPBACK, command=argv, subcommand=None)
         self.callback(lambda: print(peer.stdout[-3000:], peer.stderr[-2000:]))
         self.callback(peer.kill)
         return peer
 
-    def _reach(self, beginning: str, *more: object) -> str:
+    def _advance_to(self, beginning: str, *options: object) -> str:
+        """Run the page's commands up to the next one with this beginning, and return that one with `options`."""
         assert any(line.startswith(beginning) for line in self._lines), f"the page has no further `{beginning}`"
         while True:
             line = self._lines.pop(0)
             print("$", line)
-            typed = " ".join(shlex.quote(self.values[word]) if word in self.values else word for word in line.split())
+            command = " ".join(shlex.quote(self.values[word]) if word in self.values else word for word in line.split())
             if line.startswith(beginning):
-                return f"{typed} {shlex.join(map(str, more))}"
-            _run(typed)
-            if pydoc := _PYDOC_LINE.fullmatch(typed):
+                return f"{command} {shlex.join(map(str, options))}"
+
+            _run(command)
+            pydoc = _PYDOC_LINE.fullmatch(command)
+            if pydoc:
                 self._replace_with_fixed_text(Path(pydoc["file"]), len(pydoc["modules"].split()))
 
     def _replace_with_fixed_text(self, path: Path, modules: int) -> None:
@@ -136,16 +151,20 @@ class PageReader(ExitStack):
         assert error or not self._lines, f"not run: {self._lines}"
 
 
+def _path_after(option: str, argv: list[str]) -> Path:
+    return Path(argv[argv.index(option) + 1])
+
+
 def _run(line: str) -> str:
-    """A `tapestry` command runs in this process, which has imported torch already."""
+    """Run a command, check that it succeeds, and return its output."""
     program, *argv = shlex.split(line)
     if program == "cd":
         os.chdir(*argv)
         return ""
     if program == "tapestry":
-        result = run_in_process(*argv)
+        result = run_in_process(*argv)  # this process has imported torch already
     else:
-        shell = "bash", "-e", "-c", line
+        shell = ("bash", "-e", "-c", line)
         result = subprocess.run(shell, env=ENVIRONMENT, capture_output=True, text=True, timeout=LIMIT_S, check=False)
     print(result.stdout, result.stderr)
     assert result.returncode == 0, line

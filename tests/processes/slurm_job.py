@@ -6,22 +6,19 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.paths import ROOT
-from tests.processes.commands import Peer, RunningCommand
+from tests.processes.commands import Peer
 
 PEER_SBATCH = ROOT / "deploy/slurm/peer.sbatch"
 
 
 class SlurmJob(Peer):
-    """The script chooses command and state folder."""
+    """A running job script, observed like a peer through the state folder that the script chooses."""
 
-    def __init__(self, state: Path, *words: object, command: tuple[str, ...]) -> None:
-        self.state = state
-        self._events = state / "events.jsonl"
-        self._seen = []
-        self._from_bytes = self._events.stat().st_size if self._events.exists() else 0
-        RunningCommand.__init__(self, *words, command=command)
+    def __init__(self, state: Path, *arguments: object, command: tuple[str, ...]) -> None:
+        super().__init__(state, *arguments, command=command, subcommand=None)
 
     def kill(self) -> None:
+        """Kill the script and every process that it has started."""
         with suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
         self.process.wait()

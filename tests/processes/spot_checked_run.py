@@ -1,4 +1,4 @@
-"""Founds a run whose peers spot-check each other's updates."""
+"""Starts a run whose peers make spot checks, in which they test whether others' updates came from the run's text."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,11 +10,17 @@ from tests.processes.founded_run import FoundedRun
 
 
 def start_spot_checked_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:
-    """The server, and the PCs."""
-    (write_labelled_text(folder / "text", "ada") / "text.txt").write_text(text)
-    run_json("corpus", "pack", folder / "text", "--out", folder / "packed", "--vocabulary", 512)
-    # With the usual chunks so small a model has one, and the server sees no update unless it owns that.
-    chunks = patch("peers.founding.presets.usual_chunk_elements", return_value=16_384)
-    with chunks, patch.dict(TINY_MODEL, hidden_size=64, intermediate_size=512):
+    """Found a run on `text`, and return its running server followed by four volunteers with the built-in trainer."""
+    data = write_labelled_text(folder / "text", "ada")
+    (data / "text.txt").write_text(text)
+    run_json("corpus", "pack", data, "--out", folder / "packed", "--vocabulary", 512)
+
+    # So small a model would usually be a single chunk, and the server sees updates only for chunks that it owns.
+    small_chunks = patch("peers.founding.presets.usual_chunk_elements", return_value=16_384)
+    wider_model = patch.dict(TINY_MODEL, hidden_size=64, intermediate_size=512)
+    with small_chunks, wider_model:
         run = FoundedRun(folder, stack, "--corpus", folder / "packed", "--tokens", "1B", "--sequence-length", 64)
-    return [run.bootstrap(), *(run.join(name) for name in ("ada", "bo", "cy", "di"))]
+
+    server = run.bootstrap()
+    volunteers = [run.join(name) for name in ("ada", "bo", "cy", "di")]
+    return [server, *volunteers]

@@ -20,38 +20,44 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SHARED_VARIABLE
 
 STEPS_S = 0.4
-"""Well below the shortest deadline of a round, so that built-in trainers wait for it."""
+"""How long a round's inner steps seem to take. It is well below a round's shortest deadline, so others wait for it."""
 LOSS = 5.0
-_PIECE = 2**21
-"""A larger update repeats itself, which saves time and memory."""
+_MAX_NOISE_ELEMENTS = 2**21
+"""A larger update repeats the same noise, which saves time and memory."""
 
 
 def train(node: TrainerEnd) -> None:
+    """Answer each new Shared Base with a random update after `STEPS_S`, until the node says to stop."""
     charter = files.decode_toml(node.await_charter()).charter
     training = charter.training
-    random = np.random.default_rng()
+    rng = np.random.default_rng()
     update_F = SharedVectors(int(os.environ[SHARED_VARIABLE]), int(os.environ[FILE_VARIABLE])).update_F
     steps = training.round_steps
     tokens = steps * training.batch_size * training.sequence_length
     node.send(messages.TrainerHello(charter.model.schema_digest))
-    awaited = 0
+
+    due_round = 0  # the round for which the node awaits an update, or 0 if it awaits none
     while True:
-        match node.wait(STEPS_S if awaited else None):
-            case messages.Base(round=awaited):
-                node.send(messages.Progress(awaited, steps, LOSS, tokens, tokens / STEPS_S))
-            case None:
-                noise_n = random.normal(0.0, training.inner_lr, min(update_F.size, _PIECE)).astype(np.float32)
-                for start in range(0, update_F.size, _PIECE):
-                    update_F[start : start + _PIECE] = noise_n[: update_F.size - start]
-                node.send(messages.UpdateMade(awaited, tokens, LOSS, steps, tokens / STEPS_S, STEPS_S / steps))
-                awaited = 0
+        match node.wait(STEPS_S if due_round else None):
+            case messages.Base(round=due_round):
+                node.send(messages.Progress(due_round, steps, LOSS, tokens, tokens / STEPS_S))
+            case None:  # the time for the steps has passed
+                _fill_with_noise(update_F, rng, training.inner_lr)
+                node.send(messages.UpdateMade(due_round, tokens, LOSS, steps, tokens / STEPS_S, STEPS_S / steps))
+                due_round = 0
             case messages.Release():
                 node.send(messages.Released())
-                awaited = 0
+                due_round = 0
             case messages.Score(number):
                 node.send(messages.Scored(number, None))
             case messages.Stop():
                 return
+
+
+def _fill_with_noise(update_F: np.ndarray, rng: np.random.Generator, deviation: float) -> None:
+    noise = rng.normal(0.0, deviation, min(update_F.size, _MAX_NOISE_ELEMENTS)).astype(np.float32)
+    for start in range(0, update_F.size, _MAX_NOISE_ELEMENTS):
+        update_F[start : start + _MAX_NOISE_ELEMENTS] = noise[: update_F.size - start]
 
 
 if __name__ == "__main__":

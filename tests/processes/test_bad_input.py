@@ -1,89 +1,100 @@
-"""Tests that users' mistakes give one line on stderr and the right exit code, and overwrite nothing."""
+"""Tests that a user's mistakes give one line on stderr and the right exit code, and overwrite nothing."""
 
 import fcntl
 import json
 import os
+import shlex
 import shutil
 import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
-from tests.processes.commands import ENVIRONMENT, RunningCommand, run_as_process, run_in_process, wait_for
+from tests.processes.charters import write_model_config
+from tests.processes.commands import ENVIRONMENT, run_as_process, run_in_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.credentials import TINY_MODEL, Credentials, write_labelled_text
+from tests.processes.credentials import DAY_S, TINY_MODEL, Credentials, write_labelled_text
+from tests.processes.starting import start_bootstrap
 
-NOBODY = "12D3KooWGRUVh6ZEBGRKcqDWYFX2bmMjxDjwCjYyLYRpFvQSm3rR"
-WRONG_USAGE = 2
+UNKNOWN_PEER_ID = "12D3KooWGRUVh6ZEBGRKcqDWYFX2bmMjxDjwCjYyLYRpFvQSm3rR"
+# Exit codes.
 FAILED = 1
+WRONG_USAGE = 2
 
-
-def contents(folder: Path) -> dict[str, bytes]:
-    """Every file below a folder, without the append-only logs and the files made from them."""
-    logs = (".jsonl", ".tree", ".log")
-    paths = (path for path in folder.rglob("*") if path.is_file() and path.suffix not in logs and path.name != "lock")
-    return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
-
-
-def refused(code: int, *words: object) -> str:
-    """The cause that a command gives: the last line, and the only one that begins with "tapestry: "."""
-    done = run_as_process(*words)
-    lines = done.stderr.splitlines()
-    assert done.returncode == code, (done.returncode, done.stderr)
-    assert [line.startswith("tapestry: ") for line in lines] == [False] * (len(lines) - 1) + [True], done.stderr
-    assert "Traceback" not in done.stderr + done.stdout
-    return lines[-1]
-
-
-def refused_at_once(
-    code: int, *words: object, run: Callable[..., subprocess.CompletedProcess[str]] = run_as_process
-) -> str:
-    """The same for mistakes that are noticed before anything starts: nothing else is printed at all."""
-    done = run(*words)
-    assert (done.returncode, done.stdout, len(done.stderr.splitlines())) == (code, "", 1), done.stderr
-    assert done.stderr.startswith("tapestry: ")
-    return done.stderr
+PeerCommand = Callable[..., list[object]]
 
 
 @pytest.fixture
-def join(bootstrap: Bootstrap) -> str:
-    return bootstrap.start()
+def state(tmp_path: Path) -> Path:
+    """The peer's state folder, which does not exist yet."""
+    return tmp_path / "state"
 
 
 @pytest.fixture
-def peer_words(credentials: Credentials, join: str, tmp_path: Path) -> dict[str, object]:
-    """A command line that works."""
+def peer_command(credentials: Credentials, bootstrap: Bootstrap, state: Path) -> PeerCommand:
+    """A function that returns the arguments of a working `tapestry peer`, with the mistakes that it is given.
+
+    For example, `max_rounds=0` sets `--max-rounds 0`, and `passport=None` leaves out `--passport`.
+    """
     ada = credentials.of("ada")
-    return {
-        "--join": join,
-        "--data": ada.data,
-        "--identity": ada.identity,
-        "--passport": ada.passport,
-        "--state": tmp_path / "state",
-        "--listen": LOOPBACK,
+    working_options = {
+        "join": bootstrap.start(),
+        "data": ada.data,
+        "identity": ada.identity,
+        "passport": ada.passport,
+        "state": state,
+        "listen": LOOPBACK,
     }
 
+    def build(**changes: object) -> list[object]:
+        arguments: list[object] = ["peer"]
+        for name, value in (working_options | changes).items():
+            if value is not None:
+                arguments += [f"--{name.replace('_', '-')}", value]
+        return arguments
 
-def peer(words: dict[str, object], **changes: object) -> list[object]:
-    """The command line with some options changed; None leaves one out."""
-    changed = words | {f"--{key.replace('_', '-')}": value for key, value in changes.items()}
-    return ["peer", *(part for option, value in changed.items() if value is not None for part in (option, value))]
+    return build
 
 
-# --- what is noticed before anything is started -----------------------------------------------------------------------
+def error_of(arguments: list[object]) -> str:
+    """Run a command that must fail, and return its error message.
+
+    The message must be the last line on stderr, and the only one that begins with "tapestry: ".
+    """
+    result = run_as_process(*arguments)
+    assert result.returncode == FAILED, result.stderr
+    *earlier_lines, last_line = result.stderr.splitlines()
+    assert last_line.startswith("tapestry: "), result.stderr
+    assert not any(line.startswith("tapestry: ") for line in earlier_lines), result.stderr
+    assert "Traceback" not in result.stderr + result.stdout
+    return last_line
+
+
+def immediate_error_of(arguments: list[object], *, exit_code: int = FAILED, in_process: bool = False) -> str:
+    """Run a command that must fail before it starts anything, and return its error message, which is all it prints."""
+    result = run_in_process(*arguments) if in_process else run_as_process(*arguments)
+    assert result.returncode == exit_code, result.stderr
+    assert result.stdout == ""
+    assert len(result.stderr.splitlines()) == 1, result.stderr
+    assert result.stderr.startswith("tapestry: ")
+    return result.stderr
+
+
+# --- mistakes that are noticed before anything is started -------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("changes", "cause"),
+    ("mistake", "cause"),
     [
         ({"join": "not-a-multiaddr"}, "is not a multiaddr"),
         ({"join": "/ip4/127.0.0.1/tcp/1"}, "does not name the peer to join"),
@@ -96,115 +107,178 @@ def peer(words: dict[str, object], **changes: object) -> list[object]:
         ({"passport": "nowhere.json"}, "nowhere.json does not exist"),
         ({"max_rounds": 0}, "--max-rounds"),
         ({"max_rounds": "ten"}, "--max-rounds"),
-        ({"weave": 1}, "--weave"),
+        ({"weave": 1}, "--weave"),  # no such option
     ],
     ids=lambda value: str(value) if isinstance(value, dict) else "",
 )
 def test_wrong_usage_of_peer_is_refused_before_anything_starts(
-    peer_words: dict[str, object], changes: dict[str, object], cause: str
+    peer_command: PeerCommand, state: Path, mistake: dict[str, object], cause: str
 ) -> None:
-    assert cause in refused_at_once(WRONG_USAGE, *peer(peer_words, **changes), run=run_in_process)
-    assert not Path(str(peer_words["--state"])).exists()
+    error = immediate_error_of(peer_command(**mistake), exit_code=WRONG_USAGE, in_process=True)
+
+    assert cause in error
+    assert not state.exists()
 
 
-def test_unusable_data_is_refused(peer_words: dict[str, object], tmp_path: Path) -> None:
-    assert "provides no text of its own: give --data" in refused(FAILED, *peer(peer_words, data=None))
-    folder = tmp_path / "data"
-    folder.mkdir()
-    assert "policy.toml" in refused_at_once(FAILED, *peer(peer_words, data=folder))
-    folder.rmdir()
-    write_labelled_text(folder, "x")
-    (folder / "text.txt").rename(folder / "text.jsonl")
-    assert "has no label" in refused_at_once(FAILED, *peer(peer_words, data=folder))
-    (folder / "text.jsonl").unlink()
-    assert "holds no data" in refused_at_once(FAILED, *peer(peer_words, data=folder))
-    (folder / "policy.toml").write_text("version = 2\n")
-    refused_at_once(FAILED, *peer(peer_words, data=folder))
+def test_data_folder_without_a_policy_is_refused(peer_command: PeerCommand, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    data.mkdir()
+
+    assert "policy.toml" in immediate_error_of(peer_command(data=data))
 
 
-def test_unusable_identity_files_are_refused(peer_words: dict[str, object], tmp_path: Path) -> None:
+def test_file_that_the_policy_does_not_label_is_refused(peer_command: PeerCommand, tmp_path: Path) -> None:
+    data = write_labelled_text(tmp_path / "data", "x")
+    (data / "text.txt").rename(data / "text.jsonl")  # the policy labels only *.txt
+
+    assert "has no label" in immediate_error_of(peer_command(data=data))
+
+
+def test_data_folder_without_text_is_refused(peer_command: PeerCommand, tmp_path: Path) -> None:
+    data = write_labelled_text(tmp_path / "data", "x")
+    (data / "text.txt").unlink()
+    assert "holds no data" in immediate_error_of(peer_command(data=data))
+
+    # A policy that expects no data set does not help.
+    (data / "policy.toml").write_text("version = 2\n")
+    immediate_error_of(peer_command(data=data))
+
+
+def test_damaged_key_file_is_refused_and_kept(peer_command: PeerCommand, state: Path, tmp_path: Path) -> None:
     key = tmp_path / "key"
     key.write_bytes(b"garbage")
     key.chmod(0o600)
-    assert "not an Ed25519 key file" in refused_at_once(FAILED, *peer(peer_words, identity=key))
+
+    assert "not an Ed25519 key file" in immediate_error_of(peer_command(identity=key))
     assert key.read_bytes() == b"garbage"
-    Identity.generate().save(tmp_path / "open.key")
-    (tmp_path / "open.key").chmod(0o644)
-    assert "chmod 600" in refused_at_once(FAILED, *peer(peer_words, identity=tmp_path / "open.key"))
-    assert "is not a file" in refused_at_once(FAILED, *peer(peer_words, identity=tmp_path))
-    assert not Path(str(peer_words["--state"])).exists()
+    assert not state.exists()
 
 
-@pytest.mark.parametrize("words", [("weave",), ("peer", "--weave"), ("bootstrap",), ("passport", "issue")])
-def test_unknown_commands_and_options_point_to_the_help(words: tuple[str, ...]) -> None:
-    assert "--help" in refused_at_once(WRONG_USAGE, *words)
+def test_key_file_that_others_can_read_is_refused(peer_command: PeerCommand, state: Path, tmp_path: Path) -> None:
+    key = tmp_path / "key"
+    Identity.generate().save(key)
+    key.chmod(0o644)
+
+    assert "chmod 600" in immediate_error_of(peer_command(identity=key))
+    assert not state.exists()
 
 
-# --- what the node notices --------------------------------------------------------------------------------------------
+def test_folder_in_place_of_a_key_file_is_refused(peer_command: PeerCommand, state: Path, tmp_path: Path) -> None:
+    assert "is not a file" in immediate_error_of(peer_command(identity=tmp_path))
+    assert not state.exists()
 
 
-def test_dead_address_or_wrong_peer_id_is_reported_as_unreachable(peer_words: dict[str, object], join: str) -> None:
-    dead = f"/ip4/127.0.0.1/tcp/1/p2p/{NOBODY}"
-    assert f"cannot reach {dead}" in refused(FAILED, *peer(peer_words, join=dead))
-    somebody_else = join.rpartition("/")[0] + f"/{NOBODY}"
-    assert "cannot reach" in refused(FAILED, *peer(peer_words, join=somebody_else))
+@pytest.mark.parametrize("command", ["weave", "peer --weave", "bootstrap", "passport issue"])
+def test_unknown_or_incomplete_commands_point_to_the_help(command: str) -> None:
+    assert "--help" in immediate_error_of(list(command.split()), exit_code=WRONG_USAGE)
 
 
-def test_missing_foreign_expired_or_malformed_passport_is_refused(
-    peer_words: dict[str, object], credentials: Credentials, tmp_path: Path
+# --- mistakes that the node notices -----------------------------------------------------------------------------------
+
+
+def test_peer_without_data_is_refused_by_a_run_without_text(peer_command: PeerCommand) -> None:
+    assert "provides no text of its own: give --data" in error_of(peer_command(data=None))
+
+
+def test_dead_address_is_reported_as_unreachable(peer_command: PeerCommand) -> None:
+    dead_address = f"/ip4/127.0.0.1/tcp/1/p2p/{UNKNOWN_PEER_ID}"
+
+    assert f"cannot reach {dead_address}" in error_of(peer_command(join=dead_address))
+
+
+def test_address_with_a_wrong_peer_id_is_reported_as_unreachable(
+    peer_command: PeerCommand, bootstrap: Bootstrap
 ) -> None:
-    day_s = 86_400.0
-    assert "give --passport" in refused(FAILED, *peer(peer_words, passport=None))
-    foreign = credentials.passport("bo", tmp_path / "foreign")
-    assert "wrong peer" in refused(FAILED, *peer(peer_words, passport=foreign))
-    now_s = unix_s()
-    expired = credentials.passport("ada", tmp_path / "expired", now_s=now_s - 2 * day_s, expires_s=now_s - day_s)
-    assert "expired" in refused(FAILED, *peer(peer_words, passport=expired))
-    (tmp_path / "garbage").write_text("{}")
-    assert "passport" in refused(FAILED, *peer(peer_words, passport=tmp_path / "garbage"))
+    without_peer_id = bootstrap.start().rpartition("/")[0]
+
+    assert "cannot reach" in error_of(peer_command(join=f"{without_peer_id}/{UNKNOWN_PEER_ID}"))
 
 
-def test_run_with_another_id_than_requested_is_refused(peer_words: dict[str, object]) -> None:
-    assert "you asked for" in refused(FAILED, *peer(peer_words, run_id="0" * 64))
+def test_missing_passport_is_refused(peer_command: PeerCommand) -> None:
+    assert "give --passport" in error_of(peer_command(passport=None))
 
 
-def test_data_too_short_to_train_on_is_refused(peer_words: dict[str, object], tmp_path: Path) -> None:
-    folder = write_labelled_text(tmp_path / "data", "x")
-    (folder / "text.txt").write_text("short")
-    cause = refused(FAILED, *peer(peer_words, data=folder))
-    assert "all text together has 6 tokens; a training sequence needs 33" in cause
-
-
-def test_port_in_use_is_reported(
-    peer_words: dict[str, object], credentials: Credentials, bootstrap: Bootstrap, tmp_path: Path
+def test_passport_of_another_peer_is_refused(
+    peer_command: PeerCommand, credentials: Credentials, tmp_path: Path
 ) -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        listen = f"/ip4/127.0.0.1/tcp/{taken.getsockname()[1]}"
-        assert f"cannot listen on {listen}" in refused(FAILED, *peer(peer_words, listen=listen))
-        argv = ("bootstrap", "--charter", credentials.charter_path, "--state", tmp_path / "b", "--listen", listen)
-        assert f"cannot listen on {listen}" in refused(FAILED, *argv)
+    passport_of_bo = credentials.passport("bo", tmp_path / "passport")
+
+    assert "wrong peer" in error_of(peer_command(passport=passport_of_bo))
+
+
+def test_peer_is_refused_if_it_has_an_expired_passport(
+    peer_command: PeerCommand, credentials: Credentials, tmp_path: Path
+) -> None:
+    yesterday_s = unix_s() - DAY_S
+    passport = credentials.passport("ada", tmp_path / "old", now_s=yesterday_s - DAY_S, expires_s=yesterday_s)
+
+    assert "expired" in error_of(peer_command(passport=passport))
+
+
+def test_peer_is_refused_if_it_has_a_malformed_passport(peer_command: PeerCommand, tmp_path: Path) -> None:
+    garbage = tmp_path / "garbage"
+    garbage.write_text("{}")
+
+    assert "passport" in error_of(peer_command(passport=garbage))
+
+
+def test_run_with_another_id_than_requested_is_refused(peer_command: PeerCommand) -> None:
+    assert "you asked for" in error_of(peer_command(run_id="0" * 64))
+
+
+def test_data_too_short_to_train_on_is_refused(peer_command: PeerCommand, tmp_path: Path) -> None:
+    data = write_labelled_text(tmp_path / "data", "x")
+    (data / "text.txt").write_text("short")
+
+    error = error_of(peer_command(data=data))
+
+    # The text has five bytes and a separator. A sequence needs 32 tokens and the target of the last.
+    assert "all text together has 6 tokens; a training sequence needs 33" in error
+
+
+def test_port_in_use_is_reported(peer_command: PeerCommand, credentials: Credentials, tmp_path: Path) -> None:
+    with socket.socket() as other_program:
+        other_program.bind(("127.0.0.1", 0))
+        other_program.listen()
+        address = f"/ip4/127.0.0.1/tcp/{other_program.getsockname()[1]}"
+
+        peer_error = error_of(peer_command(listen=address))
+        bootstrap_error = error_of(bootstrap_command(credentials.charter_path, tmp_path, listen=address))
+
+    assert f"cannot listen on {address}" in peer_error
+    assert f"cannot listen on {address}" in bootstrap_error
 
 
 # --- state folders ----------------------------------------------------------------------------------------------------
 
 
-def test_state_folder_in_use_or_of_another_run_is_refused(
-    peer_words: dict[str, object], credentials: Credentials, tmp_path: Path
-) -> None:
-    state = tmp_path / "state"
+def read_files(folder: Path) -> dict[Path, bytes]:
+    """Return the content of every file below a folder, except the lock, the logs and the files made from logs."""
+    contents = {}
+    for path in folder.rglob("*"):
+        if path.is_file() and path.suffix not in (".jsonl", ".tree", ".log") and path.name != "lock":
+            contents[path] = path.read_bytes()
+    return contents
+
+
+def test_state_folder_in_use_is_refused(peer_command: PeerCommand, state: Path) -> None:
     state.mkdir()
     with (state / "lock").open("wb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        assert "another peer is using the state folder" in refused(FAILED, *peer(peer_words))
-    other = msgspec.structs.replace(
-        credentials.charter, run=msgspec.structs.replace(credentials.charter.run, name="other")
-    )
-    credentials.sign(other, state / "charter.toml")
-    before = contents(state)
-    assert "belongs to another run" in refused(FAILED, *peer(peer_words))
-    assert contents(state).items() >= before.items(), "nothing is overwritten"
+
+        assert "another peer is using the state folder" in error_of(peer_command())
+
+
+def test_state_folder_of_another_run_is_refused_and_kept(
+    peer_command: PeerCommand, credentials: Credentials, state: Path
+) -> None:
+    state.mkdir()
+    other_charter = replace(credentials.charter, run=replace(credentials.charter.run, name="other"))
+    credentials.sign(other_charter, state / "charter.toml")
+    files_before = read_files(state)
+
+    assert "belongs to another run" in error_of(peer_command())
+    assert read_files(state).items() >= files_before.items(), "nothing may be overwritten"
 
 
 @pytest.mark.parametrize(
@@ -216,71 +290,98 @@ def test_state_folder_in_use_or_of_another_run_is_refused(
     ],
 )
 def test_a_damaged_state_folder_is_refused_and_kept(
-    peer_words: dict[str, object], credentials: Credentials, tmp_path: Path, name: str, cause: str
+    peer_command: PeerCommand, credentials: Credentials, state: Path, name: str, cause: str
 ) -> None:
-    state = tmp_path / "state"
     state.mkdir()
     shutil.copy(credentials.charter_path, state / "charter.toml")
-    (state / name).write_bytes(b"\xffgarbage")
-    (state / name).chmod(0o600)
-    changes: dict[str, object] = {"identity": None} if name == "identity.key" else {}
-    assert cause in refused(FAILED, *peer(peer_words, **changes))
-    assert (state / name).read_bytes() == b"\xffgarbage"
+    damaged = state / name
+    damaged.write_bytes(b"\xffgarbage")
+    damaged.chmod(0o600)
+    # The key in the state folder is read only if the command names no other.
+    command = peer_command(identity=None) if name == "identity.key" else peer_command()
+
+    assert cause in error_of(command)
+    assert damaged.read_bytes() == b"\xffgarbage"
 
 
-def test_full_disk_is_reported_in_one_line(peer_words: dict[str, object]) -> None:
-    """A state folder on a tiny file system of its own. Its files stay, and one line names the cause."""
-    words = " ".join(f"'{word}'" for word in peer(peer_words))
-    state = peer_words["--state"]
+def error_on_tiny_disk(arguments: list[object], state: Path) -> str:
+    """Run a command that must fail with its state folder on a file system of 48 kB, and return its last line."""
+    command = shlex.join([sys.executable, "-m", "peers", *map(str, arguments)])
+    script = f"mkdir -p {state} && mount -t tmpfs -o size=48k none {state} && {command}"
+    result = subprocess.run(
+        ["unshare", "-rm", "sh", "-c", script],
+        capture_output=True,
+        text=True,
+        env=ENVIRONMENT,
+        timeout=120,
+        check=False,
+    )
+    assert result.returncode == FAILED, result.stderr
+    assert "Traceback" not in result.stderr, result.stderr
+    return result.stderr.splitlines()[-1]
+
+
+def test_full_disk_is_reported_in_one_line(peer_command: PeerCommand, state: Path) -> None:
     probe = subprocess.run(["unshare", "-rm", "mount", "-t", "tmpfs", "none", "/mnt"], capture_output=True, check=False)
     if probe.returncode != 0:
         pytest.skip("the kernel lets nobody mount in a namespace of their own here")
 
-    def said(more: str) -> str:
-        """The last line on standard error."""
-        script = (
-            f"mkdir -p {state} && mount -t tmpfs -o size=48k none {state} && {sys.executable} -m peers {words} {more}"
-        )
-        done = subprocess.run(
-            ["unshare", "-rm", "sh", "-c", script],
-            capture_output=True,
-            text=True,
-            env=ENVIRONMENT,
-            timeout=120,
-            check=False,
-        )
-        assert done.returncode == FAILED, done.stderr
-        assert "Traceback" not in done.stderr, done.stderr
-        return done.stderr.splitlines()[-1]
+    # The peer notices in advance that the disk is too small.
+    assert " of disk, and this machine has " in error_on_tiny_disk(peer_command(), state)
 
-    assert " of disk, and this machine has " in said("")
-    full = said("--anyway")
-    assert full.startswith("tapestry: cannot write")
-    assert "No space left on device" in full
+    # If it is told to start anyway, it fills the disk.
+    error = error_on_tiny_disk([*peer_command(), "--anyway"], state)
+    assert error.startswith("tapestry: cannot write")
+    assert "No space left on device" in error
 
 
-def test_unwritable_state_folder_is_reported(peer_words: dict[str, object], tmp_path: Path) -> None:
-    (tmp_path / "file").write_text("")
-    assert "cannot use the state folder" in refused(FAILED, *peer(peer_words, state=tmp_path / "file" / "state"))
+def test_unwritable_state_folder_is_reported(peer_command: PeerCommand, tmp_path: Path) -> None:
+    not_a_folder = tmp_path / "file"
+    not_a_folder.write_text("")
+
+    assert "cannot use the state folder" in error_of(peer_command(state=not_a_folder / "state"))
 
 
 # --- charters ---------------------------------------------------------------------------------------------------------
 
 
-def test_bootstrap_node_refuses_invalid_charters(credentials: Credentials, tmp_path: Path) -> None:
-    def refusal(charter: Path, code: int = FAILED) -> str:
-        return refused_at_once(code, "bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK)
+def bootstrap_command(charter: Path, folder: Path, listen: str = LOOPBACK) -> list[object]:
+    return ["bootstrap", "--charter", charter, "--state", folder / "server", "--listen", listen]
 
-    unsigned = tmp_path / "unsigned.toml"
-    files.write(unsigned, SignedCharter(charter=credentials.charter))
-    assert "signature" in refusal(unsigned)
-    run = msgspec.structs.replace(credentials.charter.run, created=1, expires=2)
-    assert "expired" in refusal(
-        credentials.sign(msgspec.structs.replace(credentials.charter, run=run), tmp_path / "old.toml")
-    )
-    (tmp_path / "garbage.toml").write_text("a charter?")
-    assert "not TOML" in refusal(tmp_path / "garbage.toml")
-    assert "does not exist" in refusal(tmp_path / "nowhere.toml", WRONG_USAGE)
+
+def charter_new_command(credentials: Credentials, config: Path) -> list[object]:
+    """Return the arguments that write the charter of a run with one member beside the model's `config`."""
+    arguments: list[object] = ["charter", "new", config.with_name("run.toml"), "--config", config, "--name", "x"]
+    arguments += ["--region", "eu=DE", "--member", f"ada={credentials.members['ada'].peer_id}"]
+    arguments += ["--founder", credentials.founder.peer_id, "--genesis", credentials.peers["ada"].peer_id]
+    return arguments
+
+
+def test_bootstrap_node_refuses_an_unsigned_charter(credentials: Credentials, tmp_path: Path) -> None:
+    charter = tmp_path / "charter.toml"
+    files.write(charter, SignedCharter(charter=credentials.charter))
+
+    assert "signature" in immediate_error_of(bootstrap_command(charter, tmp_path))
+
+
+def test_bootstrap_node_refuses_an_old_charter(credentials: Credentials, tmp_path: Path) -> None:
+    run_of_1970 = replace(credentials.charter.run, created=1, expires=2)
+    charter = credentials.sign(replace(credentials.charter, run=run_of_1970), tmp_path / "charter.toml")
+
+    assert "expired" in immediate_error_of(bootstrap_command(charter, tmp_path))
+
+
+def test_bootstrap_node_refuses_a_charter_that_is_not_toml(tmp_path: Path) -> None:
+    charter = tmp_path / "charter.toml"
+    charter.write_text("a charter?")
+
+    assert "not TOML" in immediate_error_of(bootstrap_command(charter, tmp_path))
+
+
+def test_bootstrap_node_refuses_a_missing_charter(tmp_path: Path) -> None:
+    command = bootstrap_command(tmp_path / "nowhere.toml", tmp_path)
+
+    assert "does not exist" in immediate_error_of(command, exit_code=WRONG_USAGE)
 
 
 @pytest.mark.parametrize(
@@ -290,38 +391,29 @@ def test_bootstrap_node_refuses_invalid_charters(credentials: Credentials, tmp_p
         (TINY_MODEL | {"model_type": "no-such-model"}, "transformers refuses the model config"),
         ({"vocab_size": 256}, "model_type"),
     ],
+    ids=["heads do not divide the width", "unknown type", "no type"],
 )
 def test_model_config_that_transformers_rejects_is_refused(
     credentials: Credentials, tmp_path: Path, config: dict[str, object], cause: str
 ) -> None:
-    (tmp_path / "model.json").write_text(json.dumps(config))
-    ada = credentials.members["ada"].peer_id
-    argv = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
-    argv += ["--founder", credentials.founder.peer_id, "--genesis", credentials.peers["ada"].peer_id]
-    assert cause in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *argv, run=run_in_process)
-    assert sorted(os.listdir(tmp_path)) == ["model.json"]
+    config_path = tmp_path / "model.json"
+    config_path.write_text(json.dumps(config))
+
+    assert cause in immediate_error_of(charter_new_command(credentials, config_path), in_process=True)
+    assert os.listdir(tmp_path) == ["model.json"]
 
 
 def test_impossible_weight_cap_is_refused(credentials: Credentials, tmp_path: Path) -> None:
-    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
-    ada = credentials.members["ada"].peer_id
-    argv = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
-    argv += [
-        "--founder",
-        credentials.founder.peer_id,
-        "--genesis",
-        credentials.peers["ada"].peer_id,
-        "--cap-percent",
-        50,
-    ]
-    assert "100 %" in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *argv)
-    assert sorted(os.listdir(tmp_path)) == ["model.json"]
+    """The only member cannot be limited to half of a round's weight."""
+    command = charter_new_command(credentials, write_model_config(tmp_path))
+
+    assert "100 %" in immediate_error_of([*command, "--cap-percent", 50])
+    assert os.listdir(tmp_path) == ["model.json"]
 
 
-def test_ctrl_c_ends_a_bootstrap_node_cleanly(credentials: Credentials, tmp_path: Path) -> None:
-    node = RunningCommand(
-        *("bootstrap", "--charter", credentials.charter_path, "--state", tmp_path / "b", "--listen", LOOPBACK),
-    )
-    wait_for("the bootstrap node", lambda: "Ctrl+C to stop" in node.stdout)
-    assert node.end(signal.SIGINT) == 0, node.stderr
-    assert "Traceback" not in node.stderr
+def test_ctrl_c_ends_a_bootstrap_node_cleanly(credentials: Credentials, cleanup: ExitStack, tmp_path: Path) -> None:
+    server = start_bootstrap(cleanup, tmp_path / "server", credentials.charter_path)
+    wait_for("the bootstrap node", lambda: "Ctrl+C to stop" in server.stdout)
+
+    assert server.end(signal.SIGINT) == 0, server.stderr
+    assert "Traceback" not in server.stderr

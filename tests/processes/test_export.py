@@ -1,7 +1,6 @@
-"""`tapestry export`, `sample` and `eval` beside the real processes of runs that `tapestry found` made."""
+"""Tests `tapestry export`, `sample` and `eval` on runs whose server and peers are real processes."""
 
 import signal
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -13,88 +12,104 @@ from swarm.identity.key import Identity
 from swarm.net.invite import decode
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from tests.command_line import tapestry
-from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, digests_by_round, wait_for_bootstrap
-from tests.processes.conftest import LOOPBACK
+from tests.processes.charters import issue_passport
+from tests.processes.commands import STAND_IN_TRAINER, Peer, digests_by_round, run_json, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
-from tests.unit.peers.tools.export.adopted_run import make_chat_model, tapestry_json
+from tests.processes.starting import start_bootstrap, start_peer
+from tests.unit.peers.tools.export.adopted_run import make_chat_model
+
+ADOPTED_MODEL = Path("loom")
+CHARTER = "run/charter.toml"
+FOUNDER_KEY = "run-founder.key"
 
 
-@pytest.fixture
-def stack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ExitStack]:
+@pytest.fixture(autouse=True)
+def temporary_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the current folder and the default state folders inside the test's own folder."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
-    with ExitStack() as ending:
-        yield ending
 
 
-def begin(stack: ExitStack, *more: str) -> str:
-    """Founds a run and starts its bootstrap node; returns the invite."""
-    model = make_chat_model(Path("loom"))
-    tapestry("found", "run", "--name", "x", "--adopt", model, "--sequence-length", 32, "--batch-size", 1, *more)
-    node = RunningCommand(
-        "bootstrap", "--charter", "run/charter.toml", "--state", "node", "--listen", LOOPBACK, "--json"
+def start_run(cleanup: ExitStack, *options: str) -> str:
+    """Found a run that adopts a small chat model, start its server, and return the invite."""
+    make_chat_model(ADOPTED_MODEL)
+    tapestry(
+        "found", "run", "--name", "x", "--adopt", ADOPTED_MODEL, "--sequence-length=32", "--batch-size=1", *options
     )
-    stack.callback(node.kill)
-    return wait_for_bootstrap(node)["invite"]
+    server = start_bootstrap(cleanup, Path("server"), CHARTER, "--json")
+    return wait_for_bootstrap(server)["invite"]
 
 
-def train(stack: ExitStack, invite: str, state: Path, *more: object) -> Peer:
+def start_trainer(cleanup: ExitStack, invite: str, state: Path, *options: object) -> Peer:
+    """Start a peer that trains on made-up text in the folder `data`."""
     data = write_labelled_text(Path("data").absolute(), "ada")
-    peer = Peer(state, "--join", decode(invite).addresses[0], "--listen", LOOPBACK, "--data", data, *more)
-    stack.callback(peer.kill)
-    return peer
+    return start_peer(cleanup, state, "--join", decode(invite).addresses[0], "--data", data, *options)
 
 
-def test_anybody_can_export_the_model_of_an_open_run(stack: ExitStack, tmp_path: Path) -> None:
-    invite = begin(stack, "--open")
-    before = tapestry_json("export", invite, "--out", "before")
-    assert before["round"] == 0
-    assert not before["warnings"]
+def test_anybody_can_export_the_model_of_an_open_run(cleanup: ExitStack, tmp_path: Path) -> None:
+    invite = start_run(cleanup, "--open")
+
+    # Before anybody has trained, the export is the adopted model.
+    untrained = run_json("export", invite, "--out", "untrained")
+    assert untrained["round"] == 0
+    assert not untrained["warnings"]
     for name in ("model.safetensors", "LICENSE", "tokenizer.json"):
-        assert Path("before", name).read_bytes() == Path("loom", name).read_bytes()
+        assert Path("untrained", name).read_bytes() == (ADOPTED_MODEL / name).read_bytes()
 
-    peer = train(stack, invite, tmp_path / "ada", "--jurisdiction", "DE")
+    # While a peer trains, the invite and its state folder both give a current, committed state.
+    peer = start_trainer(cleanup, invite, tmp_path / "ada", "--jurisdiction", "DE")
     peer.wait_for_round(3)
-    for name, source in (("by-invite", invite), ("by-folder", peer.state)):
-        reached = peer.round
-        made = tapestry_json("export", source, "--out", name)
-        peer.wait_for_round(made["round"] + 1)
-        assert made["round"] >= reached
-        assert digests_by_round(peer)[made["round"]] == {made["state_digest"]}
-    assert tapestry_json("sample", invite, "The river", "--max-tokens", 4)["tokens"]
-    Path("held.txt").write_text(Path("data/text.txt").read_text()[:500])
-    scores = tapestry_json("eval", invite, "--text", "held.txt")
+    for out, source in (("by-invite", invite), ("by-folder", peer.state)):
+        round_before_export = peer.round
+        exported = run_json("export", source, "--out", out)
+        peer.wait_for_round(exported["round"] + 1)
+        assert exported["round"] >= round_before_export
+        assert digests_by_round(peer)[exported["round"]] == {exported["state_digest"]}
+
+    # `sample` and `eval` take the invite too, and none of this disturbs the peer.
+    assert run_json("sample", invite, "The river", "--max-tokens", 4)["tokens"]
+    Path("excerpt.txt").write_text(Path("data/text.txt").read_text()[:500])
+    scores = run_json("eval", invite, "--text", "excerpt.txt")
     assert scores["loss"] < scores["round0"]["loss"]
     assert not peer.events_of(events.FrameRefused)
     assert not peer.events_of(events.PeerLost)
 
+    # After the peer has left, the latest round and round 0 are both still available.
     assert peer.end(signal.SIGTERM) == 0, peer.stderr
-    assert tapestry_json("eval", peer.state, "--text", "held.txt")["round0"] == scores["round0"]
-    assert tapestry_json("export", invite, "--out", "at-rest")["round"] >= peer.round
-    assert tapestry_json("export", invite, "--out", "late", "--round", 0)["state_digest"] == before["state_digest"]
-    stack.close()
+    assert run_json("eval", peer.state, "--text", "excerpt.txt")["round0"] == scores["round0"]
+    assert run_json("export", invite, "--out", "latest")["round"] >= peer.round
+    assert run_json("export", invite, "--out", "round-0", "--round", 0)["state_digest"] == untrained["state_digest"]
+
+    # Without the server, the export fails and leaves no folder behind.
+    cleanup.close()
     assert "nobody answers" in tapestry("export", invite, "--out", "never", code=1)
     assert not list(tmp_path.glob("*never*"))
 
 
-def test_a_members_run_needs_a_members_key_or_a_kept_passport(stack: ExitStack) -> None:
-    invite = begin(stack)
-    assert "give --identity" in tapestry("export", invite, "--out", "m", code=1)
+def test_a_members_run_needs_a_members_key_or_a_kept_passport(cleanup: ExitStack) -> None:
+    invite = start_run(cleanup)
+
+    # The export is refused without a key, and with a key that is not a member's.
+    assert "give --identity" in tapestry("export", invite, "--out", "refused", code=1)
     state = state_folder_for(decode(invite).run_id)
     state.mkdir(parents=True)
-    me = Identity.load_or_make(state / "identity.key").peer_id
-    assert f"{me} is none" in tapestry("export", invite, "--out", "m", "--identity", state / "identity.key", code=1)
-    tapestry(
-        *("passport", "issue", "--peer", me, "--charter", "run/charter.toml", "--identity", "run-founder.key"),
-        *("--jurisdiction", "DE", state / PASSPORT_NAME),
-    )
-    peer = train(stack, invite, state, "--passport", state / PASSPORT_NAME, *STAND_IN_TRAINER)
-    peer.wait_for_round(1)
-    assert tapestry_json("export", invite, "--out", "by-key", "--identity", "run-founder.key")["round"] >= 1
-    assert "is using its passport" in tapestry_json("export", invite, "--out", "beside")["warnings"][0]
+    peer_key = state / "identity.key"
+    peer_id = Identity.load_or_make(peer_key).peer_id
+    assert f"{peer_id} is none" in tapestry("export", invite, "--out", "refused", "--identity", peer_key, code=1)
 
+    # The founder is a member, so its key works.
+    passport = state / PASSPORT_NAME
+    issue_passport(passport, charter=CHARTER, member_key=FOUNDER_KEY, peer_id=peer_id, country="DE")
+    peer = start_trainer(cleanup, invite, state, "--passport", passport, *STAND_IN_TRAINER)
+    peer.wait_for_round(1)
+    assert run_json("export", invite, "--out", "by-key", "--identity", FOUNDER_KEY)["round"] >= 1
+
+    # Without a key, the command finds the run's default state folder, and warns while the peer is running.
+    assert "is using its passport" in run_json("export", invite, "--out", "beside")["warnings"][0]
+
+    # Once the peer has stopped, the export uses its passport, and records what it sends in the peer's ledger.
     assert peer.end(signal.SIGTERM) == 0, peer.stderr
-    entries = len(peer.ledger())
-    assert not tapestry_json("export", invite, "--out", "by-passport", "--round", 0)["warnings"]
-    assert len(peer.ledger()) > entries
+    entries_before = len(peer.ledger())
+    assert not run_json("export", invite, "--out", "by-passport", "--round", 0)["warnings"]
+    assert len(peer.ledger()) > entries_before
     tapestry("audit", "verify", state)

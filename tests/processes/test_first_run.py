@@ -1,4 +1,13 @@
-"""Runs the commands of docs/start/founder.md, and then those of volunteer.md in the founder's run."""
+"""Runs the commands of docs/start/founder.md, and those of docs/start/volunteer.md in the founder's run.
+
+`PageReader` runs a page's commands in order, including those that the test does not name.
+
+The founder's page writes some text and packs it, founds the open run "my run" on an adopted model, starts the server
+and joins. It then watches the run, writes its public page to site/, changes the learning rate and finishes the run.
+Finally it exports, scores and samples the model.
+
+The volunteer's page runs `doctor`, `join`, `status`, `export`, `sample`, `pause` and `resume`.
+"""
 
 import json
 import re
@@ -15,49 +24,64 @@ from tests.processes.conftest import LOOPBACK
 from tests.processes.page_reader import PageReader
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MODEL_ON_PAGE = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("real_model", [None, pytest.param("EleutherAI/pythia-14m", marks=LAB)], ids=["tiny", "real"])
 def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: str | None) -> None:
-    model = real_model or str(write_tiny_checkpoint("llama", tmp_path / "tiny"))
-    sizes = () if real_model else ("--sequence-length=32", "--batch-size=2", "--round-seconds=1")
-    with PageReader(START_PAGES / "founder.md", tmp_path, {MODEL: model}) as founder:
+    if real_model:
+        model = real_model
+        sizes = ()
+    else:
+        model = str(write_tiny_checkpoint("llama", tmp_path / "tiny"))
+        sizes = ("--sequence-length=32", "--batch-size=2", "--round-seconds=1")
+
+    with PageReader(START_PAGES / "founder.md", tmp_path, values={MODEL_ON_PAGE: model}) as founder:
+        # Found the run, answering the commands' questions, and let a volunteer take part.
         founder.answer("tapestry corpus pack", {"Licence": "PSF-2.0", "Label [": "open", "Language": "en"})
         founder.answer("tapestry found", {"How many machines": "1", "How many TFLOP/s": "cpu"}, *sizes)
         server = founder.bootstrap()
+        invite = founder.values["INVITE"]
         if not real_model:
-            volunteer_in(founder.values["INVITE"], tmp_path / "pc")
+            follow_volunteer_page(invite, home=tmp_path / "pc")
+
+        # Train and watch.
         peer = founder.join()
         peer.wait_for(events.FirstCounted)
         peer.wait_for_round(peer.round + 3)
         assert "only one peer votes" in server.stderr
         assert "my run" in founder.run("tapestry watch")
         founder.run("tapestry page")
-        assert founder.values["INVITE"] in Path("site/index.html").read_text()
+        assert invite in Path("site/index.html").read_text()
+
+        # Finish the run.
         founder.run("tapestry run finish")
         assert peer.end(limit_s=3 * LIMIT_S) == 0
         assert (peer.state / "final-model").is_dir()
-        scores = json.loads(founder.run("tapestry eval", "--max-tokens=4096", "--json"))
-        # `eval` finds round 0 by itself only for a model from the hub.
-        before = scores["round0"] if real_model else run_json("eval", model, "--text=held-out", "--max-tokens=4096")
-        assert scores["loss"] < before["loss"]
+
+        # The model has improved. `eval` finds the untrained model by itself only if that came from the hub.
+        trained = json.loads(founder.run("tapestry eval", "--max-tokens=4096", "--json"))
+        untrained = trained["round0"] if real_model else run_json("eval", model, "--text=held-out", "--max-tokens=4096")
+        assert trained["loss"] < untrained["loss"]
         assert founder.run("tapestry sample")
         assert server.end(signal.SIGINT) == 0
 
 
-def volunteer_in(invite: str, home: Path) -> None:
+def follow_volunteer_page(invite: str, home: Path) -> None:
     home.mkdir()
-    with PageReader(START_PAGES / "volunteer.md", home, {"INVITE": invite}) as volunteer:
+    with PageReader(START_PAGES / "volunteer.md", home, values={"INVITE": invite}) as volunteer:
         volunteer.run("tapestry doctor", "--listen", LOOPBACK)
         peer = volunteer.join()
         peer.wait_for(events.FirstCounted)
         assert "It trains on text that the run brings, and on none of yours." in peer.stdout
+
         peer.wait_for_round(peer.round + 2)
-        assert re.search(r"my run: .*\n  given so far: \d+ rounds? counted", volunteer.run("tapestry status"))
+        status = volunteer.run("tapestry status")
+        assert re.search(r"my run: .*\n  given so far: \d+ rounds? counted", status)
+
         volunteer.run("tapestry pause")
         wait_for("the pause", lambda: "paused: this machine is free" in peer.stdout)
         assert str(peer.state) in volunteer.run("tapestry resume")
-        wait_for("its return", lambda: len(peer.events_of(events.NodeStarted)) > 1)
+        wait_for("a second start of the node", lambda: len(peer.events_of(events.NodeStarted)) > 1)
         assert peer.end(signal.SIGINT) == 0

@@ -1,4 +1,14 @@
-"""The commands of docs/guides/frameworks.md, with two real peers for each of the Lightning, DPO and GRPO examples."""
+"""Runs the commands of docs/guides/frameworks.md, with two real peers each for Lightning, DPO and GRPO.
+
+`PageReader` runs the commands of the chosen sections in order, including those that a test does not name:
+
+- "Prepare" copies the example scripts into a new folder, and changes into it.
+- "Lightning" saves an untrained autoencoder as autoencoder.safetensors, founds a run on it and starts the server. It
+  starts `lightning_loop.py` for ada and for bo, finishes the run, and exports the model to autoencoder/.
+- "Data for DPO and GRPO" writes a toy task to ada-data/ and bo-data/: name the larger of two digits.
+- "DPO" and "GRPO" each found a LoRA run of the members ada and bo, and start the server. Both members join with the
+  example script as their trainer, and the adapter is exported to dpo-adapter/ or grpo-adapter/.
+"""
 
 import json
 import re
@@ -23,14 +33,21 @@ from tests.paths import ROOT
 from tests.processes.commands import Peer, RunningCommand, run_json, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.page_reader import PageReader
+from tests.processes.starting import start_bootstrap, start_script
 
 PAGE = ROOT / "docs/guides/frameworks.md"
-PAGE_MODEL = "EleutherAI/pythia-14m"
+MODEL_ON_PAGE = "EleutherAI/pythia-14m"
 MEMBERS = ("ada", "bo")
 ADAPTER_FILE = "adapter_model.safetensors"
+LOW_LOSS = 0.05
+"""A trained autoencoder's loss is below this."""
+
+# The sizes of the page's DPO and GRPO runs.
+ROUNDS = 6
 ROUND_STEPS = 10
 BATCH_SIZE = 4
 GROUP_SIZE = 8
+"""GRPO samples this many answers to each prompt."""
 SEQUENCE_TOKENS = 8
 """A toy prompt and its answer have this many words."""
 CHAT_TEMPLATE = (
@@ -46,51 +63,71 @@ def assert_same_weights(*files: Path) -> None:
 
 
 def test_the_tested_sections_have_all_commands_of_the_page() -> None:
-    assert runnable_commands(
-        PAGE, ("Prepare", "Lightning", "Data for DPO and GRPO", "DPO", "GRPO")
-    ) == runnable_commands(PAGE)
+    tested_sections = ("Prepare", "Lightning", "Data for DPO and GRPO", "DPO", "GRPO")
+
+    assert runnable_commands(PAGE, tested_sections) == runnable_commands(PAGE)
+
+
+# --- Lightning --------------------------------------------------------------------------------------------------------
 
 
 def printed_losses(script: RunningCommand) -> list[float]:
+    """Return the losses that a running `lightning_loop.py` has printed so far, one for each epoch."""
     assert script.is_running, script.stderr
     return [float(loss) for loss in re.findall(r"loss (\S+)\n", script.stdout)]
 
 
+def autoencoder_loss(weights: Path | str) -> Tensor:
+    """Return the loss of the example's autoencoder with these weights, on new data."""
+    example = runpy.run_path("lightning_loop.py")
+    model = example["Autoencoder"]()
+    load_model(model, weights)
+    return model.loss(example["draw_waves"](1000))
+
+
+def spoil_weights(checkpoint_path: Path) -> int:
+    """Overwrite the weights in a Lightning checkpoint with nonsense, and return the checkpoint's step."""
+    checkpoint = torch.load(checkpoint_path, weights_only=True)
+    for weights in checkpoint["state_dict"].values():
+        weights.fill_(100.0)
+    torch.save(checkpoint, checkpoint_path)
+    return checkpoint["global_step"]
+
+
 def test_lightning_peers_resume_and_end_with_the_exported_model(tmp_path: Path) -> None:
+    checkpoint_of_bo = Path("bo/lightning/last.ckpt")
     with PageReader(PAGE, tmp_path, sections=("Prepare", "Lightning")) as reader:
+        # Both peers train until the model is good.
         reader.run("tapestry found", "--round-seconds", 0.5)
         server = reader.bootstrap()
-        ada, bo = (reader.start("python lightning_loop.py INVITE", "--listen", LOOPBACK) for _ in MEMBERS)
+        ada = reader.start("python lightning_loop.py INVITE --state ada", "--listen", LOOPBACK)
+        bo = reader.start("python lightning_loop.py INVITE --state bo", "--listen", LOOPBACK)
         server.wait_for(events.RoundCommitted, lambda event: len(event.trained) == 2)
-        wait_for("a low loss", lambda: any(loss < 0.05 for loss in printed_losses(ada)))
-        assert bo.end(signal.SIGINT) == 0, bo.stderr
+        wait_for("a low loss", lambda: any(loss < LOW_LOSS for loss in printed_losses(ada)))
 
-        # If the checkpoint's weights were used after the restart, they would ruin the run's model.
-        checkpoint = torch.load("bo/lightning/last.ckpt", weights_only=True)
-        for weights in checkpoint["state_dict"].values():
-            weights.fill_(100.0)
-        torch.save(checkpoint, "bo/lightning/last.ckpt")
+        # After a restart, bo must take its step from the checkpoint, but its weights from the run.
+        assert bo.end(signal.SIGINT) == 0, bo.stderr
+        saved_step = spoil_weights(checkpoint_of_bo)
         bo = reader.restart(bo)
         wait_for("an epoch after the restart", lambda: bool(printed_losses(bo)))
-        assert f"starting at step {checkpoint['global_step']}," in bo.stdout
-        assert printed_losses(bo)[0] < 0.1
+        assert f"starting at step {saved_step}," in bo.stdout
+        assert printed_losses(bo)[0] < 2 * LOW_LOSS
 
+        # Both peers end with the exported model, which has learnt the task.
         reader.run("tapestry run finish")
         for process in (ada, bo, server):
             assert process.end() == 0, process.stderr
         reader.run("tapestry export")
-
         exported = Path("autoencoder/model.safetensors")
         assert_same_weights(exported, Path("ada.safetensors"), Path("bo.safetensors"))
-        resumed = torch.load("bo/lightning/last.ckpt", weights_only=True)
-        assert resumed["optimizer_states"][0]["state"][0]["step"] == resumed["global_step"] > checkpoint["global_step"]
-        example = runpy.run_path("lightning_loop.py")
-        model = example["Autoencoder"]()
-        waves = example["draw_waves"](1000)
-        load_model(model, "autoencoder.safetensors")
-        assert model.loss(waves) > 0.4
-        load_model(model, exported)
-        assert model.loss(waves) < 0.05
+        assert autoencoder_loss("autoencoder.safetensors") > 0.4, "the untrained model"
+        assert autoencoder_loss(exported) < LOW_LOSS
+
+        # Bo's optimizer has counted the steps from before the restart too.
+        final_checkpoint = torch.load(checkpoint_of_bo, weights_only=True)
+        optimizer_step = final_checkpoint["optimizer_states"][0]["state"][0]["step"]
+        assert optimizer_step == final_checkpoint["global_step"]
+        assert optimizer_step > saved_step
 
 
 VARIANT_SCRIPT = """
@@ -103,6 +140,7 @@ class Variant(example.Autoencoder):
 example.Autoencoder = Variant
 example.main()
 """
+"""The Lightning example with some of its methods replaced."""
 MANUAL_OPTIMIZATION = """
 automatic_optimization = False
 
@@ -131,35 +169,30 @@ def training_step(self, waves_BL):
 @LAB
 @pytest.mark.parametrize("variant", ["two optimizers", "scheduler"])
 def test_a_lightning_module_that_ends_by_epochs_hands_over_its_steps(variant: str, tmp_path: Path) -> None:
-    (two_optimizers,) = code_blocks(PAGE, "python")
+    (two_optimizers,) = code_blocks(PAGE, "python")  # the page's `configure_optimizers`
     methods = SCHEDULER if variant == "scheduler" else two_optimizers + MANUAL_OPTIMIZATION
+
     with PageReader(PAGE, tmp_path, sections=("Prepare",)) as reader:
-        reader.run("cd")
+        reader.run("cd out/frameworks")  # the section's last command
         Path("variant.py").write_text(VARIANT_SCRIPT.format(methods=textwrap.indent(methods, "    ")))
-        example = runpy.run_path("lightning_loop.py")
-        model = example["Autoencoder"]()
-        save_model(model, "first.safetensors")
+        untrained = runpy.run_path("lightning_loop.py")["Autoencoder"]()
+        save_model(untrained, "first.safetensors")
         run_json("found", "run", "--name", "run", "--open", "--adopt", "first.safetensors", "--round-seconds", 3)
-        server = RunningCommand("bootstrap", "--charter", "run/charter.toml", "--listen", LOOPBACK, "--json")
-        reader.callback(server.kill)
-        arguments = (
-            wait_for_bootstrap(server)["invite"],
-            "--state",
-            "ada",
-            "--listen",
-            LOOPBACK,
-            "--out",
-            "ada.safetensors",
-        )
+        invite = wait_for_bootstrap(start_bootstrap(reader, Path("server"), "run/charter.toml", "--json"))["invite"]
+
+        # The second start resumes after the first epoch. Each time, the run must end up with all of the script's steps.
+        options = ("--state", "ada", "--listen", LOOPBACK, "--out", "ada.safetensors")
         for epochs in (1, 2):
-            script = RunningCommand("variant.py", *arguments, "--epochs", epochs, command=(sys.executable,))
-            reader.callback(script.kill)
+            script = start_script(reader, (sys.executable, "variant.py"), invite, *options, "--epochs", epochs)
             assert script.end() == 0, script.stderr
             run_json("export", "ada", "--out", f"epoch-{epochs}")
             assert_same_weights(Path(f"epoch-{epochs}/model.safetensors"), Path("ada.safetensors"))
             assert script.stdout.count(": loss") == 2, "one epoch and the final line"
-        load_model(model, "ada.safetensors")
-        assert model.loss(example["draw_waves"](1000)) < 0.05
+
+        assert autoencoder_loss("ada.safetensors") < LOW_LOSS
+
+
+# --- DPO and GRPO with trl --------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -168,8 +201,9 @@ def tiny_model(tmp_path: Path) -> Path:
     words = ["<end>", "The", "larger", "of", "and", "is", *"0123456789"]
     tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, unk_token="<end>"))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+
     config = LlamaConfig(
-        vocab_size=256,  # the least that Tapestry supports
+        vocab_size=256,  # the smallest that Tapestry supports
         hidden_size=64,
         intermediate_size=64,
         num_hidden_layers=1,
@@ -185,6 +219,7 @@ def tiny_model(tmp_path: Path) -> Path:
         # One constant feature acts as a bias against the unused part of the vocabulary.
         model.model.embed_tokens.weight[:, 0] = 0.1
         model.lm_head.weight[len(words) :, 0] = -2.0
+
     folder = tmp_path / "tiny"
     model.save_pretrained(folder)
     wrapped = PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<end>", chat_template=CHAT_TEMPLATE)
@@ -192,92 +227,108 @@ def tiny_model(tmp_path: Path) -> Path:
     return folder
 
 
-def trl_reader(method: str, model: Path) -> PageReader:
-    return PageReader(PAGE, model.parent, {PAGE_MODEL: str(model)}, ("Prepare", "Data for DPO and GRPO", method))
+def follow_trl_section(method: str, model: Path) -> PageReader:
+    """Return a reader of the section "DPO" or "GRPO" and its preparations, with `model` in place of the page's."""
+    sections = ("Prepare", "Data for DPO and GRPO", method)
+    return PageReader(PAGE, model.parent, values={MODEL_ON_PAGE: str(model)}, sections=sections)
 
 
-def start_members(reader: PageReader, *more: str) -> list[Peer]:
-    """Founds the section's run, and starts its server and both peers. In `more`, NAME stands for the member."""
+def start_members(reader: PageReader, *options: str) -> list[Peer]:
+    """Found the section's run, and start its server and both peers. In `options`, NAME stands for the member."""
     reader.run("tapestry found", "--inner-lr", 0.003)
     server = reader.start_peer("tapestry bootstrap", "--state", "server", "--json")
     peers = []
     for name in MEMBERS:
         reader.values["INVITATION"] = wait_for_bootstrap(server)["invitations"][name]
-        options = [word.replace("NAME", name) for word in more]
-        peers.append(reader.start_peer("tapestry join", "--yes", *options))
+        own_options = [option.replace("NAME", name) for option in options]
+        peers.append(reader.start_peer("tapestry join", "--yes", *own_options))
     return peers
 
 
-def output_of(peer: Peer) -> str:
+def trainer_output(peer: Peer) -> str:
     return (peer.state / "trainer/output.log").read_text()
 
 
-def exported_adapter(reader: PageReader, peers: list[Peer], model: Path, folder: Path, rounds: int = 6) -> PeftModel:
-    """Waits for the peers' end, checks that both hold the exported adapter, and loads that through peft."""
+def finish_and_export(
+    reader: PageReader, peers: list[Peer], model: Path, export_folder: Path, rounds: int = ROUNDS
+) -> PeftModel:
+    """Wait until the peers have trained together for `rounds`, and check that both hold the exported adapter.
+
+    Returns:
+        The model with that adapter, as peft loads it.
+    """
     for peer in peers:
-        assert peer.end() == 0, peer.stderr + output_of(peer)
-        assert f"adapter of round {rounds}," in output_of(peer)
-        assert {len(event.trained) for event in peer.events_of(events.RoundCommitted)} == {2}
+        assert peer.end() == 0, peer.stderr + trainer_output(peer)
+        assert f"adapter of round {rounds}," in trainer_output(peer)
+        assert {len(event.trained) for event in peer.events_of(events.RoundCommitted)} == {len(MEMBERS)}
+
     reader.run("tapestry export")
-    assert_same_weights(folder / ADAPTER_FILE, *(peer.state / "shared-base" / ADAPTER_FILE for peer in peers))
-    return PeftModel.from_pretrained(LlamaForCausalLM.from_pretrained(model), folder)
+    adapters_of_peers = [peer.state / "shared-base" / ADAPTER_FILE for peer in peers]
+    assert_same_weights(export_folder / ADAPTER_FILE, *adapters_of_peers)
+    return PeftModel.from_pretrained(LlamaForCausalLM.from_pretrained(model), export_folder)
 
 
-def update_tokens(peers: list[Peer]) -> set[int]:
-    return {update.tokens for peer in peers for update in peer.events_of(events.UpdateReady)}
+def assert_tokens_per_update(peers: list[Peer], expected: int) -> None:
+    for peer in peers:
+        assert {update.tokens for update in peer.events_of(events.UpdateReady)} == {expected}
 
 
-def read_rows(path: str) -> list[dict[str, str]]:
+def read_rows(path: Path | str) -> list[dict[str, str]]:
     return [json.loads(line) for line in Path(path).read_text().splitlines()]
 
 
 @torch.no_grad()
 def log_probabilities(model: PeftModel, tokenizer_folder: Path, rows: list[dict[str, str]], column: str) -> Tensor:
-    """For each row, the log-probability that the digit in `column` follows the prompt."""
+    """Return, for each row, the log-probability that the digit in `column` follows the prompt."""
     tokenizer = AutoTokenizer.from_pretrained(tokenizer_folder)
     tokens_BL = torch.tensor([tokenizer.encode(f"{row['prompt']} {row[column]}") for row in rows])
     logits_BV = model(input_ids=tokens_BL[:, :-1]).logits[:, -1]
     return -nn.functional.cross_entropy(logits_BV, tokens_BL[:, -1], reduction="none")
 
 
+def preference_margins(model: PeftModel, tokenizer_folder: Path, pairs: list[dict[str, str]]) -> Tensor:
+    """Return, for each pair, by how many nats the model prefers the chosen answer to the rejected one."""
+    chosen = log_probabilities(model, tokenizer_folder, pairs, "chosen")
+    rejected = log_probabilities(model, tokenizer_folder, pairs, "rejected")
+    return chosen - rejected
+
+
 def test_dpo_peers_learn_both_members_preferences(tiny_model: Path) -> None:
-    with trl_reader("DPO", tiny_model) as reader:
+    with follow_trl_section("DPO", tiny_model) as reader:
         peers = start_members(reader)
-        model = exported_adapter(reader, peers, tiny_model, Path("dpo-adapter"))
-        # Both answers of a pair count, each with its prompt and its end token.
-        assert update_tokens(peers) == {ROUND_STEPS * BATCH_SIZE * 2 * (SEQUENCE_TOKENS + 1)}
+        model = finish_and_export(reader, peers, tiny_model, Path("dpo-adapter"))
 
-        def margins(pairs: list[dict[str, str]]) -> Tensor:
-            chosen = log_probabilities(model, tiny_model, pairs, "chosen")
-            return chosen - log_probabilities(model, tiny_model, pairs, "rejected")
-
+        tokens_per_pair = 2 * (SEQUENCE_TOKENS + 1)  # both answers count, each with its prompt and its end token
+        assert_tokens_per_update(peers, ROUND_STEPS * BATCH_SIZE * tokens_per_pair)
         for name in MEMBERS:
             pairs = read_rows(f"{name}-data/pairs.jsonl")
             with model.disable_adapter():
-                before = margins(pairs)
-            after = margins(pairs)
-            assert after.mean() > before.mean() + 3
-            assert (after > 0).float().mean() >= 0.75
+                margins_before = preference_margins(model, tiny_model, pairs)
+            margins_after = preference_margins(model, tiny_model, pairs)
+            share_preferring_chosen = (margins_after > 0).float().mean()
+            assert margins_after.mean() > margins_before.mean() + 3
+            assert share_preferring_chosen >= 0.75
 
 
 def test_grpo_peers_learn_both_members_answers(tiny_model: Path) -> None:
-    with trl_reader("GRPO", tiny_model) as reader:
+    with follow_trl_section("GRPO", tiny_model) as reader:
         peers = start_members(reader)
-        model = exported_adapter(reader, peers, tiny_model, Path("grpo-adapter"))
-        assert update_tokens(peers) == {ROUND_STEPS * BATCH_SIZE * GROUP_SIZE * SEQUENCE_TOKENS}
+        model = finish_and_export(reader, peers, tiny_model, Path("grpo-adapter"))
 
+        assert_tokens_per_update(peers, ROUND_STEPS * BATCH_SIZE * GROUP_SIZE * SEQUENCE_TOKENS)
         for name in MEMBERS:
             problems = read_rows(f"{name}-data/problems.jsonl")
             with model.disable_adapter():
-                before = log_probabilities(model, tiny_model, problems, "answer").exp().mean()
-            after = log_probabilities(model, tiny_model, problems, "answer").exp().mean()
-            assert before < 0.1 and after > 0.25, "the chance of sampling the right answer"
+                chance_before = log_probabilities(model, tiny_model, problems, "answer").exp().mean()
+            chance_after = log_probabilities(model, tiny_model, problems, "answer").exp().mean()
+            assert chance_before < 0.1
+            assert chance_after > 0.25
 
 
-def as_conversations(path: Path) -> None:
-    """Rewrites a toy file with lists of messages in place of strings."""
+def rewrite_as_conversations(path: Path) -> None:
+    """Rewrite a file of the toy task with lists of messages in place of strings."""
     roles = {"prompt": "user", "chosen": "assistant", "rejected": "assistant"}
-    rows = read_rows(str(path))
+    rows = read_rows(path)
     for row in rows:
         for column in row.keys() & roles.keys():
             row[column] = [{"role": roles[column], "content": row[column]}]
@@ -287,30 +338,35 @@ def as_conversations(path: Path) -> None:
 @LAB
 @pytest.mark.parametrize("method", ["DPO", "GRPO"])
 def test_peers_with_conversations_resume_with_the_same_reference(method: str, tiny_model: Path) -> None:
-    with trl_reader(method, tiny_model) as reader:
-        reader.run("python toy_rows.py bo-data")
+    with follow_trl_section(method, tiny_model) as reader:
+        reader.run("python toy_rows.py bo-data")  # the last command that writes data
         for path in Path().glob("*-data/*.jsonl"):
-            as_conversations(path)
-        first_peers = start_members(reader, "--max-rounds", "4")
-        for peer in first_peers:
-            assert peer.end() == 0, peer.stderr + output_of(peer)
-        peers = []
-        for peer in first_peers:
-            peers.append(Peer(peer.state, "--max-rounds", 6, command=peer.process.args, subcommand=None))
-            reader.callback(peers[-1].kill)
-        exported_adapter(reader, peers, tiny_model, Path(f"{method.lower()}-adapter"))
+            rewrite_as_conversations(path)
 
-        for peer in peers:
-            assert "after 60 steps" in output_of(peer)
-            # If trl had copied the resumed adapter as its reference, peft would have saved that copy too.
+        # Both peers stop after four rounds, and the same commands then train the remaining ones.
+        stopped_peers = start_members(reader, "--max-rounds", "4")
+        for peer in stopped_peers:
+            assert peer.end() == 0, peer.stderr + trainer_output(peer)
+        resumed_peers = []
+        for peer in stopped_peers:
+            resumed = Peer(peer.state, "--max-rounds", ROUNDS, command=peer.process.args, subcommand=None)
+            reader.callback(resumed.kill)
+            resumed_peers.append(resumed)
+        finish_and_export(reader, resumed_peers, tiny_model, Path(f"{method.lower()}-adapter"))
+
+        for peer in resumed_peers:
+            assert f"after {ROUNDS * ROUND_STEPS} steps" in trainer_output(peer)
+            # If trl had copied the resumed adapter as its reference model, peft would have saved that copy too.
             saved = peer.state / "shared-base"
             assert list(saved.rglob(ADAPTER_FILE)) == [saved / ADAPTER_FILE]
 
 
 @LAB
 def test_dpo_peers_that_end_by_epochs_hand_over_their_last_steps(tiny_model: Path) -> None:
-    with trl_reader("DPO", tiny_model) as reader:
-        peers = start_members(reader, "--trainer", "python trl_dpo.py NAME-data/pairs.jsonl")  # three epochs
-        exported_adapter(reader, peers, tiny_model, Path("dpo-adapter"), rounds=2)
+    """Without `--epochs` the script trains for three epochs, which are 15 steps or one and a half rounds."""
+    with follow_trl_section("DPO", tiny_model) as reader:
+        peers = start_members(reader, "--trainer", "python trl_dpo.py NAME-data/pairs.jsonl")
+        finish_and_export(reader, peers, tiny_model, Path("dpo-adapter"), rounds=2)
+
         for peer in peers:
-            assert [update.steps for update in peer.events_of(events.UpdateReady)] == [10, 5]
+            assert [update.steps for update in peer.events_of(events.UpdateReady)] == [ROUND_STEPS, 5]

@@ -1,8 +1,9 @@
-"""A peer of an adapter run gets the frozen weights from the bootstrap node or from its own disk, and trains."""
+"""Tests how real peers and commands get the frozen weights of a run that trains only a LoRA adapter.
 
-import json
+The weights come from the bootstrap node, or from a local folder given with `--adopt`.
+"""
+
 import shutil
-from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -16,91 +17,124 @@ from swarm import events
 from swarm.charter import files
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
-from tests.processes.commands import Peer, RunningCommand, wait_for
-from tests.processes.conftest import LOOPBACK
+from tests.processes.charters import SHORT_ROUNDS
+from tests.processes.commands import Peer, run_json, unwrap, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
+from tests.processes.starting import start_bootstrap, start_peer
 from tests.unit.corpora.frozen_weights import flip_first_bit
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
-Start = Callable[..., Peer]
+ROUNDS = 2
+
+
+class AdapterRun:
+    """An open run that trains an adapter on the checkpoint in the folder `model`."""
+
+    def __init__(self, folder: Path, cleanup: ExitStack) -> None:
+        self._folder = folder
+        self._cleanup = cleanup
+        self._text = write_labelled_text(folder / "text", "ada")
+        self.model = write_llama_checkpoint(folder / "model")
+        tapestry("found", folder / "run", "--name", "x", "--open", "--adopt", self.model, "--lora", 4, *SHORT_ROUNDS)
+        self.charter = folder / "run/charter.toml"
+
+    def move_model(self) -> Path:
+        """Move the checkpoint away from where `found` saw it, so that a process finds it only through `--adopt`."""
+        return self.model.rename(self._folder / "moved")
+
+    def start_server(self, *options: object) -> Peer:
+        return start_bootstrap(self._cleanup, self._folder / "server", self.charter, "--json", *options)
+
+    def start_peer(self, server: Peer, *options: object) -> Peer:
+        joining = ("--join", wait_for_bootstrap(server)["join"], "--jurisdiction", "DE")
+        training = ("--data", self._text, "--max-rounds", ROUNDS)
+        return start_peer(self._cleanup, self._folder / "state", *joining, *training, *options)
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    """Founds a run on the folder `model`. Starts its bootstrap node with some options, and a peer with others."""
-    text = write_labelled_text(tmp_path / "text", "ada")
-    model = write_llama_checkpoint(tmp_path / "model")
-    small = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
-    tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, "--lora", 4, *small)
-
-    def start(of_node: tuple[object, ...] = (), of_peer: tuple[object, ...] = ()) -> Peer:
-        credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
-        node = RunningCommand("bootstrap", *credentials, "--listen", LOOPBACK, "--json", *of_node)
-        stack.callback(node.kill)
-        wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-        argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
-        peer = Peer(tmp_path / "state", *argv, "--data", text, "--max-rounds", 2, *of_peer)
-        stack.callback(peer.kill)
-        return peer
-
-    with ExitStack() as stack:
-        yield start
+def run(cleanup: ExitStack, tmp_path: Path) -> AdapterRun:
+    return AdapterRun(tmp_path, cleanup)
 
 
 @LONG
-def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(start: Start, tmp_path: Path) -> None:
-    peer = start(of_peer=("--frozen", "nf4"))
+def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(run: AdapterRun) -> None:
+    server = run.start_server()
+
+    peer = run.start_peer(server, "--frozen", "nf4")
+
     assert peer.end() == 0, peer.stderr
-    assert peer.round == 2, peer.stderr
+    assert peer.round == ROUNDS, peer.stderr
     assert peer.events_of(events.TrainerSetUp)[0].reason.startswith("frozen weights in NF4;")
-    assert "kernels" not in peer.stderr + "".join(each.read_text() for each in peer.state.rglob(OUTPUT))
     assert peer.events_of(events.UpdateReady)[0].steps > 0
+    trainer_output = "".join(log.read_text() for log in peer.state.rglob(OUTPUT))
+    assert "kernels" not in peer.stderr + trainer_output, "no library may complain about missing kernels"
+
+    # Both keep the frozen weights in their state folders, and the peer has saved the run's adapter.
     model = files.read(peer.state / "charter.toml").charter.model
-    for state in (peer.state, tmp_path / "b"):
+    for state in (peer.state, server.state):
         assert frozen_of(state, model) == state / "frozen"
-    assert is_adapter_of(peer.state / "shared-base", model, verify_base(peer.state, None).base_N)
+    latest = verify_base(peer.state, None)
+    assert is_adapter_of(peer.state / "shared-base", model, latest.base_N)
 
 
 @LAB
-def test_adopted_weights_are_linked_and_never_used_as_initial_weights(start: Start, tmp_path: Path) -> None:
-    moved = (tmp_path / "model").rename(tmp_path / "moved")
-    peer = start(("--plain",), ("--adopt", moved))
+def test_adopted_weights_are_linked_and_never_used_as_initial_weights(run: AdapterRun) -> None:
+    moved_model = run.move_model()
+    server = run.start_server("--plain")
+
+    peer = run.start_peer(server, "--adopt", moved_model)
+
     assert peer.end() == 0, peer.stderr
-    assert peer.round == 2, peer.stderr
-    assert "taking the first weights" not in peer.stdout + peer.stderr
-    assert not (tmp_path / "b/frozen").exists()
+    assert peer.round == ROUNDS, peer.stderr
+    assert "taking the first weights" not in peer.output
+    assert not (server.state / "frozen").exists()
     assert not any("come from" in note.text and "frozen" in note.text for note in peer.events_of(events.Note))
     assert peer.events_of(events.CharterReady)[0].trust == "first use"
 
 
 @LAB
-def test_wrong_adopted_weights_stop_the_peer_and_the_bootstrap_node(start: Start, tmp_path: Path) -> None:
-    flip_first_bit(changed := min(shutil.copytree(tmp_path / "model", tmp_path / "other").glob("*.safetensors")))
-    expected = f"{changed} has other content than the charter's"
-    peer = start((), ("--adopt", changed.parent))
+def test_wrong_adopted_weights_stop_the_peer_and_the_bootstrap_node(
+    run: AdapterRun, cleanup: ExitStack, tmp_path: Path
+) -> None:
+    damaged_model = shutil.copytree(run.model, tmp_path / "other")
+    damaged_file = min(damaged_model.glob("*.safetensors"))
+    flip_first_bit(damaged_file)
+    expected_error = f"{damaged_file} has other content than the charter's"
+
+    peer = run.start_peer(run.start_server(), "--adopt", damaged_model)
     assert peer.end() == 1
-    assert expected in " ".join(peer.stderr.split())
-    credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "c", "--anyway")
-    node = RunningCommand("bootstrap", *credentials, "--listen", LOOPBACK, "--adopt", changed.parent)
-    assert node.end() == 1
-    assert expected in " ".join(node.stderr.split())
+    assert expected_error in unwrap(peer.stderr)
+
+    second_server = start_bootstrap(cleanup, tmp_path / "second", run.charter, "--anyway", "--adopt", damaged_model)
+    assert second_server.end() == 1
+    assert expected_error in unwrap(second_server.stderr)
 
 
 @LAB
 def test_a_command_gets_the_weights_from_a_plain_node_through_the_invite(
-    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: AdapterRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    start(("--plain", "--adopt", (tmp_path / "model").rename(tmp_path / "moved")), ("--no-trainer",)).kill()
-    invite = (tmp_path / "b/invite").read_text()
+    cache = tmp_path / "cache/tapestry/frozen"
+    server = run.start_server("--plain", "--adopt", run.move_model())
+    wait_for_bootstrap(server)
+    invite = (server.state / "invite").read_text()
+
+    # Exporting only the adapter needs no frozen weights.
     tapestry("export", invite, "--out", tmp_path / "adapter", "--format", "peft", "--round", 0)
-    assert not (tmp_path / "cache/tapestry/frozen").exists()
+    assert not cache.exists()
+
+    # Sampling downloads them into the cache.
     tapestry("sample", invite, "The river", "--round", 0)
-    (kept,) = (tmp_path / "cache/tapestry/frozen").glob("*/config.json")
-    kept.unlink()
+    (cached_config,) = cache.glob("*/config.json")
+
+    # Exporting the merged model downloads whatever the cache lacks.
+    cached_config.unlink()
     tapestry("export", invite, "--out", tmp_path / "merged", "--round", 0)
-    assert kept.exists()
+    assert cached_config.exists()
     assert list((tmp_path / "merged").glob("*.safetensors"))
+
+    # The adapter is untrained, so the merged model is as good as the original.
     (tmp_path / "held.txt").write_text("The old river holds a small bright stone.")
-    scored = json.loads(tapestry("eval", tmp_path / "merged", "--text", tmp_path / "held.txt", "--json"))
-    assert scored["loss"] == pytest.approx(scored["round0"]["loss"], rel=1e-3)
+    scores = run_json("eval", tmp_path / "merged", "--text", tmp_path / "held.txt")
+    assert scores["loss"] == pytest.approx(scores["round0"]["loss"], rel=1e-3)

@@ -1,6 +1,11 @@
-"""Tests changing rules while real peers run: one document admits a member, and another revokes its peer."""
+"""Tests changing a run's rules while real peers run.
+
+An amendment is a signed change of the charter, and a revocation withdraws a passport. A node picks up either from the
+folder `governance` in its state folder, and passes it on to the others. Each amendment begins a new epoch of the rules.
+"""
 
 import json
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from swarm import events
@@ -13,83 +18,93 @@ from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from tests.governing import change_charter, make_amendment, make_revocation
 from tests.lab.screens.swarm import Dashboard
-from tests.processes.commands import run_as_process, wait_for
+from tests.processes.commands import digests_by_round, run_as_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import DAY_S, Credentials
 
 
-def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(tmp_path: Path) -> None:
-    credentials = Credentials(tmp_path / "papers")
+def members_by_peer(dashboard: Dashboard) -> dict[str, str]:
+    return {row.peer: row.member for row in dashboard.view().peers}
+
+
+def shows_region(dashboard: Dashboard, name: str) -> bool:
+    run = dashboard.view().run
+    return run is not None and name in run.regions
+
+
+def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(cleanup: ExitStack, tmp_path: Path) -> None:
+    credentials = Credentials(tmp_path / "credentials")
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-    fleet = Fleet(credentials, bootstrap, tmp_path / "crew", stand_ins=credentials.peers)
-    members = list(credentials.members.values())
-    di = Identity.generate()
-    genesis = Rules.genesis(credentials.charter)
-    try:
-        fleet.start_all()
-        with_di = (*credentials.charter.members, Member(name="di", key=di.peer_id))
-        admits = make_amendment(genesis, members, members=with_di, reason="di joins the consortium")
-        (fleet["ada"].state / "governance" / "di joins.json").write_bytes(admits)
-        for name in credentials.members:
-            fleet[name].wait_for(events.RulesInForce, lambda event: event.epoch == 1)
-        fleet["cy"].wait_for_round(fleet["cy"].round + 1)
+    cleanup.callback(bootstrap.kill)
+    fleet = Fleet(credentials, bootstrap, tmp_path / "fleet", stand_ins=credentials.peers)
+    cleanup.callback(fleet.end)
+    fleet.start_all()
+    first_peers = [fleet[name] for name in credentials.members]
 
-        # dee learns them through the bootstrap node, which has the founding charter and got the amendment.
-        dee = credentials.peers["dee"].peer_id
-        charter = apply_document(genesis, admits).charter
-        of_di = passports.issue(di, charter, dee, "DE", charter.run.expires, unix_s(), run=credentials.run_id)
-        path = tmp_path / "di.passport"
-        write_document(path, passports.encode(of_di), PassportError)
-        newcomer = fleet.start("dee", "--passport", path)
-        newcomer.wait_for(events.RoundCommitted, lambda event: dee in event.contributors)
-        assert newcomer.events_of(events.NodeStarted)[-1].member == "di"
-        shown = Dashboard(bootstrap.start())
-        try:
-            wait_for("a stranger's page", lambda: (dee, "di") in {(row.peer, row.member) for row in shown.view().peers})
-        finally:
-            shown.close()
+    # All members sign an amendment that adds the member "di", and it is given to one peer.
+    new_member = Identity.generate()
+    first_rules = Rules.genesis(credentials.charter)
+    signers = list(credentials.members.values())
+    members = (*credentials.charter.members, Member(name="di", key=new_member.peer_id))
+    admission = make_amendment(first_rules, signers, members=members, reason="di joins the consortium")
+    (fleet["ada"].state / "governance" / "di joins.json").write_bytes(admission)
+    for peer in first_peers:
+        peer.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
+    fleet["cy"].wait_for_round(fleet["cy"].round + 1)
 
-        gone = make_revocation(credentials.run_id, di.peer_id, [di], passport=passports.digest(of_di))
-        (fleet["bo"].state / "governance" / "stolen.json").write_bytes(gone)
-        assert newcomer.end() == 1
-        assert "no longer admits this peer (revoked)" in newcomer.stderr
-        assert newcomer.stderr.count("\n") <= 2
-        latest_round = max(fleet[name].round for name in credentials.members) + 2
-        for name in credentials.members:
-            fleet[name].wait_for_round(latest_round)
-        rounds = {name: fleet[name].events_of(events.RoundCommitted) for name in credentials.members}
-        assert all(dee not in found[-1].peers for found in rounds.values())
-        assert (
-            len({event.state_digest for found in rounds.values() for event in found if event.round == latest_round})
-            == 1
-        )
-    finally:
-        fleet.end()
-        bootstrap.kill()
+    # The new member's peer joins. It learns the amendment from the bootstrap node, which got it from the others.
+    newcomer_id = credentials.peers["dee"].peer_id
+    charter = apply_document(first_rules, admission).charter
+    passport = passports.issue(
+        new_member, charter, newcomer_id, "DE", charter.run.expires, unix_s(), run=credentials.run_id
+    )
+    passport_path = tmp_path / "di.passport"
+    write_document(passport_path, passports.encode(passport), PassportError)
+    newcomer = fleet.start("dee", "--passport", passport_path)
+    newcomer.wait_for_updates_of([newcomer_id])
+    assert newcomer.events_of(events.NodeStarted)[-1].member == "di"
+    with closing(Dashboard(bootstrap.start())) as dashboard:
+        wait_for("the newcomer on a stranger's dashboard", lambda: members_by_peer(dashboard).get(newcomer_id) == "di")
+
+    # The member revokes that passport, which ends the peer with a short message.
+    revoked = make_revocation(credentials.run_id, new_member.peer_id, [new_member], passport=passports.digest(passport))
+    (fleet["bo"].state / "governance" / "stolen.json").write_bytes(revoked)
+    assert newcomer.end() == 1
+    assert "no longer admits this peer (revoked)" in newcomer.stderr
+    assert newcomer.stderr.count("\n") <= 2
+
+    # The others continue without it, and agree on the state.
+    later_round = max(peer.round for peer in first_peers) + 2
+    for peer in first_peers:
+        peer.wait_for_round(later_round)
+        assert newcomer_id not in peer.events_of(events.RoundCommitted)[-1].peers
+    assert len(digests_by_round(*first_peers)[later_round]) == 1
 
 
-def test_doctor_and_dashboard_respect_an_extended_expiry(tmp_path: Path) -> None:
-    credentials = Credentials(tmp_path / "papers")
-    created = credentials.charter.run.created
-    credentials.charter = change_charter(credentials.charter, run={"expires": created + 5})
+def test_doctor_and_dashboard_respect_an_extended_expiry(cleanup: ExitStack, tmp_path: Path) -> None:
+    # The founding charter has expired already, because `Credentials` dates it ten seconds back.
+    credentials = Credentials(tmp_path / "credentials")
+    created_s = credentials.charter.run.created
+    credentials.charter = change_charter(credentials.charter, run={"expires": created_s + 5})
     credentials.sign(credentials.charter, credentials.charter_path)
-    africa = Region(name="africa", jurisdictions=("KE",))
-    amended = {"run": {"expires": created + DAY_S}, "regions": (*credentials.charter.regions, africa)}
-    extends = make_amendment(Rules.genesis(credentials.charter), list(credentials.members.values()), **amended)
+
+    # The bootstrap node has an amendment that extends the run. Its new region shows when a dashboard has applied it.
+    regions = (*credentials.charter.regions, Region(name="africa", jurisdictions=("KE",)))
+    signers = list(credentials.members.values())
+    extension = make_amendment(
+        Rules.genesis(credentials.charter), signers, run={"expires": created_s + DAY_S}, regions=regions
+    )
     governance = tmp_path / "bootstrap" / "governance"
     governance.mkdir(parents=True)
-    (governance / "longer.json").write_bytes(extends)
+    (governance / "longer.json").write_bytes(extension)
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-    try:
-        join = bootstrap.start()
-        done = run_as_process("doctor", "--join", join, "--listen", LOOPBACK, "--json")
-        findings = {one["check"]: one["verdict"] for one in json.loads(done.stdout)["findings"]}
-        assert findings["charter"] == "good"
-        shown = Dashboard(join)
-        try:
-            wait_for("the amended charter", lambda: (run := shown.view().run) is not None and "africa" in run.regions)
-            assert not any("the run is over" in remark for remark in shown.view().remarks)
-        finally:
-            shown.close()
-    finally:
-        bootstrap.kill()
+    cleanup.callback(bootstrap.kill)
+    address = bootstrap.start()
+
+    doctor = run_as_process("doctor", "--join", address, "--listen", LOOPBACK, "--json")
+    verdicts = {finding["check"]: finding["verdict"] for finding in json.loads(doctor.stdout)["findings"]}
+    assert verdicts["charter"] == "good"
+
+    with closing(Dashboard(address)) as dashboard:
+        wait_for("the amended charter", lambda: shows_region(dashboard, "africa"))
+        assert not any("the run is over" in remark for remark in dashboard.view().remarks)

@@ -1,4 +1,4 @@
-"""A peer or a bootstrap node whose terminal is closed, as when an SSH connection drops, stops as after Ctrl+C."""
+"""Tests that a peer or bootstrap node stops cleanly when its terminal is closed, as when an SSH connection drops."""
 
 import os
 import pty
@@ -12,51 +12,57 @@ from tests.processes.commands import STAND_IN_TRAINER, Peer, run_in_process, run
 from tests.processes.conftest import LOOPBACK
 from tests.processes.founded_run import FoundedRun
 
+EN_DASH = "\u2013"
 
-def close_terminal_after(kind: type[events.Event], state: Path, command: str, *words: object) -> Peer:
-    """Starts a command in a terminal, and closes that once the event has happened."""
 
-    def has_happened() -> bool:
-        with suppress(BlockingIOError):
-            os.read(controller, 65_536)  # a full terminal would block the peer
-        assert peer.is_running
-        return bool(peer.events_of(kind))
-
+def assert_stops_on_hang_up(state: Path, subcommand: str, *options: object, after: type[events.Event]) -> None:
+    """Start a command in a terminal, close that once the event `after` has happened, and check for a clean stop."""
     controller, terminal = pty.openpty()
     os.set_blocking(controller, False)
     with ExitStack() as stack:
         stack.callback(os.close, terminal)
-        peer = Peer(state, *words, "--listen", LOOPBACK, subcommand=command, terminal_fd=terminal)
+        peer = Peer(state, *options, "--listen", LOOPBACK, subcommand=subcommand, terminal_fd=terminal)
         stack.callback(peer.kill)
-        wait_for(kind.__name__, has_happened)
+
+        def has_happened() -> bool:
+            with suppress(BlockingIOError):
+                os.read(controller, 65_536)  # a full terminal would block the peer
+            assert peer.is_running
+            return bool(peer.events_of(after))
+
+        wait_for(after.__name__, has_happened)
         os.close(controller)
         os.killpg(peer.pid, signal.SIGHUP)  # a shell passes the hang-up on to all processes of its job
+
         assert peer.end() == 0
         assert peer.events_of(events.NodeStopped)
-    return peer
 
 
-def test_a_closed_terminal_stops_a_peer_cleanly(tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        run = FoundedRun(tmp_path, stack)
-        run.bootstrap("--plain")
-        argv = (run.invite, "--yes", "--data", tmp_path / "data", *STAND_IN_TRAINER)
-        close_terminal_after(events.FirstCounted, tmp_path / "ada", "join", *argv)
+def test_a_closed_terminal_stops_a_peer_cleanly(cleanup: ExitStack, tmp_path: Path) -> None:
+    run = FoundedRun(tmp_path, cleanup)
+    run.bootstrap("--plain")
+    options = (run.invite, "--yes", "--data", run.data, *STAND_IN_TRAINER)
+
+    assert_stops_on_hang_up(tmp_path / "ada", "join", *options, after=events.FirstCounted)
 
 
-def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(tmp_path: Path) -> None:
-    charter = tmp_path / "run" / "charter.toml"
-    with ExitStack() as stack:
-        run = FoundedRun(tmp_path, stack)
-        close_terminal_after(events.VotersChanged, tmp_path / "server", "bootstrap", "--charter", charter)
-        run.bootstrap()
-        halves = run.invite[:60], run.invite[60:]
-        watched = run_in_process("watch", "--once", *halves)
-        assert watched.stdout.startswith("x · round"), watched.stderr
-        assert "\nWaiting · Tokens 0 (" in watched.stdout, "the figures of the page"
-        assert run_json("invite", "--charter", charter, "--address", *halves)["invite"] == run.invite
+def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(
+    cleanup: ExitStack, tmp_path: Path
+) -> None:
+    run = FoundedRun(tmp_path, cleanup)
+    assert_stops_on_hang_up(tmp_path / "server", "bootstrap", "--charter", run.charter, after=events.VotersChanged)
+    run.bootstrap()  # on the same state folder
 
-        hour = datetime.now().hour
-        paused = run.join("ada", "--no-trainer", "--hours", f"{(hour + 3) % 24} \u2013 {(hour + 5) % 24}")
-        wait_for("the rest", lambda: "resting until" in paused.stdout)
-        assert paused.end(signal.SIGINT) == 0, paused.stderr
+    # Commands accept an invite that a line break has split in two.
+    split_invite = (run.invite[:60], run.invite[60:])
+    watch = run_in_process("watch", "--once", *split_invite)
+    assert watch.stdout.startswith("x · round"), watch.stderr  # the run's name is "x"
+    assert "\nWaiting · Tokens 0 (" in watch.stdout
+    assert run_json("invite", "--charter", run.charter, "--address", *split_invite)["invite"] == run.invite
+
+    # A peer that joins outside its working hours waits for them, and can be stopped meanwhile.
+    hour = datetime.now().hour
+    later_hours = f"{(hour + 3) % 24} {EN_DASH} {(hour + 5) % 24}"
+    waiting_peer = run.join("ada", "--no-trainer", "--hours", later_hours)
+    wait_for("the pause", lambda: "resting until" in waiting_peer.stdout)
+    assert waiting_peer.end(signal.SIGINT) == 0, waiting_peer.stderr

@@ -1,4 +1,9 @@
-"""Tests hole punching in the network lab: two peers behind different NATs connect directly, or give up in time."""
+"""Tests hole punching in the network lab: two peers behind different NATs connect directly, or give up in time.
+
+The opener and the answerer exchange their public addresses over a relayed stream, and then dial each other at once.
+The result is a lane, which is a stream on a direct TCP connection. On a lossy link, a lane spreads its data over
+several parallel connections, called stripes. A silent router drops unexpected packets instead of refusing them.
+"""
 
 import asyncio
 import os
@@ -9,7 +14,6 @@ from contextlib import suppress
 import pytest
 
 from benchmarks.wan import lab, namespace
-from benchmarks.wan.lab import Lab
 from benchmarks.wan.topology import Host, Topology, host_outer
 from swarm.identity.peer_id import PeerId
 from swarm.net.nat import punch
@@ -20,165 +24,165 @@ from swarm.versioning import serialization
 from tests.processes.namespace_support import refusal_expected_where_impossible
 from tests.unit.net.lossy_link import lossy  # noqa: F401
 
-_RATE_BPS = 50_000_000
+# The two hosts, by their index in the lab.
 OPENER = 0
 ANSWERER = 1
-NAMES = (PeerId("opener"), PeerId("answerer"))
-LIMIT_S = 0.5
-WORDS = os.urandom(1_000_000)
+PEER_IDS = {OPENER: PeerId("opener"), ANSWERER: PeerId("answerer")}
+PUBLIC_IPS = {host: str(host_outer(host)) for host in (OPENER, ANSWERER)}
+PAYLOAD = os.urandom(1_000_000)
 
 
-class Arranging:
-    """A stream between two threads, as a relay would carry it."""
+class RelayedStream:
+    """One end of a stream between two threads, which stands in for a stream through a relay."""
 
     def __init__(self, remote: PeerId) -> None:
         self.remote = remote
         self.loop = asyncio.get_running_loop()
         self.inbox: asyncio.Queue[bytes] = asyncio.Queue()
         self.in_use = asyncio.Lock()
-        self.other: Arranging | None = None
+        self.other_end: RelayedStream | None = None
 
     def find_host(self) -> str:
         return ""
 
     async def send(self, frame: bytes) -> None:
-        assert self.other is not None
-        self.other.loop.call_soon_threadsafe(self.other.inbox.put_nowait, frame)
+        assert self.other_end is not None
+        self.other_end.loop.call_soon_threadsafe(self.other_end.inbox.put_nowait, frame)
 
     async def receive(self, max_bytes: int) -> bytes:
         return await self.inbox.get()
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
-        raise AssertionError("two frames need no pace")
+        raise AssertionError("exchanging two addresses needs no rate limit")
 
     def close(self) -> None:
         if self.in_use.locked():
             self.in_use.release()
 
-    async def again(self) -> "Arranging":
+    async def open(self) -> "RelayedStream":
+        """Return this stream as if it were a new one, as soon as its previous user has closed it."""
         await self.in_use.acquire()
         return self
 
 
-Work = Callable[[Lanes, Arranging], Awaitable[None]]
+Side = Callable[[Lanes, RelayedStream], Awaitable[None]]
 
 
-def both(built: Lab, opener: Work, answerer: Work) -> None:
-    """Runs each side in a thread of its own, inside its host."""
-    ends: list[Arranging | None] = [None, None]
-    ready = threading.Barrier(2)
-    failed: list[BaseException] = []
+def run_behind_two_nats(opener: Side, answerer: Side, *, silent: bool = True, round_trip_s: float = 0.04) -> None:
+    """Build two hosts behind NATs, and run each side in its own thread inside its host. Raise the first failure."""
+    stream_ends: dict[int, RelayedStream] = {}
+    both_ends_exist = threading.Barrier(2)
+    errors: list[BaseException] = []
 
-    def side(host: int, work: Work) -> None:
-        async def main() -> None:
-            lanes = Lanes()
-            mine = ends[host] = Arranging(NAMES[1 - host])
-            ready.wait()
-            mine.other = ends[1 - host]
-            try:
-                await work(lanes, mine)
-            finally:
-                await lanes.close()
-
+    async def run_side(host: int, side: Side) -> None:
+        other_host = ANSWERER if host == OPENER else OPENER
+        lanes = Lanes()
+        stream_ends[host] = RelayedStream(PEER_IDS[other_host])
+        both_ends_exist.wait()
+        stream_ends[host].other_end = stream_ends[other_host]
         try:
-            namespace.enter_path(built.namespace_of(host))
-            asyncio.run(main())
+            await side(lanes, stream_ends[host])
+        finally:
+            await lanes.close()
+
+    def run_in_host(network: lab.Lab, host: int, side: Side) -> None:
+        try:
+            namespace.enter_path(network.namespace_of(host))
+            asyncio.run(run_side(host, side))
         except (AssertionError, OSError, StreamLostError, TimeoutError) as error:
-            failed.append(error)
+            errors.append(error)
 
-    threads = [threading.Thread(target=side, args=each) for each in ((OPENER, opener), (ANSWERER, answerer))]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if failed:
-        raise failed[0]
-    assert all(ends), "a side did not begin"
+    host_behind_nat = Host(rate_bps=50_000_000, nat=True, silent=silent)
+    topology = Topology(hosts=(host_behind_nat, host_behind_nat), round_trip_s=round_trip_s)
+    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as network:
+        threads = [
+            threading.Thread(target=run_in_host, args=(network, OPENER, opener)),
+            threading.Thread(target=run_in_host, args=(network, ANSWERER, answerer)),
+        ]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        if errors:
+            raise errors[0]
+        assert len(stream_ends) == 2, "a side did not begin"
 
 
-@pytest.mark.parametrize("silent", [True, False])
+@pytest.mark.parametrize("silent", [True, False], ids=["silent routers", "refusing routers"])
 def test_hole_punching_opens_a_lane_through_both_routers(silent: bool) -> None:
-    host = Host(rate_bps=_RATE_BPS, nat=True, silent=silent)
-    seen = [str(host_outer(index)) for index in (OPENER, ANSWERER)]
-
-    async def opener(lanes: Lanes, arranging: Arranging) -> None:
-        lane = await open_lane(lanes, arranging.again, seen[OPENER])
-        await lane.send(WORDS)
-        assert await lane.receive(100) == b"thanks"
+    async def opener(lanes: Lanes, relayed: RelayedStream) -> None:
+        lane = await open_lane(lanes, relayed.open, PUBLIC_IPS[OPENER])
+        await lane.send(PAYLOAD)
+        assert await lane.receive(max_bytes=100) == b"thanks"
         lane.close()
         await lane.done
-        again = lanes.reuse_idle(NAMES[ANSWERER])
-        assert again is not None, "the connection carries the next stream too"
-        await again.send(WORDS)
-        assert await again.receive(100) == b"thanks"
-        again.close()
-        await again.done
 
-    async def answerer(lanes: Lanes, arranging: Stream) -> None:
-        served: asyncio.Queue[PeerId] = asyncio.Queue()
+        second_lane = lanes.reuse_idle(PEER_IDS[ANSWERER])
+        assert second_lane is not None, "the same connection must carry the next stream too"
+        await second_lane.send(PAYLOAD)
+        assert await second_lane.receive(max_bytes=100) == b"thanks"
+        second_lane.close()
+        await second_lane.done
 
-        async def take(stream: Stream) -> None:
-            assert await stream.receive(len(WORDS)) == WORDS
+    async def answerer(lanes: Lanes, relayed: Stream) -> None:
+        senders: asyncio.Queue[PeerId] = asyncio.Queue()
+
+        async def acknowledge(stream: Stream) -> None:
+            assert await stream.receive(len(PAYLOAD)) == PAYLOAD
             await stream.send(b"thanks")
-            await served.put(stream.remote)
+            await senders.put(stream.remote)
 
-        lanes.serve(take)
-        await give_lane(lanes, arranging, seen[ANSWERER])
-        assert [await served.get(), await served.get()] == [NAMES[OPENER]] * 2
-        await asyncio.wait(lanes._tasks, timeout=1.0)
+        lanes.serve(acknowledge)
+        await give_lane(lanes, relayed, PUBLIC_IPS[ANSWERER])
+        assert await senders.get() == PEER_IDS[OPENER]
+        assert await senders.get() == PEER_IDS[OPENER]
+        await asyncio.wait(lanes._tasks, timeout=1.0)  # lets the last answer leave
 
-    topology = Topology(hosts=(host, host), round_trip_s=0.04)
-    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as built:
-        both(built, opener, answerer)
+    run_behind_two_nats(opener, answerer, silent=silent)
 
 
 @pytest.mark.usefixtures("lossy")
 def test_lane_on_a_lossy_link_punches_parallel_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.net.tcp.lanes._MAX_DIALLED_STRIPES", 3)
+    stripes = 3
+    monkeypatch.setattr("swarm.net.tcp.lanes._MAX_DIALLED_STRIPES", stripes)
     monkeypatch.setattr(punch, "PUNCH_LIMIT_S", 30.0)
-    host = Host(rate_bps=_RATE_BPS, nat=True, silent=True)
-    frame = WORDS[:100_000]
+    frame = PAYLOAD[:100_000]
 
-    async def opener(lanes: Lanes, arranging: Arranging) -> None:
-        lane = await open_lane(lanes, arranging.again, str(host_outer(OPENER)))
-        striped = 0
+    async def opener(lanes: Lanes, relayed: RelayedStream) -> None:
+        lane = await open_lane(lanes, relayed.open, PUBLIC_IPS[OPENER])
+        echoes_with_all_stripes = 0
         async with asyncio.timeout(20):
-            while striped < 2:
+            while echoes_with_all_stripes < 2:
                 await lane.send(frame)
                 assert await lane.receive(len(frame)) == frame
-                striped += len(lane._connection.stripes.open) == 3
+                if len(lane._connection.stripes.open) == stripes:
+                    echoes_with_all_stripes += 1
 
-    async def answerer(lanes: Lanes, arranging: Stream) -> None:
+    async def answerer(lanes: Lanes, relayed: Stream) -> None:
         async def echo(stream: Stream) -> None:
             with suppress(StreamLostError):
                 while True:
                     await stream.send(bytes(await stream.receive(len(frame))))
 
         lanes.serve(echo)
-        for _ in range(4):
-            await give_lane(lanes, arranging, str(host_outer(ANSWERER)))
+        for _ in range(1 + stripes):  # the lane's own connection and each stripe need a hole of their own
+            await give_lane(lanes, relayed, PUBLIC_IPS[ANSWERER])
         await asyncio.wait(lanes._tasks, timeout=20)
 
-    topology = Topology(hosts=(host, host), round_trip_s=0.04)
-    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as built:
-        both(built, opener, answerer)
+    run_behind_two_nats(opener, answerer)
 
 
 def test_hole_punching_gives_up_if_the_other_side_does_not_dial(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(punch, "PUNCH_LIMIT_S", LIMIT_S)
-    host = Host(rate_bps=_RATE_BPS, nat=True, silent=True)
+    monkeypatch.setattr(punch, "PUNCH_LIMIT_S", 0.5)
 
-    async def opener(lanes: Lanes, arranging: Arranging) -> None:
+    async def opener(lanes: Lanes, relayed: RelayedStream) -> None:
         with pytest.raises(StreamLostError, match="no direct connection"):
-            await open_lane(lanes, arranging.again, str(host_outer(OPENER)))
+            await open_lane(lanes, relayed.open, PUBLIC_IPS[OPENER])
 
-    async def answerer(lanes: Lanes, arranging: Stream) -> None:
-        await punch._receive_address(arranging)
-        here = Punch(str(host_outer(ANSWERER)), 40_000, lanes.ticket_for(NAMES[OPENER], ()))
-        await arranging.send(serialization.to_msgpack(here))
+    async def answerer_that_never_dials(lanes: Lanes, relayed: Stream) -> None:
+        await punch._receive_address(relayed)
+        unused_port = 40_000
+        own_address = Punch(PUBLIC_IPS[ANSWERER], unused_port, lanes.ticket_for(PEER_IDS[OPENER], ()))
+        await relayed.send(serialization.to_msgpack(own_address))
 
-    with (
-        refusal_expected_where_impossible(nat=True),
-        lab.start_lab(Topology(hosts=(host, host), round_trip_s=0.01)) as built,
-    ):
-        both(built, opener, answerer)
+    run_behind_two_nats(opener, answerer_that_never_dials, round_trip_s=0.01)

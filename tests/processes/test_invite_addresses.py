@@ -1,65 +1,50 @@
-"""Tests the invite of a real bootstrap node, and host names in place of IP addresses."""
+"""Tests which addresses a real bootstrap node puts into its invite, and host names in place of IP addresses."""
 
-import json
+from contextlib import ExitStack
 from pathlib import Path
 
 from swarm import events
 from swarm.net.invite import Invite, decode
-from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, wait_for
-from tests.processes.conftest import LOOPBACK
+from tests.processes.commands import STAND_IN_TRAINER, Peer, wait_for_bootstrap
 from tests.processes.credentials import Credentials
+from tests.processes.starting import start_bootstrap, start_peer
 
 
-def _bootstrap(credentials: Credentials, folder: Path, *words: str) -> RunningCommand:
-    node = RunningCommand("bootstrap", "--charter", credentials.charter_path, "--state", folder, *words, "--json")
-    wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-    return node
+def test_loopback_invite_works_and_warns_that_it_is_local_only(
+    credentials: Credentials, cleanup: ExitStack, tmp_path: Path
+) -> None:
+    server = start_bootstrap(cleanup, tmp_path / "server", credentials.charter_path, "--json")
+    report = wait_for_bootstrap(server)
+
+    assert decode(report["invite"]) == Invite(credentials.run_id, (report["join"],))
+    assert "only this machine can join with this invite" in server.stderr
 
 
-def test_loopback_invite_works_and_warns_that_it_is_local_only(credentials: Credentials, tmp_path: Path) -> None:
-    node = _bootstrap(credentials, tmp_path / "b", "--listen", LOOPBACK)
-    try:
-        printed = json.loads(node.stdout)
-        assert decode(printed["invite"]) == Invite(credentials.run_id, (printed["join"],))
-        assert "only this machine can join with this invite" in node.stderr
-    finally:
-        node.kill()
+def test_announced_names_replace_the_machines_own_addresses(
+    credentials: Credentials, cleanup: ExitStack, tmp_path: Path
+) -> None:
+    options = ("--announce", "example.org:443", "--json")
+    server = start_bootstrap(cleanup, tmp_path / "server", credentials.charter_path, *options)
+    report = wait_for_bootstrap(server)
+
+    assert report["join"].startswith("/dns/example.org/tcp/443/p2p/")
+    assert decode(report["invite"]).addresses == (report["join"],)
+    assert server.stderr == ""
 
 
-def test_announced_names_replace_the_machines_own_addresses(credentials: Credentials, tmp_path: Path) -> None:
-    node = _bootstrap(credentials, tmp_path / "b", "--listen", LOOPBACK, "--announce", "example.org:443")
-    try:
-        printed = json.loads(node.stdout)
-        assert printed["join"].startswith("/dns/example.org/tcp/443/p2p/")
-        assert decode(printed["invite"]).addresses == (printed["join"],)
-        assert node.stderr == ""
-    finally:
-        node.kill()
+def test_a_peer_joins_through_the_name_that_another_one_announces(
+    credentials: Credentials, cleanup: ExitStack, tmp_path: Path
+) -> None:
+    def start(name: str, *options: str) -> Peer:
+        peer = start_peer(cleanup, tmp_path / name, *options, *STAND_IN_TRAINER, *credentials.of(name).options())
+        peer.wait_for(events.NodeStarted)
+        return peer
 
+    server = start_bootstrap(cleanup, tmp_path / "server", credentials.charter_path, "--json")
+    ada = start("ada", "--join", wait_for_bootstrap(server)["join"], "--announce", "localhost")
+    assert ada.address.startswith("/dns/localhost/tcp/")
+    assert ada.address.endswith(ada.id)
 
-def test_a_peer_joins_through_the_name_that_another_one_announces(credentials: Credentials, tmp_path: Path) -> None:
-    started = [_bootstrap(credentials, tmp_path / "b", "--listen", LOOPBACK)]
+    bo = start("bo", "--join", ada.address)
 
-    def peer(name: str, join: str, *words: str) -> Peer:
-        one = Peer(
-            tmp_path / name,
-            "--join",
-            join,
-            "--listen",
-            LOOPBACK,
-            *STAND_IN_TRAINER,
-            *words,
-            *credentials.of(name).options(),
-        )
-        started.append(one)
-        one.wait_for(events.NodeStarted)
-        return one
-
-    try:
-        ada = peer("ada", json.loads(started[0].stdout)["join"], "--announce", "localhost")
-        assert ada.address.startswith("/dns/localhost/tcp/")
-        assert ada.address.endswith(ada.id)
-        assert peer("bo", ada.address).wait_for(events.Reachable).how == "direct"
-    finally:
-        for each in started:
-            each.kill()
+    assert bo.wait_for(events.Reachable).how == "direct"

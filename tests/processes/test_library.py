@@ -1,4 +1,4 @@
-"""Library use by real processes: the scripts in examples/, with a charter made by a user's commands."""
+"""Tests users' own training loops, which call `swarm.join`, as real processes. Most are the scripts in examples/."""
 
 import re
 import runpy
@@ -6,6 +6,7 @@ import signal
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
 
@@ -15,225 +16,254 @@ from safetensors.torch import load_file
 import swarm
 from swarm import events
 from swarm.charter import files, passport, signing
-from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
 from tests.pages import START_PAGES
-from tests.processes.commands import LIMIT_S, RunningCommand, run_in_process, run_json, wait_for
+from tests.processes.charters import new_key
+from tests.processes.commands import (
+    LIMIT_S,
+    TORCHRUN_TWO_RANKS,
+    RunningCommand,
+    arguments_of,
+    run_in_process,
+    run_json,
+    wait_for,
+    wait_for_address,
+)
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
+from tests.processes.examples import FSDP_EXAMPLE, PLAIN_PYTORCH_EXAMPLE, VISION_EXAMPLE
 from tests.processes.page_reader import PageReader
-from tests.processes.vision_example import VISION
+from tests.processes.starting import start_bootstrap, start_script
 
-EXAMPLE = str(Path(__file__).parents[2] / "examples" / "plain_pytorch.py")
-FSDP_EXAMPLE = str(Path(__file__).parents[2] / "examples" / "fsdp.py")
-PLAIN = (sys.executable, EXAMPLE)
-TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", FSDP_EXAMPLE)
-ROUNDS = 4
+PLAIN_LOOP = (sys.executable, PLAIN_PYTORCH_EXAMPLE)
+FSDP_LOOP = (*TORCHRUN_TWO_RANKS, FSDP_EXAMPLE)
+ROUND_STEPS = 3
 
 
-def _found(place: Path, *more: object, admission: Sequence[object] = ("--open",), genesis: int = 2) -> Path:
-    """A run for the example's model."""
-    model = place / "untrained.safetensors"
-    charter = place / "run.toml"
-    with patch("sys.argv", [EXAMPLE, "--save-model", str(model)]):
-        runpy.run_path(EXAMPLE, run_name="__main__")
-    for name in ("founder", "peer0", "peer1"):
-        Identity.generate().save(place / f"{name}.key")
-    argv = ["--adopt", model, *admission, "--name", "regression", "--region", "eu=DE", "--min-contributors", 1]
-    argv += ["--founder", Identity.load(place / "founder.key").peer_id, "--inner-steps", 3, *more]
-    for number in range(genesis):
-        argv += ["--genesis", Identity.load(place / f"peer{number}.key").peer_id]
-    run_json("charter", "new", charter, *argv)
-    run_json("charter", "sign", charter, "--identity", place / "founder.key")
-    return charter
+class ExampleRun:
+    """A run named "regression" for the model of examples/plain_pytorch.py, with its server running."""
 
+    def __init__(
+        self, folder: Path, cleanup: ExitStack, *options: object, peers: Sequence[str] = ("ada", "bo")
+    ) -> None:
+        """Write a charter with these genesis peers and further `options` of `tapestry charter new`."""
+        self.folder = folder
+        self._cleanup = cleanup
+        self.untrained = folder / "untrained.safetensors"
+        with patch("sys.argv", [PLAIN_PYTORCH_EXAMPLE, "--save-model", str(self.untrained)]):
+            runpy.run_path(PLAIN_PYTORCH_EXAMPLE, run_name="__main__")
 
-@pytest.mark.parametrize(("mode", "other"), [("diloco", TORCHRUN), ("gradient", PLAIN)], ids=["fsdp", "gradient"])
-def test_two_loops_end_with_the_same_shared_base(tmp_path: Path, mode: str, other: Sequence[str]) -> None:
-    """Two FSDP ranks under torchrun are one peer."""
-    outer = ["--outer", "adamw", "--outer-lr", 0.01] if mode == "gradient" else []
-    charter = _found(tmp_path, "--mode", mode, *outer)
-    bootstrap = RunningCommand(
-        "bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK
-    )
-    try:
-        wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
-        join = bootstrap.stdout.splitlines()[0]
-        loops = [
-            RunningCommand(
-                # The second peer fetches its charter.
-                *(("--charter", charter) if number == 0 else ()),
-                *("--bootstrap", join, "--identity", tmp_path / f"peer{number}.key"),
-                *("--state", tmp_path / f"state{number}", "--listen", LOOPBACK, "--rounds", ROUNDS),
-                *("--out", tmp_path / f"out{number}.safetensors"),
-                command=command,
-            )
-            for number, command in enumerate((other, (*PLAIN, "--seed", "1")))
+        self.charter = folder / "run.toml"
+        arguments: list[object] = ["--adopt", self.untrained, "--name", "regression", "--region", "eu=DE"]
+        arguments += [
+            "--min-contributors",
+            1,
+            "--inner-steps",
+            ROUND_STEPS,
+            "--founder",
+            new_key(folder / "founder.key"),
         ]
-        for loop in loops:
-            assert loop.end() == 0, loop.stderr
-            assert f"Shared Base of round {ROUNDS}" in loop.stdout
-    finally:
-        bootstrap.process.kill()
-        bootstrap.end()
-    untrained = load_file(tmp_path / "untrained.safetensors")
-    first, second = (load_file(tmp_path / f"out{number}.safetensors") for number in range(2))
-    assert first.keys() == second.keys() == untrained.keys()
+        for name in peers:
+            arguments += ["--genesis", new_key(folder / f"{name}.key")]
+        run_json("charter", "new", self.charter, *arguments, *options)
+        run_json("charter", "sign", self.charter, "--identity", folder / "founder.key")
+        self.address = wait_for_address(start_bootstrap(cleanup, folder / "bootstrap", self.charter))
+
+    def start_example(self, name: str, command: Sequence[str], *options: object) -> RunningCommand:
+        """Start an example script as the peer `name`."""
+        arguments: list[object] = ["--bootstrap", self.address, "--listen", LOOPBACK, "--state", self.folder / name]
+        arguments += ["--identity", self.folder / f"{name}.key", "--out", self.folder / f"{name}.safetensors"]
+        return start_script(self._cleanup, command, *arguments, *options)
+
+    def final_weights(self, name: str) -> dict:
+        """Return the weights that a peer's script has saved at its end."""
+        return load_file(self.folder / f"{name}.safetensors")
+
+
+@pytest.mark.parametrize(
+    ("loop_of_ada", "charter_options"),
+    [
+        pytest.param(FSDP_LOOP, ("--mode", "diloco"), id="fsdp"),  # its two ranks are one peer
+        pytest.param(PLAIN_LOOP, ("--mode", "gradient", "--outer", "adamw", "--outer-lr", 0.01), id="gradient"),
+    ],
+)
+def test_two_loops_end_with_the_same_shared_base(
+    cleanup: ExitStack, tmp_path: Path, loop_of_ada: Sequence[str], charter_options: Sequence[object]
+) -> None:
+    rounds = 4
+    run = ExampleRun(tmp_path, cleanup, "--open", *charter_options)
+
+    ada = run.start_example("ada", loop_of_ada, "--rounds", rounds, "--charter", run.charter)
+    bo = run.start_example("bo", PLAIN_LOOP, "--rounds", rounds, "--seed", 1)  # it fetches the charter
+
+    for loop in (ada, bo):
+        assert loop.end() == 0, loop.stderr
+        assert f"Shared Base of round {rounds}" in loop.stdout
+    untrained = load_file(run.untrained)
+    weights_of_ada = run.final_weights("ada")
+    weights_of_bo = run.final_weights("bo")
+    assert weights_of_ada.keys() == weights_of_bo.keys() == untrained.keys()
     for name in untrained:
-        assert first[name].equal(second[name]), name
-        assert not first[name].equal(untrained[name]), name
+        assert weights_of_ada[name].equal(weights_of_bo[name]), name
+        assert not weights_of_ada[name].equal(untrained[name]), name
 
 
-SHORT_LOOP = """
+FIXED_STEPS_LOOP = """
 import runpy, sys, torch, swarm
 from safetensors.torch import save_file
-example, address, place, number = sys.argv[1:]
+example, address, folder, name, steps = sys.argv[1:]
 model = runpy.run_path(example)["make_model"]()
-papers = dict(identity=f"{place}/peer{number}.key", state=f"{place}/state{number}", listen=["/ip4/127.0.0.1/tcp/0"])
-with swarm.join(bootstrap=address, **papers) as run:
+own_files = dict(identity=f"{folder}/{name}.key", state=f"{folder}/{name}")
+with swarm.join(bootstrap=address, listen=["/ip4/127.0.0.1/tcp/0"], **own_files) as run:
     optimizer = run.wrap(model, [torch.optim.SGD(model[layer].parameters(), lr=0.01) for layer in (0, 2)])
-    for _ in range(4 + int(number)):
+    for _ in range(int(steps)):
         model(torch.randn(4, 8)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-save_file(model.state_dict(), f"{place}/out{number}.safetensors")
-print(optimizer.final_round, [event.steps for event in run.events() if type(event).__name__ == "UpdateReady"])
+save_file(model.state_dict(), f"{folder}/{name}.safetensors")
+steps_by_update = [event.steps for event in run.events() if type(event).__name__ == "UpdateReady"]
+print(f"final round {optimizer.final_round}, steps {steps_by_update}")
 """
 
 
-def test_loops_that_end_by_themselves_share_their_last_steps(tmp_path: Path) -> None:
-    charter = _found(tmp_path)
-    bootstrap = RunningCommand(
-        "bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK
-    )
-    try:
-        wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
-        address = bootstrap.stdout.splitlines()[0]
-        command = (sys.executable, "-c", SHORT_LOOP)
-        loops = [RunningCommand(EXAMPLE, address, tmp_path, number, command=command) for number in range(2)]
-        for loop, printed in zip(loops, ("2 [3, 1]", "2 [3, 2]"), strict=True):
-            assert loop.end() == 0, loop.stderr
-            assert loop.stdout.strip() == printed, loop.stderr
-            assert "lacks" not in loop.stderr, loop.stderr
-    finally:
-        bootstrap.process.kill()
-        bootstrap.end()
-    first, second = (load_file(tmp_path / f"out{number}.safetensors") for number in range(2))
-    assert all(first[name].equal(second[name]) for name in first)
+def test_loops_that_end_by_themselves_share_their_last_steps(cleanup: ExitStack, tmp_path: Path) -> None:
+    """Both loops end in the middle of the second round, which must still count the steps that they have made."""
+    run = ExampleRun(tmp_path, cleanup, "--open")
+    command = (sys.executable, "-c", FIXED_STEPS_LOOP, PLAIN_PYTORCH_EXAMPLE, run.address, str(tmp_path))
+
+    ada = start_script(cleanup, command, "ada", ROUND_STEPS + 1)
+    bo = start_script(cleanup, command, "bo", ROUND_STEPS + 2)
+
+    for loop, last_steps in ((ada, 1), (bo, 2)):
+        assert loop.end() == 0, loop.stderr
+        assert loop.stdout.strip() == f"final round 2, steps {[ROUND_STEPS, last_steps]}", loop.stderr
+        assert "lacks" not in loop.stderr, "it must not warn that the Shared Base lacks its last steps"
+    weights_of_bo = run.final_weights("bo")
+    for name, tensor in run.final_weights("ada").items():
+        assert tensor.equal(weights_of_bo[name]), name
+
+
+def wait_for_low_loss(loop: RunningCommand) -> None:
+    """Wait until a loop has printed more than three further losses, of which the latest is low."""
+    earlier_characters = len(loop.stdout)
+
+    def has_learnt() -> bool:
+        losses = re.findall(r"loss (\S+)", loop.stdout[earlier_characters:])
+        return len(losses) > 3 and float(losses[-1]) < 0.05
+
+    wait_for("a low loss", has_learnt)
 
 
 def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None:
-    """The lines of docs/start/own-loop.md, with a rollback and a new rate between them."""
-    example = runpy.run_path(VISION)
-    folder = tmp_path / "out/loop"
+    """Runs the commands of docs/start/own-loop.md, with a restart, a rollback and a new learning rate in between.
+
+    The page works in out/loop. It saves the untrained model of examples/vision.py as net.safetensors, founds the run
+    "stripes" on it, and starts the server. It then starts the example for ada and for bo, which save their weights as
+    ada.safetensors and bo.safetensors, exports the model to model/, and finishes the run.
+    """
     with PageReader(START_PAGES / "own-loop.md", tmp_path) as reader:
         reader.run("tapestry found", "--round-seconds", 0.5)
         server = reader.bootstrap()
-        founder = (reader.values["INVITE"], "--identity", "stripes-founder.key")
-
-        def has_learnt() -> bool:
-            losses = re.findall(r"loss (\S+)", ada.stdout[seen:])
-            return len(losses) > 3 and float(losses[-1]) < 0.05
-
-        ada, bo = (reader.start("python vision.py INVITE", "--listen", LOOPBACK) for _ in range(2))
+        ada = reader.start("python vision.py INVITE --state ada", "--listen", LOOPBACK)
+        bo = reader.start("python vision.py INVITE --state bo", "--listen", LOOPBACK)
         server.wait_for(events.RoundCommitted, lambda event: len(event.trained) == 2)
+
+        # Bo leaves with Ctrl+C, and comes back.
         assert bo.end(signal.SIGINT) == 0, bo.stderr
         assert "left the run; saved: the Shared Base" in bo.stderr
         assert "Shared Base of round" in bo.stdout
         bo = reader.restart(bo)
 
-        assert run_json("run", "rollback", *founder, "--round", 0)["lost_rounds"] > 0
+        # The founder rolls the run back to its beginning.
+        as_founder = (reader.values["INVITE"], "--identity", "stripes-founder.key")
+        assert run_json("run", "rollback", *as_founder, "--round", 0)["lost_rounds"] > 0
         wait_for("the rollback", lambda: "back to round 0" in ada.stderr)
-        # At 0.01 BatchNorm's statistics trail the weights, and even a lone loop is at times right on half the images.
-        run_json("run", "set", *founder, "--inner-lr", 0.002)
-        wait_for("the new rate", lambda: all("at rate 0.002\n" in loop.stdout for loop in (ada, bo)))
-        seen = len(ada.stdout)
-        wait_for("a low loss", has_learnt)
-        reader.run("tapestry run finish")
-        for each in (ada, bo, server):
-            assert each.end() == 0, each.stderr
 
+        # The founder lowers the rate. At the first rate, BatchNorm's statistics lag so far behind the weights that
+        # the final accuracy would be a matter of luck.
+        run_json("run", "set", *as_founder, "--inner-lr", 0.002)
+        wait_for("the new rate", lambda: all("at rate 0.002\n" in loop.stdout for loop in (ada, bo)))
+        wait_for_low_loss(ada)
+
+        reader.run("tapestry run finish")
+        for process in (ada, bo, server):
+            assert process.end() == 0, process.stderr
+
+    # Both loops end with the server's final model, in which every floating-point tensor has changed.
+    folder = tmp_path / "out/loop"
     final = load_file(server.state / "final-model/model.safetensors")
+    untrained = load_file(folder / "net.safetensors")
+    weights_of_ada = load_file(folder / "ada.safetensors")
+    weights_of_bo = load_file(folder / "bo.safetensors")
+    for name in untrained:
+        if untrained[name].is_floating_point():
+            assert final[name].equal(weights_of_ada[name]), name
+            assert final[name].equal(weights_of_bo[name]), name
+            assert not final[name].equal(untrained[name]), name
+
+    # The export from the middle of the run fits the example's model. Loading would raise an error otherwise.
+    example = runpy.run_path(VISION_EXAMPLE)
     model = example["make_model"]()
-    first, *held = (load_file(folder / f"{name}.safetensors") for name in ("net", "ada", "bo"))
-    for name in (name for name in first if first[name].is_floating_point()):
-        assert all(final[name].equal(each[name]) for each in held), name
-        assert not final[name].equal(first[name]), name
     model.load_state_dict(load_file(folder / "model/model.safetensors"))
+
+    # The final model is accurate, but only because the run has shared BatchNorm's running statistics too.
     model.load_state_dict(final)
     assert example["accuracy"](model) > 0.95
-    model.load_state_dict(final | {name: each for name, each in first.items() if "running" in name})
+    untrained_statistics = {name: tensor for name, tensor in untrained.items() if "running" in name}
+    model.load_state_dict(final | untrained_statistics)
     assert example["accuracy"](model) < 0.8
 
 
 @LAB
-def test_ctrl_c_saves_a_model_and_the_next_start_resumes(tmp_path: Path) -> None:
-    charter = _found(tmp_path, genesis=1)
+def test_ctrl_c_saves_a_model_and_the_next_start_resumes(cleanup: ExitStack, tmp_path: Path) -> None:
+    run = ExampleRun(tmp_path, cleanup, "--open", peers=("ada",))
+    endless = run.start_example("ada", PLAIN_LOOP, "--charter", run.charter, "--rounds", 1_000_000)
+    wait_for("round 2", lambda: "round 2: loss " in endless.stdout or not endless.is_running)
+
+    assert endless.end(signal.SIGINT) == 0, endless.stderr
+
+    (printed_round,) = re.findall(r"^Shared Base of round (\d+)", endless.stdout, re.MULTILINE)
+    saved_round = int(printed_round)
+    assert saved_round >= 2
+    assert f"left the run; saved: the Shared Base of round {saved_round}" in endless.stderr
+    assert "Traceback" not in endless.stderr
+    assert run.final_weights("ada").keys() == load_file(run.untrained).keys()
+
+    next_round = saved_round + 1
+    resumed = run.start_example("ada", PLAIN_LOOP, "--charter", run.charter, "--rounds", next_round)
+    assert resumed.end() == 0, resumed.stderr
+    assert f"going on with round {next_round}" in resumed.stdout
+    assert f"Shared Base of round {next_round} in" in resumed.stdout
+
+
+def try_to_admit(arguments: list[str]) -> bool:
+    """Run `tapestry admit`, and return whether it succeeded. It may fail only because the peer is not waiting yet."""
+    result = run_in_process(*arguments)
+    assert result.returncode == 0 or "waits for this run" in result.stderr, result.stderr
+    return result.returncode == 0
+
+
+def test_members_run_requires_a_data_label_and_then_admission(
+    cleanup: ExitStack, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    member_key = tmp_path / "member.key"
+    run = ExampleRun(tmp_path, cleanup, "--member", f"ada={new_key(member_key)}")
     state = tmp_path / "state"
-    out = tmp_path / "out.safetensors"
-    bootstrap = RunningCommand(
-        "bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK
-    )
 
-    def loop(rounds: int) -> RunningCommand:
-        return RunningCommand(
-            *("--charter", charter, "--bootstrap", bootstrap.stdout.splitlines()[0]),
-            *("--identity", tmp_path / "peer0.key", "--state", state, "--listen", LOOPBACK),
-            *("--rounds", rounds, "--out", out),
-            command=PLAIN,
-        )
+    with pytest.raises(swarm.UnlabelledDataError, match=r"regression is a members' run.*policy=FILE"):
+        swarm.join(bootstrap=[run.address], state=state, listen=[LOOPBACK])
 
-    try:
-        wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
-        first = loop(1_000_000)
-        wait_for("a round", lambda: "round 2: loss " in first.stdout or not first.is_running)
-        assert first.end(signal.SIGINT) == 0, first.stderr
-        (last,) = [line for line in first.stdout.splitlines() if line.startswith("Shared Base of round ")]
-        reached = int(last.split()[4])
-        assert reached >= 2
-        assert f"left the run; saved: the Shared Base of round {reached}" in first.stderr
-        assert "Traceback" not in first.stderr
-        assert load_file(out).keys() == load_file(tmp_path / "untrained.safetensors").keys()
+    # With a policy, `swarm.join` logs the command with which a member can admit it, and blocks until then.
+    invite = encode(Invite(signing.run_id(files.read(run.charter).charter), (run.address,)))
+    policy = write_labelled_text(tmp_path / "data", "ada") / "policy.toml"
+    pool = ThreadPoolExecutor()  # without `with`, so that a failing test does not wait for the thread
+    joining = pool.submit(swarm.join, invite, state=state, policy=policy, listen=[LOOPBACK])
+    pool.shutdown(wait=False)
+    wait_for("the command for a member", lambda: "tapestry admit" in caplog.text)
+    (admit_command,) = re.findall(r"tapestry admit .*", caplog.text)
 
-        second = loop(reached + 1)
-        assert second.end() == 0, second.stderr
-        assert f"going on with round {reached + 1}" in second.stdout
-        assert f"Shared Base of round {reached + 1} in" in second.stdout
-    finally:
-        bootstrap.process.kill()
-        bootstrap.end()
-
-
-def test_members_run_requires_a_data_label_and_then_admission(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    (member := Identity.generate()).save(tmp_path / "ada.key")
-    charter = _found(tmp_path, admission=("--member", f"ada={member.peer_id}"))
-    bootstrap = RunningCommand(
-        "bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK
-    )
-    try:
-        wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
-        with pytest.raises(swarm.UnlabelledDataError, match=r"regression is a members' run.*policy=FILE"):
-            swarm.join(bootstrap=[bootstrap.stdout.splitlines()[0]], state=tmp_path / "state", listen=[LOOPBACK])
-
-        invite = encode(Invite(signing.run_id(files.read(charter).charter), (bootstrap.stdout.splitlines()[0],)))
-        policy = write_labelled_text(tmp_path / "data", "ada") / "policy.toml"
-        pool = ThreadPoolExecutor()  # no `with`: a failure must not wait for the thread
-        joining = pool.submit(swarm.join, invite, state=tmp_path / "state", policy=policy, listen=[LOOPBACK])
-        pool.shutdown(wait=False)
-        wait_for("the line for a member", lambda: "tapestry admit" in caplog.text)
-        (line,) = re.findall(r"tapestry (admit .*)", caplog.text)
-        argv = [{"KEY": tmp_path / "ada.key", "COUNTRY": "DE"}.get(word, word) for word in line.split()]
-
-        def is_admitted() -> bool:
-            """The line is printed a moment before the peer asks for its passport."""
-            result = run_in_process(*argv)
-            assert result.returncode == 0 or "waits for this run" in result.stderr, result.stderr
-            return result.returncode == 0
-
-        wait_for("the admission", is_admitted)
-        with joining.result(LIMIT_S) as run:
-            assert passport.read(run.state / "passport").payload.jurisdiction == "DE"
-    finally:
-        bootstrap.process.kill()
-        bootstrap.end()
+    # The command is logged a moment before the peer asks for its passport, so it may take several tries.
+    wait_for("the admission", lambda: try_to_admit(arguments_of(admit_command, KEY=member_key, COUNTRY="DE")))
+    with joining.result(LIMIT_S) as joined:
+        assert passport.read(joined.state / "passport").payload.jurisdiction == "DE"

@@ -1,11 +1,14 @@
-"""`found --member`, `bootstrap` and `join INVITATION` in scripts, and with the mistakes that people make."""
+"""Tests founding a consortium with `found --member`, `bootstrap` and `join INVITATION`, including users' mistakes.
+
+The server holds a draft of the charter, and prints a personal invitation for each member. Once all members have come,
+each sees the charter's fingerprint and signs. The run begins when all have signed.
+"""
 
 import json
 import re
 import runpy
 import signal
 import sys
-from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -14,111 +17,149 @@ from safetensors.torch import load_file, save_model
 
 from swarm import events
 from tests.long import LAB
+from tests.processes.charters import write_model_config
 from tests.processes.commands import Peer, run_in_process, run_json, wait_for, wait_for_bootstrap
-from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import TINY_MODEL
+from tests.processes.examples import VISION_EXAMPLE
 from tests.processes.member_texts import COUNTRIES, write_member_text
-from tests.processes.vision_example import VISION
+from tests.processes.starting import start_bootstrap, start_join
 
-Start = Callable[..., Peer]
-FOUND = ("found", "run", "--name=r", "--config=model.json", "--sequence-length=32", "--inner-steps=2")
-MEMBERS = [f"--member={name}={country}" for name, country in COUNTRIES.items()]
-NODE = ("server", "bootstrap", "--charter=run/charter.toml", "--json")
+pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
-
-@pytest.fixture
-def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    def start(name: str, command: str, *words: object) -> Peer:
-        peer = Peer(tmp_path / name, *words, "--listen", LOOPBACK, subcommand=command)
-        stack.callback(peer.kill)
-        return peer
-
-    monkeypatch.chdir(tmp_path)
-    Path("model.json").write_text(json.dumps(TINY_MODEL))
-    with ExitStack() as stack:
-        yield start
+THREE_MEMBERS = [f"--member={name}={country}" for name, country in COUNTRIES.items()]
 
 
-def shows(peer: Peer, text: str) -> None:
-    wait_for(text, lambda: text in peer.stdout + peer.stderr or not peer.is_running)
-    assert text in peer.stdout + peer.stderr, peer.stderr
+def found_tiny_run(*options: str) -> None:
+    """Draft the charter of a tiny Llama for berlin, paris and madrid, with secure sums."""
+    training = ("--config", write_model_config(Path()), "--sequence-length=32", "--inner-steps=2")
+    run_json("found", "run", "--name=r", *training, *THREE_MEMBERS, "--secure", *options)
 
 
-def test_nothing_is_signed_unseen_and_each_side_is_told_what_to_do(start: Start) -> None:
-    def refusal(*words: object) -> str:
-        result = run_in_process("join", invitations["madrid"], *words)
-        assert result.returncode
-        return result.stderr
+def start_server(cleanup: ExitStack, *options: str) -> Peer:
+    return start_bootstrap(cleanup, Path("server").absolute(), "run/charter.toml", "--json", *options)
 
-    run_json(*FOUND, *MEMBERS, "--member=rome=Italy", "--secure", "--epsilon=8")
-    invitations = wait_for_bootstrap(node := start(*NODE))["invitations"]
-    berlin, paris = (start(name, "join", invitations[name], "--no-trainer", "--yes") for name in ("berlin", "paris"))
-    assert "is in France. It was not used" in refusal("--state=wrong", "--data", write_member_text("paris"))
-    for each in (node, berlin, paris):
-        shows(each, "not here yet: madrid, rome")
-    node.kill()
-    shows(berlin, "until the bootstrap node answers again")
-    node = start(*NODE, "--without=rome")
-    assert wait_for_bootstrap(node)["invitations"].items() < invitations.items()
 
-    madrid = ("--state=madrid", "--data", write_member_text("madrid"))
-    Path(madrid[-1], "report.odt").write_bytes(b"left out")
-    unsigned = refusal(*madrid)
-    (fingerprint,) = re.findall(r"(?s)report\.odt.*fingerprint (\S{49}).*nothing is signed yet", unsigned)
-    assert "signs nothing" in refusal(*madrid, "--fingerprint", "0" * 40, "--yes")
-    assert "has been used with another key" in refusal("--state=second")
-    shows(node, "not signed yet: madrid\n")
-    shows(berlin, f"fingerprint {fingerprint}")
-    shows(berlin, "without comparing")
-    assert "needs the built-in trainer" in refusal(*madrid, "--trainer=true")
+def start_member(cleanup: ExitStack, name: str, invitation: str, *options: object) -> Peer:
+    return start_join(cleanup, Path(name).absolute(), invitation, *options)
 
-    last = start("madrid", "join", invitations["madrid"], *madrid, "--fingerprint", fingerprint.upper())
-    shows(last, "as the charter demands: epsilon 8 for each sequence")
-    shows(last, "Public: your IP address")
-    assert (last.stdout + last.stderr).count("report.odt") == 1
-    last.kill()
-    shows(berlin, "members without a running peer: madrid")
+
+def wait_for_output(peer: Peer, text: str) -> None:
+    wait_for(text, lambda: text in peer.output or not peer.is_running)
+    assert text in peer.output, peer.stderr
+
+
+def join_error(invitation: str, *options: object) -> str:
+    """Run a `tapestry join` that must fail, and return what it prints on stderr."""
+    result = run_in_process("join", invitation, *options)
+    assert result.returncode != 0
+    return result.stderr
+
+
+def test_nothing_is_signed_unseen_and_each_side_is_told_what_to_do(cleanup: ExitStack) -> None:
+    found_tiny_run("--member=rome=Italy", "--epsilon=8")
+    server = start_server(cleanup)
+    invitations = wait_for_bootstrap(server)["invitations"]
+    of_madrid = invitations["madrid"]
+
+    # Berlin and Paris come. Madrid's invitation is not used up by somebody with French data.
+    berlin = start_member(cleanup, "berlin", invitations["berlin"], "--no-trainer", "--yes")
+    paris = start_member(cleanup, "paris", invitations["paris"], "--no-trainer", "--yes")
+    assert "is in France. It was not used" in join_error(
+        of_madrid, "--state=wrong", "--data", write_member_text("paris")
+    )
+    for process in (server, berlin, paris):
+        wait_for_output(process, "not here yet: madrid, rome")
+
+    # The founder restarts the server without Rome. The other invitations stay the same.
+    server.kill()
+    wait_for_output(berlin, "until the bootstrap node answers again")
+    server = start_server(cleanup, "--without=rome")
+    assert wait_for_bootstrap(server)["invitations"].items() < invitations.items()
+
+    # Without a terminal or `--yes`, Madrid sees the file that is left out and the fingerprint, but does not sign.
+    data = write_member_text("madrid")
+    (data / "report.odt").write_bytes(b"left out")
+    madrid_options = ("--state=madrid", "--data", data)
+    summary = join_error(of_madrid, *madrid_options)
+    (fingerprint,) = re.findall(r"(?s)report\.odt.*fingerprint (\S{49}).*nothing is signed yet", summary)
+
+    # A wrong fingerprint, a second key and a trainer that cannot add the charter's noise are all refused.
+    assert "signs nothing" in join_error(of_madrid, *madrid_options, "--fingerprint", "0" * 40, "--yes")
+    assert "has been used with another key" in join_error(of_madrid, "--state=second")
+    wait_for_output(server, "not signed yet: madrid\n")
+    wait_for_output(berlin, f"fingerprint {fingerprint}")
+    wait_for_output(berlin, "without comparing")
+    assert "needs the built-in trainer" in join_error(of_madrid, *madrid_options, "--trainer=true")
+
+    # With the right fingerprint Madrid signs, and is told what the run demands and reveals.
+    madrid = start_member(cleanup, "madrid", of_madrid, *madrid_options, "--fingerprint", fingerprint.upper())
+    wait_for_output(madrid, "as the charter demands: epsilon 8 for each sequence")
+    wait_for_output(madrid, "Public: your IP address")
+    assert madrid.output.count("report.odt") == 1
+
+    # The others learn whom they wait for when Madrid drops out, and the signed charter has the fingerprint.
+    madrid.kill()
+    wait_for_output(berlin, "members without a running peer: madrid")
     assert run_json("charter", "verify", "run/charter.toml")["run_id"].startswith(fingerprint.replace("-", ""))
-    assert node.end(signal.SIGINT) == 0
-    assert json.loads(node.stdout)["draft"]
+    assert server.end(signal.SIGINT) == 0
+    assert json.loads(server.stdout)["draft"]
 
 
 @LAB
-def test_one_option_makes_every_member_train_privately(start: Start) -> None:
-    run_json(*FOUND, *MEMBERS, "--secure", "--epsilon=6", "--rounds=20")
-    invitations = wait_for_bootstrap(start(*NODE))["invitations"]
+def test_one_option_makes_every_member_train_privately(cleanup: ExitStack) -> None:
+    found_tiny_run("--epsilon=6", "--rounds=20")
+    invitations = wait_for_bootstrap(start_server(cleanup))["invitations"]
+
     peers = [
-        start(name, "join", invitations[name], "--data", write_member_text(name), "--yes", "--max-rounds=2")
+        start_member(cleanup, name, invitations[name], "--data", write_member_text(name), "--yes", "--max-rounds=2")
         for name in COUNTRIES
     ]
+
     for peer in peers:
         assert peer.end() == 0, peer.stderr
         spent = peer.events_of(events.PrivacySpent)[-1]
-        assert 0 < spent.epsilon < spent.budget == 6
-        assert {len(each.trained) for each in peer.events_of(events.RoundCommitted)} == {3}
+        assert spent.budget == 6
+        assert 0 < spent.epsilon < spent.budget
+        assert {len(event.trained) for event in peer.events_of(events.RoundCommitted)} == {3}
         run_json("audit", "verify", peer.state)
+
+
+def start_vision_member(cleanup: ExitStack, name: str, invitation: str) -> Peer:
+    """Start a member that trains on a folder of images, with the policy that `join` suggests when it finds none."""
+    images = Path(f"{name}-images")
+    images.mkdir()
+    (images / "scan.png").write_bytes(b"\x89PNG")
+    options = ("--data", images, f"--trainer={sys.executable} {VISION_EXAMPLE}", "--yes", "--max-rounds=15")
+
+    error = join_error(invitation, *options, "--state", name)
+    suggested_policy = error[error.index("version =") : error.index("tapestry: ")]
+    (images / "policy.toml").write_text(suggested_policy)
+    return start_member(cleanup, name, invitation, *options)
 
 
 @LAB
-@pytest.mark.parametrize("rule", ["--secure --inner-steps=30", "--region=eu=DE,FR,ES --round-seconds=1"])
-def test_members_train_a_vision_net_of_their_own(start: Start, rule: str) -> None:
-    example = runpy.run_path(VISION)
-    peers = list[Peer]()
-    save_model(model := example["make_model"](), "net.safetensors")
-    run_json("found", "run", "--name=r", "--adopt=net.safetensors", "--inner-lr=0.01", *MEMBERS, *rule.split())
-    for name, invitation in wait_for_bootstrap(start(*NODE))["invitations"].items():
-        (folder := Path(f"{name}-images")).mkdir()
-        (folder / "scan.png").write_bytes(b"\x89PNG")
-        argv = (invitation, "--data", folder, f"--trainer={sys.executable} {VISION}", "--yes", "--max-rounds=15")
-        refusal = run_in_process("join", *argv, "--state", name).stderr
-        (folder / "policy.toml").write_text(refusal[refusal.index("version =") : refusal.index("tapestry: ")])
-        peers.append(start(name, "join", *argv))
+@pytest.mark.parametrize("found_options", ["--secure --inner-steps=30", "--region=eu=DE,FR,ES --round-seconds=1"])
+def test_members_train_a_vision_net_of_their_own(cleanup: ExitStack, found_options: str) -> None:
+    example = runpy.run_path(VISION_EXAMPLE)
+    model = example["make_model"]()
+    save_model(model, "net.safetensors")
+    training = ("--adopt=net.safetensors", "--inner-lr=0.01", *found_options.split())
+    run_json("found", "run", "--name=r", *THREE_MEMBERS, *training)
+    invitations = wait_for_bootstrap(start_server(cleanup))["invitations"]
+
+    peers = [start_vision_member(cleanup, name, invitation) for name, invitation in invitations.items()]
+
     for peer in peers:
         assert peer.end() == 0, peer.stderr
-        assert 3 in {len(each.trained) for each in peer.events_of(events.RoundCommitted)}
+        assert any(len(event.trained) == 3 for event in peer.events_of(events.RoundCommitted))
         run_json("audit", "verify", peer.state)
+
+    # Every member's script ends with the exported weights, which have learnt the task.
     run_json("export", peers[0].state, "--out=model")
-    model.load_state_dict(exported := load_file("model/model.safetensors"))
-    for held in (load_file(peer.state / "trainer/trained.safetensors") for peer in peers):
-        assert all(each.equal(held[name]) for name, each in exported.items() if each.is_floating_point())
+    exported = load_file("model/model.safetensors")
+    for peer in peers:
+        weights = load_file(peer.state / "trainer/trained.safetensors")
+        for name, tensor in exported.items():
+            if tensor.is_floating_point():
+                assert tensor.equal(weights[name]), name
+    model.load_state_dict(exported)
     assert example["accuracy"](model) > 0.95

@@ -1,99 +1,93 @@
-"""A peer with text of its own gets tokenizer, buffers and licence from the run, and weights from its own disk."""
+"""Tests how a real peer with text of its own gets the model's files: weights, buffers, tokenizer and licence."""
 
-import json
-from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
 from safetensors.torch import load_file
 
 from peers.data.shards.layout import Shard
 from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB
-from tests.processes.commands import Peer, RunningCommand, wait_for
-from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.charters import SHORT_ROUNDS, write_model_config
+from tests.processes.commands import Peer, run_json, wait_for_bootstrap
+from tests.processes.credentials import write_labelled_text
+from tests.processes.starting import start_bootstrap, start_peer
 from tests.unit.peers.models.architectures import BOS, write_tiny_checkpoint
 
-Train = Callable[..., Peer]
-SMALL = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
+
+def start_run(cleanup: ExitStack, folder: Path, *found_options: object) -> str:
+    """Found an open run, start its server, and return the server's address."""
+    tapestry("found", folder / "run", "--name", "x", "--open", *SHORT_ROUNDS, *found_options)
+    server = start_bootstrap(cleanup, folder / "server", folder / "run/charter.toml", "--json")
+    return wait_for_bootstrap(server)["join"]
 
 
-@pytest.fixture
-def train(tmp_path: Path) -> Iterator[Train]:
-    """Founds a run with some options, and takes one peer with `--data` and other options through two rounds."""
-    text = write_labelled_text(tmp_path / "text", "ada")
-
-    def train(of_found: tuple[object, ...], of_peer: tuple[object, ...] = ()) -> Peer:
-        tapestry("found", tmp_path / "run", "--name", "x", "--open", *SMALL, *of_found)
-        charter = tmp_path / "run" / "charter.toml"
-        node = RunningCommand(
-            "bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json"
-        )
-        stack.callback(node.kill)
-        wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-        argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
-        peer = Peer(tmp_path / "state", *argv, "--data", text, "--max-rounds", 2, *of_peer)
-        stack.callback(peer.kill)
-        assert peer.end() == 0, peer.stderr
-        return peer
-
-    with ExitStack() as stack:
-        yield train
+def start_peer_with_text(cleanup: ExitStack, folder: Path, address: str, *options: object) -> Peer:
+    data = write_labelled_text(folder / "text", "ada")
+    return start_peer(cleanup, folder / "state", "--join", address, "--jurisdiction", "DE", "--data", data, *options)
 
 
-def test_all_of_an_adopted_model_reaches_the_shared_base_and_the_bundle(train: Train, tmp_path: Path) -> None:
+def test_all_of_an_adopted_model_reaches_the_shared_base_and_the_bundle(cleanup: ExitStack, tmp_path: Path) -> None:
+    """A bundle is the file with which a peer takes everything home when it leaves a run (`tapestry exit`)."""
     model = write_tiny_checkpoint("gemma4_text", tmp_path / "model")
-    state = train(("--adopt", model)).state
+    address = start_run(cleanup, tmp_path, "--adopt", model)
+
+    peer = start_peer_with_text(cleanup, tmp_path, address, "--max-rounds", 2)
+    assert peer.end() == 0, peer.stderr
+    run_id = run_json("exit", peer.state, "--out", tmp_path / "bundle")["run_id"]
+    tapestry("exit", "restore", tmp_path / "bundle", "--run-id", run_id, "--out", tmp_path / "restored")
+    tapestry("export", tmp_path / "restored/state", "--out", tmp_path / "export", "--dtype", "float32")
+
+    # The peer has packed its text with the model's tokenizer, which begins a document with BOS.
     assert Shard(tmp_path / "state.packed/text/shard-0-000000").tokens_T[0] == BOS
-    left = json.loads(tapestry("exit", state, "--out", tmp_path / "bundle", "--json"))
-    tapestry("exit", "restore", tmp_path / "bundle", "--run-id", left["run_id"], "--out", tmp_path / "back")
-    tapestry("export", tmp_path / "back/state", "--out", tmp_path / "export", "--dtype", "float32")
+
+    # Every copy of the model has the untrained buffer, float32 weights, and the original's other files.
+    buffer = "model.layers.0.layer_scalar"
     original = load_file(model / "model.safetensors")
-    scalar = "model.layers.0.layer_scalar"
-    for folder in (state / "shared-base", tmp_path / "back/state/shared-base", tmp_path / "export"):
+    for folder in (peer.state / "shared-base", tmp_path / "restored/state/shared-base", tmp_path / "export"):
         tensors = load_file(folder / "model.safetensors")
-        assert tensors[scalar].equal(original[scalar])
-        assert {each.element_size() for each in tensors.values()} == {4}
+        assert tensors[buffer].equal(original[buffer])
+        assert {tensor.element_size() for tensor in tensors.values()} == {4}
         for name in ("LICENSE", "generation_config.json", "chat_template.jinja", "tokenizer.json"):
             assert (folder / name).read_bytes() == (model / name).read_bytes()
 
 
 @LAB
-def test_weights_in_a_snapshot_of_links_are_not_downloaded(train: Train, tmp_path: Path) -> None:
-    (snapshot := tmp_path / "snapshot").mkdir()
+def test_weights_in_a_snapshot_of_links_are_not_downloaded(cleanup: ExitStack, tmp_path: Path) -> None:
+    """Hugging Face's cache stores a model as a "snapshot" folder of links to "blobs"."""
+    snapshot = tmp_path / "snapshot"
+    snapshot.mkdir()
     for blob in write_tiny_checkpoint("qwen3_moe", tmp_path / "blobs").iterdir():
         (snapshot / blob.name).symlink_to(Path("..", "blobs", blob.name))
-    peer = train(("--adopt", snapshot), ("--adopt", snapshot))
+    address = start_run(cleanup, tmp_path, "--adopt", snapshot)
+
+    peer = start_peer_with_text(cleanup, tmp_path, address, "--max-rounds", 2, "--adopt", snapshot)
+
+    assert peer.end() == 0, peer.stderr
     ready = peer.events_of(events.StateReady)[0]
-    assert (ready.source, ready.bytes_received) == ("disk", 0)
-    assert not list(peer.state.glob("brought*"))
+    assert ready.source == "disk"
+    assert ready.bytes_received == 0
+    assert not list(peer.state.glob("brought*")), "the temporary copy of the weights must be removed"
 
 
-def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(tmp_path: Path) -> None:
-    """The sandbox's overlay would permanently hide a file that the trainer had looked for too early."""
-    text = write_labelled_text(tmp_path / "text", "ada")
+def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(
+    cleanup: ExitStack, tmp_path: Path
+) -> None:
+    """The sandbox's overlay file system would permanently hide a file that the trainer had looked for too early."""
     packed = tmp_path / "packed"
-    charter = tmp_path / "run/charter.toml"
-    tapestry("corpus", "pack", text, "--out", packed, "--vocabulary", 300)
-    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
-    model = ("--config", tmp_path / "model.json", "--corpus", packed)
-    tapestry("found", charter.parent, "--name", "x", "--open", *model, *SMALL)
-    with ExitStack() as stack:
-        node = RunningCommand(
-            "bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json"
-        )
-        stack.callback(node.kill)
-        wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-        away = (packed / "tokenizer").rename(tmp_path / "away")
-        argv = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
-        peer = Peer(tmp_path / "state", *argv, "--data", text, "--max-rounds", 1)
-        stack.callback(peer.kill)
-        peer.wait_for(events.Note, lambda note: note.is_warning and "nobody gives the model's tokenizer" in note.text)
-        away.rename(packed / "tokenizer")
-        assert peer.end() == 0, peer.stderr
-        assert peer.round == 1, peer.stderr
+    tapestry(
+        "corpus", "pack", write_labelled_text(tmp_path / "corpus-text", "ada"), "--out", packed, "--vocabulary", 300
+    )
+    address = start_run(cleanup, tmp_path, "--config", write_model_config(tmp_path), "--corpus", packed)
+
+    # The server cannot hand out the tokenizer until the peer has warned of that.
+    hidden_tokenizer = (packed / "tokenizer").rename(tmp_path / "hidden")
+    peer = start_peer_with_text(cleanup, tmp_path, address, "--max-rounds", 1)
+    peer.wait_for(events.Note, lambda note: note.is_warning and "nobody gives the model's tokenizer" in note.text)
+    hidden_tokenizer.rename(packed / "tokenizer")
+
+    assert peer.end() == 0, peer.stderr
+    assert peer.round == 1, peer.stderr
     assert (peer.state / "shared-base/tokenizer.json").read_text() == (packed / "tokenizer/tokenizer.json").read_text()
-    assert not list(peer.state.rglob("*.tokens.bin")), "it has text of its own"
+    assert not list(peer.state.rglob("*.tokens.bin")), "a peer with its own text must not download the corpus"

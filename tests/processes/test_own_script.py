@@ -1,17 +1,21 @@
-"""`tapestry peer --trainer`: a user's own script runs in the sandbox like the built-in trainer."""
+"""Tests that a user's own script, given with `tapestry peer --trainer`, runs in the sandbox like the built-in one."""
 
 import json
 import signal
+from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
 from swarm import events
 from swarm.sandbox import levels
-from tests.processes.commands import RunningCommand, wait_for
-from tests.processes.conftest import LOOPBACK
-from tests.processes.own_script import ROUNDS, OwnScriptRun
+from tests.processes.commands import Peer, wait_for, wait_for_address
+from tests.processes.own_script import ROUNDS, TEXT, OwnScriptRun
+from tests.processes.starting import start_bootstrap
 
-COMPILED = """
+LINE_AFTER_LOOP = f"trained on {len(TEXT)} characters"
+"""The default script prints this after its training loop."""
+COMPILED_SCRIPT = """
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 import swarm
@@ -30,87 +34,101 @@ if __name__ == "__main__":
     run.close()
     print("batches from", loader.num_workers, "workers")
 """
-
-
-@pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> OwnScriptRun:
-    return OwnScriptRun(tmp_path_factory.mktemp("script"))
-
-
-@pytest.fixture(scope="module")
-def join(place: OwnScriptRun):
-    bootstrap = RunningCommand(
-        "bootstrap", "--charter", place.charter, "--state", place.folder / "b", "--listen", LOOPBACK
-    )
-    wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
-    yield bootstrap.stdout.splitlines()[0]
-    bootstrap.process.kill()
-    bootstrap.end()
-
-
-def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(place: OwnScriptRun, join: str) -> None:
-    talk = "import sys; [file.write('line of a log\\n' * 300_000) for file in (sys.stderr, sys.stdout)]"
-    peer = place.peer("good", join, levels.NONE, before=talk)
-    assert peer.end() == 0, peer.stderr
-    (ready,) = peer.events_of(events.TrainerReady)
-    assert peer.round == ROUNDS
-    scratch = peer.state / "trainer"
-    assert "trained on 23 characters" in (scratch / "output.log").read_text()
-    assert (scratch / "output.log").read_text().count("line of a log") == 300_000
-    report = json.loads((scratch / "report.json").read_text())
-    assert report.pop("scratch") == "done"
-    assert (scratch / "mine").exists()
-    assert report.pop("connection") in ("PermissionError", "ConnectionRefusedError"), "its own network holds nobody"
-    if ready.isolation == levels.CONFINED:
-        assert set(report.values()) <= {"PermissionError", "FileNotFoundError"}, report
-
-
-def test_script_that_floods_its_control_socket_ends_the_peer(place: OwnScriptRun, join: str) -> None:
-    flood = "os.write(int(os.environ['TAPESTRY_CONTROL_FD']), b'x' * 100_000)"
-    peer = place.peer("flood", join, levels.NONE, before=flood)
-    assert peer.end() == 1
-    (cause,) = [line for line in peer.stderr.splitlines() if line.startswith("tapestry: ")]
-    assert "the trainer" in cause
-    assert "more to its node" in cause or "is too long" in cause
-    assert not peer.events_of(events.RoundCommitted)
-
-
-def test_ctrl_c_lets_a_long_step_end(place: OwnScriptRun, join: str) -> None:
-    """The script then continues after its loop, with the Shared Base in its model."""
-    long_step = """
+MAKE_STEPS_SLOW = """
 import time
-step = torch.optim.SGD.step
-def slowly(self, closure=None):
+real_step = torch.optim.SGD.step
+def slow_step(self, closure=None):
     open(os.environ["TAPESTRY_SCRATCH"] + "/stepping", "w").close()
     began_s = time.process_time()
     while time.process_time() - began_s < 4.0:
         pass
-    return step(self, closure)
-torch.optim.SGD.step = slowly
+    return real_step(self, closure)
+torch.optim.SGD.step = slow_step
 """
-    peer = place.peer("slow", join, levels.NONE, before=long_step)
-    wait_for("a step", lambda: (peer.state / "trainer" / "stepping").exists() or not peer.is_running)
-    assert peer.end(signal.SIGINT) == 0, peer.stderr
-    assert "trained on 23 characters" in (peer.state / "trainer" / "output.log").read_text()
 
 
-def test_a_compiled_model_learns_from_what_workers_load(place: OwnScriptRun, join: str) -> None:
-    """The run's model has the same names as without compiling. The sandbox's own tests run the C++ compiler."""
-    peer = place.peer("compiled", join, levels.NONE, script=COMPILED)
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> OwnScriptRun:
+    return OwnScriptRun(tmp_path_factory.mktemp("script"))
+
+
+@pytest.fixture(scope="module")
+def address(run: OwnScriptRun) -> Iterator[str]:
+    """The address of the run's bootstrap node."""
+    with ExitStack() as stack:
+        yield wait_for_address(start_bootstrap(stack, run.folder / "server", run.charter))
+
+
+def trainer_output(peer: Peer) -> str:
+    return (peer.state / "trainer/output.log").read_text()
+
+
+def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(run: OwnScriptRun, address: str) -> None:
+    log_lines = 300_000
+    log_a_lot = f"import sys; [file.write('line of a log\\n' * {log_lines}) for file in (sys.stderr, sys.stdout)]"
+
+    peer = run.start_peer("good", address, preamble=log_a_lot)
+
     assert peer.end() == 0, peer.stderr
     assert peer.round == ROUNDS
-    assert "batches from 2 workers" in (peer.state / "trainer" / "output.log").read_text()
+    assert LINE_AFTER_LOOP in trainer_output(peer)
+    assert trainer_output(peer).count("line of a log") == log_lines, "the log keeps one of the two streams"
+
+    # The script can write to its scratch folder, but cannot reach the bootstrap node.
+    scratch = peer.state / "trainer"
+    outcomes = json.loads((scratch / "report.json").read_text())
+    assert outcomes["scratch"] == "done"
+    assert (scratch / "mine").exists()
+    assert outcomes["connection"] in ("PermissionError", "ConnectionRefusedError")
+
+    # At the highest level of the sandbox, it cannot open the peer's key or ledger either.
+    (ready,) = peer.events_of(events.TrainerReady)
+    if ready.isolation == levels.CONFINED:
+        assert {outcomes["key"], outcomes["state"]} <= {"PermissionError", "FileNotFoundError"}, outcomes
 
 
-def test_missing_accelerator_stops_the_peer_before_its_node_starts(place: OwnScriptRun, join: str) -> None:
-    peer = place.peer("no-device", join, levels.NONE, more=("--device", "xpu"))
+def test_script_that_floods_its_control_socket_ends_the_peer(run: OwnScriptRun, address: str) -> None:
+    flood = "os.write(int(os.environ['TAPESTRY_CONTROL_FD']), b'x' * 100_000)"
+
+    peer = run.start_peer("flood", address, preamble=flood)
+
+    assert peer.end() == 1
+    (error,) = [line for line in peer.stderr.splitlines() if line.startswith("tapestry: ")]
+    assert "the trainer" in error
+    assert "more to its node" in error or "is too long" in error
+    assert not peer.events_of(events.RoundCommitted)
+
+
+def test_ctrl_c_lets_a_long_step_end(run: OwnScriptRun, address: str) -> None:
+    """The script is not killed, but continues after its loop."""
+    peer = run.start_peer("slow", address, preamble=MAKE_STEPS_SLOW)
+    wait_for("a step", lambda: (peer.state / "trainer" / "stepping").exists() or not peer.is_running)
+
+    assert peer.end(signal.SIGINT) == 0, peer.stderr
+
+    assert LINE_AFTER_LOOP in trainer_output(peer)
+
+
+def test_a_compiled_model_learns_from_what_workers_load(run: OwnScriptRun, address: str) -> None:
+    """`torch.compile` renames parameters, which must still match the run's. The sandbox's tests run a C++ compiler."""
+    peer = run.start_peer("compiled", address, script=COMPILED_SCRIPT)
+
+    assert peer.end() == 0, peer.stderr
+    assert peer.round == ROUNDS
+    assert "batches from 2 workers" in trainer_output(peer)
+
+
+def test_missing_accelerator_stops_the_peer_before_its_node_starts(run: OwnScriptRun, address: str) -> None:
+    peer = run.start_peer("no-device", address, "--device", "xpu")
+
     assert peer.end() == 1
     assert "shows no device for --device xpu" in peer.stderr
     assert "say cpu" in peer.stderr
-    assert not (peer.state / "events.jsonl").exists(), "no node was started"
+    assert not (peer.state / "events.jsonl").exists(), "a node would have written this file"
 
 
-def test_failing_scripts_error_message_is_shown(place: OwnScriptRun, join: str) -> None:
-    peer = place.peer("bad", join, levels.NONE, script="raise SystemExit('no such optimizer')")
+def test_failing_scripts_error_message_is_shown(run: OwnScriptRun, address: str) -> None:
+    peer = run.start_peer("bad", address, script="raise SystemExit('no such optimizer')")
+
     assert peer.end() == 1
     assert "tapestry: no such optimizer" in peer.stderr.splitlines()

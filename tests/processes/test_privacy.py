@@ -1,6 +1,7 @@
-"""Tests mixed privacy levels among real peers: all use secure sums, and one also uses differential privacy.
+"""Tests mixed privacy levels among real peers: all use secure sums, and ada also uses differential privacy.
 
-That peer's budget runs out, and the others continue without it. The tests share one fleet, which is slow to start.
+A secure sum hides each update under a mask. Ada's privacy budget runs out after three rounds, and the others continue
+without her updates. The tests share one fleet, which is slow to start.
 """
 
 import json
@@ -9,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from urllib.request import urlopen
 
-import msgspec
 import pytest
 from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDpEvent
 from dp_accounting.rdp import RdpAccountant
+from msgspec.structs import replace
 
 from peers.demo.peer import count_masked_frames, summarize_privacy
 from peers.privacy.account import Charge, epsilon_of
@@ -27,173 +28,182 @@ from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.sovereignty.ledger import read_totals
 from swarm.vector.grid import Grid
-from tests.processes.commands import LIMIT_S, RunningCommand, wait_for
+from tests.processes.commands import LIMIT_S, RunningCommand, assert_same_states, digests_by_round, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import TRAINING, Credentials
 
 AFFORDED_STEPS = 3 * TRAINING.inner_steps
-NOISE = 1.0
+NOISE_MULTIPLIER = 1.0
 CHUNK_ELEMENTS = 4096
-BO_TIER = ("secagg",)
 
 
-def four_members(folder: Path) -> Credentials:
-    """A run of masked sums in one region, with dee as a fourth member."""
-    credentials = Credentials(folder, chunk_elements=CHUNK_ELEMENTS)
+@pytest.fixture(scope="module")
+def credentials(tmp_path_factory: pytest.TempPathFactory) -> Credentials:
+    """A run with secure sums in one region. It has dee as a fourth member, because a secure sum needs three updates."""
+    credentials = Credentials(tmp_path_factory.mktemp("credentials"), chunk_elements=CHUNK_ELEMENTS)
     credentials.members["dee"] = Identity.generate()
-    founding = credentials.charter
-    credentials.charter = msgspec.structs.replace(
-        founding,
-        reduce=msgspec.structs.replace(founding.reduce, min_contributors=3),
+    usual = credentials.charter
+    credentials.charter = replace(
+        usual,
+        reduce=replace(usual.reduce, min_contributors=3),
         aggregation=manifest.SecureSum(block_elements=512),
         # No peer is left out for starting slowly, and none trains (and spends) before the others are there.
         deadlines=manifest.Deadlines(floor_s=LIMIT_S / 2, ceiling_s=LIMIT_S),
         quorum=manifest.Quorum(island=False),
         regions=(manifest.Region(name="world", jurisdictions=("DE", "JP")),),
         members=tuple(manifest.Member(name=name, key=key.peer_id) for name, key in credentials.members.items()),
-        genesis=msgspec.structs.replace(
-            founding.genesis, peers=tuple(credentials.peers[name].peer_id for name in credentials.members)
-        ),
+        genesis=replace(usual.genesis, peers=tuple(credentials.peers[name].peer_id for name in credentials.members)),
     )
     credentials.run_id = run_id(credentials.charter)
     credentials.sign(credentials.charter, credentials.charter_path)
     return credentials
 
 
-def demand(credentials: Credentials, name: str, privacy: str, table: str = "") -> Path:
-    """Makes a member's policy demand a protection; returns the path of its text."""
-    policy = credentials.of(name).data / "policy.toml"
-    policy.write_text(policy.read_text() + f'privacy = "{privacy}"\n{table}')
-    return policy.parent / "text.txt"
-
-
 @pytest.fixture(scope="module")
-def sampling_rate(credentials_of_four: Credentials) -> float:
-    """Return the sampling rate for ada's text, and write a policy whose budget allows exactly `AFFORDED_STEPS`."""
-    text = credentials_of_four.of("ada").data / "text.txt"
-    rate = sample_rate(len(find_examples([text], "sequence", TRAINING.sequence_length)), TRAINING.batch_size)
-    delta = credentials_of_four.charter.privacy.delta
-    least, too_much = (epsilon_of([Charge(NOISE, rate, AFFORDED_STEPS + more)], delta) for more in (0, 1))
-    budget = (least + too_much) / 2
-    demand(
-        credentials_of_four, "ada", "dp", f"[dp]\nepsilon = {budget}\nnoise_multiplier = {NOISE}\nmax_grad_norm = 1.0\n"
-    )
+def sampling_rate(credentials: Credentials) -> float:
+    """The chance that one of ada's sequences is drawn into a batch."""
+    text = credentials.of("ada").data / "text.txt"
+    examples = find_examples([text], "sequence", TRAINING.sequence_length)
+    rate = sample_rate(len(examples), TRAINING.batch_size)
+    assert rate < 1
     return rate
 
 
-@pytest.fixture(scope="module")
-def credentials_of_four(tmp_path_factory: pytest.TempPathFactory) -> Credentials:
-    return four_members(tmp_path_factory.mktemp("papers"))
+def budget_for(steps: int, sampling_rate: float, delta: float) -> float:
+    """Return an epsilon that is enough for this many steps, but not for one more."""
+    needed = epsilon_of([Charge(NOISE_MULTIPLIER, sampling_rate, steps)], delta)
+    needed_for_one_more = epsilon_of([Charge(NOISE_MULTIPLIER, sampling_rate, steps + 1)], delta)
+    return (needed + needed_for_one_more) / 2
+
+
+def append_to_policy(credentials: Credentials, name: str, lines: str) -> None:
+    policy = credentials.of(name).data / "policy.toml"
+    policy.write_text(policy.read_text() + lines)
 
 
 @pytest.fixture(scope="module")
-def mixed(
-    credentials_of_four: Credentials, sampling_rate: float, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[tuple[Fleet, Bootstrap]]:
-    """Four peers, two rounds after ada's budget was spent."""
-    assert sampling_rate < 1
-    demand(credentials_of_four, "bo", BO_TIER[0])
-    bootstrap = Bootstrap(credentials_of_four, tmp_path_factory.mktemp("bootstrap"))
-    fleet = Fleet(credentials_of_four, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("bo", "cy", "dee"))
+def fleet(
+    credentials: Credentials, bootstrap: Bootstrap, sampling_rate: float, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Fleet]:
+    """The four peers, two rounds after ada's budget was spent."""
+    budget = budget_for(AFFORDED_STEPS, sampling_rate, credentials.charter.privacy.delta)
+    dp_table = f"[dp]\nepsilon = {budget}\nnoise_multiplier = {NOISE_MULTIPLIER}\nmax_grad_norm = 1.0\n"
+    append_to_policy(credentials, "ada", f'privacy = "dp"\n{dp_table}')
+    append_to_policy(credentials, "bo", 'privacy = "secagg"\n')
+
+    fleet = Fleet(credentials, bootstrap, tmp_path_factory.mktemp("fleet"), stand_ins=("bo", "cy", "dee"))
     try:
         fleet.start_all()
-        ended = fleet["ada"].wait_for(events.PrivacyBudgetSpent)
-        assert isinstance(ended, events.PrivacyBudgetSpent)
-        for name in credentials_of_four.members:
-            fleet[name].wait_for_round(ended.round + 1)
-        yield fleet, bootstrap
+        budget_spent = fleet["ada"].wait_for(events.PrivacyBudgetSpent)
+        for peer in fleet.peers.values():
+            peer.wait_for_round(budget_spent.round + 1)
+        yield fleet
     finally:
         fleet.end()
-        bootstrap.kill()
 
 
-def test_epsilon_matches_dp_accounting_for_the_steps_taken(
-    mixed: tuple[Fleet, Bootstrap], sampling_rate: float
-) -> None:
-    fleet, _ = mixed
-    last = fleet["ada"].events_of(events.PrivacySpent)[-1]
-    theirs = RdpAccountant()
-    step = PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(NOISE))
-    theirs.compose(SelfComposedDpEvent(step, AFFORDED_STEPS))
-    assert last.steps == AFFORDED_STEPS
-    assert last.epsilon == pytest.approx(theirs.get_epsilon(fleet.credentials.charter.privacy.delta), rel=0.01)
-    for name, protections in (("ada", ("dp",)), ("bo", BO_TIER), ("cy", ("licence",))):
-        happened = [
-            each for kind in (events.PolicyInForce, events.PrivacySpent) for each in fleet[name].events_of(kind)
-        ]
-        found = summarize_privacy(name, happened)
-        assert found.protections == protections
-        assert (found.spent is not None and found.spent.epsilon == last.epsilon) == (name == "ada")
+def test_epsilon_matches_dp_accounting_for_the_steps_taken(fleet: Fleet, sampling_rate: float) -> None:
+    """Google's library dp_accounting is the independent reference."""
+    reference = RdpAccountant()
+    one_step = PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(NOISE_MULTIPLIER))
+    reference.compose(SelfComposedDpEvent(one_step, AFFORDED_STEPS))
+    expected_epsilon = reference.get_epsilon(fleet.credentials.charter.privacy.delta)
+
+    spent = fleet["ada"].events_of(events.PrivacySpent)[-1]
+
+    assert spent.steps == AFFORDED_STEPS
+    assert spent.epsilon == pytest.approx(expected_epsilon, rel=0.01)
 
 
-def test_spent_budget_is_reported_and_stops_updates_while_the_others_continue(mixed: tuple[Fleet, Bootstrap]) -> None:
-    fleet, _ = mixed
+@pytest.mark.parametrize(("name", "protection"), [("ada", "dp"), ("bo", "secagg"), ("cy", "licence")])
+def test_privacy_summary_names_each_peers_protection(fleet: Fleet, name: str, protection: str) -> None:
+    peer = fleet[name]
+    spendings = peer.events_of(events.PrivacySpent)
+
+    summary = summarize_privacy(name, [*peer.events_of(events.PolicyInForce), *spendings])
+
+    assert summary.protections == (protection,)
+    if protection == "dp":
+        assert summary.spent is not None
+        assert summary.spent.epsilon == spendings[-1].epsilon
+    else:
+        assert summary.spent is None
+
+
+def test_spent_budget_is_reported_and_stops_updates_while_the_others_continue(fleet: Fleet) -> None:
     ada = fleet["ada"]
-    cy = fleet["cy"]
-    ended = ada.events_of(events.PrivacyBudgetSpent)[-1]
-    assert "the privacy budget is spent" in ada.stderr + ada.stdout
-    sent_in = {int(line["permit"].partition("/")[2]) for line in ada.ledger() if line["kind"] == "update"}
-    assert sent_in
-    assert max(sent_in) < ended.round
-    after = [event for event in cy.events_of(events.RoundCommitted) if event.round >= ended.round]
-    assert len(after) >= 2
-    assert all(ada.id in event.peers and ada.id not in event.contributors for event in after)
-    assert all(len(event.contributors) == 3 for event in after)
+    spent_round = ada.events_of(events.PrivacyBudgetSpent)[-1].round
+    assert "the privacy budget is spent" in ada.output
     assert "privacy_budget_spent" in {event.code for event in ada.events_of(events.UpdateDenied)}
 
+    # Her ledger has no update since then. The name of an update's permit has its round after the slash.
+    update_permits = [entry["permit"] for entry in ada.ledger() if entry["kind"] == "update"]
+    assert update_permits
+    assert max(int(permit.partition("/")[2]) for permit in update_permits) < spent_round
 
-def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Bootstrap]) -> None:
-    fleet, _ = mixed
-    peers = [fleet[name] for name in fleet.credentials.members]
-    digests: dict[int, set[str]] = {}
-    for peer in peers:
-        for event in peer.events_of(events.RoundCommitted):
-            digests.setdefault(event.round, set()).add(event.state_digest)
-    assert digests
-    assert all(len(found) == 1 for found in digests.values())
-    ledgers = {peer.id: peer.state / "ledger.jsonl" for peer in peers}
+    # She stays in the rounds, which count the updates of the three others.
+    later_rounds = [event for event in fleet["cy"].events_of(events.RoundCommitted) if event.round >= spent_round]
+    assert len(later_rounds) >= 2
+    for event in later_rounds:
+        assert ada.id in event.peers
+        assert ada.id not in event.contributors
+        assert len(event.contributors) == 3
+
+
+def test_all_peers_hold_the_same_states(fleet: Fleet) -> None:
+    assert digests_by_round(*fleet.peers.values())
+    assert_same_states(*fleet.peers.values())
+
+
+def test_no_update_leaves_a_peer_without_a_mask(fleet: Fleet) -> None:
+    ledgers = {peer.id: peer.state / "ledger.jsonl" for peer in fleet.peers.values()}
     regions = dict.fromkeys(ledgers, "world")
-    seen = count_masked_frames(
-        ledgers, regions, Grid(fleet.credentials.charter.model.parameters, CHUNK_ELEMENTS), {}, ()
-    )
-    assert seen.masked_parts
-    assert seen.self_masks
-    assert (seen.other_parts, seen.parts_abroad) == (0, 0)
-    assert not any(read_totals(path).get("sum") for path in ledgers.values()), "one region: nothing but masked parts"
+    grid = Grid(fleet.credentials.charter.model.parameters, CHUNK_ELEMENTS)
+
+    frames = count_masked_frames(ledgers, regions, grid, {}, ())
+
+    assert frames.masked_parts
+    assert frames.self_masks
+    assert frames.other_parts == 0
+    assert frames.parts_abroad == 0
+    for ledger in ledgers.values():
+        assert not read_totals(ledger).get("sum"), "sums travel only between regions, and this run has one"
 
 
-def test_dashboard_shows_the_epsilon_spent(mixed: tuple[Fleet, Bootstrap], tmp_path: Path) -> None:
-    fleet, bootstrap = mixed
-    key, passport = observer(fleet.credentials, tmp_path)
-    watching = RunningCommand(
-        *("dashboard", bootstrap.start(), "--port", 0, "--json", "--identity", key, "--passport", passport)
-    )
-    try:
-        wait_for("the dashboard", lambda: "\n" in watching.stdout or not watching.is_running)
-        assert watching.is_running, watching.stderr
-        url = json.loads(watching.stdout)["url"]
-        wait_for("four peers and an epsilon", lambda: len(told := spent_by_peer(url)) == 4 and any(told.values()))
-        last = fleet["ada"].events_of(events.PrivacySpent)[-1]
-        assert spent_by_peer(url) == {
-            fleet[name].id: last.epsilon if name == "ada" else None for name in fleet.credentials.members
-        }
-    finally:
-        watching.end(signal.SIGINT)
-
-
-def observer(credentials: Credentials, folder: Path) -> tuple[Path, Path]:
-    """Key and passport of an observer."""
+def observer_options(credentials: Credentials, folder: Path) -> tuple[object, ...]:
+    """Write the key and passport of an observer, and return the options that name them."""
     identity = Identity.generate()
+    identity.save(folder / "observer.key")
     charter = credentials.charter
-    issued = passports.issue(
+    passport = passports.issue(
         credentials.members["cy"], charter, identity.peer_id, "JP", charter.run.expires, unix_s(), "observer"
     )
-    identity.save(folder / "observer.key")
-    write_document(folder / "observer.passport", passports.encode(issued), PassportError)
-    return folder / "observer.key", folder / "observer.passport"
+    write_document(folder / "observer.passport", passports.encode(passport), PassportError)
+    return ("--identity", folder / "observer.key", "--passport", folder / "observer.passport")
 
 
-def spent_by_peer(url: str) -> dict[str, float | None]:
-    """Epsilon of every peer, as the dashboard shows it."""
-    with urlopen(f"{url}view", timeout=LIMIT_S) as answer:
+def epsilon_by_peer(dashboard_url: str) -> dict[str, float | None]:
+    with urlopen(f"{dashboard_url}view", timeout=LIMIT_S) as answer:
         return {row["peer"]: row["epsilon"] for row in json.load(answer)["peers"]}
+
+
+def shows_four_peers_and_an_epsilon(dashboard_url: str) -> bool:
+    epsilons = epsilon_by_peer(dashboard_url)
+    return len(epsilons) == 4 and any(epsilons.values())
+
+
+def test_dashboard_shows_the_epsilon_spent(fleet: Fleet, tmp_path: Path) -> None:
+    expected: dict[str, float | None] = {peer.id: None for peer in fleet.peers.values()}
+    expected[fleet["ada"].id] = fleet["ada"].events_of(events.PrivacySpent)[-1].epsilon
+    options = observer_options(fleet.credentials, tmp_path)
+
+    dashboard = RunningCommand("dashboard", fleet.bootstrap.start(), "--port", 0, "--json", *options)
+    try:
+        wait_for("the dashboard", lambda: "\n" in dashboard.stdout or not dashboard.is_running)
+        assert dashboard.is_running, dashboard.stderr
+        url = json.loads(dashboard.stdout)["url"]
+        wait_for("four peers and an epsilon", lambda: shows_four_peers_and_an_epsilon(url))
+
+        assert epsilon_by_peer(url) == expected
+    finally:
+        dashboard.end(signal.SIGINT)

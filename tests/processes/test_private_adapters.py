@@ -1,136 +1,165 @@
-"""Tests differential privacy with a tokenizer on real peers: with secure sums of an adapter, and in timed rounds."""
+"""Tests differential privacy on real peers with a tokenizer: with secure sums of an adapter, and in timed rounds."""
 
 import json
 import math
 import random
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-
-import pytest
 
 from peers.privacy.account import Charge, epsilon_of
 from peers.privacy.examples import sample_rate
 from swarm import events
 from swarm.charter import files
-from swarm.identity.key import Identity
 from swarm.vector.secure_codes import UINT16
 from tests.long import LAB
-from tests.processes.commands import Peer, RunningCommand, digests_by_round, run_json, wait_for
-from tests.processes.conftest import LOOPBACK
+from tests.processes.charters import issue_passport, new_key
+from tests.processes.commands import Peer, assert_same_states, digests_by_round, run_json, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
+from tests.processes.starting import start_bootstrap, start_peer
 from tests.unit.peers.models.chat_tokenizers import add_chat_template
 from tests.unit.peers.models.checkpoints import random_sentences, write_llama_checkpoint
 
 COUNTRIES = ("DE", "FR", "ES")
 ROUNDS = 3
-STEPS = 2
-BATCH = 2
-LENGTH = 64
-DRAWN = 8
-ROWS = 100
-TERMS = "[dp]\nepsilon = 8.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
+INNER_STEPS = 2
+BATCH_SIZE = 2
+SEQUENCE_LENGTH = 64
+CONVERSATIONS = 100
+PRIVATE_BATCH_SIZE = 8
+"""A private step draws this many conversations on average, whatever the charter's batch size is."""
+NOISE_MULTIPLIER = 1.0
+DP_TABLE = f"[dp]\nepsilon = 8.0\nnoise_multiplier = {NOISE_MULTIPLIER}\nmax_grad_norm = 1.0\n"
+CONVERSATION_POLICY = """version = 2
+{dp_table}unit = "conversation"
+batch_size = {batch_size}
+
+[[dataset]]
+name = "chat"
+files = ["*.jsonl"]
+label = "private"
+residency = "{country}"
+licence = "own"
+language = "en"
+uses = ["shared-base"]
+privacy = "dp"
+"""
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as made:
-        yield made
+def write_private_conversations(folder: Path, country: str) -> Path:
+    """Create a data folder with `CONVERSATIONS` conversations of different lengths, and one without an answer."""
+    rows = []
+    for sentence in random_sentences(random.Random(country), CONVERSATIONS):
+        question = {"role": "user", "content": sentence[:9]}
+        answer = {"role": "assistant", "content": sentence[9:]}
+        rows.append({"messages": [question, answer]})
+    rows.append({"messages": [{"role": "user", "content": "no answer"}]})
 
-
-def entrance(stack: ExitStack, charter: Path) -> tuple[object, ...]:
-    node = RunningCommand(
-        "bootstrap", "--charter", charter, "--state", charter.parent / "b", "--listen", LOOPBACK, "--json"
-    )
-    stack.callback(node.kill)
-    wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-    return "--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--max-rounds", ROUNDS
-
-
-def write_private(folder: Path, country: str) -> Path:
-    """Conversations of different lengths, and one without an answer."""
-    texts = random_sentences(random.Random(country), ROWS)
-    chats = [[("user", each[:9]), ("assistant", each[9:])] for each in texts] + [[("user", "no answer")]]
-    rows = ({"messages": [{"role": role, "content": text} for role, text in chat]} for chat in chats)
     folder.mkdir()
     (folder / "chat.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    (folder / "policy.toml").write_text(
-        f'version = 2\n{TERMS}unit = "conversation"\nbatch_size = {DRAWN}\n[[dataset]]\nname = "chat"\n'
-        f'files = ["*.jsonl"]\nlabel = "private"\nresidency = "{country}"\nlicence = "own"\nlanguage = "en"\n'
-        'uses = ["shared-base"]\nprivacy = "dp"\n'
-    )
+    policy = CONVERSATION_POLICY.format(dp_table=DP_TABLE, batch_size=PRIVATE_BATCH_SIZE, country=country)
+    (folder / "policy.toml").write_text(policy)
     return folder
 
 
-def tells_only_nominal_figures(peer: Peer) -> bool:
+def write_consortium(folder: Path) -> Path:
+    """Write the charter of an adapter run with secure sums, in which each country is a member and a region.
+
+    Each country also gets the files COUNTRY.key and COUNTRY.passport for its peer.
+    """
+    model = add_chat_template(write_llama_checkpoint(folder / "model"))
+    options: list[object] = ["--name", "x", "--adopt", model, "--lora", 4, "--inner-steps", INNER_STEPS, "--no-island"]
+    options += ["--batch-size", BATCH_SIZE, "--sequence-length", SEQUENCE_LENGTH]
+    options += ["--aggregation", "secure_sum", "--mask-across-regions"]
+    peer_ids = {country: new_key(folder / f"{country}.key") for country in COUNTRIES}
+    for country, peer_id in peer_ids.items():
+        name = country.lower()
+        member_id = new_key(folder / f"{country}.member")
+        options += [f"--region={name}={country}", f"--member={name}={member_id}", f"--genesis={name}={peer_id}"]
+
+    charter = folder / "charter.toml"
+    run_json("charter", "new", charter, *options)
+    for country in COUNTRIES:
+        run_json("charter", "sign", charter, "--identity", folder / f"{country}.member")
+    for country, peer_id in peer_ids.items():
+        passport = folder / f"{country}.passport"
+        issue_passport(
+            passport, charter=charter, member_key=folder / f"{country}.member", peer_id=peer_id, country=country
+        )
+    return charter
+
+
+def assert_reveals_no_figures_of_its_data(peer: Peer) -> None:
+    """Check that a private peer has trained, but reports no loss, and only the token counts of the charter."""
     updates = peer.events_of(events.UpdateReady)
-    is_nominal = all(each.tokens == each.steps * BATCH * LENGTH and math.isnan(each.loss) for each in updates)
-    return is_nominal and any(each.steps for each in updates) and not peer.events_of(events.HeldOutLoss)
+    assert any(update.steps for update in updates)
+    for update in updates:
+        assert update.tokens == update.steps * BATCH_SIZE * SEQUENCE_LENGTH
+        assert math.isnan(update.loss)
+    assert not peer.events_of(events.HeldOutLoss)
 
 
 @LAB
-def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_path: Path) -> None:
-    model = add_chat_template(write_llama_checkpoint(tmp_path / "model"))
-    path = tmp_path / "charter.toml"
-    argv: list[object] = ["--name", "x", "--adopt", model, "--lora", 4, "--inner-steps", STEPS, "--no-island"]
-    argv += ["--batch-size", BATCH, "--sequence-length", LENGTH, "--aggregation", "secure_sum"]
-    ids: dict[str, str] = {}
-    for country in COUNTRIES:
-        member = Identity.generate()
-        own = Identity.generate()
-        member.save(tmp_path / f"{country}.member")
-        own.save(tmp_path / f"{country}.key")
-        ids[country], name = own.peer_id, country.lower()
-        argv += [f"--region={name}={country}", f"--member={name}={member.peer_id}", f"--genesis={name}={own.peer_id}"]
-    run_json("charter", "new", path, *argv, "--mask-across-regions")
-    for country in COUNTRIES:
-        run_json("charter", "sign", path, "--identity", tmp_path / f"{country}.member")
-    joining = entrance(stack, path)
-    peers = list[Peer]()
-    for country in COUNTRIES:
-        passport = tmp_path / f"{country}.passport"
-        issuer = ("--charter", path, "--identity", tmp_path / f"{country}.member")
-        run_json("passport", "issue", passport, *issuer, "--peer", ids[country], "--jurisdiction", country)
-        credentials = ("--identity", tmp_path / f"{country}.key", "--passport", passport)
-        credentials += ("--data", write_private(tmp_path / f"{country}-text", country))
-        peers.append(Peer(tmp_path / country, *joining, *credentials, "--frozen", "nf4" if country == "ES" else "auto"))
-        stack.callback(peers[-1].kill)
-    assert [peer.end() for peer in peers] == [0, 0, 0], [peer.stderr for peer in peers]
+def test_three_regions_sum_private_adapters_under_masks(cleanup: ExitStack, tmp_path: Path) -> None:
+    charter = write_consortium(tmp_path)
+    address = wait_for_bootstrap(start_bootstrap(cleanup, tmp_path / "server", charter, "--json"))["join"]
 
-    parameters = files.read(path).charter.model.parameters
-    digests = digests_by_round(*peers)
-    assert len(digests) == ROUNDS
-    assert all(len(each) == 1 for each in digests.values())
+    peers: list[Peer] = []
+    for country in COUNTRIES:
+        options: list[object] = ["--join", address, "--max-rounds", ROUNDS]
+        options += ["--identity", tmp_path / f"{country}.key", "--passport", tmp_path / f"{country}.passport"]
+        options += ["--data", write_private_conversations(tmp_path / f"{country}-text", country)]
+        options += ["--frozen", "nf4" if country == "ES" else "auto"]
+        peers.append(start_peer(cleanup, tmp_path / country, *options))
     for peer in peers:
-        assert {(len(each.trained), each.crossed) for each in peer.events_of(events.RoundCommitted)} == {(3, "masked")}
+        assert peer.end() == 0, peer.stderr
+
+    assert len(digests_by_round(*peers)) == ROUNDS
+    assert_same_states(*peers)
+    masked_update_bytes = UINT16.itemsize * files.read(charter).charter.model.parameters
+    for peer in peers:
+        # Every round has summed three masked updates, and nothing smaller than a masked update has left the peer.
+        for event in peer.events_of(events.RoundCommitted):
+            assert len(event.trained) == 3
+            assert event.crossed == "masked"
+        assert peer.round == ROUNDS
+        sent_bytes = [entry["bytes"] for entry in peer.ledger() if entry["kind"] in ("update", "sum")]
+        assert sent_bytes
+        assert min(sent_bytes) > masked_update_bytes
+        notaries = [f"--notary={other.state}" for other in peers if other is not peer]
+        run_json("audit", "verify", peer.state, *notaries)
+
+        # The privacy account counts whole conversations.
         spent = peer.events_of(events.PrivacySpent)[-1]
+        charge = Charge(NOISE_MULTIPLIER, sample_rate(CONVERSATIONS, PRIVATE_BATCH_SIZE), spent.steps)
         assert spent.unit == "conversation"
-        assert spent.steps >= ROUNDS * STEPS
-        assert spent.epsilon == epsilon_of([Charge(1.0, sample_rate(ROWS, DRAWN), spent.steps)], spent.delta)
-        assert tells_only_nominal_figures(peer)
-        on_screen = peer.stdout + peer.stderr
-        in_events = str(peer.events_of(events.Note))
-        for count in ("they have no answer: 1", f"of {ROWS} conversations"):
-            assert count in on_screen
-            assert count not in in_events
-        run_json("audit", "verify", peer.state, *(f"--notary={other.state}" for other in peers if other is not peer))
-        sent = [line["bytes"] for line in peer.ledger() if line["kind"] in ("update", "sum")]
-        assert sent and min(sent) > UINT16.itemsize * parameters, "only masked words leave"
+        assert spent.steps >= ROUNDS * INNER_STEPS
+        assert spent.epsilon == epsilon_of([charge], spent.delta)
+
+        # Counts of its data are shown to its user, but stay out of the event log.
+        assert_reveals_no_figures_of_its_data(peer)
+        logged_notes = str(peer.events_of(events.Note))
+        for count in ("they have no answer: 1", f"of {CONVERSATIONS} conversations"):
+            assert count in peer.output
+            assert count not in logged_notes
 
 
 @LAB
-def test_a_private_peer_trains_all_weights_on_text_and_counts_nominal_tokens(stack: ExitStack, tmp_path: Path) -> None:
+def test_a_private_peer_trains_all_weights_on_text_and_counts_nominal_tokens(
+    cleanup: ExitStack, tmp_path: Path
+) -> None:
     model = write_llama_checkpoint(tmp_path / "model")
     data = write_labelled_text(tmp_path / "data", "ada")
-    (data / "policy.toml").write_text((data / "policy.toml").read_text() + f'privacy = "dp"\n{TERMS}')
-    small = ("--sequence-length", LENGTH, "--batch-size", BATCH, "--round-seconds", 1)
-    run_json("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small)
-    peer = Peer(
-        tmp_path / "state", *entrance(stack, tmp_path / "run/charter.toml"), "--jurisdiction=DE", "--data", data
-    )
-    stack.callback(peer.kill)
+    policy = data / "policy.toml"
+    policy.write_text(policy.read_text() + f'privacy = "dp"\n{DP_TABLE}')
+    training = ("--sequence-length", SEQUENCE_LENGTH, "--batch-size", BATCH_SIZE, "--round-seconds", 1)
+    run_json("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *training)
+    server = start_bootstrap(cleanup, tmp_path / "server", tmp_path / "run/charter.toml", "--json")
+
+    joining = ("--join", wait_for_bootstrap(server)["join"], "--jurisdiction=DE")
+    peer = start_peer(cleanup, tmp_path / "state", *joining, "--data", data, "--max-rounds", ROUNDS)
+
     assert peer.end() == 0, peer.stderr
     assert peer.round == ROUNDS, peer.stderr
-    assert tells_only_nominal_figures(peer)
+    assert_reveals_no_figures_of_its_data(peer)
     assert peer.events_of(events.PrivacySpent)[-1].unit == "sequence"
-    assert any(each.trained for each in peer.events_of(events.RoundCommitted))
+    assert any(event.trained for event in peer.events_of(events.RoundCommitted))

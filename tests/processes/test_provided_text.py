@@ -1,99 +1,69 @@
-"""Two peers without data of their own: the run's text comes from a bootstrap node and from each other."""
+"""Tests real peers without data of their own, which get the run's text from the bootstrap node and from each other."""
 
-import json
 import re
 import signal
+from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
-
 from swarm import events
-from tests.processes.commands import Peer, RunningCommand, digests_by_round, run_json, wait_for
-from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.charters import ANY_ROUND_COUNTS, new_key, write_model_config, write_open_charter
+from tests.processes.commands import Peer, assert_same_states, run_json, wait_for_bootstrap
+from tests.processes.credentials import write_labelled_text
+from tests.processes.starting import start_bootstrap, start_join, start_peer
 
 
-@pytest.fixture
-def charter(tmp_path: Path) -> Path:
-    """The charter of an open run that provides one corpus."""
-    write_labelled_text(tmp_path / "text", "ada")
-    run_json("corpus", "pack", tmp_path / "text", "--out", tmp_path / "packed", "--name", "laws")
-    keys = {name: run_json("keys", "new", tmp_path / f"{name}.key")["peer_id"] for name in ("ada", "boot")}
-    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
-    charter = tmp_path / "charter.toml"
-    run_json(
-        *("charter", "new", charter, "--name", "provided", "--region", "eu=DE", "--founder", keys["ada"], "--open"),
-        *("--genesis", keys["ada"], "--config", tmp_path / "model.json"),
-        *("--corpus", tmp_path / "packed", "--share", "--inner-steps", 2, "--batch-size", 2, "--sequence-length", 32),
-        *("--min-contributors", 1, "--single-update-may-cross", "--chunk-elements", 4096),
+def write_charter(folder: Path, name: str, *options: object) -> Path:
+    """Write the charter of an open run whose founder and only genesis peer has the key ada.key."""
+    key = folder / "ada.key"
+    ada_id = new_key(key)
+    return write_open_charter(
+        folder, name, key, ada_id, "--genesis", ada_id, "--config", write_model_config(folder), *options
     )
-    run_json("charter", "sign", charter, "--identity", tmp_path / "ada.key")
-    return charter
 
 
-def test_peers_without_data_train_on_the_runs_text(charter: Path, tmp_path: Path) -> None:
-    node = RunningCommand(
-        *("bootstrap", "--json", "--charter", charter, "--identity", tmp_path / "boot.key"),
-        *("--corpus", tmp_path / "packed", "--state", tmp_path / "boot", "--listen", LOOPBACK),
-    )
-    peers: list[Peer] = []
-    try:
-        wait_for("the bootstrap node", lambda: "\n" in node.stdout)
-        printed = json.loads(node.stdout)
-
-        argv = (
-            "--join",
-            printed["join"],
-            "--identity",
-            tmp_path / "ada.key",
-            "--jurisdiction",
-            "DE",
-            "--listen",
-            LOOPBACK,
-        )
-        peers.append(first := Peer(tmp_path / "ada", *argv, "--max-rounds", 2))
-        assert first.end() == 0, first.stderr
-        assert first.round == 2, first.stderr
-        assert first.events_of(events.PolicyInForce)[0].label == "open"
-
-        # The second start reuses the shards of the first. An invite is all that a volunteer needs.
-        peers.append(ada := Peer(tmp_path / "ada", *argv))
-        ada.wait_for(events.StateReady)
-        peers.append(
-            volunteer := Peer(tmp_path / "volunteer", printed["invite"], "--listen", LOOPBACK, subcommand="join")
-        )
-        ada.wait_for(events.FirstCounted)
-        ada.wait_for_round(volunteer.wait_for(events.FirstCounted).round)
-        assert volunteer.end(signal.SIGINT) == 0
-        assert all(len(each) == 1 for each in digests_by_round(*peers).values())
-        assert "text that the run brings" in volunteer.stdout
-        assert re.search(r"given so far: [1-9]\d* rounds? counted", volunteer.stdout)
-        sent = [json.loads(line)["kind"] for line in (tmp_path / "boot" / "ledger.jsonl").read_text().splitlines()]
-        assert "corpus" in sent
-        assert "update" not in sent
-        assert run_json("audit", "verify", tmp_path / "boot")["summary"].startswith("Text has left this machine")
-    finally:
-        for running in (*peers, node):
-            running.kill()
+def start_server(cleanup: ExitStack, charter: Path, *options: object) -> Peer:
+    key = charter.with_name("server.key")
+    new_key(key)
+    return start_bootstrap(cleanup, charter.with_name("server"), charter, "--json", "--identity", key, *options)
 
 
-def test_a_run_that_provides_no_text_says_what_is_missing(tmp_path: Path) -> None:
-    keys = {name: run_json("keys", "new", tmp_path / f"{name}.key")["peer_id"] for name in ("ada", "boot")}
-    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
-    charter = tmp_path / "charter.toml"
-    run_json(
-        *("charter", "new", charter, "--name", "bare", "--region", "eu=DE", "--founder", keys["ada"], "--open"),
-        *("--genesis", keys["ada"], "--config", tmp_path / "model.json"),
-    )
-    run_json("charter", "sign", charter, "--identity", tmp_path / "ada.key")
-    node = RunningCommand(
-        *("bootstrap", "--json", "--charter", charter, "--identity", tmp_path / "boot.key"),
-        *("--state", tmp_path / "boot", "--listen", LOOPBACK),
-    )
-    try:
-        wait_for("the bootstrap node", lambda: "\n" in node.stdout)
-        peer = Peer(tmp_path / "new", "--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK)
-        assert peer.end() == 1
-        assert "bare provides no text of its own: give --data, a folder of text with a policy.toml" in peer.stderr
-    finally:
-        node.kill()
+def test_peers_without_data_train_on_the_runs_text(cleanup: ExitStack, tmp_path: Path) -> None:
+    corpus = tmp_path / "packed"
+    run_json("corpus", "pack", write_labelled_text(tmp_path / "text", "ada"), "--out", corpus, "--name", "laws")
+    training = ("--inner-steps", 2, "--batch-size", 2, "--sequence-length", 32, "--chunk-elements", 4096)
+    charter = write_charter(tmp_path, "provided", "--corpus", corpus, "--share", *training, *ANY_ROUND_COUNTS)
+    server = start_server(cleanup, charter, "--corpus", corpus)
+    server_report = wait_for_bootstrap(server)
+    ada_options = ("--join", server_report["join"], "--identity", tmp_path / "ada.key", "--jurisdiction", "DE")
+
+    # Ada trains without `--data`.
+    first_start = start_peer(cleanup, tmp_path / "ada", *ada_options, "--max-rounds", 2)
+    assert first_start.end() == 0, first_start.stderr
+    assert first_start.round == 2, first_start.stderr
+    assert first_start.events_of(events.PolicyInForce)[0].label == "open"
+
+    # She starts again with the text that she has downloaded, and a volunteer joins with nothing but the invite.
+    ada = start_peer(cleanup, tmp_path / "ada", *ada_options)
+    ada.wait_for(events.StateReady)
+    volunteer = start_join(cleanup, tmp_path / "volunteer", server_report["invite"])
+    ada.wait_for(events.FirstCounted)
+    ada.wait_for_round(volunteer.wait_for(events.FirstCounted).round)
+    assert volunteer.end(signal.SIGINT) == 0
+    assert_same_states(first_start, ada, volunteer)
+    assert "text that the run brings" in volunteer.stdout
+    assert re.search(r"given so far: [1-9]\d* rounds? counted", volunteer.stdout)
+
+    # The server's ledger records that it has sent text.
+    sent_kinds = {entry["kind"] for entry in server.ledger()}
+    assert "corpus" in sent_kinds
+    assert "update" not in sent_kinds
+    assert run_json("audit", "verify", server.state)["summary"].startswith("Text has left this machine")
+
+
+def test_a_run_that_provides_no_text_says_what_is_missing(cleanup: ExitStack, tmp_path: Path) -> None:
+    server = start_server(cleanup, write_charter(tmp_path, "bare"))
+
+    peer = start_peer(cleanup, tmp_path / "new", "--join", wait_for_bootstrap(server)["join"])
+
+    assert peer.end() == 1
+    assert "bare provides no text of its own: give --data, a folder of text with a policy.toml" in peer.stderr

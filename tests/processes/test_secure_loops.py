@@ -1,4 +1,4 @@
-"""Three members' own loops end by themselves under secure aggregation, which needs all three for a round."""
+"""Tests three members' own loops that end by themselves under secure aggregation, where a round needs all three."""
 
 import sys
 from contextlib import ExitStack
@@ -8,18 +8,21 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_model
 
-from tests.processes.commands import RunningCommand, run_json, wait_for
+from tests.processes.charters import issue_passport, new_key
+from tests.processes.commands import run_json, wait_for_address
 from tests.processes.conftest import LOOPBACK
+from tests.processes.starting import start_bootstrap, start_script
 
-STEPS = {"ada": 5, "bo": 5, "cy": 8}
-"""A round has three steps, so only cy has steps for a third one."""
+ROUND_STEPS = 3
+STEPS_BY_MEMBER = {"ada": 5, "bo": 5, "cy": 8}
+"""All three have steps for two rounds, but only cy has any for a third."""
 LOOP = """
 import sys, torch, swarm
 from safetensors.torch import save_model
 address, listen, name, steps = sys.argv[1:]
 model = torch.nn.Linear(8, 8)
-papers = dict(identity=f"{name}-peer.key", passport=f"{name}.pass", policy="policy.toml", state=name)
-with swarm.join(charter="charter.toml", bootstrap=address, listen=[listen], **papers) as run:
+own_files = dict(identity=f"{name}-peer.key", passport=f"{name}.pass", policy="policy.toml", state=name)
+with swarm.join(charter="charter.toml", bootstrap=address, listen=[listen], **own_files) as run:
     optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.01))
     for _ in range(int(steps)):
         model(torch.randn(4, 8)).square().mean().backward()
@@ -38,47 +41,44 @@ licence = "CC0-1.0"
 language = "en"
 uses = ["shared-base"]
 """
+LOST_STEPS_WARNING = "lacks this loop's last steps"
 
 
-def write_credentials() -> None:
+def write_run_files() -> None:
+    """Write the charter, and the keys, passports and policy that `LOOP` reads, into the current folder."""
     save_model(torch.nn.Linear(8, 8), "untrained.safetensors")
     Path("policy.toml").write_text(POLICY)
-    argv = ["--adopt", "untrained.safetensors", "--aggregation", "secure_sum", "--inner-steps", 3, "--region=eu=DE"]
-    peer_ids = {name: run_json("keys", "new", f"{name}-peer.key")["peer_id"] for name in STEPS}
+
+    options: list[object] = ["--name", "points", "--adopt", "untrained.safetensors", "--region=eu=DE"]
+    options += ["--aggregation", "secure_sum", "--inner-steps", ROUND_STEPS]
+    peer_ids = {name: new_key(f"{name}-peer.key") for name in STEPS_BY_MEMBER}
     for name, peer_id in peer_ids.items():
-        member_id = run_json("keys", "new", f"{name}.key")["peer_id"]
-        argv += [f"--member={name}={member_id}", f"--genesis={name}={peer_id}"]
-    run_json("charter", "new", "charter.toml", "--name", "points", *argv)
-    for name in STEPS:
+        member_id = new_key(f"{name}.key")
+        options += [f"--member={name}={member_id}", f"--genesis={name}={peer_id}"]
+    run_json("charter", "new", "charter.toml", *options)
+
+    for name in STEPS_BY_MEMBER:
         run_json("charter", "sign", "charter.toml", "--identity", f"{name}.key")
     for name, peer_id in peer_ids.items():
-        whose = ("--identity", f"{name}.key", "--peer", peer_id, "--jurisdiction", "DE")
-        run_json("passport", "issue", f"{name}.pass", "--charter", "charter.toml", *whose)
+        issue_passport(f"{name}.pass", charter="charter.toml", member_key=f"{name}.key", peer_id=peer_id, country="DE")
 
 
-def test_loop_that_ends_alone_warns_that_its_last_steps_are_not_shared(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    write_credentials()
-    with ExitStack() as stack:
+@pytest.mark.usefixtures("in_tmp_path")
+def test_loop_that_ends_alone_warns_that_its_last_steps_are_not_shared(cleanup: ExitStack) -> None:
+    write_run_files()
+    address = wait_for_address(start_bootstrap(cleanup, Path("server"), "charter.toml"))
+    command = (sys.executable, "-c", LOOP, address, LOOPBACK)
 
-        def start(running: RunningCommand) -> RunningCommand:
-            stack.callback(running.kill)
-            return running
+    ada, bo, cy = (start_script(cleanup, command, name, steps) for name, steps in STEPS_BY_MEMBER.items())
 
-        server = start(
-            RunningCommand("bootstrap", "--charter", "charter.toml", "--state", "server", "--listen", LOOPBACK)
-        )
-        wait_for("the bootstrap node", lambda: "\n" in server.stdout)
-        address = server.stdout.splitlines()[0]
-        command = (sys.executable, "-c", LOOP)
-        loops = {
-            name: start(RunningCommand(address, LOOPBACK, name, steps, command=command))
-            for name, steps in STEPS.items()
-        }
-        for name, loop in loops.items():
-            assert loop.end() == 0, loop.stderr
-            assert ("lacks this loop's last steps" in loop.stderr) == (name == "cy"), loop.stderr
-    untrained, *weights = (load_file(f"{name}.safetensors")["weight"] for name in ("untrained", *STEPS))
-    assert all(each.equal(weights[0]) and not each.equal(untrained) for each in weights)
+    for loop in (ada, bo, cy):
+        assert loop.end() == 0, loop.stderr
+    assert LOST_STEPS_WARNING not in ada.stderr
+    assert LOST_STEPS_WARNING not in bo.stderr
+    assert LOST_STEPS_WARNING in cy.stderr
+
+    # All three end with the same trained weights.
+    trained = load_file("ada.safetensors")["weight"]
+    assert not trained.equal(load_file("untrained.safetensors")["weight"])
+    for name in ("bo", "cy"):
+        assert load_file(f"{name}.safetensors")["weight"].equal(trained)

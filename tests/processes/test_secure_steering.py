@@ -1,8 +1,8 @@
-"""Three members steer a run under secure sums, from the charter to the final model. One of them trains privately."""
+"""Tests that three members can steer a run with secure sums, from the charter to the final model.
 
-import json
-import shlex
-from collections.abc import Iterator
+Each change needs the signatures of all three. Berlin also trains with differential privacy.
+"""
+
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
@@ -11,112 +11,120 @@ from typing import Any
 import pytest
 
 from swarm import events
-from tests.processes.commands import Peer, digests_by_round, run_json, wait_for_bootstrap
-from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import TINY_MODEL
+from tests.processes.charters import issue_passport, new_key, write_model_config
+from tests.processes.commands import Peer, arguments_of, digests_by_round, run_json, wait_for_bootstrap
 from tests.processes.member_texts import COUNTRIES, PRIVATE, write_member_text
+from tests.processes.starting import start_bootstrap, start_join
 
 AUXILIARY = "helper"
-"""A second machine of Berlin, without a trainer."""
-STEPS = 4
-_KEEPING = ("--no-trainer", "--checkpoints", 1000)
+"""A second peer of Berlin, which has no trainer."""
+AUXILIARY_OPTIONS = ("--no-trainer", "--checkpoints", 1000)
 """Rounds continue while members sign a rollback, so its checkpoint must be kept however fast they are."""
+INNER_STEPS = 4
 
 
 class Consortium:
-    """The run of docs/start/consortium.md with a tiny model, in the current folder. Each member is its own region."""
+    """A running consortium with a tiny model, in the current folder. Each member is its own region."""
 
-    def __init__(self, stack: ExitStack) -> None:
-        self._stack = stack
-        self._write_credentials()
-        self.invite = wait_for_bootstrap(self._start("server", "bootstrap", "--charter", "charter.toml", "--json"))[
-            "invite"
-        ]
+    def __init__(self, cleanup: ExitStack) -> None:
+        write_charter_and_passports()
+        server = start_bootstrap(cleanup, Path("server").absolute(), "charter.toml", "--json")
+        self.invite = wait_for_bootstrap(server)["invite"]
+
         self.peers: dict[str, Peer] = {}
         for name in (AUXILIARY, *COUNTRIES):
-            work = _KEEPING if name == AUXILIARY else ("--data", write_member_text(name))
             credentials = ("--identity", f"{name}-peer.key", "--passport", f"{name}.pass")
-            self.peers[name] = self._start(name, "join", self.invite, *credentials, *work)
+            options = AUXILIARY_OPTIONS if name == AUXILIARY else ("--data", write_member_text(name))
+            self.peers[name] = start_join(cleanup, Path(name).absolute(), self.invite, *credentials, *options)
 
-    def agree(self, command: str, *words: object) -> dict[str, Any]:
-        """One member proposes, and the others type the printed line. Returns the last signer's document."""
-        first, *others = COUNTRIES
-        result = run_json("run", command, self.invite, "--identity", f"{first}.key", *words)
-        for signed, name in enumerate(others, start=1):
-            assert result["missing_signatures"] == len(COUNTRIES) - signed
-            result = run_json(*(f"{name}.key" if word == "KEY" else word for word in shlex.split(result["next"])[1:]))
-        assert result["in_force"]
-        return result
-
-    def _write_credentials(self) -> None:
-        Path("model.json").write_text(json.dumps(TINY_MODEL))
-        argv: list[object] = ["--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
-        argv += ["--inner-steps", STEPS, "--batch-size", 2, "--sequence-length", 32]
-        ids = {name: run_json("keys", "new", f"{name}-peer.key")["peer_id"] for name in (AUXILIARY, *COUNTRIES)}
-        for name, country in COUNTRIES.items():
-            member = run_json("keys", "new", f"{name}.key")["peer_id"]
-            argv += [f"--region={name}={country}", f"--member={name}={member}", f"--genesis={name}={ids[name]}"]
-        run_json("charter", "new", "charter.toml", "--name", "reference", *argv)
-        for name in COUNTRIES:
-            run_json("charter", "sign", "charter.toml", "--identity", f"{name}.key")
-        for name, peer_id in ids.items():
-            issuer = "berlin" if name == AUXILIARY else name
-            whose = ("--identity", f"{issuer}.key", "--peer", peer_id, "--jurisdiction", COUNTRIES[issuer])
-            run_json("passport", "issue", f"{name}.pass", "--charter", "charter.toml", *whose)
-
-    def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, subcommand=command)
-        self._stack.callback(peer.kill)
-        return peer
+    def agree_on(self, action: str, *options: object) -> dict[str, Any]:
+        """Propose `tapestry run ACTION` as one member, sign it as the others, and return the last signer's report."""
+        proposer, *other_members = COUNTRIES
+        report = run_json("run", action, self.invite, "--identity", f"{proposer}.key", *options)
+        for signatures, name in enumerate(other_members, start=1):
+            assert report["missing_signatures"] == len(COUNTRIES) - signatures
+            report = run_json(*arguments_of(report["next"], KEY=f"{name}.key"))
+        assert report["in_force"]
+        return report
 
 
-@pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Consortium]:
-    monkeypatch.chdir(tmp_path)  # proposals are written into the current folder
-    with ExitStack() as stack:
-        yield Consortium(stack)
+def write_charter_and_passports() -> None:
+    """Write charter.toml, NAME.key for each member, and NAME-peer.key and NAME.pass for each peer."""
+    options: list[object] = ["--name", "reference", "--config", write_model_config(Path())]
+    options += ["--aggregation", "secure_sum", "--mask-across-regions"]
+    options += ["--inner-steps", INNER_STEPS, "--batch-size", 2, "--sequence-length", 32]
+    peer_ids = {name: new_key(f"{name}-peer.key") for name in (AUXILIARY, *COUNTRIES)}
+    for name, country in COUNTRIES.items():
+        member_id = new_key(f"{name}.key")
+        options += [f"--region={name}={country}", f"--member={name}={member_id}", f"--genesis={name}={peer_ids[name]}"]
+    run_json("charter", "new", "charter.toml", *options)
+
+    for name in COUNTRIES:
+        run_json("charter", "sign", "charter.toml", "--identity", f"{name}.key")
+    for name, peer_id in peer_ids.items():
+        member = "berlin" if name == AUXILIARY else name
+        issue_passport(
+            f"{name}.pass",
+            charter="charter.toml",
+            member_key=f"{member}.key",
+            peer_id=peer_id,
+            country=COUNTRIES[member],
+        )
 
 
 @pytest.mark.timeout(900)
-def test_members_raise_the_rate_roll_back_finish_and_export_one_model(run: Consortium) -> None:
-    trainers = [run.peers[name] for name in COUNTRIES]
-    private = run.peers[PRIVATE]
+@pytest.mark.usefixtures("in_tmp_path")
+def test_members_raise_the_rate_roll_back_finish_and_export_one_model(cleanup: ExitStack) -> None:
+    run = Consortium(cleanup)
     peers = list(run.peers.values())
-    past = run.peers[AUXILIARY].wait_for(events.CheckpointSaved, lambda event: event.round > 0).round
+    private_peer = run.peers[PRIVATE]
+    early_round = run.peers[AUXILIARY].wait_for(events.CheckpointSaved, lambda event: event.round > 0).round
 
-    raised = run.agree("set", "--inner-lr", 0.004)
-    assert raised["changes"] == {"training.inner_lr": {"old": 0.002, "new": 0.004}}
+    # Raise the learning rate.
+    change = run.agree_on("set", "--inner-lr", 0.004)
+    assert change["changes"] == {"training.inner_lr": {"old": 0.002, "new": 0.004}}
     for peer in peers:
-        peer.wait_for_round(raised["from_round"])
-    given_up = digests_by_round(*peers)
+        peer.wait_for_round(change["from_round"])
+    digests_before_rollback = digests_by_round(*peers)
 
-    back = run.agree("rollback", "--round", past)
-    assert back["round"] == past < back["committed"]
-    assert back["lost_tokens"] > 0
+    # Roll back to a round before that change.
+    rollback = run.agree_on("rollback", "--round", early_round)
+    assert rollback["round"] == early_round
+    assert rollback["committed"] > early_round
+    assert rollback["lost_tokens"] > 0
     for peer in peers:
-        assert peer.wait_for(events.ChainSwitched).fork_round == past
+        assert peer.wait_for(events.ChainSwitched).fork_round == early_round
 
-    last = run.agree("finish", "--rounds", 3)["last_round"]
+    # Finish. The new rate and the finish are two epochs of the rules, so the rollback has not undone the former.
+    last_round = run.agree_on("finish", "--rounds", 3)["last_round"]
     for peer in peers:
         assert peer.end() == 0, peer.stderr
-        assert f"the final model, of round {last}, is verified" in peer.stdout + peer.stderr
-        assert peer.events_of(events.RulesInForce)[-1].epoch == 2, "the rollback has left the new rate in force"
+        assert f"the final model, of round {last_round}, is verified" in peer.output
+        assert peer.events_of(events.RulesInForce)[-1].epoch == 2
 
-    exported = [run_json("export", peer.state, "--out", f"{peer.state.name}-model") for peer in peers]
-    final = private.events_of(events.RoundCommitted)[-1].state_digest
-    assert {(each["round"], each["state_digest"]) for each in exported} == {(last, final)}
-    assert {final} not in given_up.values()
-    folders = [folder for peer in peers for folder in (peer.state / "final-model", Path(f"{peer.state.name}-model"))]
-    assert len({(folder / "model.safetensors").read_bytes() for folder in folders}) == 1
+    # Every peer's final model and export are the same new model.
+    final_digest = private_peer.events_of(events.RoundCommitted)[-1].state_digest
+    assert {final_digest} not in digests_before_rollback.values()
+    final_weights = (private_peer.state / "final-model/model.safetensors").read_bytes()
+    for name, peer in run.peers.items():
+        exported = run_json("export", peer.state, "--out", f"{name}-model")
+        assert exported["round"] == last_round
+        assert exported["state_digest"] == final_digest
+        assert Path(f"{name}-model/model.safetensors").read_bytes() == final_weights
+        assert (peer.state / "final-model/model.safetensors").read_bytes() == final_weights
 
-    for peer in trainers:
-        assert {(len(each.trained), each.crossed) for each in peer.events_of(events.RoundCommitted)} == {(3, "masked")}
-        run_json("audit", "verify", peer.state)
+    # Every round has summed three masked updates, and the model has learnt.
+    for name in COUNTRIES:
+        commits = run.peers[name].events_of(events.RoundCommitted)
+        assert {len(event.trained) for event in commits} == {3}
+        assert {event.crossed for event in commits} == {"masked"}
+        run_json("audit", "verify", run.peers[name].state)
     losses = [event.loss for event in run.peers["paris"].events_of(events.HeldOutLoss)]
     assert losses[-1] < losses[0] - 1
 
-    spent = private.events_of(events.PrivacySpent)
-    assert any(later.round <= earlier.round for earlier, later in pairwise(spent)), "no round was made twice"
-    for earlier, later in pairwise(spent):
+    # The rollback gives no privacy budget back: the account grows even where the round numbers repeat.
+    consecutive_spendings = list(pairwise(private_peer.events_of(events.PrivacySpent)))
+    assert any(later.round <= earlier.round for earlier, later in consecutive_spendings)
+    for earlier, later in consecutive_spendings:
         assert later.epsilon > earlier.epsilon
-        assert later.steps >= earlier.steps + STEPS
+        assert later.steps >= earlier.steps + INNER_STEPS

@@ -1,4 +1,4 @@
-"""Peers whose trainers have several ranks, in the sandbox, in a run with an ordinary one."""
+"""Tests sandboxed trainers that have several ranks, one for each device, in a run with an ordinary peer."""
 
 import os
 import signal
@@ -8,47 +8,48 @@ import msgspec
 import pytest
 
 from swarm import events
-from tests.processes.commands import Peer, descendants, digests_by_round
+from tests.processes.commands import Peer, assert_same_states, descendants
 from tests.processes.conftest import Fleet
 from tests.processes.credentials import TRAINING, Credentials
 
-TWO = ("--device", "cpu", "--devices", 2)
+TWO_RANKS = ("--device", "cpu", "--devices", 2)
 
 
 @pytest.fixture(scope="module")
 def credentials(tmp_path_factory: pytest.TempPathFactory) -> Credentials:
     """Credentials of a run whose batches two devices can share."""
     training = msgspec.structs.replace(TRAINING, batch_size=2)
-    return Credentials(tmp_path_factory.mktemp("papers"), training=training)
+    return Credentials(tmp_path_factory.mktemp("credentials"), training=training)
 
 
-def rank_of(peer: Peer, number: int) -> int:
-    """The process id of a rank of the trainer."""
-    wanted = f"RANK={number}".encode()
-    return next(
-        pid for pid in descendants(peer.pid) if wanted in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-    )
+def pid_of_rank(peer: Peer, rank: int) -> int:
+    for pid in descendants(peer.pid):
+        environment = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+        if f"RANK={rank}".encode() in environment:
+            return pid
+    raise AssertionError(f"the trainer has no rank {rank}")
 
 
 def test_several_ranks_act_as_one_peer_that_can_restart_after_one_is_killed(shared_fleet: Fleet) -> None:
-    fleet = shared_fleet
-    fleet.stand_ins = ("cy",)
-    fleet.start("ada", *TWO, "--split", "parts")
-    fleet.start("bo", *TWO, "--split", "whole")
-    fleet.start("cy")
-    three = [fleet[name] for name in ("ada", "bo", "cy")]
-    everybody = {fleet.credentials.peers[name].peer_id for name in ("ada", "bo", "cy")}
-    for peer in three:
-        peer.wait_for(events.RoundCommitted, lambda event: event.round > 1 and everybody <= set(event.contributors))
-    assert all(len(each) == 1 for each in digests_by_round(*three).values())
-    for name, has in (("ada", "a part"), ("bo", "all")):
-        (set_up, *_) = fleet[name].events_of(events.TrainerSetUp)
-        assert f"each of 2 ranks with {has} of the model" in set_up.reason
+    shared_fleet.stand_ins = ("cy",)
+    ada = shared_fleet.start("ada", *TWO_RANKS, "--split", "parts")
+    bo = shared_fleet.start("bo", *TWO_RANKS, "--split", "whole")
+    cy = shared_fleet.start("cy")
+    peer_ids = [shared_fleet.credentials.peers[name].peer_id for name in ("ada", "bo", "cy")]
+
+    # All three train together, whether the ranks split the model or each hold all of it.
+    for peer in (ada, bo, cy):
+        peer.wait_for_updates_of(peer_ids, after_round=1)
+    assert_same_states(ada, bo, cy)
+    for peer, share in ((ada, "a part"), (bo, "all")):
+        set_up = peer.events_of(events.TrainerSetUp)[0]
+        assert f"each of 2 ranks with {share} of the model" in set_up.reason
         assert set_up.name.startswith("2 x ")
 
-    os.kill(rank_of(fleet["ada"], 1), signal.SIGKILL)
-    assert fleet["ada"].end() == 1
-    assert "rank 1 of the trainer's 2 was killed (SIGKILL)" in fleet["ada"].stderr
-    again = fleet.start("ada", *TWO, "--split", "parts")
-    again.wait_for(events.RoundCommitted, lambda event: fleet.credentials.peers["ada"].peer_id in event.contributors)
-    assert again.end(signal.SIGINT) == 0, again.stderr
+    # Losing one rank ends the whole peer, which says why and can be started again.
+    os.kill(pid_of_rank(ada, 1), signal.SIGKILL)
+    assert ada.end() == 1
+    assert "rank 1 of the trainer's 2 was killed (SIGKILL)" in ada.stderr
+    restarted = shared_fleet.start("ada", *TWO_RANKS, "--split", "parts")
+    restarted.wait_for_own_update()
+    assert restarted.end(signal.SIGINT) == 0, restarted.stderr

@@ -1,171 +1,188 @@
-"""A whole `tapestry join` on accelerators, which are simulated (tests/simulated_device)."""
+"""Tests whole peers that train on simulated GPUs (tests/simulated_device).
+
+A `Machine` has the simulated cards. `machine.fill(size)` lets another program, such as a game, hold that much of a
+card's memory, and `machine.fill(0)` ends that program.
+"""
 
 import signal
 from contextlib import ExitStack
 from pathlib import Path
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
 from swarm import events
 from swarm.charter.signing import run_id
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
-from tests.processes.commands import Peer, digests_by_round
-from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
+from tests.processes.commands import STAND_IN_TRAINER, Peer, assert_same_states, unwrap
+from tests.processes.conftest import Bootstrap
 from tests.processes.credentials import TINY_MODEL, TRAINING, Credentials
+from tests.processes.starting import start_peer
 from tests.simulated_device import KIND, Card, Machine
 
 
-def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(tmp_path: Path) -> None:
-    credentials = Credentials(tmp_path / "papers")
-    with ExitStack() as stack:
-        bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-        stack.callback(bootstrap.kill)
-        invite = encode(Invite(credentials.run_id, (bootstrap.start(),)))
-        peers: dict[str, Peer] = {}
-        machines: dict[str, Machine] = {}
-        for name, precision in (("ada", "bf16"), ("bo", "fp16")):
-            card = Card(precisions=(precision,))
-            machine = machines[precision] = Machine(tmp_path / precision, [card], starts_like_cuda=True)
-            argv = (invite, *credentials.of(name).options(), "--listen", LOOPBACK)
-            peers[precision] = Peer(tmp_path / name, *argv, subcommand="join", environment=machine.environment)
-            stack.callback(peers[precision].kill)
-        both = {credentials.peers[name].peer_id for name in ("ada", "bo")}
-        for precision, peer in peers.items():
-            peer.wait_for(events.RoundCommitted, lambda event: event.round > 2 and both <= set(event.contributors))
-            assert {(each.device, each.precision) for each in peer.events_of(events.TrainerSetUp)} == {
-                (KIND, precision)
-            }
-            first = peer.events_of(events.UpdateReady)[0].loss
-            peer.wait_for(events.UpdateReady, lambda event, first=first: event.loss < first - 0.2)
-            assert not peer.events_of(events.StepsSkipped)
-        gamer = peers["bf16"]
-        machine = machines["bf16"]
-        before = gamer.round
-        machine.fill(Card().memory_bytes)
-        gamer.wait_for(events.Note, lambda note: "the trainer waits" in note.text and "programs hold" in note.text)
-        gamer.wait_for(events.RoundCommitted, lambda event: gamer.id not in event.contributors and event.round > before)
-        machine.fill(0)
-        gamer.wait_for(events.Note, lambda note: "has memory again" in note.text)
-        back = gamer.round
-        gamer.wait_for(events.RoundCommitted, lambda event: gamer.id in event.contributors and event.round > back)
-        assert "the trainer waits" in gamer.stdout
-        assert all(len(each) == 1 for each in digests_by_round(*peers.values()).values())
-        for peer in peers.values():
-            peer.process.send_signal(signal.SIGINT)
-        for peer in peers.values():
-            assert peer.end() == 0, peer.stderr
-            assert (peer.state / "shared-base" / "model.safetensors").exists()
+class Run:
+    """A run whose bootstrap node is running, and whose peers can be started on simulated machines."""
+
+    def __init__(self, credentials: Credentials, folder: Path, cleanup: ExitStack) -> None:
+        self._credentials = credentials
+        self._folder = folder
+        self._cleanup = cleanup
+        bootstrap = Bootstrap(credentials, folder / "bootstrap")
+        cleanup.callback(bootstrap.kill)
+        self._address = bootstrap.start()
+
+    def ids_of(self, *names: str) -> list[str]:
+        return [self._credentials.peers[name].peer_id for name in names]
+
+    def start(self, name: str, *options: object, machine: Machine | None = None) -> Peer:
+        """Start `tapestry peer`. Without a machine, it trains on the CPU."""
+        arguments = ("--join", self._address, *self._credentials.of(name).options(), *options)
+        environment = machine.environment if machine else None
+        return start_peer(self._cleanup, self._folder / name, *arguments, environment=environment)
+
+    def join(self, name: str, machine: Machine) -> Peer:
+        """Start `tapestry join`."""
+        invite = encode(Invite(self._credentials.run_id, (self._address,)))
+        arguments = (invite, *self._credentials.of(name).options())
+        state = self._folder / name
+        return start_peer(self._cleanup, state, *arguments, subcommand="join", environment=machine.environment)
 
 
-def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(tmp_path: Path) -> None:
-    credentials = Credentials(tmp_path / "papers")
-    alone = msgspec.structs.replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
-    credentials.charter = msgspec.structs.replace(credentials.charter, genesis=alone)
+def assert_learns_in(precision: str, peer: Peer) -> None:
+    """Check that a peer trains on the simulated card in this precision, and learns without skipping a step."""
+    assert {(event.device, event.precision) for event in peer.events_of(events.TrainerSetUp)} == {(KIND, precision)}
+    first_loss = peer.events_of(events.UpdateReady)[0].loss
+    peer.wait_for(events.UpdateReady, lambda event: event.loss < first_loss - 0.2)
+    assert not peer.events_of(events.StepsSkipped)
+
+
+def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(cleanup: ExitStack, tmp_path: Path) -> None:
+    run = Run(Credentials(tmp_path / "credentials"), tmp_path, cleanup)
+    bf16_machine = Machine(tmp_path / "bf16", [Card(precisions=("bf16",))], starts_like_cuda=True)
+    fp16_machine = Machine(tmp_path / "fp16", [Card(precisions=("fp16",))], starts_like_cuda=True)
+    ada = run.join("ada", bf16_machine)
+    bo = run.join("bo", fp16_machine)
+
+    for peer, precision in ((ada, "bf16"), (bo, "fp16")):
+        peer.wait_for_updates_of(run.ids_of("ada", "bo"), after_round=2)
+        assert_learns_in(precision, peer)
+
+    # While a game fills ada's card, she stays in the run without sending updates.
+    round_before_game = ada.round
+    bf16_machine.fill(Card().memory_bytes)
+    ada.wait_for_note("the trainer waits", "programs hold")
+    ada.wait_for(
+        events.RoundCommitted, lambda event: event.round > round_before_game and ada.id not in event.contributors
+    )
+
+    # After the game she trains again.
+    bf16_machine.fill(0)
+    ada.wait_for_note("has memory again")
+    ada.wait_for_own_update(after_round=ada.round)
+    assert "the trainer waits" in ada.stdout
+    assert_same_states(ada, bo)
+
+    for peer in (ada, bo):
+        peer.process.send_signal(signal.SIGINT)
+    for peer in (ada, bo):
+        assert peer.end() == 0, peer.stderr
+        assert (peer.state / "shared-base" / "model.safetensors").exists()
+
+
+def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(
+    cleanup: ExitStack, tmp_path: Path
+) -> None:
+    credentials = Credentials(tmp_path / "credentials")
+    only_ada = replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
+    credentials.charter = replace(credentials.charter, genesis=only_ada)
     credentials.run_id = run_id(credentials.charter)
     credentials.sign(credentials.charter, credentials.charter_path)
+    run = Run(credentials, tmp_path, cleanup)
     machine = Machine(tmp_path)
-    with ExitStack() as stack:
-        bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-        stack.callback(bootstrap.kill)
-        argv = (*credentials.of("ada").options(), "--join", bootstrap.start(), "--listen", LOOPBACK)
-        first = Peer(tmp_path / "ada", *argv, environment=machine.environment)
-        stack.callback(first.kill)
-        first.wait_for(events.RoundCommitted, lambda event: first.id in event.contributors)
-        machine.break_driver()
-        assert first.end() == 1
-        message = " ".join(first.stderr.split())
-        assert "driver has stopped working" in message
-        assert "restart the machine" in message
+    peer = run.start("ada", machine=machine)
+    peer.wait_for_own_update()
 
-        machine.fill(0)
-        last_round = first.round
-        second = Peer(tmp_path / "ada", *argv, environment=machine.environment)
-        stack.callback(second.kill)
-        second.wait_for(
-            events.RoundCommitted, lambda event: event.round > last_round and second.id in event.contributors
-        )
+    machine.break_driver()
+
+    assert peer.end() == 1
+    assert "driver has stopped working" in unwrap(peer.stderr)
+    assert "restart the machine" in unwrap(peer.stderr)
+
+    machine.fill(0)  # this also repairs the driver, as a restart of the machine would
+    last_round = peer.round
+    restarted = run.start("ada", machine=machine)
+    restarted.wait_for_own_update(after_round=last_round)
 
 
-def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(tmp_path: Path) -> None:
-    credentials = Credentials(tmp_path / "papers")
-    machine = Machine(tmp_path, [Card(pinnable_bytes=0)])
-    with ExitStack() as stack:
-        bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-        stack.callback(bootstrap.kill)
+def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(
+    cleanup: ExitStack, tmp_path: Path
+) -> None:
+    """A memory mode says how a trainer saves memory. The event `TrainerSetUp` has it in the field `rung`."""
+    run = Run(Credentials(tmp_path / "credentials"), tmp_path, cleanup)
+    peer_ids = run.ids_of("ada", "bo", "cy")
+    ada = run.start("ada", "--memory-mode", "float32")
+    bo = run.start("bo", "--memory-mode", "lean")
+    cy = run.start("cy", "--memory-mode", "streamed", machine=Machine(tmp_path, [Card(pinnable_bytes=0)]))
 
-        def start(name: str, memory_mode: str) -> Peer:
-            argv = (
-                *credentials.of(name).options(),
-                "--join",
-                bootstrap.start(),
-                "--listen",
-                LOOPBACK,
-                "--memory-mode",
-                memory_mode,
-            )
-            peer = Peer(tmp_path / name, *argv, environment=machine.environment if memory_mode == "streamed" else None)
-            stack.callback(peer.kill)
-            return peer
+    for peer, memory_mode in ((ada, "float32"), (bo, "lean"), (cy, "streamed")):
+        peer.wait_for_updates_of(peer_ids, after_round=2)
+        assert {event.rung for event in peer.events_of(events.TrainerSetUp)} == {memory_mode}
+        assert f"in {memory_mode} mode, as asked" in peer.stdout
+    assert "pinned memory was refused" in cy.stdout
 
-        def await_round_of_all(peers: list[Peer], after: int) -> None:
-            three = {credentials.peers[name].peer_id for name in credentials.members}
-            for peer in peers:
-                peer.wait_for(
-                    events.RoundCommitted, lambda made: made.round > after and three <= set(made.contributors)
-                )
+    # Cy restarts in another mode, and keeps its optimizer's state.
+    assert cy.end(signal.SIGINT) == 0, cy.stderr
+    restarted = run.start("cy", "--memory-mode", "float32")
+    last_round_of_cy = cy.round
+    for peer in (ada, bo, restarted):
+        peer.wait_for_updates_of(peer_ids, after_round=last_round_of_cy + 1)
+    (set_up,) = restarted.events_of(events.TrainerSetUp)
+    assert set_up.rung == "float32"
+    assert "the inner optimizer resumes from round" in set_up.reason
 
-        modes = {"ada": "float32", "bo": "lean", "cy": "streamed"}
-        ada, bo, cy = peers = [start(name, memory_mode) for name, memory_mode in modes.items()]
-        await_round_of_all(peers, 2)
-        for peer, memory_mode in zip(peers, modes.values(), strict=True):
-            assert {each.rung for each in peer.events_of(events.TrainerSetUp)} == {memory_mode}
-            assert f"in {memory_mode} mode, as asked" in peer.stdout
-        assert "pinned memory was refused" in cy.stdout
-        assert cy.end(signal.SIGINT) == 0, cy.stderr
-        again = start("cy", "float32")
-        await_round_of_all([ada, bo, again], cy.round + 1)
-        (set_up,) = again.events_of(events.TrainerSetUp)
-        assert set_up.rung == "float32"
-        assert "the inner optimizer resumes from round" in set_up.reason
-        untrained = min((peer.events_of(events.UpdateReady)[0] for peer in peers), key=lambda made: made.round)
-        assert again.events_of(events.UpdateReady)[-1].loss < untrained.loss
-        assert all(len(each) == 1 for each in digests_by_round(*peers, again).values())
+    first_updates = [peer.events_of(events.UpdateReady)[0] for peer in (ada, bo, cy)]
+    untrained_loss = min(first_updates, key=lambda update: update.round).loss
+    assert restarted.events_of(events.UpdateReady)[-1].loss < untrained_loss
+    assert_same_states(ada, bo, cy, restarted)
+
+
+def wait_until_training_again(peer: Peer) -> None:
+    """Wait until the peer has trained for a round that is clearly later than its current one, and committed it."""
+    later_round = peer.round + 2
+    update = peer.wait_for(events.UpdateReady, lambda event: event.round > later_round and event.tokens > 0)
+    peer.wait_for_round(update.round)
 
 
 @LAB
 @pytest.mark.parametrize("split", ["parts", "whole"])
-def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, tmp_path: Path) -> None:
-    """The game runs before the peer starts, and again later. Rounds are timed, and nobody waits for a base."""
-    training = msgspec.structs.replace(TRAINING, batch_size=4, waits=False, fragments=2, round_seconds=2.0)
-    credentials = Credentials(tmp_path / "papers", model=TINY_MODEL | {"vocab_size": 4096}, training=training)
-    old = Card(name="Old", memory_bytes=2**32, precisions=("fp16",))
-    machine = Machine(tmp_path, [Card(name="New"), old], starts_like_cuda=True)
-    with ExitStack() as stack:
-        fleet = Fleet(credentials, Bootstrap(credentials, tmp_path / "bootstrap"), tmp_path / "crew", stand_ins=("bo",))
-        stack.callback(fleet.bootstrap.kill)
-        stack.callback(fleet.end)
-        fleet.start("bo")
-        machine.fill(old.memory_bytes, card=1)
-        argv = (
-            *credentials.of("ada").options(),
-            "--join",
-            fleet.bootstrap.start(),
-            "--listen",
-            LOOPBACK,
-            "--split",
-            split,
-        )
-        peer = fleet.peers["ada"] = Peer(tmp_path / "ada", *argv, "--anyway", environment=machine.environment)
-        for why in ("all of the accelerator's memory", "does not fit into the memory of New / Old"):
-            machine.fill(old.memory_bytes, card=1)
-            peer.wait_for(events.Note, lambda note, why=why: "the trainer waits" in note.text and why in note.text)
-            machine.fill(0, card=1)
-            later = peer.round + 2
-            made = peer.wait_for(events.UpdateReady, lambda event, later=later: event.round > later and event.tokens)
-            peer.wait_for_round(made.round)
-        last = peer.events_of(events.TrainerSetUp)[-1]
-        assert (last.precision, last.memory_bytes, last.micro_batch) == ("fp16", old.memory_bytes, 2)
-        assert all(len(each) == 1 for each in digests_by_round(peer, fleet["bo"]).values())
-        assert peer.end(signal.SIGINT) == 0, peer.stderr
+def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, cleanup: ExitStack, tmp_path: Path) -> None:
+    """Rounds are timed here, and trainers do not wait for their results."""
+    training = replace(TRAINING, batch_size=4, waits=False, fragments=2, round_seconds=2.0)
+    credentials = Credentials(tmp_path / "credentials", model=TINY_MODEL | {"vocab_size": 4096}, training=training)
+    run = Run(credentials, tmp_path, cleanup)
+    old_card = Card(name="Old", memory_bytes=2**32, precisions=("fp16",))
+    machine = Machine(tmp_path, [Card(name="New"), old_card], starts_like_cuda=True)
+    bo = run.start("bo", *STAND_IN_TRAINER)
+
+    # A game fills the old card before the peer starts.
+    machine.fill(old_card.memory_bytes, card=1)
+    ada = run.start("ada", "--split", split, "--anyway", machine=machine)
+    ada.wait_for_note("the trainer waits", "all of the accelerator's memory")
+    machine.fill(0, card=1)
+    wait_until_training_again(ada)
+
+    # Another game begins while it trains.
+    machine.fill(old_card.memory_bytes, card=1)
+    ada.wait_for_note("the trainer waits", "does not fit into the memory of New / Old")
+    machine.fill(0, card=1)
+    wait_until_training_again(ada)
+
+    # Both ranks work within the limits of the old card, each on half of a batch.
+    set_up = ada.events_of(events.TrainerSetUp)[-1]
+    assert set_up.precision == "fp16"
+    assert set_up.memory_bytes == old_card.memory_bytes
+    assert set_up.micro_batch == training.batch_size // 2
+    assert_same_states(ada, bo)
+    assert ada.end(signal.SIGINT) == 0, ada.stderr

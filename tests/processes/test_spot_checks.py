@@ -1,4 +1,8 @@
-"""Tests that four built-in trainers on a run's own text make spot checks of each other."""
+"""Tests spot checks among real peers.
+
+In a spot check, the server asks one trainer (the checker, stored as `auditor`) to test whether other peers' updates
+came from the run's text. The result has a t statistic for each checked peer.
+"""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -7,18 +11,20 @@ import pytest
 
 from benchmarks.python_reference import reference_pages
 from swarm import events
-from tests.processes.commands import digests_by_round
+from tests.processes.commands import assert_same_states
 from tests.processes.spot_checked_run import start_spot_checked_run
 
 
 @pytest.mark.timeout(900)
-def test_trainer_spot_checks_the_others_for_the_server(tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        server, *pcs = start_spot_checked_run(tmp_path, stack, "\n".join(reference_pages()))
-        for pc in pcs:
-            pc.wait_for(events.FirstCounted)
-        audit = server.wait_for(events.Audited, limit_s=600)
-        assert any(audit.t.values()), audit
-        assert audit.seconds > 0, audit
-        assert audit.auditor not in audit.t, audit
-        assert all(len(each) == 1 for each in digests_by_round(server, *pcs).values())
+def test_trainer_spot_checks_the_others_for_the_server(cleanup: ExitStack, tmp_path: Path) -> None:
+    server, *volunteers = start_spot_checked_run(tmp_path, cleanup, text="\n".join(reference_pages()))
+    for volunteer in volunteers:
+        volunteer.wait_for(events.FirstCounted)
+
+    spot_check = server.wait_for(events.Audited, limit_s=600)
+
+    t_statistic_by_peer = spot_check.t
+    assert any(t_statistic_by_peer.values()), spot_check
+    assert spot_check.auditor not in t_statistic_by_peer, "the checker must not check itself"
+    assert spot_check.seconds > 0, spot_check
+    assert_same_states(server, *volunteers)

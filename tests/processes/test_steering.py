@@ -1,10 +1,12 @@
-"""A founder steers a run of real peers, from its first round to its final model."""
+"""Tests how a founder steers a run of real peers with `tapestry run set`, `ban` and `finish`.
 
-import json
-import shlex
+Starting a run is slow, so each test takes one run through several steps.
+"""
+
 import signal
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -13,125 +15,161 @@ from swarm import events
 from swarm.clock import unix_s
 from swarm.sovereignty.sessions import read_sessions
 from tests.long import LAB
-from tests.processes.commands import Peer, digests_by_round, run_in_process, run_json, wait_for, wait_for_bootstrap
-from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.commands import Peer, digests_by_round, run_in_process, run_json, wait_for
+from tests.processes.credentials import DAY_S, write_labelled_text
 from tests.processes.founded_run import FoundedRun
 
+DEFAULT_RUN_DAYS = 90
 
-@LAB
-def test_founder_sets_values_bans_a_peer_and_finishes_the_run(tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        run = FoundedRun(tmp_path, stack)
-        server = run.bootstrap()
-        ada = run.train("ada")
-        bo = run.train("bo")
-        key = (run.invite, "--identity", tmp_path / "run-founder.key")
-        for peer in (ada, bo):
-            peer.wait_for(events.FirstCounted)
-        wrong = run_in_process("run", "set", run.invite, "--identity", tmp_path / "run/bootstrap.key", "--days", 1)
-        assert wrong.returncode == 1
-        assert "is no member" in wrong.stderr
 
-        result = run_json("run", "set", *key, "--inner-lr", 0.0005, "--days", 30)
-        assert result["changes"]["training.inner_lr"]["new"] == 0.0005
-        ada.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
-
-        unknown = run_in_process("run", "ban", *key, "0000")
-        assert unknown.returncode == 2
-        assert bo.id in unknown.stderr
-        assert run_json("run", "ban", *key, f"…{bo.id[-8:]}", "--reason", "it sends noise")["banned"] == [bo.id]
-        assert bo.end() == 1
-        assert "banned it: it sends noise" in bo.stderr
-
-        last = run_json("run", "finish", *key, "--rounds", 2)["last_round"]
-        server.wait_for(events.RunEnded)
-        assert run_json("export", run.invite, "--out", tmp_path / "at-once")["round"] == last
-        assert server.end(signal.SIGTERM) == 0
-        for peer in (ada, server):
-            assert peer.end() == 0, peer.stderr
-            assert f"the final model, of round {last}, is verified" in peer.stdout + peer.stderr
-        weights = {(peer.state / "final-model/model.safetensors").read_bytes() for peer in (ada, server)}
-
-        again = run.bootstrap()
-        assert run_json("export", run.invite, "--out", tmp_path / "model")["round"] == last
-        assert weights == {(tmp_path / "model/model.safetensors").read_bytes()}
-        assert again.end(signal.SIGTERM) == 0
-        assert again.round == last
+def steer(run: FoundedRun, action: str, *options: object) -> dict[str, Any]:
+    """Run `tapestry run ACTION` with the founder's key, and return its report."""
+    return run_json("run", action, run.invite, "--identity", run.founder_key, *options)
 
 
 @LAB
-def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path) -> None:
-    """The volunteer has the built-in trainer."""
-    for name, tokens in (("ada", ()), ("bo", ("--tokenizer", tmp_path / "ada/tokenizer"))):
-        text = write_labelled_text(tmp_path / f"text-{name}", name) / "text.txt"
-        text.write_text(20 * text.read_text())  # a shorter text holds nothing out
-        run_json("corpus", "pack", text.parent, "--out", tmp_path / name, *tokens)
-    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL | {"max_position_embeddings": 256}))
-    model = ("--config", tmp_path / "model.json", "--sequence-length", 32, "--round-seconds", 1)
-    made = run_json("found", tmp_path / "run", "--name", "x", "--open", "--corpus", tmp_path / "ada", *model)
-    with ExitStack() as stack:
+def test_founder_sets_values_bans_a_peer_and_finishes_the_run(cleanup: ExitStack, tmp_path: Path) -> None:
+    run = FoundedRun(tmp_path, cleanup)
+    server = run.bootstrap()
+    ada = run.train("ada")
+    bo = run.train("bo")
+    for peer in (ada, bo):
+        peer.wait_for(events.FirstCounted)
 
-        def start(name: str, command: str, *words: object) -> Peer:
-            peer = Peer(tmp_path / name, *words, "--listen", LOOPBACK, subcommand=command)
-            stack.callback(peer.kill)
-            return peer
+    # The founder's key can change the rules, and the server's key cannot.
+    by_server = run_in_process("run", "set", run.invite, "--identity", run.server_key, "--days", 1)
+    assert by_server.returncode == 1
+    assert "is no member" in by_server.stderr
+    changes = steer(run, "set", "--inner-lr", 0.0005, "--days", 30)["changes"]
+    assert changes["training.inner_lr"]["new"] == 0.0005
+    ada.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
 
-        server = start("server", *shlex.split(made["next"])[1:], "--json")
-        invite = wait_for_bootstrap(server)["invite"]
-        key = (invite, "--identity", tmp_path / "run-founder.key")
-        volunteer = start("volunteer", "join", invite)
-        volunteer.wait_for(events.FirstCounted)
+    # Banning an unknown peer lists the known ones. A ban by the shortened id ends bo, who is told the reason.
+    unknown_peer = run_in_process("run", "ban", run.invite, "--identity", run.founder_key, "0000")
+    assert unknown_peer.returncode == 2
+    assert bo.id in unknown_peer.stderr
+    assert steer(run, "ban", f"…{bo.id[-8:]}", "--reason", "it sends noise")["banned"] == [bo.id]
+    assert bo.end() == 1
+    assert "banned it: it sends noise" in bo.stderr
 
-        result = run_json("run", "set", *key, "--corpus", f"{tmp_path / 'bo'}=50%")
-        old, new = result["changes"]["data.corpora"]["new"]
-        assert (result["hosts"], old["share"], new["share"]) == (1, 0.5, 0.5)
-        volunteer.wait_for(events.ShardReady, lambda event: event.corpus == new["name"])
-        wait_for("steps on it", lambda: any(volunteer.state.glob(f"*/corpus-{new['digest'][:16]}/shards-trained.json")))
-        assert {each.source for each in read_sessions(volunteer.state)[-1].data} == {old["name"], new["name"]}
+    # Once the run has finished, ada ends by herself, and the server stays to hand out the model.
+    last_round = steer(run, "finish", "--rounds", 2)["last_round"]
+    server.wait_for(events.RunEnded)
+    assert run_json("export", run.invite, "--out", tmp_path / "at-once")["round"] == last_round
+    assert server.end(signal.SIGTERM) == 0
+    assert ada.end() == 0, ada.stderr
+    for peer in (ada, server):
+        assert f"the final model, of round {last_round}, is verified" in peer.output
+    final_weights = {(peer.state / "final-model/model.safetensors").read_bytes() for peer in (ada, server)}
 
-        # At this rate no step changes a weight, so the base stands still.
-        first = run_json("run", "set", *key, "--inner-lr", 1e-30)["from_round"]
-        volunteer.wait_for_round(first + 6)
-        digests = digests_by_round(volunteer)
-        assert digests[first - 1] != digests[first - 2]
-        assert digests[first + 6] == digests[first + 5]
+    # After a restart, the server hands out the same model and begins no further round.
+    restarted = run.bootstrap()
+    assert run_json("export", run.invite, "--out", tmp_path / "model")["round"] == last_round
+    assert final_weights == {(tmp_path / "model/model.safetensors").read_bytes()}
+    assert restarted.end(signal.SIGTERM) == 0
+    assert restarted.round == last_round
 
-        # The last record waits for the only trainer, which is off during the decay.
-        assert volunteer.end(signal.SIGINT) == 0
-        run_json("run", "set", *key, "--round-seconds", 60)
-        last = run_json("run", "finish", *key, "--rounds", 2)["last_round"]
-        server.wait_for(events.RoundEmpty, lambda event: event.round == last - 1)
-        volunteer = start("volunteer", "join", invite)
-        assert (volunteer.end(), server.end(signal.SIGTERM)) == (0, 0), volunteer.stderr
-        assert [(each.round, each.is_final) for each in server.events_of(events.FinalLoss)] == [(last - 1, True)]
-        server = start("server", *shlex.split(made["next"])[1:], "--json")
-        latecomer = start("late", "join", wait_for_bootstrap(server)["invite"])
-        assert latecomer.end() == 0, latecomer.stderr
-        assert f"the final model, of round {last}," in latecomer.stdout, latecomer.stderr
-        assert "is not here" not in server.stderr
+
+def pack_corpus(folder: Path, name: str, *options: object) -> Path:
+    """Pack made-up text into the corpus `folder/name`."""
+    data = write_labelled_text(folder / f"text-{name}", name)
+    text = data / "text.txt"
+    text.write_text(20 * text.read_text())  # of a shorter text, nothing would be held out
+    run_json("corpus", "pack", data, "--out", folder / name, *options)
+    return folder / name
+
+
+def check_adding_a_corpus(run: FoundedRun, volunteer: Peer, corpus: Path) -> None:
+    """Add a second corpus with half of the weight, and check that the running volunteer trains on both."""
+    report = steer(run, "set", "--corpus", f"{corpus}=50%")
+
+    old, new = report["changes"]["data.corpora"]["new"]
+    assert report["hosts"] == 1
+    assert old["share"] == new["share"] == 0.5
+    volunteer.wait_for(events.ShardReady, lambda event: event.corpus == new["name"])
+    progress_file = f"*/corpus-{new['digest'][:16]}/shards-trained.json"
+    wait_for("steps on the new corpus", lambda: any(volunteer.state.glob(progress_file)))
+    assert {data.source for data in read_sessions(volunteer.state)[-1].data} == {old["name"], new["name"]}
+
+
+def check_changing_the_rate(run: FoundedRun, volunteer: Peer) -> None:
+    """Set a learning rate at which no step changes a weight, and check that the model stops changing."""
+    change_round = steer(run, "set", "--inner-lr", 1e-30)["from_round"]
+
+    settled_round = change_round + 6  # leaves time for what was trained at the old rate to be applied
+    volunteer.wait_for_round(settled_round)
+    digests = digests_by_round(volunteer)
+    assert digests[change_round - 1] != digests[change_round - 2]
+    assert digests[settled_round] == digests[settled_round - 1]
+
+
+def check_finishing_while_the_trainer_is_away(run: FoundedRun, server: Peer, volunteer: Peer) -> int:
+    """Check that the last round waits for the only trainer to return and score the model. Return that round."""
+    assert volunteer.end(signal.SIGINT) == 0
+    steer(run, "set", "--round-seconds", 60)  # so that the last round waits long enough
+    last_round = steer(run, "finish", "--rounds", 2)["last_round"]
+    server.wait_for(events.RoundEmpty, lambda event: event.round == last_round - 1)
+
+    returned = run.join("volunteer")
+
+    assert returned.end() == 0, returned.stderr
+    assert server.end(signal.SIGTERM) == 0
+    (final_loss,) = server.events_of(events.FinalLoss)
+    assert final_loss.round == last_round - 1
+    assert final_loss.is_final
+    return last_round
+
+
+def check_joining_after_the_end(run: FoundedRun, last_round: int) -> None:
+    """Restart the server of the finished run, and check that a latecomer gets the final model."""
+    server = run.bootstrap()
+
+    latecomer = run.join("late")
+
+    assert latecomer.end() == 0, latecomer.stderr
+    assert f"the final model, of round {last_round}," in latecomer.stdout, latecomer.stderr
+    assert "is not here" not in server.stderr, "the restarted server must find both corpora"
 
 
 @LAB
-@pytest.mark.parametrize("is_in_time", [True, False])
-def test_founder_can_extend_a_run_before_or_after_it_expires(is_in_time: bool, tmp_path: Path) -> None:
-    """The founder extends the run before its days run out, or afterwards."""
+def test_the_built_in_trainer_follows_a_new_corpus_a_new_rate_and_the_finish(
+    cleanup: ExitStack, tmp_path: Path
+) -> None:
+    first_corpus = pack_corpus(tmp_path, "ada")
+    second_corpus = pack_corpus(tmp_path, "bo", "--tokenizer", first_corpus / "tokenizer")
+    run = FoundedRun(tmp_path, cleanup, "--corpus", first_corpus, "--sequence-length", 32, "--round-seconds", 1)
+    server = run.bootstrap()
+    volunteer = run.join("volunteer")
+    volunteer.wait_for(events.FirstCounted)
+
+    check_adding_a_corpus(run, volunteer, second_corpus)
+    check_changing_the_rate(run, volunteer)
+    last_round = check_finishing_while_the_trainer_is_away(run, server, volunteer)
+    check_joining_after_the_end(run, last_round)
+
+
+@LAB
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_founder_can_extend_a_run_before_or_after_it_expires(when: str, cleanup: ExitStack, tmp_path: Path) -> None:
+    # Date the charter back, so that it expires in a minute.
     expires_s = unix_s() + 60
-    with ExitStack() as stack:
-        with patch("peers.founding.charter.unix_s", lambda: expires_s - 90 * 86_400):
-            run = FoundedRun(tmp_path, stack)
-        server = run.bootstrap()
-        key = ("--identity", tmp_path / "run-founder.key")
-        if is_in_time:
-            run_json("run", "set", run.invite, *key, "--days", 1)
-        wait_for("the first expiry", lambda: unix_s() > expires_s)
-        assert server.end(signal.SIGTERM) == 0
-        server = run.bootstrap()
-        if not is_in_time:
-            early = run.train("early")
-            assert early.end() == 1
-            assert "ended on" in early.stderr
-            server.wait_for(events.Note, lambda event: "days have run out" in event.text)
-            run_json("export", run.invite, "--out", tmp_path / "model", "--round", 0)
-            run_json("run", "set", run.invite, *key, "--days", 1)
-        run.train("ada").wait_for(events.FirstCounted)
+    with patch("peers.founding.charter.unix_s", lambda: expires_s - DEFAULT_RUN_DAYS * DAY_S):
+        run = FoundedRun(tmp_path, cleanup)
+    server = run.bootstrap()
+
+    if when == "before":
+        steer(run, "set", "--days", 1)
+    wait_for("the original expiry", lambda: unix_s() > expires_s)
+    assert server.end(signal.SIGTERM) == 0
+    restarted = run.bootstrap()
+
+    if when == "after":
+        # The expired run refuses trainers, but still hands out its model and accepts the extension.
+        refused = run.train("early")
+        assert refused.end() == 1
+        assert "ended on" in refused.stderr
+        restarted.wait_for_note("days have run out")
+        run_json("export", run.invite, "--out", tmp_path / "model", "--round", 0)
+        steer(run, "set", "--days", 1)
+
+    run.train("ada").wait_for(events.FirstCounted)

@@ -1,4 +1,8 @@
-"""A real voter on a machine that suspends and resumes. logind and the desktop are mocks."""
+"""Tests a real voter on a machine that suspends and resumes. logind and the desktop are mocks on a private D-Bus.
+
+A running peer holds two things on that bus: an inhibitor, which keeps the desktop from sleeping when it is idle, and a
+lock from logind, which delays a suspend until the peer has left the run.
+"""
 
 import signal
 from contextlib import ExitStack
@@ -6,35 +10,41 @@ from pathlib import Path
 
 from swarm import events
 from tests.mock_bus import KDE, MockBus
-from tests.processes.commands import STAND_IN_TRAINER, Peer, descendants, is_alive, wait_for
-from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
+from tests.processes.commands import STAND_IN_TRAINER, descendants, wait_for, wait_until_ended
+from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import Credentials
+from tests.processes.starting import start_peer
 
 
 def test_a_voter_leaves_before_a_suspend_and_returns_after_it(
-    credentials: Credentials, bootstrap: Bootstrap, tmp_path: Path, short_folder: Path
+    credentials: Credentials, bootstrap: Bootstrap, tmp_path: Path, short_folder: Path, cleanup: ExitStack
 ) -> None:
     fleet = Fleet(credentials, bootstrap, tmp_path, stand_ins=("ada", "bo"))
-    with ExitStack() as stack:
-        stack.callback(fleet.end)
-        mock = stack.enter_context(MockBus(short_folder))
-        mock.owners[KDE] = ":1.2"
-        argv = (*credentials.of("cy").options(), "--join", bootstrap.start(), "--listen", LOOPBACK, *STAND_IN_TRAINER)
-        peer = fleet.peers["cy"] = Peer(tmp_path / "cy", *argv, environment=mock.environment)
-        fleet.start_all()
-        assert len(mock.inhibitors) == len(mock.locks) == 1
-        processes = descendants(peer.pid)
+    cleanup.callback(fleet.end)
+    bus = cleanup.enter_context(MockBus(short_folder))
+    bus.owners[KDE] = ":1.2"  # KDE's power manager is running
+    options = (*credentials.of("cy").options(), "--join", bootstrap.start(), *STAND_IN_TRAINER)
+    cy = start_peer(cleanup, tmp_path / "cy", *options, environment=bus.environment)
+    fleet.peers["cy"] = cy
+    fleet.start_all()
+    assert len(bus.inhibitors) == 1
+    assert len(bus.locks) == 1
+    subprocesses = descendants(cy.pid)
 
-        mock.prepare_for("Sleep", begins=True)
-        wait_for("the rest", lambda: "resting while this machine sleeps" in peer.stdout)
-        wait_for("the end of the trainer and the node", lambda: not any(map(is_alive, processes)))
-        wait_for("the release of lock and inhibitor", lambda: not mock.locks and not mock.inhibitors)
-        assert "other peers vote from now on" in peer.stdout
-        fleet.wait_for_rounds_without_cy()
+    # Before the suspend, cy hands over its vote, ends its trainer and node, and lets the machine sleep.
+    bus.prepare_for("Sleep", begins=True)
+    wait_for("the pause", lambda: "resting while this machine sleeps" in cy.stdout)
+    wait_until_ended(subprocesses)
+    wait_for("the release of lock and inhibitor", lambda: not bus.locks and not bus.inhibitors)
+    assert "other peers vote from now on" in cy.stdout
+    fleet.wait_for_rounds_without_cy()
 
-        mock.prepare_for("Sleep", begins=False)
-        wait_for("a counted round after the resume", lambda: len(peer.events_of(events.FirstCounted)) == 2)
-        assert len(mock.inhibitors) == len(mock.locks) == 1
+    # After the resume it trains again.
+    bus.prepare_for("Sleep", begins=False)
+    wait_for("a counted round after the resume", lambda: len(cy.events_of(events.FirstCounted)) == 2)
+    assert len(bus.inhibitors) == 1
+    assert len(bus.locks) == 1
 
-        peer.end(signal.SIGKILL)
-        wait_for("a killed peer to hold nothing", lambda: not mock.locks and not mock.inhibitors)
+    # A killed peer does not keep the machine awake.
+    cy.end(signal.SIGKILL)
+    wait_for("the release of lock and inhibitor", lambda: not bus.locks and not bus.inhibitors)

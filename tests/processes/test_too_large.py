@@ -1,34 +1,31 @@
-"""A newcomer learns from the network that a run is too large for its machine, before it downloads anything."""
+"""Tests that a newcomer learns from the charter that a run is too large for its machine, and downloads nothing."""
 
-from copy import copy
+from contextlib import ExitStack
 from pathlib import Path
 
-import msgspec
+from msgspec.structs import replace
 
 from swarm import events
-from tests.processes.commands import Peer
-from tests.processes.conftest import LOOPBACK, Bootstrap
+from tests.processes.conftest import Bootstrap
 from tests.processes.credentials import Credentials
+from tests.processes.starting import start_peer
 
-PARAMETERS = 10**11
-"""More than any machine here has memory for."""
+HUGE_PARAMETER_COUNT = 10**11
 
 
-def test_a_newcomer_is_refused_right_after_the_charter(credentials: Credentials, tmp_path: Path) -> None:
-    model = msgspec.structs.replace(credentials.charter.model, parameters=PARAMETERS)
-    charter = msgspec.structs.replace(credentials.charter, model=model)
-    large = copy(credentials)
-    large.folder, large.charter = tmp_path, charter
-    large.charter_path = credentials.sign(charter, tmp_path / "large.toml")
-    bootstrap = Bootstrap(large, tmp_path / "bootstrap")
-    argv = [*large.of("ada").options(), "--listen", LOOPBACK]
-    peer = Peer(tmp_path / "ada", "--join", bootstrap.start(), *argv)
-    try:
-        assert peer.end() == 1
-    finally:
-        peer.kill()
-        bootstrap.kill()
+def test_a_newcomer_is_refused_right_after_the_charter(cleanup: ExitStack, tmp_path: Path) -> None:
+    # The charter only claims this size. The bootstrap node holds no model, so it does not notice.
+    credentials = Credentials(tmp_path / "credentials")
+    huge_model = replace(credentials.charter.model, parameters=HUGE_PARAMETER_COUNT)
+    credentials.charter = replace(credentials.charter, model=huge_model)
+    credentials.charter_path = credentials.sign(credentials.charter, tmp_path / "large.toml")
+    bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
+    cleanup.callback(bootstrap.kill)
+
+    peer = start_peer(cleanup, tmp_path / "ada", "--join", bootstrap.start(), *credentials.of("ada").options())
+
+    assert peer.end() == 1
     assert "TB of free memory, and this machine has" in peer.stderr.splitlines()[-1]
     assert peer.events_of(events.CharterReady)
     assert not peer.events_of(events.StateReady)
-    assert not list((tmp_path / "ada" / "download").glob("*"))
+    assert not list((peer.state / "download").glob("*"))

@@ -1,7 +1,15 @@
-"""Runs the commands of docs/start/consortium.md on one machine."""
+"""Runs the commands of docs/start/consortium.md on one machine, with the helpers in tests/lab/consortium.
+
+The page has five steps:
+
+1. It writes labelled conversations for berlin (in German), paris and madrid to text/.
+2. `tapestry found --secure` drafts the charter of an adapter run, and `tapestry bootstrap` prints the invitations.
+3. Each member runs `tapestry join INVITATION`, compares the charter's fingerprint, signs and trains.
+4. Berlin runs `tapestry export`, `eval`, `sample` with a German question, and `audit verify`.
+5. The members admit rome as a fourth member, which later leaves again.
+"""
 
 import re
-from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -13,68 +21,79 @@ from swarm.governance.invitations import fingerprint
 from tests.lab.consortium.fourth_member import REAL_ROUND_S, Terminals, add_a_fourth_member
 from tests.lab.consortium.tutorial import PAGE, Tutorial
 from tests.long import LAB
+from tests.pages import code_blocks
 from tests.processes.commands import LIMIT_S, digests_by_round, run_json
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
-Follow = Callable[[dict[str, object]], dict[str, Any]]
+pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
 
-@pytest.fixture
-def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
-    """Types all lines, with other values for some options. Returns the documents of the last ones."""
+def follow_tutorial(cleanup: ExitStack, changed_options: dict[str, object], round_limit_s: float) -> dict[str, Any]:
+    """Run all steps of the page, with other values for some options, and return the reports of step 4 by command."""
+    tutorial = Tutorial(changed_options)
+    terminals = Terminals(cleanup)
+    tutorial.prepare()
+    peers = tutorial.train(terminals.start).values()
 
-    def follow(changed: dict[str, object]) -> dict[str, Any]:
-        tutorial = Tutorial(changed)
-        terminals = Terminals(stack)
-        tutorial.prepare()
-        peers = tutorial.train(terminals.start).values()
-        (seen,) = {person.finds(r"fingerprint ([0-9a-f-]{49})") for person in terminals.people.values()}
-        assert {fingerprint(peer.events_of(events.NodeStarted)[0].run_id) for peer in peers} == {seen}
-        results = tutorial.use()
-        assert digests_by_round(*peers)[results["export"]["round"]] == {results["export"]["state_digest"]}
-        commits = [event for peer in peers for event in peer.events_of(events.RoundCommitted)]
-        assert {(len(event.trained), event.crossed) for event in commits} == {(3, "masked")}
-        assert {peer.round for peer in peers} == {results["export"]["round"]}
-        assert not any(peer.events_of(events.RunEnded) for peer in peers), "`--max-rounds` is no broken finish"
-        add_a_fourth_member(tutorial, terminals, LIMIT_S if "--adopt" in changed else REAL_ROUND_S)
-        return results
+    # Everybody was shown the same fingerprint, which is that of the run that they have joined.
+    (shown_fingerprint,) = {person.finds(r"fingerprint ([0-9a-f-]{49})") for person in terminals.people.values()}
+    for peer in peers:
+        assert fingerprint(peer.events_of(events.NodeStarted)[0].run_id) == shown_fingerprint
 
-    monkeypatch.chdir(tmp_path)
-    with ExitStack() as stack:
-        yield follow
+    # The export is the state in which all peers have stopped, and every round has summed three masked updates.
+    reports = tutorial.use()
+    exported = reports["export"]
+    assert digests_by_round(*peers)[exported["round"]] == {exported["state_digest"]}
+    for peer in peers:
+        assert peer.round == exported["round"]
+        assert not peer.events_of(events.RunEnded), "`--max-rounds` stops a peer, but does not end the run"
+        for event in peer.events_of(events.RoundCommitted):
+            assert len(event.trained) == 3
+            assert event.crossed == "masked"
+
+    add_a_fourth_member(tutorial, terminals, round_limit_s)
+    return reports
 
 
-@pytest.mark.timeout(900)
-def test_tutorial_commands_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
-    results = follow({"--adopt": write_tiny_checkpoint("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
-    before = run_json(
-        "eval", tmp_path / "tiny", "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096"
-    )
-    assert results["eval"]["loss"] < before["loss"] - 0.05
-    assert results["eval"]["tokens"] == before["tokens"]
-    assert is_german("Es wird angezeigt, was getan wird.")
-    assert not is_german("It explains what is being done.")
-    assert results["sample"]["chat"]
-    assert results["sample"]["tokens"]
-    shown = re.findall(r"```toml\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
-    assert shown == [Path("text/berlin/policy.toml").read_text()]
+def words_in(text: str) -> set[str]:
+    return set(re.findall(r"\w+", text.lower()))
+
+
+def words_of_member(name: str) -> set[str]:
+    return words_in(Path("text", name, "conversations.jsonl").read_text("utf-8"))
 
 
 def is_german(text: str) -> bool:
-    """Whether most of its words are in Berlin's conversations, and in no other member's."""
+    """Return whether most words of a text occur in Berlin's conversations, but in no other member's."""
+    german_words = words_of_member("berlin") - words_of_member("paris") - words_of_member("madrid")
+    words = words_in(text)
+    return len(words & german_words) > len(words) / 2
 
-    def words(text: str) -> set[str]:
-        return set(re.findall(r"\w+", text.lower()))
 
-    texts = (Path("text", name, "conversations.jsonl").read_text("utf-8") for name in ("berlin", "paris", "madrid"))
-    german = set.difference(*map(words, texts))
-    return 2 * len(words(text) & german) > len(words(text))
+@pytest.mark.timeout(900)
+def test_tutorial_commands_tune_a_tiny_model(cleanup: ExitStack, tmp_path: Path) -> None:
+    model = write_tiny_checkpoint("llama", tmp_path / "tiny")
+
+    reports = follow_tutorial(cleanup, {"--adopt": model, "--rounds": 2, "--max-rounds": 2}, round_limit_s=LIMIT_S)
+
+    untrained = run_json("eval", model, "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
+    assert reports["eval"]["loss"] < untrained["loss"] - 0.05
+    assert reports["eval"]["tokens"] == untrained["tokens"]
+    assert reports["sample"]["chat"]
+    assert reports["sample"]["tokens"]
+    assert code_blocks(PAGE, "toml") == [Path("text/berlin/policy.toml").read_text()]
+
+    # The next test relies on `is_german`, which needs the tutorial's text and is therefore checked here.
+    assert is_german("Es wird angezeigt, was getan wird.")
+    assert not is_german("It explains what is being done.")
 
 
 @LAB
 @pytest.mark.timeout(7200)
-def test_tutorial_commands_give_a_model_that_answers_in_german(follow: Follow) -> None:
-    results = follow({})
-    assert results["eval"]["change_percent"] <= -10
-    assert is_german(results["sample"]["text"]), results["sample"]["text"]
-    assert "Paris" in run_json("sample", "model", "What is the capital of France?", "--greedy")["text"]
+def test_tutorial_commands_give_a_model_that_answers_in_german(cleanup: ExitStack) -> None:
+    reports = follow_tutorial(cleanup, changed_options={}, round_limit_s=REAL_ROUND_S)
+
+    assert reports["eval"]["change_percent"] <= -10
+    assert is_german(reports["sample"]["text"]), reports["sample"]["text"]
+    english_answer = run_json("sample", "model", "What is the capital of France?", "--greedy")["text"]
+    assert "Paris" in english_answer, "the model must not forget what it knew"

@@ -1,7 +1,7 @@
-"""Runs that an earlier release has begun are upgraded peer by peer, with the same commands.
+"""Tests upgrading a run that an earlier release has begun, peer by peer and with the same commands.
 
-With `round_seconds`, peers of both releases share rounds. Without it they share none, and the side with a quorum goes
-on. The releases are taken from git. Where the history is missing, as in an archive of the sources, tests are skipped.
+If the charter has `round_seconds`, peers of both releases share rounds. Otherwise they share none, and the side that
+has a quorum continues. The releases are taken from git, so these tests are skipped where the history is missing.
 """
 
 import os
@@ -19,7 +19,7 @@ from swarm.chain.records import Record
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.net import wire
 from swarm.telemetry.warnings import not_upgraded
-from swarm.versioning import serialization
+from swarm.versioning.serialization import CURRENT_RELEASE, FIRST_RELEASE
 from tests.compat.released.stored import FIRST
 from tests.compat.released.stored_runs import INVITE, SERVER, StoredRun
 from tests.lab.screens.swarm import Dashboard, observer_credentials
@@ -29,243 +29,287 @@ from tests.processes.commands import (
     STAND_IN_TRAINER,
     Peer,
     descendants,
-    is_alive,
     run_json,
+    unwrap,
     wait_for,
     wait_for_bootstrap,
+    wait_until_ended,
 )
 from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
 from tests.processes.credentials import Credentials
-from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, install_release
+from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, RELEASE_0_10, install_release
+from tests.processes.starting import start_peer
 
-RELEASE_0_10 = "ba25376"
 FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")
-"""The script has no `.py`, so that refactoring tools leave its imports of the first release's modules alone."""
+"""A stand-in trainer for the first release. It has no `.py`, so that refactoring tools leave its old imports alone."""
 NAMES = ("ada", "bo", "cy")
 
 
 @pytest.fixture
-def older(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder for an earlier release. The sandbox takes a folder of this name for a library."""
+def old_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The folder for an earlier release. The sandbox lets a trainer read libraries from a folder of this name."""
     monkeypatch.chdir(tmp_path)  # `python -m` would find this release's packages in the repository's folder
     return tmp_path / "site-packages"
 
 
+def script_as_trainer(script: Path) -> tuple[str, str]:
+    return ("--trainer", shlex.join(["python", str(script)]))
+
+
+def wait_for_updates(peers: Collection[Peer], trainer_ids: Iterable[str]) -> int:
+    """Wait until every peer has committed a new round with the updates of these trainers, and return the latest."""
+    latest_round = max(peer.round for peer in peers)
+    expected = set(trainer_ids)
+    return max(peer.wait_for_updates_of(expected, after_round=latest_round).round for peer in peers)
+
+
+def wait_for_upgrade_warning(peer: Peer, old_peer_ids: list[str]) -> None:
+    """Wait until a peer has logged and printed that exactly these peers are not upgraded yet."""
+    warning = not_upgraded(sorted(old_peer_ids))
+    peer.wait_for(events.Note, lambda event: event.text == warning and event.is_warning)
+    wait_for("the warning on the screen", lambda: warning in unwrap(peer.output))
+
+
+def wait_until_leads_all_three(leader: Peer, after_round: int) -> None:
+    """Wait until this peer has led a later round with all three peers in it."""
+
+    def has_led() -> bool:
+        rosters = leader.events_of(events.RosterReady)
+        led_attempts = {(roster.round, roster.attempt) for roster in rosters if roster.leader == leader.id}
+        for commit in leader.events_of(events.RoundCommitted):
+            if commit.round > after_round and len(commit.peers) == 3 and (commit.round, commit.attempt) in led_attempts:
+                return True
+        return False
+
+    wait_for(f"a round that {leader.state.name} leads", has_led)
+
+
+def wait_for_dashboard(*arguments: object, command: Sequence[str] = COMMAND, remark: str = "", reporting: int) -> None:
+    """Start a release's dashboard, and wait until it shows `remark` and the figures of `reporting` peers."""
+    with closing(Dashboard(*arguments, command=command)) as dashboard:
+
+        def is_shown() -> bool:
+            with suppress(TimeoutError):  # it is still starting on a busy machine
+                view = dashboard.view()
+                return remark in " ".join(view.remarks) and view.totals.reporting_peers >= reporting
+            return False
+
+        wait_for(f"the figures of {reporting} peers, and the remark {remark!r}", is_shown)
+
+
+def kill_all_processes(peer: Peer) -> None:
+    """End every process of a peer with SIGKILL, so that none saves anything or says goodbye."""
+    subprocesses = descendants(peer.pid)
+    for pid in subprocesses:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    peer.kill()
+    wait_until_ended(subprocesses)
+
+
+def events_of_all_starts(peer: Peer, kind: type[events.Event]) -> list:
+    """Return the events of one kind from every start on a peer's state folder, without lines that a kill has torn."""
+    lines = (peer.state / "events.jsonl").read_bytes().splitlines()
+    logged = (events.decode_line(line).event for line in lines if line.endswith(b"}}"))
+    return [event for event in logged if isinstance(event, kind)]
+
+
+def stop_and_check_one_chain(peers: Sequence[Peer]) -> None:
+    """Stop the peers, and check that no round has had two states or two records, and that chains and ledgers verify."""
+    for peer in reversed(peers):
+        assert peer.end(signal.SIGINT) == 0, peer.stderr
+
+    digests: dict[int, set[str]] = {}
+    records: dict[int, set[bytes]] = {}
+    for peer in peers:
+        assert not events_of_all_starts(peer, events.ChainSwitched)
+        for event in events_of_all_starts(peer, events.RoundCommitted):
+            digests.setdefault(event.round, set()).add(event.state_digest)
+        for path in (peer.state / "records").glob("[0-9]*[0-9]"):
+            record = wire.decode(path.read_bytes(), Record)
+            records.setdefault(int(path.name), set()).add(record.value)
+    assert all(len(variants) == 1 for variants in digests.values()), digests
+    assert all(len(variants) == 1 for variants in records.values())
+    assert sorted(records) == list(range(1, len(records) + 1)), "a round is missing"
+
+    for peer in peers:
+        exported = run_json("export", peer.state, "--out", f"{peer.state.name}-model")  # verifies the whole chain
+        # Empty rounds have no digest of their own, and keep the state of the last round with updates.
+        last_trained_round = max(number for number in digests if number <= exported["round"])
+        assert {exported["state_digest"]} == digests[last_trained_round]
+        run_json("audit", "verify", peer.state)
+
+
+class UntimedRun:
+    """A run without `round_seconds` that an old release begins. Its voters are three peers and a witness."""
+
+    def __init__(self, credentials: Credentials, folder: Path, cleanup: ExitStack, old_command: Sequence[str]) -> None:
+        self._credentials = credentials
+        self._folder = folder
+        self._cleanup = cleanup
+        self._old_command = old_command
+        self.ids = {name: credentials.peers[name].peer_id for name in NAMES}
+        self.peers: dict[str, Peer] = {}
+        self.witness = Bootstrap(credentials, folder / "bootstrap")
+        cleanup.callback(self.witness.kill)
+        self.witness.start(old_command)
+
+    def start_old(self, name: str, *options: str) -> Peer:
+        return self._start(name, self._old_command, *options)
+
+    def start_upgraded(self, name: str) -> Peer:
+        return self._start(name, COMMAND, *STAND_IN_TRAINER)
+
+    def _start(self, name: str, command: Sequence[str], *options: str) -> Peer:
+        """Start a peer on its state folder. If the witness was killed, it first restarts with this release."""
+        arguments = (*self._credentials.of(name).options(), "--join", self.witness.start(), *options)
+        self.peers[name] = start_peer(self._cleanup, self._folder / name, *arguments, command=command)
+        return self.peers[name]
+
+    def wait_for_updates_of_all(self) -> None:
+        wait_for_updates(self.peers.values(), self.ids.values())
+
+
 @pytest.mark.timeout(900)
 def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
-    credentials: Credentials, older: Path, tmp_path: Path
+    credentials: Credentials, old_packages: Path, tmp_path: Path, cleanup: ExitStack
 ) -> None:
-    first_release = install_release(FIRST, older)
-    old_stand_in = shlex.join(["python", str(shutil.copy(FIRST_STAND_IN, older / "stand_in.py"))])
-    ids = {name: credentials.peers[name].peer_id for name in NAMES}
-    bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-    peers = dict[str, Peer]()
+    first_release = install_release(FIRST, old_packages)
+    old_stand_in = shutil.copy(FIRST_STAND_IN, old_packages / "stand_in.py")
+    run = UntimedRun(credentials, tmp_path, cleanup, first_release)
+    ada, bo, cy = (run.start_old(name, *script_as_trainer(old_stand_in)) for name in NAMES)
+    run.wait_for_updates_of_all()
 
-    def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
-        argv = [*credentials.of(name).options(), "--join", bootstrap.start(), "--listen", LOOPBACK]
-        argv += STAND_IN_TRAINER if command is COMMAND else ("--trainer", old_stand_in)
-        peers[name] = Peer(tmp_path / name, *argv, command=command)
-        stack.callback(peers[name].kill)
-        return peers[name]
+    # The witness and cy upgrade. The witness votes for either side, so the old peers still have a quorum.
+    run.witness.kill()
+    assert cy.end(signal.SIGINT) == 0, cy.stderr
+    cy = run.start_upgraded("cy")
+    wait_for_upgrade_warning(cy, [run.ids["ada"], run.ids["bo"]])
+    round_of_old_peers = wait_for_updates([ada, bo], [run.ids["ada"], run.ids["bo"]])
+    wait_for("the old peers' round at the upgraded one", lambda: cy.round >= round_of_old_peers)
+    assert run.ids["cy"] not in ada.events_of(events.RoundCommitted)[-1].peers
 
-    def names_the_old_peers(peer: Peer, *names: str) -> None:
-        warning = not_upgraded(sorted(ids[name] for name in names))
-        peer.wait_for(events.Note, lambda event: event.text == warning and event.is_warning)
-        wait_for("the warning on the screen", lambda: warning in " ".join((peer.stdout + peer.stderr).split()))
+    # Both releases' dashboards work, although the first release cannot read the upgraded peer's announcement.
+    observer = (run.witness.start(), *observer_credentials(credentials, tmp_path / "observer").options())
+    wait_for_dashboard(*observer, remark=f"2 on {FIRST_RELEASE}, 2 on {CURRENT_RELEASE}", reporting=3)
+    wait_for_dashboard(*observer, command=first_release, reporting=2)
 
-    with ExitStack() as stack:
-        stack.callback(bootstrap.kill)
-        bootstrap.start(first_release)
-        for name in NAMES:
-            start(name, first_release)
-        wait_for_updates(peers.values(), ids.values())
+    # Ada upgrades. The witness now makes a quorum with either side, and only one may get its vote in a round.
+    kill_all_processes(ada)
+    ada = run.start_upgraded("ada")
+    wait_for_upgrade_warning(ada, [run.ids["bo"]])
+    latest_round = max(ada.round, bo.round, cy.round)
+    # Upgraded peers take the records of either side. Bo cannot read theirs, so he may stay behind.
+    wait_for("two more rounds", lambda: min(ada.round, cy.round) >= latest_round + 2)
 
-        # Two of the four voters upgrade. The witness votes for either side, so the old peers still have a quorum.
-        bootstrap.kill()
-        assert peers["cy"].end(signal.SIGINT) == 0, peers["cy"].stderr
-        names_the_old_peers(start("cy"), "ada", "bo")
-        old = wait_for_updates([peers["ada"], peers["bo"]], [ids["ada"], ids["bo"]])
-        wait_for("the old peers' record at the upgraded one", lambda: peers["cy"].round >= old)
-        assert ids["cy"] not in peers["ada"].events_of(events.RoundCommitted)[-1].peers
-        argv = [bootstrap.start(), *observer_credentials(credentials, tmp_path / "observer").options()]
-        observe(argv, COMMAND, f"2 on {serialization.FIRST_RELEASE}, 2 on {serialization.CURRENT_RELEASE}", telling=3)
-        observe(argv, first_release, "", telling=2)  # release 0.1 cannot read the upgraded peer's announcement
-
-        # The witness now makes a quorum with either side, and only one of them may get its vote in a round.
-        kill_all_of(peers["ada"])
-        names_the_old_peers(start("ada"), "bo")
-        latest_round = max(peer.round for peer in peers.values())
-        # Upgraded peers take the records of either side. The old one cannot read theirs, so it may stay behind.
-        wait_for("two more rounds", lambda: min(peers["ada"].round, peers["cy"].round) >= latest_round + 2)
-
-        kill_all_of(peers["bo"])
-        start("bo")
-        wait_for_updates(peers.values(), ids.values())
-        check_one_chain(list(peers.values()))
+    # Bo upgrades, and all three train together again.
+    kill_all_processes(bo)
+    bo = run.start_upgraded("bo")
+    run.wait_for_updates_of_all()
+    stop_and_check_one_chain([ada, bo, cy])
 
 
 @LAB
 @pytest.mark.timeout(900)
 def test_returning_peer_of_release_0_8_is_reported_and_forks_nothing(
-    credentials: Credentials, older: Path, tmp_path: Path
+    credentials: Credentials, old_packages: Path, tmp_path: Path, cleanup: ExitStack
 ) -> None:
-    """Meanwhile the others have dropped it as a voter, and have discarded the results that it has missed."""
-    release_0_8 = install_release(RELEASE_0_8, older)
-    ids = {name: credentials.peers[name].peer_id for name in NAMES}
-    bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-    peers = dict[str, Peer]()
+    run = UntimedRun(credentials, tmp_path, cleanup, install_release(RELEASE_0_8, old_packages))
+    old_peers = [run.start_old(name) for name in NAMES]
+    run.wait_for_updates_of_all()
+    for peer in old_peers:
+        kill_all_processes(peer)
+    run.witness.kill()
+    last_old_round = max(peer.round for peer in old_peers)
 
-    def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
-        argv = [*credentials.of(name).options(), "--join", bootstrap.start(), "--listen", LOOPBACK]
-        peers[name] = Peer(tmp_path / name, *argv, *(STAND_IN_TRAINER if command is COMMAND else ()), command=command)
-        stack.callback(peers[name].kill)
-        return peers[name]
+    # The others upgrade, and continue until they have dropped cy as a voter and discarded the results that it missed.
+    ada = run.start_upgraded("ada")
+    bo = run.start_upgraded("bo")
+    wait_for("many rounds without cy", lambda: ada.round > last_old_round + 2 * KEPT_ROUNDS)
 
-    with ExitStack() as stack:
-        stack.callback(bootstrap.kill)
-        bootstrap.start(release_0_8)
-        wait_for_updates([start(name, release_0_8) for name in NAMES], ids.values())
-        for peer in peers.values():
-            kill_all_of(peer)
-        bootstrap.kill()
-        left = max(peer.round for peer in peers.values())
-        upgraded = [start("ada"), start("bo")]
-        wait_for("rounds without the old peer", lambda: upgraded[0].round > left + 2 * KEPT_ROUNDS)
+    # Cy returns with the old release. It is reported, and commits no rounds of its own.
+    old_cy = run.start_old("cy")
+    warning = not_upgraded([run.ids["cy"]])
+    ada.wait_for(events.Note, lambda event: event.text == warning and event.is_warning)
+    wait_for_updates([ada, bo], [run.ids["ada"], run.ids["bo"]])
+    assert old_cy.round <= last_old_round + 1
 
-        old = start("cy", release_0_8)
-        warning = not_upgraded([ids["cy"]])
-        upgraded[0].wait_for(events.Note, lambda event: event.text == warning and event.is_warning)
-        wait_for_updates(upgraded, [ids["ada"], ids["bo"]])
-        assert old.round <= left + 1
-
-        kill_all_of(old)
-        start("cy")
-        wait_for_updates(peers.values(), ids.values())
-        check_one_chain(list(peers.values()))
+    # Once it has upgraded, it takes part again.
+    kill_all_processes(old_cy)
+    cy = run.start_upgraded("cy")
+    run.wait_for_updates_of_all()
+    stop_and_check_one_chain([ada, bo, cy])
 
 
-@pytest.mark.parametrize("finishes", [False, pytest.param(True, marks=LAB)])
+class TimedRun:
+    """A stored run with `round_seconds` of an old release, with a server and the volunteers ada and bo."""
+
+    def __init__(self, stored: StoredRun, cleanup: ExitStack) -> None:
+        self._stored = stored
+        self._cleanup = cleanup
+        self._server_address = f"/ip4/127.0.0.1/tcp/{free_port()}"
+        self.peers: dict[str, Peer] = {}
+
+    @property
+    def invite(self) -> str:
+        return wait_for_bootstrap(self.peers[SERVER])["invite"]
+
+    def start(self, name: str, command: Sequence[str], trainer_options: Sequence[str]) -> None:
+        """Start the stored command of the server or a volunteer with a release's `command`, and wait for its state."""
+        subcommand, *arguments = (self.invite if word == INVITE else word for word in self._stored.commands[name])
+        if name == SERVER:
+            arguments += ["--listen", self._server_address]
+        else:
+            arguments += ["--listen", LOOPBACK, *trainer_options]
+            if "--data" not in arguments:
+                arguments += ["--data", "text"]  # a stand-in trainer does not take the run's corpus
+
+        self.peers[name] = Peer(self._stored.folder / name, *arguments, subcommand=subcommand, command=command)
+        self._cleanup.callback(self.peers[name].kill)
+        self.peers[name].wait_for(events.StateReady)
+
+    def wait_for_updates_of_both(self) -> int:
+        return wait_for_updates(self.peers.values(), [self.peers["ada"].id, self.peers["bo"].id])
+
+    def upgrade(self, name: str) -> None:
+        """Restart one process with this release, and wait until all three share rounds that the server leads."""
+        assert self.peers[name].end(signal.SIGINT) == 0, self.peers[name].stderr
+        self.start(name, COMMAND, STAND_IN_TRAINER)
+        latest_round = self.wait_for_updates_of_both()
+        wait_until_leads_all_three(self.peers[SERVER], after_round=latest_round)
+
+
+@pytest.mark.parametrize("ending", ["all upgrade", pytest.param("finish while mixed", marks=LAB)])
 @pytest.mark.parametrize(("release", "commit"), [("0.10", RELEASE_0_10), pytest.param("0.9", RELEASE_0_9, marks=LAB)])
 def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
-    release: str, commit: str, finishes: bool, older: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: str, commit: str, ending: str, old_packages: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stand_in = "tests/processes/stand_in.py"
-    old_command = install_release(commit, older, stand_in)
-    old_stand_in = shlex.join(["python", str(older / stand_in)])
-    run = StoredRun.unpack(f"{commit}-found", tmp_path)
-    peers = dict[str, Peer]()
-    monkeypatch.chdir(run.folder)
-    address = f"/ip4/127.0.0.1/tcp/{free_port()}"
+    old_command = install_release(commit, old_packages, stand_in)
+    stored = StoredRun.unpack(f"{commit}-found", tmp_path)
+    monkeypatch.chdir(stored.folder)
 
-    def start(name: str, command: Sequence[str] = COMMAND) -> None:
-        by, *argv = (
-            wait_for_bootstrap(peers[SERVER])["invite"] if word == INVITE else word for word in run.commands[name]
-        )
-        argv += ("--listen", address if name == SERVER else LOOPBACK)
-        if name != SERVER:  # a stand-in does not take the run's corpus, so it needs text of its own
-            argv += STAND_IN_TRAINER if command is COMMAND else ("--trainer", old_stand_in)
-            argv += () if "--data" in argv else ("--data", "text")
-        peers[name] = Peer(run.folder / name, *argv, subcommand=by, command=command)
-        stack.callback(peers[name].kill)
-        peers[name].wait_for(events.StateReady)
+    with stored.alone(), ExitStack() as cleanup:
+        run = TimedRun(stored, cleanup)
+        for name in stored.commands:
+            run.start(name, old_command, script_as_trainer(old_packages / stand_in))
+        run.wait_for_updates_of_both()
 
-    with run.alone(), ExitStack() as stack:
-        for name in run.commands:
-            start(name, old_command)
-        trainers = [peers[name].id for name in ("ada", "bo")]
-        wait_for_updates(peers.values(), trainers)
-        for name in ("ada", SERVER, "bo"):  # so the server leads a mixed round with either release
-            assert peers[name].end(signal.SIGINT) == 0, peers[name].stderr
-            start(name)
-            latest_round = wait_for_updates(peers.values(), trainers)
-            wait_for_leader(peers[SERVER], latest_round)
-            if name == SERVER and finishes:
-                argv = wait_for_bootstrap(peers[SERVER])["invite"], "--identity", "run-founder.key", "--rounds", 2
-                last = run_json("run", "finish", *argv)["last_round"]
-                ends = [peer.wait_for(events.RunEnded) for peer in peers.values()]
-                assert {(each.round, each.is_final) for each in ends} == {(last, True)}
-                return
-            if name == SERVER:
-                observe(
-                    [wait_for_bootstrap(peers[SERVER])["invite"]],
-                    COMMAND,
-                    f"1 on {release}, 2 on {serialization.CURRENT_RELEASE}",
-                    telling=2,
-                )
-        check_one_chain(list(peers.values()))
-    for peer in peers.values():
-        assert not stored_events(peer, events.FrameRefused)
+        # In this order, the server leads mixed rounds first with the old release and then with the new one.
+        run.upgrade("ada")
+        run.upgrade(SERVER)
 
+        if ending == "finish while mixed":
+            finish = run_json("run", "finish", run.invite, "--identity", "run-founder.key", "--rounds", 2)
+            for peer in run.peers.values():
+                end = peer.wait_for(events.RunEnded)
+                assert end.round == finish["last_round"]
+                assert end.is_final
+            return
 
-def wait_for_updates(peers: Collection[Peer], trainers: Iterable[str]) -> int:
-    """Waits until every peer has committed a new round with the updates of these trainers. Returns the last one."""
-    latest_round = max(peer.round for peer in peers)
-    wanted = set(trainers)
-    return max(
-        peer.wait_for(
-            events.RoundCommitted, lambda event: event.round > latest_round and wanted <= set(event.contributors)
-        ).round
-        for peer in peers
-    )
+        wait_for_dashboard(run.invite, remark=f"1 on {release}, 2 on {CURRENT_RELEASE}", reporting=2)
+        run.upgrade("bo")
+        stop_and_check_one_chain(list(run.peers.values()))
 
-
-def wait_for_leader(leader: Peer, after: int) -> None:
-    """Waits until this peer has led a later round with all three peers in it."""
-
-    def has_led() -> bool:
-        led = {(each.round, each.attempt) for each in leader.events_of(events.RosterReady) if each.leader == leader.id}
-        commits = leader.events_of(events.RoundCommitted)
-        return any(len(each.peers) == 3 and (each.round, each.attempt) in led for each in commits if each.round > after)
-
-    wait_for(f"a round that {leader.state.name} leads", has_led)
-
-
-def kill_all_of(peer: Peer) -> None:
-    """Ends every process of a peer by SIGKILL, so that none saves anything or says goodbye."""
-    parts = descendants(peer.pid)
-    for pid in parts:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-    peer.kill()
-    wait_for("the end of the peer", lambda: not any(map(is_alive, parts)))
-
-
-def stored_events(peer: Peer, kind: type[events.Event]) -> list:
-    """Events of a kind from all starts on a peer's state folder. A killed peer may have left a torn line."""
-    lines = (peer.state / "events.jsonl").read_bytes().splitlines()
-    found = (events.decode_line(line).event for line in lines if line.endswith(b"}}"))
-    return [event for event in found if isinstance(event, kind)]
-
-
-def check_one_chain(peers: Sequence[Peer]) -> None:
-    """Stops the peers. No round has had two states or two records, and every chain and ledger verifies."""
-    for peer in reversed(peers):
-        assert peer.end(signal.SIGINT) == 0, peer.stderr
-    digests: dict[int, set[str]] = {}
-    records: dict[str, set[bytes]] = {}
-    for peer in peers:
-        assert not stored_events(peer, events.ChainSwitched)
-        for event in stored_events(peer, events.RoundCommitted):
-            digests.setdefault(event.round, set()).add(event.state_digest)
-        for path in (peer.state / "records").glob("[0-9]*[0-9]"):
-            records.setdefault(path.name, set()).add(wire.decode(path.read_bytes(), Record).value)
-    assert all(len(each) == 1 for each in digests.values()), digests
-    assert sorted(map(int, records)) == list(range(1, len(records) + 1)), "a round is missing"
-    assert all(len(each) == 1 for each in records.values())
-    for peer in peers:
-        made = run_json("export", peer.state, "--out", f"{peer.state.name}-model")  # it verifies the chain from round 1
-        assert {made["state_digest"]} == digests[max(number for number in digests if number <= made["round"])]
-        run_json("audit", "verify", peer.state)
-
-
-def observe(words: Sequence[object], command: Sequence[str], told: str, telling: int) -> None:
-    """Wait until a release's dashboard shows a remark that contains `told`, and the figures of `telling` peers."""
-    with closing(Dashboard(*words, command=command)) as shown:
-
-        def is_shown() -> bool:
-            with suppress(TimeoutError):  # it is still starting on a busy machine
-                view = shown.view()
-                return told in " ".join(view.remarks) and view.totals.reporting_peers >= telling
-            return False
-
-        wait_for(f"the figures of {telling} peers, and the remark {told!r}", is_shown)
+    for peer in run.peers.values():
+        assert not events_of_all_starts(peer, events.FrameRefused)

@@ -1,4 +1,7 @@
-"""Tests peers that keep their vectors in files beside one that uses memory, including interrupted outer steps."""
+"""Tests real peers that keep their vectors in files beside one that uses memory, including interrupted outer steps.
+
+Every peer runs with `failing_step.py`, which interrupts an outer step while a trigger file is in its state folder.
+"""
 
 import json
 import shutil
@@ -9,93 +12,110 @@ from pathlib import Path
 import pytest
 
 from swarm import events
-from tests.processes.commands import ENVIRONMENT, Peer, digests_by_round, wait_for
+from tests.processes.commands import ENVIRONMENT, Peer, assert_same_states, digests_by_round, wait_for
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.founded_run import FoundedRun
 from tests.processes.vector_files import VECTORS_IN_FILES, vector_files
 
-_WIDE = TINY_MODEL | {
+MODEL_OF_SEVERAL_CHUNKS = TINY_MODEL | {
     "hidden_size": 128,
     "intermediate_size": 512,
     "num_hidden_layers": 2,
     "max_position_embeddings": 256,
 }
-"""It has several chunks."""
 
 
-class Mixed:
-    """An auxiliary peer `server` and a trainer `ada` on files, and a trainer `bo` in memory. All three vote."""
+class MixedRun:
+    """Three voters: "server" and the trainer "ada" keep vectors in files, and the trainer "bo" keeps them in memory."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
-        (folder / "wide.json").write_text(json.dumps(_WIDE))
+        (folder / "wide.json").write_text(json.dumps(MODEL_OF_SEVERAL_CHUNKS))
         self._run = FoundedRun(folder, stack, "--config", folder / "wide.json", "--round-seconds", 1)
-        (site := folder / "site-packages").mkdir()  # a node reads modules only from folders of this name
-        shutil.copy(Path(__file__).with_name("failing_step.py"), site / "sitecustomize.py")
-        stack.enter_context(pytest.MonkeyPatch.context()).setitem(ENVIRONMENT, "PYTHONPATH", str(site))
+
+        packages = folder / "site-packages"  # a node reads modules only from folders of this name
+        packages.mkdir()
+        shutil.copy(Path(__file__).with_name("failing_step.py"), packages / "sitecustomize.py")
+        monkeypatch = stack.enter_context(pytest.MonkeyPatch.context())
+        monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", str(packages))
+
         self.peers: dict[str, Peer] = {}
-        self._all: list[Peer] = []
+        self._ever_started: list[Peer] = []
         for name in ("server", "ada", "bo"):
             self.start(name)
         self.peers["bo"].wait_for(events.VotersChanged, lambda event: len(event.voters) == len(self.peers))
 
-    def start(self, name: str) -> None:
-        argv = () if name == "bo" else VECTORS_IN_FILES
-        self.peers[name] = self._run.bootstrap(*argv) if name == "server" else self._run.train(name, *argv)
-        self._all.append(self.peers[name])
+    def start(self, name: str) -> Peer:
+        """Start a peer, or restart it on its state folder."""
+        options = () if name == "bo" else VECTORS_IN_FILES
+        peer = self._run.bootstrap(*options) if name == "server" else self._run.train(name, *options)
+        self.peers[name] = peer
+        self._ever_started.append(peer)
+        return peer
 
-    def goes_on(self, name: str, starts: int) -> None:
-        """Wait until a peer's node has started `starts` times and is in a roster, then compare all states so far."""
-        peer = self.peers[name]
-        wait_for(f"the state of {name}", lambda: len(peer.events_of(events.StateReady)) >= starts)
-        latest_round = max(each.round for each in self.peers.values())
+    def assert_takes_part(self, peer: Peer, *, node_starts: int = 1) -> None:
+        """Wait until a peer's node has started this often and is in a new round, and check all states so far."""
+        wait_for(f"the state of {peer.state.name}", lambda: len(peer.events_of(events.StateReady)) >= node_starts)
+        latest_round = max(other.round for other in self.peers.values())
         committed = peer.wait_for(
             events.RoundCommitted, lambda event: event.round > latest_round and peer.id in event.peers
         )
         self.peers["bo"].wait_for_round(committed.round)
-        digests = digests_by_round(*self._all)
-        ready = peer.events_of(events.StateReady)[-1]
-        assert all(len(found) == 1 for found in digests.values()), digests
-        assert not ready.round or {ready.digest} in digests.values()
-        assert not any(each.events_of(events.HardwareFault) or "Traceback" in each.stderr for each in self._all)
+
+        assert_same_states(*self._ever_started)
+        loaded = peer.events_of(events.StateReady)[-1]
+        if loaded.round > 0:
+            assert {loaded.digest} in digests_by_round(*self._ever_started).values()
+        for process in self._ever_started:
+            assert not process.events_of(events.HardwareFault)
+            assert "Traceback" not in process.stderr
 
 
 @pytest.fixture(scope="module")
-def mixed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mixed]:
+def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedRun]:
     with ExitStack() as stack:
-        yield Mixed(tmp_path_factory.mktemp("on-files"), stack)
+        yield MixedRun(tmp_path_factory.mktemp("on-files"), stack)
 
 
-def test_peers_with_both_placements_hold_the_same_state(mixed: Mixed) -> None:
-    server, ada, bo = mixed.peers.values()
-    both = bo.wait_for(events.RoundCommitted, lambda event: {ada.id, bo.id} <= set(event.trained))
+def test_peers_with_both_placements_hold_the_same_state(run: MixedRun) -> None:
+    server, ada, bo = run.peers.values()
+    shared_round = bo.wait_for(events.RoundCommitted, lambda event: {ada.id, bo.id} <= set(event.trained)).round
+
     for peer in (server, ada):
-        peer.wait_for_round(both.round + 1)
-        mixed.goes_on(peer.state.name, starts=1)
+        peer.wait_for_round(shared_round + 1)
+        run.assert_takes_part(peer)
+
     assert vector_files(server)
     assert vector_files(ada)
     assert not vector_files(bo)
 
 
 @pytest.mark.parametrize(("name", "fault"), [("ada", "kill"), ("server", "kill"), ("ada", "full")])
-def test_peer_that_dies_in_an_outer_step_resumes_from_its_own_disk(mixed: Mixed, name: str, fault: str) -> None:
-    peer = mixed.peers[name]
-    (order := peer.state / f"order-{fault}").touch()
-    assert peer.end() != 0
-    assert fault == "kill" or "No space left on device" in peer.stderr.splitlines()[-1], peer.stderr
-    order.unlink()
-    last = peer.round
-    mixed.start(name)
-    mixed.goes_on(name, starts=1)
-    again = mixed.peers[name]
-    assert again.events_of(events.StateReady)[0].round >= last
-    assert not again.events_of(events.StateProgress)
+def test_peer_that_dies_in_an_outer_step_resumes_from_its_own_disk(run: MixedRun, name: str, fault: str) -> None:
+    dying = run.peers[name]
+    trigger = dying.state / f"trigger-{fault}"
+    trigger.touch()
+    assert dying.end() != 0
+    if fault == "full":
+        assert "No space left on device" in dying.stderr.splitlines()[-1], dying.stderr
+    trigger.unlink()
+    last_round = dying.round
+
+    restarted = run.start(name)
+
+    run.assert_takes_part(restarted)
+    assert restarted.events_of(events.StateReady)[0].round >= last_round
+    assert not restarted.events_of(events.StateProgress), "it must not download the state"
 
 
-def test_an_auxiliary_peer_outlasts_a_full_disk_in_an_outer_step(mixed: Mixed) -> None:
-    server = mixed.peers["server"]
-    (order := server.state / "order-full").touch()
+def test_an_auxiliary_peer_outlasts_a_full_disk_in_an_outer_step(run: MixedRun) -> None:
+    """The server does not exit as a trainer does, but starts a new node once the disk has room."""
+    server = run.peers["server"]
+    trigger = server.state / "trigger-full"
+
+    trigger.touch()
     wait_for("a new node", lambda: "the disk has room again" in server.stderr)
-    order.unlink()
-    mixed.goes_on("server", starts=2)
+    trigger.unlink()
+
+    run.assert_takes_part(server, node_starts=2)
     assert server.is_running
-    assert not server.events_of(events.StateProgress)
+    assert not server.events_of(events.StateProgress), "it must not download the state"

@@ -1,5 +1,8 @@
 """Tests of the WAN lab on real network namespaces: rates, delays, borders, NAT and cleanup.
 
+The lab emulates hosts, which tests name by their index, and the links between them. A border is a link that all hosts
+of a region share for their traffic abroad.
+
 A busy machine only makes links slower, so these bounds hold on any machine. `make lab NAME=timing` checks the
 opposite bounds. If this user cannot create network namespaces, each test asserts that the lab reports that in one
 line.
@@ -16,7 +19,6 @@ import pytest
 
 from benchmarks.harness import BenchError
 from benchmarks.wan import lab, measure, probe
-from benchmarks.wan.lab import Lab
 from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import Border, Host, Topology
 from swarm.errors import NetworkError
@@ -24,104 +26,126 @@ from swarm.sandbox.kernel import system_call
 from tests.processes.commands import LIMIT_S
 from tests.processes.namespace_support import can_build_network, refusal_expected_where_impossible, used_capacity_share
 
-_MBIT = 1_000_000
-_ROUND_TRIP_S = 0.04
+MBIT = 1_000_000
+ROUND_TRIP_S = 0.04
+# The two hosts in the tests of NAT.
+PUBLIC_HOST = 0
+HOST_BEHIND_NAT = 1
+
+BUILD_NETWORK_AND_WAIT = """
+import signal
+from benchmarks.wan import lab
+from benchmarks.wan.topology import Host, Topology
+with lab.start_lab(Topology(hosts=(Host(rate_bps=1_000_000),))) as network:
+    print(network.namespace_of(0), flush=True)
+    signal.pause()
+"""
 
 
 def test_no_link_exceeds_its_configured_rate() -> None:
-    hosts = (Host(rate_bps=20 * _MBIT), Host(rate_bps=20 * _MBIT), Host(rate_bps=5 * _MBIT))
-    with refusal_expected_where_impossible(), lab.start_lab(Topology(hosts=hosts, round_trip_s=_ROUND_TRIP_S)) as built:
-        assert probe.round_trip_s(built, 0, 1) >= _ROUND_TRIP_S
-        one = probe.transfer(built, [(0, 1), (0, 2)], seconds=1.0)
-        source, fast, slow = one.traffic.hosts
-        assert 0 < used_capacity_share(source.out_bytes, hosts[0].rate_bps, one) <= 1
-        assert 0 < used_capacity_share(slow.in_bytes, hosts[2].rate_bps, one) <= 1
-        assert source.out_bytes > fast.in_bytes > 0
+    fast_bps = 20 * MBIT
+    slow_bps = 5 * MBIT
+    hosts = (Host(rate_bps=fast_bps), Host(rate_bps=fast_bps), Host(rate_bps=slow_bps))
+    topology = Topology(hosts=hosts, round_trip_s=ROUND_TRIP_S)
+
+    with refusal_expected_where_impossible(), lab.start_lab(topology) as network:
+        assert probe.round_trip_s(network, 0, 1) >= ROUND_TRIP_S
+
+        transfer = probe.transfer(network, [(0, 1), (0, 2)], seconds=1.0)  # host 0 sends to both others at once
+
+        sender, fast_receiver, slow_receiver = transfer.traffic.hosts
+        assert 0 < used_capacity_share(sender.out_bytes, fast_bps, transfer) <= 1
+        assert 0 < used_capacity_share(slow_receiver.in_bytes, slow_bps, transfer) <= 1
+        assert sender.out_bytes > fast_receiver.in_bytes > 0
 
 
 def test_a_border_is_shared_and_traffic_at_home_does_not_cross_it() -> None:
-    regions = ("DE", "DE", "JP", "JP")
+    host_bps = 40 * MBIT
+    border_bps = 10 * MBIT
     topology = Topology(
-        hosts=tuple(Host(rate_bps=40 * _MBIT, region=region) for region in regions),
-        borders=tuple(Border(region=region, rate_bps=10 * _MBIT) for region in ("DE", "JP")),
-        round_trip_s=_ROUND_TRIP_S,
+        hosts=tuple(Host(rate_bps=host_bps, region=region) for region in ("DE", "DE", "JP", "JP")),
+        borders=tuple(Border(region=region, rate_bps=border_bps) for region in ("DE", "JP")),
+        round_trip_s=ROUND_TRIP_S,
     )
-    with refusal_expected_where_impossible(), lab.start_lab(topology) as built:
-        assert probe.round_trip_s(built, 0, 2) > _ROUND_TRIP_S / 2
-        abroad = probe.transfer(built, [(0, 2), (1, 3)], seconds=1.0)
-        crossed = abroad.traffic.borders[0].out_bytes
-        assert 0 < used_capacity_share(crossed, 10 * _MBIT, abroad) <= 1
-        assert crossed <= abroad.traffic.hosts[0].out_bytes + abroad.traffic.hosts[1].out_bytes
-        home = probe.transfer(built, [(0, 1)], seconds=1.0)
-        assert used_capacity_share(home.traffic.hosts[1].in_bytes, 40 * _MBIT, home) > 0
-        assert home.traffic.borders[0].out_bytes < 0.01 * home.traffic.hosts[0].out_bytes
+
+    with refusal_expected_where_impossible(), lab.start_lab(topology) as network:
+        assert probe.round_trip_s(network, 0, 2) > ROUND_TRIP_S / 2
+
+        # Both German hosts send to Japan, and together get no more than the border's rate.
+        abroad = probe.transfer(network, [(0, 2), (1, 3)], seconds=1.0)
+        crossed_bytes = abroad.traffic.borders[0].out_bytes
+        assert 0 < used_capacity_share(crossed_bytes, border_bps, abroad) <= 1
+        assert crossed_bytes <= abroad.traffic.hosts[0].out_bytes + abroad.traffic.hosts[1].out_bytes
+
+        # One German host sends to the other, and next to nothing crosses the border.
+        at_home = probe.transfer(network, [(0, 1)], seconds=1.0)
+        assert used_capacity_share(at_home.traffic.hosts[1].in_bytes, host_bps, at_home) > 0
+        assert at_home.traffic.borders[0].out_bytes < 0.01 * at_home.traffic.hosts[0].out_bytes
 
 
 def test_a_host_behind_nat_dials_and_is_not_dialled() -> None:
-    topology = Topology(hosts=(Host(rate_bps=20 * _MBIT), Host(rate_bps=20 * _MBIT, nat=True)), round_trip_s=0.01)
-    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as built:
-        assert probe.round_trip_s(built, 1, 0) >= 0.01
+    topology = Topology(hosts=(Host(rate_bps=20 * MBIT), Host(rate_bps=20 * MBIT, nat=True)), round_trip_s=0.01)
+
+    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as network:
+        assert probe.round_trip_s(network, HOST_BEHIND_NAT, PUBLIC_HOST) >= topology.round_trip_s
         with pytest.raises(NetworkError, match="refused"):
-            probe.round_trip_s(built, 0, 1)
+            probe.round_trip_s(network, PUBLIC_HOST, HOST_BEHIND_NAT)
 
 
-def test_a_silent_nat_answers_nobody_and_lets_its_host_dial() -> None:
-    hosts = (Host(rate_bps=20 * _MBIT), Host(rate_bps=20 * _MBIT, nat=True, silent=True))
-    with refusal_expected_where_impossible(nat=True), lab.start_lab(Topology(hosts=hosts, round_trip_s=0.01)) as built:
-        assert probe.round_trip_s(built, 1, 0) >= 0.01
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(probe, "_SOCKET_TIMEOUT_S", 0.5)
-            with pytest.raises(NetworkError, match="timed out"):
-                probe.round_trip_s(built, 0, 1)
+def test_a_silent_nat_answers_nobody_and_lets_its_host_dial(monkeypatch: pytest.MonkeyPatch) -> None:
+    hosts = (Host(rate_bps=20 * MBIT), Host(rate_bps=20 * MBIT, nat=True, silent=True))
+    topology = Topology(hosts=hosts, round_trip_s=0.01)
+
+    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as network:
+        assert probe.round_trip_s(network, HOST_BEHIND_NAT, PUBLIC_HOST) >= topology.round_trip_s
+        monkeypatch.setattr(probe, "_SOCKET_TIMEOUT_S", 0.5)
+        with pytest.raises(NetworkError, match="timed out"):
+            probe.round_trip_s(network, PUBLIC_HOST, HOST_BEHIND_NAT)
 
 
 def test_the_engine_averages_between_hosts() -> None:
-    scenario = Scenario(
-        name="pair",
-        about="2 hosts",
-        topology=Topology(hosts=(Host(rate_bps=50 * _MBIT), Host(rate_bps=50 * _MBIT)), round_trip_s=0.02),
-    )
+    topology = Topology(hosts=(Host(rate_bps=50 * MBIT), Host(rate_bps=50 * MBIT)), round_trip_s=0.02)
+    scenario = Scenario(name="pair", about="2 hosts", topology=topology)
     messages: list[str] = []
+
     with refusal_expected_where_impossible():
-        found = measure.measure(scenario, mb=1, rounds=1, codec="int8", rest_s=0.0, notify=messages.append)
-        assert found.rounds == 1
-        # Half of the codes and half of the result leave each host, and TCP's repetitions when the machine is busy.
-        assert found.encoded_bytes < found.host_bytes < 3 * found.encoded_bytes
-        assert found.seconds > found.ideal_s
-        assert 0.001 < found.rms_error < 0.03
+        result = measure.measure(scenario, mb=1, rounds=1, codec="int8", rest_s=0.0, notify=messages.append)
+
+        assert result.rounds == 1
+        # Each host sends half of its update and half of the result. On a busy machine, TCP repeats some of that.
+        assert result.encoded_bytes < result.host_bytes < 3 * result.encoded_bytes
+        assert result.seconds > result.ideal_s
+        assert 0.001 < result.rms_error < 0.03, "quantising twice to int8 costs about 1.4 %"
         assert len([line for line in messages if line.startswith("pair: round")]) == 1
 
 
 def test_a_killed_parent_leaves_nothing_behind() -> None:
-    code = (
-        "import signal\n"
-        "from benchmarks.wan import lab\n"
-        "from benchmarks.wan.topology import Host, Topology\n"
-        "with lab.start_lab(Topology(hosts=(Host(rate_bps=1_000_000),))) as built:\n"
-        "    print(built.namespace_of(0), flush=True)\n"
-        "    signal.pause()\n"
-    )
-    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as parent:
+    """The lab's namespaces belong to a helper process, which must end when the program that built them is killed."""
+    command = [sys.executable, "-c", BUILD_NETWORK_AND_WAIT]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as parent:
         assert parent.stdout is not None
         assert parent.stderr is not None
-        line = parent.stdout.readline().decode().strip()
+        first_line = parent.stdout.readline().decode().strip()
         if not can_build_network():
             assert b"no network can be built here" in parent.stderr.read()
             return
-        namespace = Path(line)  # /proc/<link process>/fd/<namespace>
-        link = system_call("pidfd_open", int(namespace.parts[2]), 0)  # conda-forge's Python has no `os.pidfd_open`
+        namespace = Path(first_line)  # /proc/HELPER_PID/fd/NUMBER
+        helper_pid = int(namespace.parts[2])
+        helper_fd = system_call("pidfd_open", helper_pid, 0)  # conda-forge's Python has no `os.pidfd_open`
+
         parent.send_signal(signal.SIGKILL)
-    ended, _, _ = select.select([link], [], [], LIMIT_S)
-    os.close(link)
-    assert ended, "the link process outlived its parent"
+
+    ended, _, _ = select.select([helper_fd], [], [], LIMIT_S)  # a pidfd becomes readable when its process ends
+    os.close(helper_fd)
+    assert ended, "the helper process outlived its parent"
     assert not namespace.exists()
 
 
 def test_nothing_is_left_when_the_block_ends() -> None:
-    seen: list[Lab] = []
-    with refusal_expected_where_impossible(), lab.start_lab(Topology(hosts=(Host(rate_bps=_MBIT),))) as built:
-        seen.append(built)
-    for one in seen:
-        assert not one.namespace_of(0).exists()
+    with refusal_expected_where_impossible():
+        with lab.start_lab(Topology(hosts=(Host(rate_bps=MBIT),))) as network:
+            pass
+
+        assert not network.namespace_of(0).exists()
         with pytest.raises(BenchError, match="ended"):
-            one.check()
+            network.check()

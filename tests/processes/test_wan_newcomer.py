@@ -9,16 +9,23 @@ from benchmarks.wan.topology import Host, Topology
 from tests.long import LAB
 from tests.processes.namespace_support import refusal_expected_where_impossible
 
-_MBIT = 1_000_000
-_MB = 1_000_000
+MBIT = 1_000_000
+MB = 1_000_000
+STATE_MB = 8
 
 
 @LAB
 def test_lying_source_costs_a_piece_and_never_a_wrong_byte() -> None:
-    hosts = tuple(Host(rate_bps=rate * _MBIT) for rate in (40, 40, 120))
-    scenario = StateScenario(name="small", about="", topology=Topology(hosts=hosts, round_trip_s=0.02), liars=1, mb=8)
+    source = Host(rate_bps=40 * MBIT)
+    newcomer = Host(rate_bps=120 * MBIT)
+    topology = Topology(hosts=(source, source, newcomer), round_trip_s=0.02)
+    scenario = StateScenario(name="small", about="", topology=topology, liars=1, mb=STATE_MB)
+
     with refusal_expected_where_impossible():
-        found = state_measure.measure_joins(scenario, times=1, notify=lambda _: None)
-        assert found.rounds == 1  # a wrong state would have raised
-        assert 8 * _MB < found.received_bytes <= 12 * _MB
-        assert found.seconds > scenario.ideal_s(8 * _MB)
+        # This raises an error if the newcomer ends up with a wrong state.
+        result = state_measure.measure_joins(scenario, times=1, notify=lambda message: None)
+
+        assert result.rounds == 1
+        # The newcomer has to fetch the liar's pieces again, but does not start over.
+        assert STATE_MB * MB < result.received_bytes <= 1.5 * STATE_MB * MB
+        assert result.seconds > scenario.ideal_s(STATE_MB * MB)

@@ -1,30 +1,51 @@
-"""`tapestry watch` itself, on a pseudo-terminal, read back through a terminal emulator."""
+"""Tests the real `tapestry watch` on a pseudo-terminal, whose screen is read back through the emulator pyte."""
 
 import os
 import pty
 import signal
 import struct
 import subprocess
-import sys
 import termios
+from contextlib import suppress
 from fcntl import ioctl
 from pathlib import Path
 
 import pyte
 
-from tests.processes.commands import LIMIT_S
-from tests.unit.telemetry.sample_run import make_privacy_spent_event, make_run_events, write_logs
+from tests.processes.commands import COMMAND, LIMIT_S, unwrap
+from tests.unit.telemetry.story import spent, story, write_logs
 
 COLUMNS = 150
 LINES = 45
+READ_BYTES = 65_536
+
+
+def read_screen_until(controller: int, expected_texts: list[str]) -> str:
+    """Feed a terminal's output to an emulator until its screen shows all these texts, and return the screen."""
+    screen = pyte.Screen(COLUMNS, LINES)
+    stream = pyte.ByteStream(screen)
+    while True:
+        stream.feed(os.read(controller, READ_BYTES))
+        text = "\n".join(screen.display)
+        if all(expected in text for expected in expected_texts):
+            return text
+
+
+def discard_output(controller: int) -> None:
+    """Read a terminal until its process has closed it, so that the process never blocks while writing."""
+    with suppress(OSError):
+        while os.read(controller, READ_BYTES):
+            pass
 
 
 def test_watch_draws_in_a_terminal_and_q_quits(tmp_path: Path) -> None:
-    folder = write_logs(tmp_path, [*make_run_events(), make_privacy_spent_event()])
+    # The logs tell of three peers in two regions, four rounds, one refused frame, and some spent privacy budget.
+    logs = write_logs(tmp_path, [*story(), spent()])
+    start_of_last_digest = f"{4:064x}"[:12]  # in these logs, a state's digest is its round's number
     controller, terminal = pty.openpty()
     ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", LINES, COLUMNS, 0, 0))
-    watching = subprocess.Popen(
-        [sys.executable, "-m", "peers", "watch", "--events", str(folder)],
+    watch = subprocess.Popen(
+        [*COMMAND, "watch", "--events", str(logs)],
         stdin=terminal,
         stdout=terminal,
         stderr=terminal,
@@ -32,33 +53,21 @@ def test_watch_draws_in_a_terminal_and_q_quits(tmp_path: Path) -> None:
         start_new_session=True,
     )
     os.close(terminal)
-    screen = pyte.Screen(COLUMNS, LINES)
-    stream = pyte.ByteStream(screen)
     try:
         signal.alarm(int(LIMIT_S))  # a read that never returns fails the test
-        while not all(
-            expected in "\n".join(screen.display) for expected in ("round 4", "3 peers", "asia", f"{4:064x}"[:12])
-        ):
-            stream.feed(os.read(controller, 65_536))
-        text = " ".join(" ".join(screen.display).split())  # the folder's length decides where the title wraps
-        assert "ada" in text
-        assert "confined" in text
-        assert "1 frames refused" in text
-        assert "from \\ to" in text
-        assert "ε 0.50 spent at most" in text
+        screen = unwrap(read_screen_until(controller, ["round 4", "3 peers", "asia", start_of_last_digest]))
+
+        assert "ada" in screen
+        assert "confined" in screen
+        assert "1 frames refused" in screen
+        assert "from \\ to" in screen  # the corner of the table of traffic between regions
+        assert "ε 0.50 spent at most" in screen
+
         os.write(controller, b"q")
-        _drain(controller)
-        assert watching.wait(LIMIT_S) == 0
+        discard_output(controller)
+        assert watch.wait(LIMIT_S) == 0
     finally:
         signal.alarm(0)
-        watching.kill()
-        watching.wait()
+        watch.kill()
+        watch.wait()
         os.close(controller)
-
-
-def _drain(controller: int) -> None:
-    try:
-        while os.read(controller, 65_536):
-            pass
-    except OSError:
-        return  # the other end is closed

@@ -1,18 +1,19 @@
-"""Tests withdrawing a data set from a real peer: the report, the restart that it suggests, and the resumed run."""
+"""Tests withdrawing a data set from a real peer: the report, the restart that it suggests, and the resumed run.
 
-import json
-import shlex
+A round is clean if neither it nor any round before it has trained on the withdrawn data.
+"""
+
+from contextlib import ExitStack
 from pathlib import Path
 
 from swarm import events
-from swarm.identity.key import Identity
 from swarm.sovereignty.sessions import read_sessions
-from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, run_json, wait_for
-from tests.processes.conftest import LOOPBACK
-from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.processes.charters import new_key, write_model_config, write_open_charter
+from tests.processes.commands import STAND_IN_TRAINER, arguments_of, run_json, wait_for_address
+from tests.processes.credentials import write_labelled_text
+from tests.processes.starting import start_bootstrap, start_peer
 
-POLICY = "version = 2\n"
-DATASET = """
+DATASET_TABLE = """
 [[dataset]]
 name = "{name}"
 files = ["{name}.txt"]
@@ -24,64 +25,70 @@ uses = ["shared-base"]
 """
 
 
-def label(data: Path, *names: str) -> None:
-    (data / "policy.toml").write_text(POLICY + "".join(DATASET.format(name=name) for name in names))
+def write_policy(data: Path, *data_sets: str) -> None:
+    tables = "".join(DATASET_TABLE.format(name=name) for name in data_sets)
+    (data / "policy.toml").write_text(f"version = 2\n{tables}")
 
 
-def found_run(folder: Path) -> Path:
-    """An open run of one peer, signed by its founder."""
-    (folder / "model.json").write_text(json.dumps(TINY_MODEL))
-    for name in ("founder", "peer"):
-        Identity.generate().save(folder / f"{name}.key")
-    founder, peer = (Identity.load(folder / f"{name}.key").peer_id for name in ("founder", "peer"))
-    charter = folder / "run.toml"
-    argv = ["--config", folder / "model.json", "--open", "--name", "letters", "--region", "eu=DE"]
-    argv += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 2, "--genesis", peer]
-    argv += ["--batch-size", 1, "--sequence-length", 32]
-    run_json("charter", "new", charter, *argv)
-    run_json("charter", "sign", charter, "--identity", folder / "founder.key")
-    return charter
-
-
-def report(state: Path) -> dict:
-    return run_json("audit", "withdraw", "letters", "--state", state)
-
-
-def test_run_resumes_from_the_last_clean_base_without_the_withdrawn_data(tmp_path: Path) -> None:
-    charter = found_run(tmp_path)
-    data = write_labelled_text(tmp_path / "data", "letters")
-    state = tmp_path / "state"
-    (text,) = data.glob("*.txt")
+def write_manuals_and_letters(data: Path) -> Path:
+    """Create a data folder with the two data sets "manuals" and "letters", each of one file."""
+    made_up_text = write_labelled_text(data, "letters") / "text.txt"
     for name in ("manuals", "letters"):
-        (data / f"{name}.txt").write_bytes(text.read_bytes() + name.encode())
-    text.unlink()
-    bootstrap = RunningCommand("bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK)
-    try:
-        wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
-        argv = ("--join", bootstrap.stdout.splitlines()[0], "--identity", tmp_path / "peer.key", "--data", data)
-        argv = (*argv, "--listen", LOOPBACK, "--jurisdiction", "DE")
-        label(data, "manuals", "letters")
-        assert Peer(state, *argv, "--max-rounds", 3, *STAND_IN_TRAINER).end() == 0
-        found = report(state)
-        assert (found["rounds"], found["last_clean"]["round"], found["faults"]) == ([1, 2, 3], 0, [])
-        assert str(state / "snapshots" / f"{3:09d}") in found["copies"]
-        assert found["restart"]["round"] == 0
-        new = shlex.split(found["restart"]["command"])[1:]
-        new[new.index("restart.json")] = str(tmp_path / "restart.json")
-        run_json(*new)
-        sign = ("charter", "restart", "sign", tmp_path / "restart.json", "--charter", charter)
-        run_json(*sign, "--identity", tmp_path / "founder.key")
-        label(data, "manuals")
-        (data / "letters.txt").unlink()
-        peer = Peer(state, *argv, *STAND_IN_TRAINER, "--max-rounds", 4, "--restart", tmp_path / "restart.json")
-        assert peer.end() == 0, peer.stderr
-    finally:
-        bootstrap.process.kill()
-        bootstrap.end()
+        (data / f"{name}.txt").write_text(made_up_text.read_text() + name)
+    made_up_text.unlink()
+    write_policy(data, "manuals", "letters")
+    return data
+
+
+def test_run_resumes_from_the_last_clean_base_without_the_withdrawn_data(cleanup: ExitStack, tmp_path: Path) -> None:
+    founder_key = tmp_path / "founder.key"
+    peer_key = tmp_path / "peer.key"
+    options: list[object] = ["--config", write_model_config(tmp_path), "--genesis", new_key(peer_key)]
+    options += ["--min-contributors", 1, "--inner-steps", 2, "--batch-size", 1, "--sequence-length", 32]
+    charter = write_open_charter(tmp_path, "letters", founder_key, new_key(founder_key), *options)
+    address = wait_for_address(start_bootstrap(cleanup, tmp_path / "server", charter))
+    data = write_manuals_and_letters(tmp_path / "data")
+    state = tmp_path / "state"
+    peer_options = (
+        "--join",
+        address,
+        "--identity",
+        peer_key,
+        "--data",
+        data,
+        "--jurisdiction",
+        "DE",
+        *STAND_IN_TRAINER,
+    )
+
+    # Train three rounds on both data sets. The report on the letters then lists all three, and the latest snapshot.
+    assert start_peer(cleanup, state, *peer_options, "--max-rounds", 3).end() == 0
+    report = run_json("audit", "withdraw", "letters", "--state", state)
+    assert report["rounds"] == [1, 2, 3]
+    assert report["last_clean"]["round"] == 0
+    assert report["faults"] == []
+    assert str(state / "snapshots" / f"{3:09d}") in report["copies"]
+    assert report["restart"]["round"] == 0
+
+    # Write the restart document with the suggested command, and sign it as the founder.
+    restart = tmp_path / "restart.json"
+    run_json(*arguments_of(report["restart"]["command"], **{"restart.json": restart}))
+    run_json("charter", "restart", "sign", restart, "--charter", charter, "--identity", founder_key)
+
+    # Without the letters, the peer goes back to round 0 and trains anew.
+    write_policy(data, "manuals")
+    (data / "letters.txt").unlink()
+    peer = start_peer(cleanup, state, *peer_options, "--max-rounds", 4, "--restart", restart)
+    assert peer.end() == 0, peer.stderr
     (switched,) = peer.events_of(events.ChainSwitched)
-    assert (switched.from_round, switched.to_round) == (3, 0)
+    assert switched.from_round == 3
+    assert switched.to_round == 0
     assert [event.round for event in peer.events_of(events.RoundCommitted)] == [1, 2, 3, 4]
     assert any("(letters) is dropped" in note.text for note in peer.events_of(events.Note))
-    assert [len(session.data) for session in read_sessions(state)] == [2, 1]
-    again = report(state)
-    assert (again["rounds"], again["last_clean"]["round"]) == ([], 4)
+    data_sets_by_start = [len(session.data) for session in read_sessions(state)]
+    assert data_sets_by_start == [2, 1]
+
+    # Now every round is clean.
+    second_report = run_json("audit", "withdraw", "letters", "--state", state)
+    assert second_report["rounds"] == []
+    assert second_report["last_clean"]["round"] == 4

@@ -6,16 +6,21 @@ from pathlib import Path
 from tests.processes.commands import Peer, descendants
 
 VECTORS_IN_FILES = ("--memory-gb", 0.1, "--anyway")
-"""Options of a peer. They leave no memory for any vector."""
+"""Options that leave a peer no memory for any vector, so that it keeps them all in files."""
 
 
 def vector_files(peer: Peer) -> set[Path]:
-    """The nameless files in a running peer's state folder that have content."""
-    found = set[Path]()
+    """Return the files in which a running peer keeps vectors: those in its state folder that are open but unlinked."""
+    files = set[Path]()
     for pid in (peer.pid, *descendants(peer.pid)):
         with suppress(OSError):  # the process has ended
             for fd in Path(f"/proc/{pid}/fd").iterdir():
-                with suppress(FileNotFoundError):
-                    if fd.readlink().parent == peer.state and not fd.stat().st_nlink and fd.stat().st_blocks:
-                        found.add(fd.readlink())
-    return found
+                with suppress(FileNotFoundError):  # the file has been closed
+                    if fd.readlink().parent == peer.state and _is_unlinked_with_content(fd):
+                        files.add(fd.readlink())
+    return files
+
+
+def _is_unlinked_with_content(fd: Path) -> bool:
+    status = fd.stat()
+    return status.st_nlink == 0 and status.st_blocks > 0

@@ -1,8 +1,8 @@
-"""An observer without a screen, to run in its own network namespace.
+"""An observer without a screen, which a test can start inside a network namespace.
 
-It prints its view once PEERS peers have reported their figures.
+    python -m tests.processes.watching MULTIADDR KEY PASSPORT PEERS
 
-python -m tests.processes.watching MULTIADDR KEY PASSPORT PEERS
+It prints its view of the run as JSON, once the number of peers that have reported their figures reaches PEERS.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ async def main() -> None:
         changed = asyncio.create_task(source.scene.changed.wait())
         await asyncio.wait((watching, changed), return_when=asyncio.FIRST_COMPLETED)
         if watching.done():
-            watching.result()
+            watching.result()  # raises the error that has ended it
     print(msgspec.json.encode(source.scene.view).decode(), flush=True)
     watching.cancel()
     await asyncio.wait([watching])

@@ -137,7 +137,7 @@ def tapped(folder: Path, canaries: tuple[Canary, ...]) -> Generator[Tapped]:
 
 
 def export_all(state: Path, out: Path) -> None:
-    """The ledger as every tier may see it. Raises AssertionError when `run_as_process` refuses."""
+    """The ledger as every tier may see it. Raises AssertionError when `tapestry` refuses."""
     for tier in ("public", "consortium", "private"):
         words = ["--out", out / f"{state.name}-{tier}.json", "--artefacts", out / f"{state.name}-{tier}-data.json"]
         done = run_as_process("audit", "export", state, "--tier", tier, *words)
