@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Self
 
 KIND = "sim"
-SHOWN = "simulated-card-"
+RESERVATION_FILE_PREFIX = "simulated-card-"
 """Each process holds a deleted file of this name, with the number of bytes that it has reserved."""
 _PACKAGE = "simulated_device"
 _CARDS = "cards.json"
@@ -73,7 +73,7 @@ def reserved_bytes(pid: int) -> int:
     with suppress(OSError):
         for link in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):
-                if link.readlink().name.startswith(SHOWN):
+                if link.readlink().name.startswith(RESERVATION_FILE_PREFIX):
                     return int.from_bytes(link.read_bytes())
     return 0
 

@@ -1,4 +1,4 @@
-"""Compares types with those of a release. `broken` names every field whose change is not backward compatible."""
+"""Compares types with those of a release. `find_incompatibilities` names every field whose change is not backward compatible."""
 
 from tests.compat.growing.catalogue import Field
 
@@ -7,7 +7,7 @@ Types = dict[str, dict[str, Field]]
 _KEEP = "documents and peers of that release depend on it. Put it back, and add a new field for the new meaning"
 
 
-def broken(released: Types, now: Types) -> list[str]:
+def find_incompatibilities(released: Types, now: Types) -> list[str]:
     """Return one message for each incompatible change, or nothing if every type has only grown."""
     found: list[str] = []
     for name, fields in released.items():

@@ -7,7 +7,7 @@ import pytest
 from swarm import version
 from swarm.versioning import serialization
 from tests.compat.growing.catalogue import catalogue
-from tests.compat.growing.guard import Types, broken
+from tests.compat.growing.guard import Types, find_incompatibilities
 
 RELEASES: dict[str, Any] = serialization._RELEASES
 
@@ -17,7 +17,7 @@ def test_every_released_type_has_only_grown() -> None:
     for types in RELEASES.values():  # a release lists only what is new in it
         for name, fields in types.items():
             released[name] = released.get(name, {}) | fields
-    faults = broken(released, catalogue())
+    faults = find_incompatibilities(released, catalogue())
     assert not faults, "\n".join(faults)
 
 
@@ -39,7 +39,7 @@ def test_incompatible_field_change_is_reported_with_a_remedy(change: dict[str, A
     fields = {
         field: description for field, description in (released[REDUCE] | change).items() if description is not None
     }
-    (fault,) = broken(released, {REDUCE: fields})
+    (fault,) = find_incompatibilities(released, {REDUCE: fields})
     assert fault.startswith(REDUCE)
     assert cause in fault
 
@@ -51,11 +51,11 @@ def test_new_defaulted_field_new_literal_and_new_union_member_are_compatible() -
         "fragments": {"type": "int", "default": 1},
         "codec": codec | {"words": [*codec["words"], "int2"]},
     }
-    assert broken(released, {REDUCE: grown, "a.B": {"c": {"type": "int | none | str"}}}) == []
+    assert find_incompatibilities(released, {REDUCE: grown, "a.B": {"c": {"type": "int | none | str"}}}) == []
 
 
 def test_a_type_that_is_gone_is_named() -> None:
-    (fault,) = broken({REDUCE: {}}, {})
+    (fault,) = find_incompatibilities({REDUCE: {}}, {})
     assert "is gone" in fault
     assert "releases.json" in fault
 

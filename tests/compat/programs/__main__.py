@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.compat.programs.offered import as_text, offered
+from tests.compat.programs.offered import as_text, current_interface
 
 _CODE = ("swarm", "peers", "bootstrap", "benchmarks")
 
@@ -26,7 +26,7 @@ def main() -> None:
             sys.exit(f"{file} exists: what a release promised is never written anew")
         if subprocess.run(["git", "diff", "--quiet", options.commit, "--", *_CODE], check=False).returncode:
             sys.exit(f"the code here is not that of {options.commit}: check that commit out first")
-    document = offered()
+    document = current_interface()
     if options.commit is not None and "failed" in document:
         sys.exit("nothing is pinned, for these commands printed no document:\n" + as_text(document["failed"]))
     file.write_text(as_text(document) + "\n", encoding="utf-8")

@@ -6,7 +6,7 @@ from typing import Any
 from typer.main import get_command
 
 from peers.cli.app import app
-from tests.compat.programs.fields import plain
+from tests.compat.programs.fields import default_as_json
 from tests.compat.programs.type_text import text_of
 
 
@@ -38,7 +38,7 @@ def _slot(parameter: Any) -> dict[str, Any]:
         (annotation, *_) = annotation.__args__
     slot: dict[str, Any] = {"type": "flag" if is_flag else text_of(annotation)}
     if not parameter.required:
-        slot["default"] = plain(parameter.default)
+        slot["default"] = default_as_json(parameter.default)
     if parameter.multiple or parameter.nargs != 1:
         slot["repeats"] = True
     if parameter.envvar:

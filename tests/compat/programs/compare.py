@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from tests.compat.programs.type_text import gives, takes
+from tests.compat.programs.type_text import accepts, can_read
 
 ALIAS = "keep the old name as a thin alias that warns"
 BESIDE = "keep it beside what took its place; using it may warn"
@@ -38,7 +38,7 @@ class Break:
         return f"{self.place}: {f'promised {self.promised}'.strip()}, now {self.now}; {self.remedy}"
 
 
-def breaks(promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
+def find_breaks(promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
     """Every promise of a pinned file that today's code does not keep."""
     yield from _members("swarm.", promised["names"], now["names"])
     for title, subject in (("event", "events"), ("file", "files")):
@@ -56,11 +56,11 @@ def breaks(promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
 
 
 def _accepts(promised: str, now: str) -> bool:
-    return takes(now, promised)
+    return accepts(now, promised)
 
 
 def _reads_both(promised: str, now: str) -> bool:
-    return takes(now, promised) and gives(promised, now)
+    return accepts(now, promised) and can_read(promised, now)
 
 
 def _members(owner: str, promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
@@ -82,7 +82,7 @@ def _members(owner: str, promised: dict[str, Any], now: dict[str, Any]) -> Itera
 
 
 def _result(place: str, promised: str, now: str) -> Iterator[Break]:
-    if not gives(promised, now):
+    if not can_read(promised, now):
         yield Break(place, promised, now, SAME)
 
 

@@ -42,19 +42,19 @@ def fields_of(struct: type[msgspec.Struct], prefix: str = "") -> dict[str, Any]:
         path = prefix + field.encode_name
         found[path] = {"type": text_of(field.type, tables=True)}
         if field.default_factory is not msgspec.NODEFAULT:
-            found[path]["default"] = plain(field.default_factory())
+            found[path]["default"] = default_as_json(field.default_factory())
         elif field.default is not msgspec.NODEFAULT:
-            found[path]["default"] = plain(field.default)
+            found[path]["default"] = default_as_json(field.default)
         found |= _inside(field.type, path)
     return found
 
 
-def plain(default: Any) -> Any:
+def default_as_json(default: Any) -> Any:
     """A default as JSON; a struct has only the fields that differ from its own defaults."""
     if is_struct(type(default)):
         own = {field.name: field for field in msgspec.structs.fields(default)}
         values = {name: getattr(default, name) for name in own}
-        return {name: plain(value) for name, value in values.items() if value != own[name].default}
+        return {name: default_as_json(value) for name, value in values.items() if value != own[name].default}
     if isinstance(default, float) and not math.isfinite(default):
         return str(default)
     return msgspec.to_builtins(default, enc_hook=str)

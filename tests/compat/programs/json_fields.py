@@ -76,6 +76,6 @@ def examples(annotation: Any) -> list[Any]:
     return [None if annotation is types.NoneType else annotation()]
 
 
-def of_type(annotation: Any) -> dict[str, str]:
+def json_fields_of_type(annotation: Any) -> dict[str, str]:
     """Fields of the document that a value of this type becomes."""
     return json_fields(msgspec.to_builtins(example) for example in examples(annotation))

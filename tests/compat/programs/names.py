@@ -11,7 +11,7 @@ from unittest import mock
 
 import swarm
 from swarm.diloco.optimizer import SwarmOptimizer
-from tests.compat.programs.fields import plain
+from tests.compat.programs.fields import default_as_json
 from tests.compat.programs.type_text import text_of
 
 _OURS = ("swarm", "peers")
@@ -103,6 +103,6 @@ def _function(signature: inspect.Signature) -> dict[str, Any]:
             case _:
                 slot["position"] = position
         if parameter.default is not inspect.Parameter.empty:
-            slot["default"] = plain(parameter.default)
+            slot["default"] = default_as_json(parameter.default)
         parameters[name] = slot
     return {"kind": "function", "parameters": parameters, "returns": text_of(signature.return_annotation)}

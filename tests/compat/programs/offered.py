@@ -9,14 +9,14 @@ from typing import Any
 from tests.compat.programs.command_line import commands
 from tests.compat.programs.fields import events_of_a_run, files_of_a_member
 from tests.compat.programs.names import public_names
-from tests.compat.programs.printed import HOW, exit_codes, printed
+from tests.compat.programs.printed import HOW, exit_codes, record_printed_fields
 from tests.compat.released import stored
 
 _WRITTEN_IN = "/srv/run"
 """The folder that the released files name as their own."""
 
 
-def offered() -> dict[str, Any]:
+def current_interface() -> dict[str, Any]:
     """Collect the current interface. The result has `failed` if a command printed no JSON, and must then not be
     pinned.
     """
@@ -25,7 +25,7 @@ def offered() -> dict[str, Any]:
         record = folder / "build" / "build.json"
         record.write_text(record.read_text().replace(_WRITTEN_IN, str(folder)))
         with contextlib.chdir(folder):
-            fields, failed = printed()
+            fields, failed = record_printed_fields()
             codes = exit_codes()
     return {
         "names": public_names(),

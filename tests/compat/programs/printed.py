@@ -15,8 +15,8 @@ from unittest import mock
 from swarm import events
 from swarm.charter import files, signing
 from swarm.identity.key import Identity
-from tests.compat.programs.json_fields import json_fields, of_type
-from tests.compat.programs.typed import Typed, run
+from tests.compat.programs.json_fields import json_fields, json_fields_of_type
+from tests.compat.programs.typed import JsonRecorder, run
 
 _TYPE = "not run: the fields of the type whose value it prints"
 HOW = {
@@ -54,11 +54,11 @@ _MISTAKES = (
 )
 
 
-def printed() -> tuple[dict[str, dict[str, str]], dict[str, str]]:
+def record_printed_fields() -> tuple[dict[str, dict[str, str]], dict[str, str]]:
     """Run the commands in the working folder. Return their JSON fields, and the errors of those that printed no
     JSON.
     """
-    typed = Typed()
+    typed = JsonRecorder()
     keys = {file.stem: Identity.load(file).peer_id for file in Path("keys").glob("*.key")}
     _charters(typed, keys)
     _governance(typed, keys)
@@ -68,7 +68,7 @@ def printed() -> tuple[dict[str, dict[str, str]], dict[str, str]]:
     _exits(typed)
     _machines(typed, keys)
     found = {title: json_fields(documents) for title, documents in typed.documents.items()}
-    return found | {title: of_type(annotation) for title, annotation in _results().items()}, typed.failed
+    return found | {title: json_fields_of_type(annotation) for title, annotation in _results().items()}, typed.failed
 
 
 def exit_codes() -> dict[str, int]:
@@ -76,7 +76,7 @@ def exit_codes() -> dict[str, int]:
     return {" ".join(argv): run(*argv, out=io.StringIO())[0] for argv in _MISTAKES}
 
 
-def _charters(typed: Typed, keys: dict[str, str]) -> None:
+def _charters(typed: JsonRecorder, keys: dict[str, str]) -> None:
     typed("keys new", "keys", "new", "new.key")
     typed("keys show", "keys", "show", "new.key")
     people = ("--member", f"ada={keys['ada']}", "--founder", keys["ada"], "--genesis", keys["node1"])
@@ -91,7 +91,7 @@ def _charters(typed: Typed, keys: dict[str, str]) -> None:
     typed("charter verify", "charter", "verify", "charter.toml")
 
 
-def _governance(typed: Typed, keys: dict[str, str]) -> None:
+def _governance(typed: JsonRecorder, keys: dict[str, str]) -> None:
     change = ("--to", "charter.toml", "--reason", "none")
     member = ("--identity", "keys/bo.key")
     typed("charter amend new", "charter", "amend", "new", "new-amendment.json", *_CHARTER, *change)
@@ -109,7 +109,7 @@ def _governance(typed: Typed, keys: dict[str, str]) -> None:
     typed("passport revoke", "passport", "revoke", "new-revocation.json", *_CHARTER, *member, *withdrawn)
 
 
-def _evidence(typed: Typed) -> None:
+def _evidence(typed: JsonRecorder) -> None:
     lines = Path("state1/ledger.jsonl").read_text().splitlines(keepends=True)
     Path("damaged.jsonl").write_text("".join(lines[:2] + lines[3:]))
     typed("audit verify", "audit", "verify", "state1", "--witness", "state2")
@@ -121,7 +121,7 @@ def _evidence(typed: Typed) -> None:
     typed("audit canaries", "audit", "canaries", "--out", "canaries.json")
 
 
-def _builds(typed: Typed) -> None:
+def _builds(typed: JsonRecorder) -> None:
     from peers.tools.build.manifest import read_manifest
     from peers.tools.build.rebase import CheckResult
 
@@ -140,7 +140,7 @@ def _builds(typed: Typed) -> None:
         typed("build rebase", "build", "rebase", "build", "--base", "state2", "--out", "rebased")
 
 
-def _lineage(typed: Typed) -> None:
+def _lineage(typed: JsonRecorder) -> None:
     for model in ("state1", "build"):
         typed("lineage verify", "lineage", "verify", model, "--state", "state1")
         typed("lineage show", "lineage", "show", model)
@@ -148,14 +148,14 @@ def _lineage(typed: Typed) -> None:
     typed("lineage sign", "lineage", "sign", "build", "--identity", "keys/node1.key")
 
 
-def _exits(typed: Typed) -> None:
+def _exits(typed: JsonRecorder) -> None:
     run_id = signing.run_id(files.read(Path("charter.toml")).charter)
     typed("exit write", "exit", "state1", "--out", "new.tapestry", "--identity", "keys/node1.key", "--build", "build")
     typed("exit verify", "exit", "verify", "bundle.tapestry", "--run-id", run_id)
     typed("exit restore", "exit", "restore", "bundle.tapestry", "--run-id", run_id, "--out", "restored")
 
 
-def _machines(typed: Typed, keys: dict[str, str]) -> None:
+def _machines(typed: JsonRecorder, keys: dict[str, str]) -> None:
     """Run the commands that listen on ports. They use loopback only, and are stopped once they have printed."""
     typed("doctor", "doctor", "--state", "state1", *_LISTEN)
     typed("bench wan --list", "bench", "wan", "--list")

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.compat.programs.compare import breaks
-from tests.compat.programs.json_fields import json_fields, of_type
-from tests.compat.programs.type_text import gives, takes
+from tests.compat.programs.compare import find_breaks
+from tests.compat.programs.json_fields import json_fields, json_fields_of_type
+from tests.compat.programs.type_text import accepts, can_read
 
 PROMISED = json.loads(Path(__file__).with_name("145fccb.json").read_bytes())
 GONE = object()
@@ -84,7 +84,7 @@ def broken_by(*changes: tuple[str, Any]) -> list[str]:
             del place[last]
         else:
             place[last] = value
-    return [str(each) for each in breaks(PROMISED, now)]
+    return [str(each) for each in find_breaks(PROMISED, now)]
 
 
 @pytest.mark.parametrize("message", BREAKS)
@@ -119,19 +119,19 @@ def test_failing_command_is_reported_with_its_error() -> None:
 
 
 def test_types_are_compared_by_the_values_they_hold() -> None:
-    assert takes("float | None", "int")
-    assert not takes("int", "float | None")
-    assert takes("tuple['a' | 'b', ...]", "tuple['a', ...]")
-    assert not takes("tuple['a', ...]", "tuple['a' | 'b', ...]")
-    assert takes("str", "'a' | 'b'")
-    assert not takes("'a' | 'b'", "str")
-    assert gives("'a' | 'b'", "'a' | 'c'")
-    assert not gives("'a' | 'b'", "str")
-    assert not gives("str", "str | None")
+    assert accepts("float | None", "int")
+    assert not accepts("int", "float | None")
+    assert accepts("tuple['a' | 'b', ...]", "tuple['a', ...]")
+    assert not accepts("tuple['a', ...]", "tuple['a' | 'b', ...]")
+    assert accepts("str", "'a' | 'b'")
+    assert not accepts("'a' | 'b'", "str")
+    assert can_read("'a' | 'b'", "'a' | 'c'")
+    assert not can_read("'a' | 'b'", "str")
+    assert not can_read("str", "str | None")
 
 
 def test_json_fields_are_merged_over_all_documents() -> None:
     documents = [{"a": 1, "b": [{"c": "x"}, {}], "model.safetensors": None}, {"a": None, "b": []}]
     fields = {"*": "null", "a": "integer | null", "b": "array", "b[]": "object", "b[].c": "absent | string"}
     assert json_fields(documents) == fields
-    assert of_type(dict[str, tuple[int | None, ...]]) == {"*": "array", "*[]": "integer | null"}
+    assert json_fields_of_type(dict[str, tuple[int | None, ...]]) == {"*": "array", "*[]": "integer | null"}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.programs.compare import breaks
+from tests.compat.programs.compare import find_breaks
 from tests.compat.programs.corrected import CORRECTED
 
 FOLDER = Path(__file__).parent
@@ -20,7 +20,7 @@ def test_programs_written_against_a_release_keep_working(tmp_path: Path) -> None
     now = json.loads(file.read_bytes())
     pinned = {path.stem: json.loads(path.read_bytes()) for path in sorted(FOLDER.glob("*.json"))}
     assert pinned, "the first release is pinned"
-    found = [(release, broken) for release, promised in pinned.items() for broken in breaks(promised, now)]
+    found = [(release, broken) for release, promised in pinned.items() for broken in find_breaks(promised, now)]
     lines = [f"release {release}, {broken}" for release, broken in found if broken.place not in CORRECTED]
     if lines:
         pytest.fail("\n".join([f"{len(lines)} promises are not kept:", *lines, NEVER_EDIT]), pytrace=False)

@@ -58,15 +58,15 @@ def is_struct(annotation: Any) -> bool:
     return isinstance(annotation, type) and issubclass(annotation, msgspec.Struct)
 
 
-def takes(wide: str, narrow: str) -> bool:
+def accepts(wide: str, narrow: str) -> bool:
     """Whether every value of the second type is one of the first."""
     return all(any(_covers(one, other) for one in _parts(wide)) for other in _parts(narrow))
 
 
-def gives(promised: str, now: str) -> bool:
+def can_read(promised: str, now: str) -> bool:
     """Whether readers of the promised type can read the current one. New literals beside old ones count as readable."""
     has_words = any(isinstance(part, ast.Constant) and isinstance(part.value, str) for part in _parts(promised))
-    return takes(f"{promised} | str" if has_words and not takes(now, "str") else promised, now)
+    return accepts(f"{promised} | str" if has_words and not accepts(now, "str") else promised, now)
 
 
 def _covers(wide: ast.expr, narrow: ast.expr) -> bool:
@@ -91,7 +91,7 @@ def _covers(wide: ast.expr, narrow: ast.expr) -> bool:
 
 def _all_cover(wide: list[ast.expr], narrow: list[ast.expr]) -> bool:
     return len(wide) == len(narrow) and all(
-        takes(ast.unparse(one), ast.unparse(other)) for one, other in zip(wide, narrow, strict=True)
+        accepts(ast.unparse(one), ast.unparse(other)) for one, other in zip(wide, narrow, strict=True)
     )
 
 

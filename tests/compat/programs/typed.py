@@ -11,7 +11,7 @@ from typing import Any
 from peers.cli.app import app
 
 
-class Typed:
+class JsonRecorder:
     """Documents that commands printed with `--json`, by a title for each."""
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ from swarm import events
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.round.acceptor import Acceptor
 from swarm.storage.store import DiskStore
-from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, Stored
+from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, StoredRelease
 from tests.processes.commands import Peer, run_as_process
 from tests.processes.conftest import Bootstrap, Fleet
 
@@ -80,7 +80,7 @@ def main() -> None:
         folder.mkdir()
         with contextlib.chdir(folder):
             write_credentials()
-            train(Stored(folder))
+            train(StoredRelease(folder))
             take_home()
         pack(folder, Path(name, archive.name))
         shutil.copyfile(Path(name, archive.name), archive)
@@ -158,7 +158,7 @@ def write_lines(path: Path, line: str, numbers: range) -> None:
     path.write_text("".join(f"{line.format(number, number * 7 % 101)}\n" for number in numbers))
 
 
-def train(run_of: Stored) -> None:
+def train(run_of: StoredRelease) -> None:
     """Train three peers for a few rounds. The amendment comes into force midway, and one peer is killed."""
     bootstrap = Bootstrap(run_of, run_of.folder / WITNESS)
     fleet = Fleet(run_of, bootstrap, run_of.folder)

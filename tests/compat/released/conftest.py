@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
+from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, StoredRelease, unpack
 
 
 @pytest.fixture(scope="session")
@@ -19,18 +19,18 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
 
 
 @pytest.fixture(scope="session", params=PUBLISHED)
-def stored(request: pytest.FixtureRequest, unpacked: Callable[[str], Path]) -> Stored:
+def stored(request: pytest.FixtureRequest, unpacked: Callable[[str], Path]) -> StoredRelease:
     """A release's files, to be read only."""
-    return Stored(unpacked(request.param))
+    return StoredRelease(unpacked(request.param))
 
 
 @pytest.fixture(params=[*PEERS, WITNESS])
-def state(request: pytest.FixtureRequest, stored: Stored, tmp_path: Path) -> Path:
+def state(request: pytest.FixtureRequest, stored: StoredRelease, tmp_path: Path) -> Path:
     """A copy of a state folder, under the name that it has in the release."""
     return Path(shutil.copytree(stored.folder / request.param, tmp_path / request.param))
 
 
 @pytest.fixture(params=PEERS)
-def peer(request: pytest.FixtureRequest, stored: Stored, tmp_path: Path) -> Path:
+def peer(request: pytest.FixtureRequest, stored: StoredRelease, tmp_path: Path) -> Path:
     """Like `state`, but only for peers that train."""
     return Path(shutil.copytree(stored.folder / request.param, tmp_path / request.param))

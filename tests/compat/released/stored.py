@@ -41,7 +41,7 @@ def unpack(commit: str, into: Path) -> Path:
     return into / "fixture"
 
 
-class Stored:
+class StoredRelease:
     """The unpacked files of a release. They also give `tests.processes.conftest.Fleet` the credentials of its peers."""
 
     def __init__(self, folder: Path) -> None:
@@ -64,15 +64,15 @@ class Stored:
         """The document that a command of the release printed."""
         return json.loads((self.folder / f"expected-{what}.json").read_text())
 
-    def told(self, state: str, kind: str) -> list[dict[str, Any]]:
+    def logged_events(self, state: str, kind: str) -> list[dict[str, Any]]:
         """Return the events of one kind that a peer of the release logged, in order, as plain JSON."""
         lines = (self.folder / state / "events.jsonl").read_text().splitlines()
         return [event for event in (json.loads(line)["event"] for line in lines) if event["event"] == kind]
 
-    def attended(self, state: str) -> set[int]:
+    def rounds_attended(self, state: str) -> set[int]:
         """Return the committed rounds whose roster included the peer of this state folder."""
         peer = self.peers[state].peer_id
-        return {event["round"] for event in self.told(state, "RoundCommitted") if peer in event["peers"]}
+        return {event["round"] for event in self.logged_events(state, "RoundCommitted") if peer in event["peers"]}
 
     def committed(self, state: str) -> dict[int, str]:
         """Return state digests by round, as a peer of the release logged them.
@@ -82,4 +82,4 @@ class Stored:
         if state == WITNESS:
             heard = len(list((self.folder / WITNESS / "records").iterdir()))
             return {number: digest for number, digest in self.committed("state1").items() if number <= heard}
-        return {event["round"]: event["state_digest"] for event in self.told(state, "RoundCommitted")}
+        return {event["round"]: event["state_digest"] for event in self.logged_events(state, "RoundCommitted")}

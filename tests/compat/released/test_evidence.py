@@ -12,7 +12,7 @@ from peers.cli.app import app
 from peers.data.digests import require_digest
 from peers.provenance.mark import BASE_FOLDER, BUILD_MANIFEST_NAME
 from peers.tools.build.manifest import read_manifest
-from tests.compat.released.stored import Stored
+from tests.compat.released.stored import StoredRelease
 
 STAYS = {
     *("addresses", "download", "events.jsonl", "fingerprints.json", "ledger.tree", "lock", "residual"),
@@ -36,7 +36,7 @@ def _with_current_wording(report: dict[str, Any]) -> dict[str, Any]:
     return json.loads(text)
 
 
-def test_audit_gives_the_same_result_as_the_release(stored: Stored, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_gives_the_same_result_as_the_release(stored: StoredRelease, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(stored.folder)  # the output has paths in it
     found = said("audit", "verify", "state1/ledger.jsonl", "--witness", "state2")
     expected = _with_current_wording(stored.expected("audit"))
@@ -45,7 +45,7 @@ def test_audit_gives_the_same_result_as_the_release(stored: Stored, monkeypatch:
 
 
 @pytest.mark.parametrize(("model", "kind"), [("state1", "shared-base"), ("build", "build")])
-def test_lineage_of_a_released_model_verifies(stored: Stored, model: str, kind: str) -> None:
+def test_lineage_of_a_released_model_verifies(stored: StoredRelease, model: str, kind: str) -> None:
     """The lineage is checked down to the charter, with every mean replayed."""
     found = said("lineage", "verify", stored.folder / model, "--state", stored.folder / "state1")
     committed = stored.committed("state1")
@@ -58,7 +58,7 @@ def test_lineage_of_a_released_model_verifies(stored: Stored, model: str, kind: 
     assert found["signer"] == stored.peers["state1"].peer_id
 
 
-def test_build_manifest_reads_as_the_release_wrote_it(stored: Stored) -> None:
+def test_build_manifest_reads_as_the_release_wrote_it(stored: StoredRelease) -> None:
     build = stored.folder / "build"
     then = json.loads((build / BUILD_MANIFEST_NAME).read_text())
     record = read_manifest(build)
@@ -79,7 +79,7 @@ def contains(now: Any, then: Any) -> bool:
             return now == then
 
 
-def test_exit_bundle_verifies_by_run_id_and_restores_the_state_folder(stored: Stored, tmp_path: Path) -> None:
+def test_exit_bundle_verifies_by_run_id_and_restores_the_state_folder(stored: StoredRelease, tmp_path: Path) -> None:
     back = tmp_path / "back"
     committed = stored.committed("state1")
     found = said("exit", "restore", stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)

@@ -7,10 +7,10 @@ import numpy as np
 from peers.models.weights import flatten_parameters, load_model
 from swarm.storage.shared_base import EXPORT
 from tests.command_line import tapestry
-from tests.compat.released.stored import PEERS, Stored
+from tests.compat.released.stored import PEERS, StoredRelease
 
 
-def test_an_export_has_the_weights_that_the_release_wrote(stored: Stored, tmp_path: Path) -> None:
+def test_an_export_has_the_weights_that_the_release_wrote(stored: StoredRelease, tmp_path: Path) -> None:
     state = stored.folder / min(PEERS)
     tapestry("export", state, "--out", tmp_path / "model")
     assert np.array_equal(

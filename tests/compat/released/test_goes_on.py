@@ -16,7 +16,7 @@ import pytest
 
 from swarm import events
 from swarm.sovereignty.auditing.audit import audit
-from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
+from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, StoredRelease, unpack
 from tests.long import LONG, lab_after
 from tests.processes.commands import run_in_process, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
@@ -26,12 +26,12 @@ pytestmark = LONG
 
 
 @pytest.fixture(scope="module", params=PUBLISHED)
-def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stored:
-    return Stored(unpack(request.param, tmp_path_factory.mktemp(request.param)))
+def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> StoredRelease:
+    return StoredRelease(unpack(request.param, tmp_path_factory.mktemp(request.param)))
 
 
 @contextmanager
-def fleet_of(left: Stored, states: Path) -> Iterator[Fleet]:
+def fleet_of(left: StoredRelease, states: Path) -> Iterator[Fleet]:
     """The bootstrap node of a release's run, and its peers on the state folders in `states`; none runs yet."""
     bootstrap = Bootstrap(left, left.folder / WITNESS)
     fleet = Fleet(left, bootstrap, states)
@@ -42,13 +42,13 @@ def fleet_of(left: Stored, states: Path) -> Iterator[Fleet]:
         bootstrap.kill()
 
 
-def copied(stored: Stored, into: Path) -> Stored:
+def copied(stored: StoredRelease, into: Path) -> StoredRelease:
     """Copy the files of a release, so that a test may resume from them."""
-    return Stored(Path(shutil.copytree(stored.folder, into / stored.folder.name)))
+    return StoredRelease(Path(shutil.copytree(stored.folder, into / stored.folder.name)))
 
 
 @pytest.fixture(scope="module")
-def fleet(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+def fleet(stored: StoredRelease, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     """The peers of a release's run, which have just committed a round together."""
     left = copied(stored, tmp_path_factory.mktemp("goes-on"))
     with fleet_of(left, left.folder) as fleet:
@@ -58,7 +58,7 @@ def fleet(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 
 @pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
-def test_peer_resumes_from_its_exit_bundle(stored: Stored, tmp_path: Path) -> None:
+def test_peer_resumes_from_its_exit_bundle(stored: StoredRelease, tmp_path: Path) -> None:
     """The peer and the witness alone are a quorum. This runs before `fleet` starts, or the peer would join it."""
     back = tmp_path / "back"
     argv = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
@@ -72,7 +72,7 @@ def test_peer_resumes_from_its_exit_bundle(stored: Stored, tmp_path: Path) -> No
         assert peer.end(signal.SIGINT) == 0
 
 
-def test_peers_resume_at_their_rounds_and_agree_on_the_base(fleet: Fleet, stored: Stored) -> None:
+def test_peers_resume_at_their_rounds_and_agree_on_the_base(fleet: Fleet, stored: StoredRelease) -> None:
     """No peer loses a round, and all reach one chain, whichever of them starts first."""
     committed = stored.committed("state1")
     last = max(committed)
@@ -92,7 +92,7 @@ def test_peers_resume_at_their_rounds_and_agree_on_the_base(fleet: Fleet, stored
     assert vector_files(fleet["state3"])
 
 
-def test_ledger_continues_from_the_heads_that_the_release_signed(fleet: Fleet, stored: Stored) -> None:
+def test_ledger_continues_from_the_heads_that_the_release_signed(fleet: Fleet, stored: StoredRelease) -> None:
     state = fleet.folder / "state1"
     witness = fleet.folder / "state2"
     entries = stored.expected("audit")["entries"]
@@ -113,7 +113,7 @@ def test_ledger_continues_from_the_heads_that_the_release_signed(fleet: Fleet, s
 
 
 @pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
-def test_build_is_rebased_onto_the_newer_shared_base(fleet: Fleet, stored: Stored, tmp_path: Path) -> None:
+def test_build_is_rebased_onto_the_newer_shared_base(fleet: Fleet, stored: StoredRelease, tmp_path: Path) -> None:
     """A build's manifest names its owner's data by absolute paths. The test rewrites them, as the data has moved."""
     fleet["state1"].end(signal.SIGINT)
     record = fleet.folder / "build" / "build.json"

@@ -3,11 +3,11 @@
 import json
 from pathlib import Path
 
-from tests.compat.released.stored import PEERS, Stored
+from tests.compat.released.stored import PEERS, StoredRelease
 from tests.processes.commands import run_json
 
 
-def test_a_released_run_gets_its_credit_and_countries(stored: Stored, tmp_path: Path) -> None:
+def test_a_released_run_gets_its_credit_and_countries(stored: StoredRelease, tmp_path: Path) -> None:
     run_json("page", stored.folder / next(iter(PEERS)), "--out", tmp_path / "site", "--state", tmp_path / "page")
     shown = json.loads((tmp_path / "site/page.json").read_text())
     assert shown["round"] > 0

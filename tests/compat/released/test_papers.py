@@ -11,12 +11,12 @@ from swarm.charter.epochs import Rules, apply_document, digest_of
 from swarm.charter.signing import verify_charter
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
-from tests.compat.released.stored import PEERS, Stored
+from tests.compat.released.stored import PEERS, StoredRelease
 
 DAY_S = 86_400
 
 
-def under_its_documents(stored: Stored) -> Rules:
+def under_its_documents(stored: StoredRelease) -> Rules:
     """Return the rules after applying the release's amendment and revocation."""
     rules = Rules.genesis(stored.run.charter)
     for name in ("amendment", "revocation"):
@@ -24,7 +24,7 @@ def under_its_documents(stored: Stored) -> Rules:
     return rules
 
 
-def test_charter_verifies_and_encodes_as_in_the_release(stored: Stored) -> None:
+def test_charter_verifies_and_encodes_as_in_the_release(stored: StoredRelease) -> None:
     result = CliRunner().invoke(app, ["charter", "verify", str(stored.charter_path), "--json"])
     assert result.exit_code == 0, result.output
     expected = stored.expected("charter")
@@ -35,17 +35,17 @@ def test_charter_verifies_and_encodes_as_in_the_release(stored: Stored) -> None:
     assert files.encode_toml(signed) == stored.charter_path.read_text(), "today's code spells it in another way"
 
 
-def test_amendment_and_revocation_are_in_force_as_they_were(stored: Stored) -> None:
+def test_amendment_and_revocation_are_in_force_as_they_were(stored: StoredRelease) -> None:
     rules = under_its_documents(stored)
-    (told,) = stored.told("state1", "RulesInForce")
+    (told,) = stored.logged_events("state1", "RulesInForce")
     assert (rules.epoch, len(rules.revoked.entries)) == (told["epoch"], told["revocations"]) == (1, 1)
-    digests = {event["digest"] for event in stored.told("state1", "DocumentTaken")}
+    digests = {event["digest"] for event in stored.logged_events("state1", "DocumentTaken")}
     assert digests == {digest_of((stored.folder / f"{name}.json").read_bytes()) for name in ("amendment", "revocation")}
     assert rules.run_id == stored.run.id
     assert rules.charter != stored.run.charter
 
 
-def test_passports_are_admitted_or_revoked_as_in_the_release(stored: Stored) -> None:
+def test_passports_are_admitted_or_revoked_as_in_the_release(stored: StoredRelease) -> None:
     genesis = Rules.genesis(stored.run.charter)
     now_s = stored.run.charter.run.created + DAY_S
     read = {path.stem: passport.decode(path.read_bytes()) for path in (stored.folder / "keys").glob("*.pass")}
@@ -59,11 +59,11 @@ def test_passports_are_admitted_or_revoked_as_in_the_release(stored: Stored) -> 
     assert rules.admit(withdrawn, withdrawn.payload.peer_id, now_s) == Refused(Reason.REVOKED)
 
 
-def test_policies_label_the_same_files_under_the_same_digests(stored: Stored) -> None:
+def test_policies_label_the_same_files_under_the_same_digests(stored: StoredRelease) -> None:
     for state in PEERS:
         data = stored.of(state).data
         policy = read_policy(data / "policy.toml")
-        (event,) = stored.told(state, "PolicyInForce")
+        (event,) = stored.logged_events(state, "PolicyInForce")
         assert policy.digest == event["policy"]
         labelled = {file.path.name: file.dataset.name for file in label_folder(data, policy)}
         assert labelled == {path.name: path.stem for path in data.glob("*.txt")}

@@ -47,7 +47,7 @@ from swarm.storage.shared_base import EXPORT
 from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore
 from swarm.storage.stored_chain import Archive
 from swarm.vector.digest import state_digest
-from tests.compat.released.stored import PEERS, WITNESS, Stored
+from tests.compat.released.stored import PEERS, WITNESS, StoredRelease
 
 READ_HERE = {
     *("acceptor", "addresses", "charter.toml", "events.jsonl", "fingerprints.json", "governance", "heads.jsonl"),
@@ -64,7 +64,7 @@ def fail(said: object) -> None:
     pytest.fail(f"not as it should be: {said}")
 
 
-def head_of(stored: Stored, state: Path, until: int = wire.MAX_ROUND, placement: Placement = IN_MEMORY) -> Head:
+def head_of(stored: StoredRelease, state: Path, until: int = wire.MAX_ROUND, placement: Placement = IN_MEMORY) -> Head:
     """Return the head that a node resumes from in this state folder."""
     head = asyncio.run(resume(stored.run, DiskStore(state, chunks=ChunkStores(placement, state)), fail, until=until))
     assert head is not None
@@ -76,12 +76,12 @@ def test_every_file_in_a_state_folder_is_covered_by_these_tests(state: Path) -> 
     assert not [path for name in OF_OTHER_RUNS for path in state.glob(f"{name}/*")]
 
 
-def test_a_kept_invite_leads_to_the_run(stored: Stored) -> None:
+def test_a_kept_invite_leads_to_the_run(stored: StoredRelease) -> None:
     """Earlier releases keep none."""
     assert all(invite.decode(path.read_text()).run_id == stored.run.id for path in stored.folder.glob("*/invite"))
 
 
-def test_kept_names_are_signed_by_the_peers(stored: Stored, peer: Path) -> None:
+def test_kept_names_are_signed_by_the_peers(stored: StoredRelease, peer: Path) -> None:
     """Releases before 0.10 keep none."""
     statements = load_names(peer)
     assert bool(statements) == (peer / NAMES_FILE).exists()
@@ -89,7 +89,7 @@ def test_kept_names_are_signed_by_the_peers(stored: Stored, peer: Path) -> None:
     assert all(read_name(sealed, stored.run.id).country in ("DE", "FR", "JP") for sealed in statements)
 
 
-def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored: Stored, state: Path) -> None:
+def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored: StoredRelease, state: Path) -> None:
     store = DiskStore(state)
     chain = list(walk_stored_chain(stored.run, store.load_record))
     assert {position.round: position.state_digest.hex() for position, _ in chain} == stored.committed(state.name)
@@ -122,7 +122,7 @@ def test_records_are_re_encoded_to_the_same_bytes(state: Path) -> None:
 
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
-def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path, placement: Placement) -> None:
+def test_each_checkpoint_is_the_base_of_its_round(stored: StoredRelease, peer: Path, placement: Placement) -> None:
     """An archive also has the initial weights, and replays all means from there to a round before its other
     checkpoints.
 
@@ -140,7 +140,7 @@ def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path, pl
         assert head.base_N.version.store.slots.is_on_disk == (placement == IN_FILES)
 
 
-def test_stored_votes_and_promises_are_still_binding(stored: Stored, state: Path) -> None:
+def test_stored_votes_and_promises_are_still_binding(stored: StoredRelease, state: Path) -> None:
     store = DiskStore(state)
     acceptor = Acceptor(store)
     decided = {position.round: position.digest for position, _ in walk_stored_chain(stored.run, store.load_record)}
@@ -150,7 +150,7 @@ def test_stored_votes_and_promises_are_still_binding(stored: Stored, state: Path
     assert votes
     assert all(blake3.blake3(vote.value).digest() == decided[number] for number, vote in votes.items())
     # A peer that hands over its vote before it leaves still learns the record of the round after that.
-    last_attended = last if state.name == WITNESS else max(stored.attended(state.name))
+    last_attended = last if state.name == WITNESS else max(stored.rounds_attended(state.name))
     assert last_attended <= newest <= last + 1
     assert newest > last or state.name != "state3", "its peer was killed in the middle of a round"
     promised = acceptor.promised_in(newest)
@@ -162,7 +162,7 @@ def test_stored_votes_and_promises_are_still_binding(stored: Stored, state: Path
 
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
-def test_stored_residual_is_restored(stored: Stored, peer: Path, placement: Placement) -> None:
+def test_stored_residual_is_restored(stored: StoredRelease, peer: Path, placement: Placement) -> None:
     head = head_of(stored, peer)
     store = DiskStore(peer, chunks=ChunkStores(placement, peer))
     left = asyncio.run(Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail).restore_residual(head))
@@ -170,13 +170,13 @@ def test_stored_residual_is_restored(stored: Stored, peer: Path, placement: Plac
     assert not left.residual.is_empty
 
 
-def test_the_shared_base_is_that_of_the_last_round(stored: Stored, peer: Path) -> None:
+def test_the_shared_base_is_that_of_the_last_round(stored: StoredRelease, peer: Path) -> None:
     is_there = (peer / EXPORT).exists()
-    assert is_there == bool(stored.told(peer.name, "NodeStopped")), "whoever is killed writes none"
+    assert is_there == bool(stored.logged_events(peer.name, "NodeStopped")), "whoever is killed writes none"
     assert not is_there or is_base(peer / EXPORT, head_of(stored, peer).base_N[:])
 
 
-def test_stored_documents_verify_and_keep_their_file_names(stored: Stored, state: Path) -> None:
+def test_stored_documents_verify_and_keep_their_file_names(stored: StoredRelease, state: Path) -> None:
     document_store = DocumentStore(
         DiskStore(state), lambda event: None if isinstance(event, events.DocumentTaken) else fail(event)
     )
@@ -188,7 +188,7 @@ def test_stored_documents_verify_and_keep_their_file_names(stored: Stored, state
     }
 
 
-def test_ledger_reopens_consistently_with_its_last_signed_head(stored: Stored, state: Path) -> None:
+def test_ledger_reopens_consistently_with_its_last_signed_head(stored: StoredRelease, state: Path) -> None:
     tree = (state / "ledger.tree").read_bytes()
     with Ledger(state / LEDGER_NAME, unix_s) as ledger:
         assert ledger.size == len((state / LEDGER_NAME).read_bytes().splitlines())
@@ -200,7 +200,7 @@ def test_ledger_reopens_consistently_with_its_last_signed_head(stored: Stored, s
         assert read_totals(state / LEDGER_NAME) == stored.expected("audit")["bytes"]
 
 
-def test_peers_hold_each_others_heads_and_receipts(stored: Stored, tmp_path: Path) -> None:
+def test_peers_hold_each_others_heads_and_receipts(stored: StoredRelease, tmp_path: Path) -> None:
     for one, other in permutations(PEERS, 2):
         signed = {TreeHead.read(each) for each in statements.read(stored.folder / one / HEADS_NAME)}
         assert Notary(stored.folder / other).known(stored.peers[one].peer_id) in signed
@@ -212,14 +212,14 @@ def test_peers_hold_each_others_heads_and_receipts(stored: Stored, tmp_path: Pat
         assert all(each.agreed_frames for each in found.directions)
 
 
-def test_address_book_has_the_addresses_of_the_other_peers(stored: Stored, peer: Path) -> None:
+def test_address_book_has_the_addresses_of_the_other_peers(stored: StoredRelease, peer: Path) -> None:
     book = AddressBook(peer / "addresses", stored.peers[peer.name].peer_id, fail)
     book.open(stored.run)
-    own = stored.told(peer.name, "NodeStarted")
+    own = stored.logged_events(peer.name, "NodeStarted")
     others = [*PEERS.keys() - {peer.name}]
     assert f"/tcp/{book.port}/" in own[-1]["address"]
     known = {str(address) for addresses in book.addresses_by_peer().values() for address in addresses}
-    assert known == {stored.told(other, "NodeStarted")[-1]["address"] for other in others}
+    assert known == {stored.logged_events(other, "NodeStarted")[-1]["address"] for other in others}
 
 
 def test_stored_events_decode_to_the_same_values(peer: Path) -> None:
@@ -229,17 +229,17 @@ def test_stored_events_decode_to_the_same_values(peer: Path) -> None:
         assert {key: now.get(key) for key in then} == then
 
 
-def test_the_folder_belongs_to_its_run(stored: Stored, peer: Path) -> None:
+def test_the_folder_belongs_to_its_run(stored: StoredRelease, peer: Path) -> None:
     before = read_stored_run(peer)
     assert before is not None
     assert before.id == stored.run.id
     assert (peer / "charter.toml").read_bytes() == stored.charter_path.read_bytes()
 
 
-def test_log_of_training_data_is_read_without_faults(stored: Stored, peer: Path) -> None:
+def test_log_of_training_data_is_read_without_faults(stored: StoredRelease, peer: Path) -> None:
     trail = read_trail(peer)
     assert not trail.faults
-    assert stored.attended(peer.name) <= {decision.round for _, decision in trail.updates}
+    assert stored.rounds_attended(peer.name) <= {decision.round for _, decision in trail.updates}
     (session,) = trail.sessions
     assert policies_of([session]) == kept_policies(peer).keys()
     (artefact,) = session.data
@@ -247,7 +247,7 @@ def test_log_of_training_data_is_read_without_faults(stored: Stored, peer: Path)
     assert (used.name, used.digest) == (artefact.source, artefact.version)
 
 
-def test_fingerprints_spare_hashing_the_same_files_again(stored: Stored, peer: Path) -> None:
+def test_fingerprints_spare_hashing_the_same_files_again(stored: StoredRelease, peer: Path) -> None:
     cache = peer / CACHE_NAME
     ((then, (_, changed_ns, digest)),) = json.loads(cache.read_text()).items()
     now = stored.of(peer.name).data / Path(then).name
@@ -259,7 +259,7 @@ def test_fingerprints_spare_hashing_the_same_files_again(stored: Stored, peer: P
     assert cache.stat().st_ino == inode, "what was known of the file was not good enough"
 
 
-def data_used_in(stored: Stored, peer: Path) -> tuple[DataUsed, ...]:
+def data_used_in(stored: StoredRelease, peer: Path) -> tuple[DataUsed, ...]:
     """The data sets that a peer trains the Shared Base on."""
     data = stored.of(peer.name).data
     labelled = label_folder(data, read_policy(data / "policy.toml"))

@@ -6,10 +6,10 @@ from swarm.charter.manifest import Training
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
-from tests.compat.released.stored import Stored
+from tests.compat.released.stored import StoredRelease
 
 
-def test_newcomer_counts_the_same_tokens_as_a_peer_that_followed_every_round(stored: Stored) -> None:
+def test_newcomer_counts_the_same_tokens_as_a_peer_that_followed_every_round(stored: StoredRelease) -> None:
     store = DiskStore(stored.folder / "state1")
     charter = stored.run.charter
     read = list[int]()
