@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.compat.programs.offered import as_text, current_interface
+from tests.compat.programs.interface import as_text, current_interface
 
 _CODE = ("swarm", "peers", "bootstrap", "benchmarks")
 

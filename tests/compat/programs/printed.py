@@ -16,7 +16,7 @@ from swarm import events
 from swarm.charter import files, signing
 from swarm.identity.key import Identity
 from tests.compat.programs.json_fields import json_fields, json_fields_of_type
-from tests.compat.programs.typed import JsonRecorder, run
+from tests.compat.programs.recorder import JsonRecorder, run
 
 _TYPE = "not run: the fields of the type whose value it prints"
 HOW = {
