@@ -1,15 +1,19 @@
-"""Runs `run_audit` in this process."""
+"""Runs `tapestry audit` in this process."""
 
-from typer.testing import CliRunner
+from typing import NamedTuple
 
-from peers.cli.app import app
+from tests.unit.peers.cli.invoking import run_command
 
 
-def run_audit(*words: object, code: int = 0) -> tuple[str, str]:
-    """Runs a command; its stdout and stderr. A failure is one line on stderr."""
-    result = CliRunner().invoke(app, ["audit", *map(str, words)])
-    assert result.exit_code == code, result.output
-    if code:
+class Output(NamedTuple):
+    stdout: str
+    stderr: str
+
+
+def run_audit(*argv: object, code: int = 0) -> Output:
+    """Run `tapestry audit` with these arguments. Check its exit code, and that a failure is one line on stderr."""
+    result = run_command("audit", *argv, code=code)
+    if code != 0:
         assert result.stderr.startswith("tapestry: ")
         assert result.stderr.count("\n") == 1
-    return result.stdout, result.stderr
+    return Output(result.stdout, result.stderr)

@@ -1,6 +1,5 @@
-"""All commands of `tapestry`."""
+"""Lists all commands of `tapestry`."""
 
-from collections.abc import Iterator
 from typing import Any
 
 from typer.main import get_command
@@ -8,11 +7,15 @@ from typer.main import get_command
 from peers.cli.app import app
 
 
-def _leaves(command: Any, words: str) -> Iterator[tuple[str, Any]]:
+def _find_commands(command: Any, name: str) -> dict[str, Any]:
+    """Return the command itself, or for a group all commands below it, by their full names."""
     if not hasattr(command, "commands"):
-        yield words.strip(), command
-    for name, below in getattr(command, "commands", {}).items():
-        yield from _leaves(below, f"{words} {name}")
+        return {name: command}
+    commands = {}
+    for word, subcommand in command.commands.items():
+        commands |= _find_commands(subcommand, f"{name} {word}".strip())
+    return commands
 
 
-COMMANDS = dict(_leaves(get_command(app), ""))
+COMMANDS = _find_commands(get_command(app), name="")
+"""Every command by the words that follow `tapestry`, such as "charter amend new"."""

@@ -1,22 +1,15 @@
-"""A small corpus for tests of commands."""
+"""A table of a data policy, for tests of `tapestry corpus`."""
 
-from typer.testing import CliRunner
 
-from peers.cli.app import app
-
-SET = """
+def data_set_table(name: str, *, files: str, label: str, licence: str = "CC0-1.0") -> str:
+    """Return the TOML that labels the files matching one pattern, and allows training on them."""
+    return f"""
 [[dataset]]
 name = "{name}"
 files = ["{files}"]
 label = "{label}"
 residency = "DE"
-licence = "CC0-1.0"
+licence = "{licence}"
 language = "de"
 uses = ["shared-base"]
 """
-
-
-def corpus(*words: object, code: int = 0) -> str:
-    result = CliRunner().invoke(app, ["corpus", *map(str, words)])
-    assert result.exit_code == code, result.output
-    return result.stderr if code else result.stdout

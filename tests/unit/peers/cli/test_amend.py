@@ -1,138 +1,191 @@
-"""Amending and revoking as members type it, from an edited charter to documents that peers follow."""
+"""Members change a run's rules with `tapestry charter amend`, and exclude peers with `tapestry passport revoke`.
 
-import json
+An *amendment* is a signed document that replaces the charter, and begins the next *epoch* of the rules. A *passport* is
+a member's signed statement that a peer belongs to it, and a *revocation* withdraws passports. Here the charter has
+three members, all of whom must sign an amendment or the revocation of a whole member.
+"""
+
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from swarm.charter import files, proposal
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.clock import unix_s
+from tests.command_line import tapestry
 from tests.governing import change_charter
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import small_charter
+from tests.unit.peers.cli.invoking import expect_refusal, expect_usage_error, run_command, run_for_json
 
-MEMBERS = MEMBER_KEYS[:3]
-PEER = peer_identity(1).peer_id
 DAY_S = 86_400
+PEER = peer_identity(1).peer_id
+CHARTER = ("--charter", "charter.toml")
+MEMBER_KEY_FILES = ("member0.key", "member1.key", "member2.key")
+REASON = ("--reason", "the machine was stolen")
 
 
-def tapestry(*words: object, code: int = 0) -> str:
-    """Runs a command; returns its output, or the message of its failure."""
-    result = CliRunner().invoke(app, [str(word) for word in words])
-    assert result.exit_code == code, result.output
-    if code:
-        assert result.stderr.startswith("tapestry: ")
-        assert result.stderr.count("\n") == 1
-    return result.stderr if code else result.stdout
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Path:
-    """A folder with a signed, unexpired charter of three members, an edited copy of it, and keys."""
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in a folder with keys, a charter that expires in a day, and edited.toml, which expires in nine."""
+    monkeypatch.chdir(tmp_path)
     now_s = int(unix_s())
     charter = change_charter(
         small_charter(), members=small_charter().members[:3], run={"created": now_s - 10, "expires": now_s + DAY_S}
     )
-    files.write(tmp_path / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
+    files.write(Path("charter.toml"), sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
     edited = change_charter(charter, run={"expires": now_s + 9 * DAY_S})
-    files.write(tmp_path / "edited.toml", SignedCharter(charter=edited))
-    for number in range(4):
-        MEMBER_KEYS[number].save(tmp_path / f"{number}.key")
-    return tmp_path
+    files.write(Path("edited.toml"), SignedCharter(charter=edited))
+    for key, name in zip(MEMBER_KEYS, [*MEMBER_KEY_FILES, "stranger.key"], strict=False):
+        key.save(Path(name))
 
 
-def test_edited_charter_becomes_an_amendment_and_a_second_can_follow(place: Path) -> None:
-    rules = ("--charter", place / "charter.toml")
-    out = place / "first.json"
-    new = ("charter", "amend", "new", out, *rules, "--to", place / "edited.toml")
-    made = json.loads(tapestry(*new, "--reason", "a longer run", "--from-round", 4, "--json"))
-    assert (made["epoch"], made["from_round"], made["threshold"], made["signatures"]) == (1, 4, 3, 0)
-    for number in range(3):
-        assert "has " in tapestry("charter", "amend", "verify", out, *rules, code=1)
-        tapestry("charter", "amend", "sign", out, *rules, "--identity", place / f"{number}.key")
-    assert json.loads(tapestry("charter", "amend", "verify", out, *rules, "--json"))["signatures"] == 3
-    assert "not the key" in tapestry("charter", "amend", "sign", out, *rules, "--identity", place / "3.key", code=1)
-    assert "exists already" in tapestry(*new, "--reason", "again", code=2)
-
-    held = ("--documents", out)
-    shown = json.loads(tapestry("charter", "show", place / "charter.toml", *held, "--json"))
-    assert shown["epoch"] == 1
-    assert shown["epoch_digest"] == made["digest"]
-    assert shown["charter"]["run"]["expires"] > unix_s() + 8 * DAY_S
-    assert "epoch 1" in tapestry("charter", "show", place / "charter.toml", *held)
-    in_force = files.decode_toml(tapestry("charter", "show", place / "charter.toml", *held, "--toml"))
-    assert in_force == files.read(place / "edited.toml")
-    second = place / "second.json"
-    next_one = ("charter", "amend", "new", second, *rules, "--to", place / "edited.toml", "--reason", "next")
-    assert json.loads(tapestry(*next_one, *held, "--json"))["epoch"] == 2
-    assert "those between are missing" in tapestry("charter", "amend", "verify", second, *rules, code=1)
+def amend(subcommand: str, document: str = "first.json") -> list[str]:
+    """Return the beginning of a command line that works on an amendment."""
+    return ["charter", "amend", subcommand, document, *CHARTER]
 
 
-def test_revoking_a_passport_a_peer_and_a_member(place: Path) -> None:
-    rules = ("--charter", place / "charter.toml")
-    passport = place / "passport.json"
-    issue = ("passport", "issue", passport, *rules, "--identity", place / "1.key", "--peer", PEER)
-    tapestry(*issue, "--jurisdiction", "DE")
-    why = ("--reason", "the machine was stolen")
-    for name, scope in (("one", ("--passport", passport)), ("peer", ("--peer", PEER))):
-        out = place / f"{name}.json"
-        made = ("passport", "revoke", out, *rules, "--identity", place / "1.key", *scope, *why)
-        assert json.loads(tapestry(*made, "--json"))["threshold"] == 1
-        assert "it is revoked" in tapestry("passport", "verify", passport, *rules, "--documents", out, code=1)
-    tapestry("passport", "verify", passport, *rules)
-
-    out = place / "member.json"
-    member = ("--member", MEMBERS[1].peer_id)
-    by = ("passport", "revoke", out, *rules, "--identity")
-    tapestry(*by, place / "0.key", *member, *why)
-    assert "of 3 members" in tapestry("passport", "verify", passport, *rules, "--documents", out, code=1)
-    assert "exists" in tapestry(*by, place / "2.key", *member, code=2)
-    tapestry(*by, place / "2.key")
-    assert "3 valid signatures" in tapestry(*by, place / "1.key")
-    assert "it is revoked" in tapestry("passport", "verify", passport, *rules, "--documents", out, code=1)
-    shown = json.loads(tapestry("charter", "show", place / "charter.toml", "--documents", out, "--json"))
-    assert shown["epoch"] == 0
-    assert len(shown["revocations"]) == 1
-    assert len(shown["revocation_list"]) == 64
+def revoke(document: str, *, key: str) -> list[str]:
+    """Return the beginning of a command line that writes a revocation, or adds a signature to it."""
+    return ["passport", "revoke", document, *CHARTER, "--identity", key]
 
 
-def test_a_ban_of_several_peers_is_signed_offline(place: Path) -> None:
-    rules = ("--charter", place / "charter.toml")
-    both = place / "both.json"
+def issue_passport() -> None:
+    """Let member 1 write passport.json for `PEER`."""
+    tapestry(
+        "passport",
+        "issue",
+        "passport.json",
+        *CHARTER,
+        "--identity",
+        "member1.key",
+        "--peer",
+        PEER,
+        "--jurisdiction",
+        "DE",
+    )
+
+
+def expect_passport_refusal(*, revocation: str) -> str:
+    return expect_refusal("passport", "verify", "passport.json", *CHARTER, "--documents", revocation)
+
+
+@pytest.fixture
+def amendment_digest() -> str:
+    """The digest of first.json, an amendment to edited.toml that all members have signed."""
+    report = run_for_json(*amend("new"), "--to", "edited.toml", "--reason", "a longer run")
+    for key in MEMBER_KEY_FILES:
+        tapestry(*amend("sign"), "--identity", key)
+    return report["digest"]
+
+
+def test_edited_charter_becomes_an_amendment_that_all_members_must_sign() -> None:
+    report = run_for_json(*amend("new"), "--to", "edited.toml", "--reason", "a longer run", "--from-round", 4)
+    assert report["epoch"] == 1
+    assert report["from_round"] == 4
+    assert report["threshold"] == 3
+    assert report["signatures"] == 0
+
+    for signatures, key in enumerate(MEMBER_KEY_FILES):
+        assert f"has {signatures}" in expect_refusal(*amend("verify"))
+        tapestry(*amend("sign"), "--identity", key)
+
+    assert run_for_json(*amend("verify"))["signatures"] == 3
+    assert "not the key" in expect_refusal(*amend("sign"), "--identity", "stranger.key")
+    assert "exists already" in expect_usage_error(*amend("new"), "--to", "edited.toml", "--reason", "again")
+
+
+def test_charter_show_applies_an_amendment(amendment_digest: str) -> None:
+    show = ("charter", "show", "charter.toml", "--documents", "first.json")
+
+    report = run_for_json(*show)
+
+    assert report["epoch"] == 1
+    assert report["epoch_digest"] == amendment_digest
+    assert report["charter"]["run"]["expires"] > unix_s() + 8 * DAY_S
+    assert "epoch 1" in tapestry(*show)
+    assert files.decode_toml(tapestry(*show, "--toml")) == files.read(Path("edited.toml"))
+
+
+@pytest.mark.usefixtures("amendment_digest")
+def test_a_second_amendment_builds_on_the_first() -> None:
+    report = run_for_json(
+        *amend("new", "second.json"), "--to", "edited.toml", "--reason", "next", "--documents", "first.json"
+    )
+
+    assert report["epoch"] == 2
+    assert "those between are missing" in expect_refusal(*amend("verify", "second.json"))
+
+
+@pytest.mark.parametrize("target", [("--passport", "passport.json"), ("--peer", PEER)], ids=["passport", "peer"])
+def test_a_member_alone_revokes_its_own_passport_or_peer(target: tuple[str, str]) -> None:
+    issue_passport()
+
+    report = run_for_json(*revoke("revocation.json", key="member1.key"), *target, *REASON)
+
+    assert report["threshold"] == 1
+    assert "it is revoked" in expect_passport_refusal(revocation="revocation.json")
+    tapestry("passport", "verify", "passport.json", *CHARTER)  # without the revocation it still passes
+
+
+def test_revoking_a_member_takes_three_signatures_and_voids_its_passports() -> None:
+    issue_passport()
+    issuer = ("--member", MEMBER_KEYS[1].peer_id)
+
+    # One signature is too few.
+    tapestry(*revoke("revocation.json", key="member0.key"), *issuer, *REASON)
+    assert "of 3 members" in expect_passport_refusal(revocation="revocation.json")
+
+    # The others sign the same file, without naming the member again.
+    assert "exists" in expect_usage_error(*revoke("revocation.json", key="member2.key"), *issuer)
+    tapestry(*revoke("revocation.json", key="member2.key"))
+    assert "3 valid signatures" in tapestry(*revoke("revocation.json", key="member1.key"))
+
+    assert "it is revoked" in expect_passport_refusal(revocation="revocation.json")
+    report = run_for_json("charter", "show", "charter.toml", "--documents", "revocation.json")
+    assert report["epoch"] == 0
+    assert len(report["revocations"]) == 1
+    assert len(report["revocation_list"]) == 64  # a digest in hex
+
+
+def test_a_ban_of_several_peers_is_signed_offline() -> None:
+    # A volunteer is a member of its own, so a ban names it with --member.
     for number in (1, 2):
-        banned = ("--member", peer_identity(number).peer_id, "--reason", "noise")
-        tapestry("passport", "revoke", place / f"{number}.json", *rules, "--identity", place / "0.key", *banned)
-    both.write_bytes((place / "1.json").read_bytes() + (place / "2.json").read_bytes())
-    output = tapestry("passport", "revoke", both, *rules, "--identity", place / "1.key")
+        tapestry(*revoke(f"{number}.json", key="member0.key"), "--member", peer_identity(number).peer_id, *REASON)
+    both = Path("both.json")
+    both.write_bytes(Path("1.json").read_bytes() + Path("2.json").read_bytes())
+
+    output = tapestry(*revoke("both.json", key="member1.key"))
+
     assert "2 valid signatures, 3 needed" in output
     assert "tapestry run sign" in output
-    assert [len(each.signatures) for each in proposal.decode(both.read_bytes())] == [2, 2]
+    assert [len(document.signatures) for document in proposal.decode(both.read_bytes())] == [2, 2]
 
 
-def test_a_revocation_that_cannot_ban_a_volunteer_says_so(place: Path) -> None:
-    charter = change_charter(files.read(place / "charter.toml").charter, admission={"kind": "open"})
-    files.write(place / "open.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
-    argv = ("passport", "revoke", place / "out.json", "--charter", place / "open.toml", "--identity", place / "1.key")
-    result = CliRunner().invoke(app, [*map(str, argv), "--peer", PEER, "--reason", "noise"])
-    assert result.exit_code == 0
+def test_in_an_open_run_revoking_a_peer_suggests_the_option_that_bans_a_volunteer() -> None:
+    open_charter = change_charter(files.read(Path("charter.toml")).charter, admission={"kind": "open"})
+    files.write(Path("open.toml"), sign_charter(SignedCharter(charter=open_charter), MEMBER_KEYS[0]))
+
+    result = run_command(
+        "passport", "revoke", "out.json", "--charter", "open.toml", "--identity", "member1.key", "--peer", PEER, *REASON
+    )
+
     assert f"--member {PEER}" in " ".join(result.stderr.split())
 
 
-def test_amend_and_revoke_refuse_invalid_input(place: Path) -> None:
-    rules = ("--charter", place / "charter.toml")
-    out = place / "out.json"
-    new = ("charter", "amend", "new", out, *rules, "--reason", "x")
-    assert "--to" in tapestry(*new, "--to", place / "none.toml", code=2)
-    bent = change_charter(files.read(place / "charter.toml").charter, model={"parameters": 5})
-    files.write(place / "bent.toml", SignedCharter(charter=bent))
-    assert "changes model" in tapestry(*new, "--to", place / "bent.toml", code=1)
-    assert "does not exist" in tapestry(*new, "--to", place / "edited.toml", "--documents", place / "no", code=2)
-    revoke = ("passport", "revoke", out, *rules, "--identity", place / "1.key")
-    assert "say what" in tapestry(*revoke, "--reason", "x", code=2)
-    assert "reason" in tapestry(*revoke, "--peer", PEER, code=1)
-    foreign = ("passport", "revoke", out, *rules, "--identity", place / "3.key", "--peer", PEER, "--reason", "x")
-    assert "not the key of a member" in tapestry(*foreign, code=1)
-    assert not out.exists()
+def test_amend_refuses_missing_files_and_a_change_of_the_model() -> None:
+    other_model = change_charter(files.read(Path("charter.toml")).charter, model={"parameters": 5})
+    files.write(Path("other-model.toml"), SignedCharter(charter=other_model))
+    new = (*amend("new", "out.json"), "--reason", "x")
+
+    assert "--to" in expect_usage_error(*new, "--to", "none.toml")
+    assert "changes model" in expect_refusal(*new, "--to", "other-model.toml")
+    assert "does not exist" in expect_usage_error(*new, "--to", "edited.toml", "--documents", "none.json")
+    assert not Path("out.json").exists()
+
+
+def test_revoke_needs_a_target_a_reason_and_a_members_key() -> None:
+    assert "say what" in expect_usage_error(*revoke("out.json", key="member1.key"), *REASON)
+    assert "reason" in expect_refusal(*revoke("out.json", key="member1.key"), "--peer", PEER)
+    assert "not the key of a member" in expect_refusal(*revoke("out.json", key="stranger.key"), "--peer", PEER, *REASON)
+    assert not Path("out.json").exists()

@@ -1,4 +1,9 @@
-"""`tapestry audit` as a person types it: its output and exit codes."""
+"""The output and the exit codes of `tapestry audit`, which checks a peer's ledger of the messages that it has sent.
+
+A peer signs *heads*, which are hashes of its ledger so far. A *notary* is another peer that keeps such a head, and the
+entries which that covers are *witnessed*. The recipient of a message, or *frame*, *countersigns* it with a receipt, so
+that two ledgers can be *reconciled*.
+"""
 
 import json
 import re
@@ -10,121 +15,156 @@ from swarm.sovereignty import statements
 from tests.governing import change_charter
 from tests.simulation import CREATED_S, make_charter
 from tests.unit.peers.cli.audit_command import run_audit
+from tests.unit.peers.cli.invoking import expect_refusal, expect_usage_error, run_for_json
 from tests.unit.peers.tools.lineage.state_folders import write_state_folder
 from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger
 
 
 @pytest.fixture
-def pair(tmp_path: Path) -> tuple[PeerWithLedger, PeerWithLedger]:
+def bo(tmp_path: Path) -> PeerWithLedger:
+    return PeerWithLedger(tmp_path / "bo", BO)
+
+
+@pytest.fixture
+def ada(tmp_path: Path, bo: PeerWithLedger) -> PeerWithLedger:
+    """A peer with seven entries. It sent the first five to Bo, who countersigned four and keeps a head of all five."""
     ada = PeerWithLedger(tmp_path / "ada", ADA)
-    bo = PeerWithLedger(tmp_path / "bo", BO)
-    sent = ada.send(BO.peer_id, 5)
-    bo.countersign(ADA.peer_id, sent[:4])
-    bo.send("directory", 1)
+    frames = ada.send(BO.peer_id, frames=5)
+    bo.countersign(ADA.peer_id, frames[:4])
+    bo.send("directory", frames=1)
     bo.notarise(ada.sign())
     bo.sign()
-    ada.send("directory", 2)
-    return ada, bo
+    ada.send("directory", frames=2)
+    return ada
 
 
-def test_verify_works_with_and_without_notaries(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
-    ada, bo = pair
+def test_verify_takes_a_ledger_or_its_folder(ada: PeerWithLedger) -> None:
     for path in (ada.path, ada.folder):
-        assert "self-consistent, unwitnessed: 7 entries" in run_audit("verify", path)[0]
-    text = run_audit("verify", ada.path, "--notary", bo.folder)[0]
-    assert text.splitlines()[2].startswith("witnessed: 7 entries")
-    assert "unwitnessed tail: 2 entries" in text
-    sent = {name: int(count) for count, name in re.findall(r"^ +(\d+)  (\S+)$", text, re.MULTILINE)}
-    assert sent["directory"] + sent[BO.peer_id] == sent["control"] + sent["update"] + sent["result"] > 0
-    file = bo.folder / "witness" / f"{ADA.peer_id}.jsonl"
-    document = json.loads(run_audit("verify", ada.path, "--notary", file, "--json")[0])
-    assert (document["peer"], document["witnessed_entries"], document["unwitnessed_entries"]) == (ADA.peer_id, 5, 2)
-    assert document["faults"] == []
-    assert document["witnesses"] == [str(file)]
+        assert "self-consistent, unwitnessed: 7 entries" in run_audit("verify", path).stdout
 
 
-def test_verify_says_what_is_wrong_in_one_line_and_exits_1(pair: tuple[PeerWithLedger, PeerWithLedger]) -> None:
-    ada, _ = pair
+def test_verify_with_a_notary_tells_witnessed_entries_from_later_ones(ada: PeerWithLedger, bo: PeerWithLedger) -> None:
+    output = run_audit("verify", ada.path, "--notary", bo.folder).stdout
+
+    assert output.splitlines()[2].startswith("witnessed: 7 entries")
+    assert "unwitnessed tail: 2 entries" in output
+    # Two tables give the bytes sent, by recipient and by kind.
+    sent_bytes = {name: int(count) for count, name in re.findall(r"^ +(\d+)  (\S+)$", output, re.MULTILINE)}
+    to_all_recipients = sent_bytes["directory"] + sent_bytes[BO.peer_id]
+    assert to_all_recipients > 0
+    assert to_all_recipients == sent_bytes["control"] + sent_bytes["update"] + sent_bytes["result"]
+
+
+def test_verify_takes_a_notarys_single_file_and_reports_as_json(ada: PeerWithLedger, bo: PeerWithLedger) -> None:
+    notary_file = bo.folder / "witness" / f"{ADA.peer_id}.jsonl"
+
+    report = run_for_json("audit", "verify", ada.path, "--notary", notary_file)
+
+    assert report["peer"] == ADA.peer_id
+    assert report["witnessed_entries"] == 5
+    assert report["unwitnessed_entries"] == 2
+    assert report["faults"] == []
+    assert report["witnesses"] == [str(notary_file)]
+
+
+def test_verify_says_what_is_wrong_in_one_line_and_exits_1(ada: PeerWithLedger) -> None:
     lines = ada.lines
-    ada.rewrite([*lines[:2], *lines[3:]])
-    out, cause = run_audit("verify", ada.path, code=1)
-    assert not out
-    assert "line 3: entries 2 to 2 are missing" in cause
-    document = json.loads(run_audit("verify", ada.path, "--json", code=1)[0])
-    assert document["verdict"] == "refuted"
-    assert document["faults"]
+    del lines[2]
+    ada.rewrite(lines)
+
+    refusal = expect_refusal("audit", "verify", ada.path)
+    report = json.loads(run_audit("verify", ada.path, "--json", code=1).stdout)
+
+    assert "line 3: entries 2 to 2 are missing" in refusal
+    assert report["verdict"] == "refuted"
+    assert report["faults"]
 
 
-def test_reconcile_names_the_difference_and_refuses_a_contradiction(
-    pair: tuple[PeerWithLedger, PeerWithLedger],
-) -> None:
-    ada, bo = pair
-    text = run_audit("reconcile", ada.folder, bo.folder)[0]
-    assert "4 frames" in text
-    assert "sent and not countersigned: 1 frames" in text
-    document = json.loads(run_audit("reconcile", ada.path, bo.path, "--json")[0])
-    assert document["agrees"] is False
-    assert document["directions"][0]["sent_only_entries"] == [4]
+def test_reconcile_names_the_frame_without_a_receipt(ada: PeerWithLedger, bo: PeerWithLedger) -> None:
+    output = run_audit("reconcile", ada.folder, bo.folder).stdout
+    report = run_for_json("audit", "reconcile", ada.path, bo.path)
+
+    assert "4 frames" in output
+    assert "sent and not countersigned: 1 frames" in output
+    assert report["agrees"] is False
+    assert report["directions"][0]["sent_only_entries"] == [4]  # the index of the fifth
+
+
+def test_reconcile_refuses_a_receipt_for_a_frame_that_the_ledger_lacks(ada: PeerWithLedger, bo: PeerWithLedger) -> None:
     bo.countersign(ADA.peer_id, [b"off the record"])
-    out, cause = run_audit("reconcile", ada.folder, bo.folder, code=1)
-    assert not out
-    assert "does not have" in cause
+
+    assert "does not have" in expect_refusal("audit", "reconcile", ada.folder, bo.folder)
 
 
 @pytest.mark.parametrize("tier", ["public", "consortium", "private"])
-def test_ledger_export_verifies_without_any_other_file(
-    pair: tuple[PeerWithLedger, PeerWithLedger], tmp_path: Path, tier: str
-) -> None:
-    ada, _ = pair
-    out = tmp_path / "elsewhere" / "export.jsonl"
-    out.parent.mkdir()
-    document = json.loads(run_audit("export", ada.folder, "--tier", tier, "--out", out, "--json")[0])
-    assert (document["exported"], document["size"], document["tier"]) == (5, 5, tier)
-    assert "verified against the signed head: 5 of 5 entries" in run_audit("verify", out)[0]
-    out.write_bytes(out.read_bytes().replace(b'"bytes":2', b'"bytes":3'))
-    assert "not the ones the head was signed over" in run_audit("verify", out, code=1)[1]
+def test_ledger_export_verifies_without_any_other_file(ada: PeerWithLedger, tmp_path: Path, tier: str) -> None:
+    """The *tier* decides how much of each entry is disclosed. An export ends at the last signed head."""
+    export = tmp_path / "elsewhere" / "export.jsonl"
+    export.parent.mkdir()
+
+    report = run_for_json("audit", "export", ada.folder, "--tier", tier, "--out", export)
+
+    assert report["exported"] == 5
+    assert report["size"] == 5
+    assert report["tier"] == tier
+    assert "verified against the signed head: 5 of 5 entries" in run_audit("verify", export).stdout
+
+    export.write_bytes(export.read_bytes().replace(b'"bytes":2', b'"bytes":3'))
+    assert "not the ones the head was signed over" in run_audit("verify", export, code=1).stderr
 
 
-def test_usage_errors_exit_2(pair: tuple[PeerWithLedger, PeerWithLedger], tmp_path: Path) -> None:
-    ada, bo = pair
+def test_usage_errors_exit_2(ada: PeerWithLedger, bo: PeerWithLedger, tmp_path: Path) -> None:
     export = tmp_path / "export.jsonl"
     run_audit("export", ada.path, "--out", export)
-    for words in (
-        ("verify", tmp_path / "none"),
-        ("verify", bo.folder / "witness"),
-        ("verify", ada.path, "--notary", tmp_path / "none"),
-        ("verify", ada.path, "--peer", "x"),
+    missing = tmp_path / "none"
+    folder_without_ledger = bo.folder / "witness"
+
+    for argv in (
+        ("verify", missing),
+        ("verify", folder_without_ledger),
+        ("verify", ada.path, "--notary", missing),
+        ("verify", ada.path, "--peer", "no-peer-id"),
         ("verify", export, "--notary", bo.folder),
-        ("reconcile", ada.path, tmp_path / "none"),
+        ("reconcile", ada.path, missing),
         ("export", ada.path, "--out", ada.path),
         ("export", ada.path, "--out", tmp_path / "new", "--tier", "secret"),
         ("export", ada.path, "--out", tmp_path / "new", "--kind", "gossip"),
         ("export", ada.path),
     ):
-        run_audit(*words, code=2)
+        expect_usage_error("audit", *argv)
+
+
+def test_a_ledger_without_a_signed_head_is_not_exported(ada: PeerWithLedger, tmp_path: Path) -> None:
     (ada.folder / "heads.jsonl").unlink()
+
     run_audit("export", ada.path, "--out", tmp_path / "new", code=1)
+
     assert not (tmp_path / "new").exists()
 
 
 def test_help_names_every_command() -> None:
-    text = run_audit("--help")[0]
-    assert all(word in text for word in ("verify", "reconcile", "export"))
+    output = run_audit("--help").stdout
+
+    for command in ("verify", "reconcile", "export"):
+        assert command in output
 
 
-def test_unusable_notary_file_is_reported(pair: tuple[PeerWithLedger, PeerWithLedger], tmp_path: Path) -> None:
-    ada, _ = pair
-    (tmp_path / "folder.jsonl").mkdir()
-    run_audit("verify", ada.path, "--notary", tmp_path / "folder.jsonl")
-    empty = tmp_path / "empty.jsonl"
-    statements.replace(empty, [])
-    assert "no notary holds a head of this peer" in run_audit("verify", ada.path, "--notary", empty)[0]
+def test_a_notary_without_heads_is_reported_but_is_no_failure(ada: PeerWithLedger, tmp_path: Path) -> None:
+    folder_named_like_a_file = tmp_path / "folder.jsonl"
+    folder_named_like_a_file.mkdir()
+    empty_file = tmp_path / "empty.jsonl"
+    statements.replace(empty_file, [])
+
+    run_audit("verify", ada.path, "--notary", folder_named_like_a_file, code=0)
+    assert "no notary holds a head of this peer" in run_audit("verify", ada.path, "--notary", empty_file).stdout
 
 
 def test_data_set_can_be_withdrawn_after_the_original_charter_expiry(tmp_path: Path) -> None:
     """An amendment may have moved the expiry, and the Shared Base keeps the data's influence past any expiry."""
-    charter = change_charter(make_charter(3, elements=600), run={"expires": CREATED_S + 10**6})
-    write_state_folder(tmp_path / "state", rounds=2, charter=charter)
-    found = json.loads(run_audit("withdraw", "manuals", "--state", tmp_path / "state", "--json")[0])
-    assert found["rounds"] == [1, 2]
-    assert found["last_clean"]["round"] == 0
+    expired_charter = change_charter(make_charter(3, elements=600), run={"expires": CREATED_S + 10**6})
+    write_state_folder(tmp_path / "state", rounds=2, charter=expired_charter)
+
+    report = run_for_json("audit", "withdraw", "manuals", "--state", tmp_path / "state")
+
+    assert report["rounds"] == [1, 2]
+    assert report["last_clean"]["round"] == 0

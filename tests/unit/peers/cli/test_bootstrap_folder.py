@@ -1,43 +1,56 @@
-"""A bootstrap node's own folder: one for each run, except for runs that began in the folder shared by all."""
+"""A bootstrap node (a run's server) has a state folder for each run.
+
+Release 0.1 used one folder for all runs. Runs that may have begun there stay there, because their invites contain the
+id of the key in that folder.
+"""
 
 import os
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from peers.running.state_folders import bootstrap_folder
-from swarm.charter.manifest import Charter
+from tests.governing import change_charter
 from tests.unit.charter import samples
 
 
-def _charter(name: str, created: int) -> Charter:
-    charter = samples.charter()
-    return replace(charter, run=replace(charter.run, name=name, created=created, expires=created + 1000))
-
-
 @pytest.fixture
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     return tmp_path / "tapestry"
 
 
-def test_each_run_has_a_folder_of_its_own(home: Path) -> None:
-    spring = bootstrap_folder(_charter("spring", 1000))
-    autumn = bootstrap_folder(_charter("autumn", 1000))
+def folder_of_run(name: str, *, created_s: int) -> Path:
+    run = {"name": name, "created": created_s, "expires": created_s + 1000}
+    return bootstrap_folder(change_charter(samples.charter(), run=run))
+
+
+def write_file(path: Path, *, modified_s: int) -> None:
+    path.write_text("x")
+    os.utime(path, (modified_s, modified_s))
+
+
+def test_each_run_has_a_folder_of_its_own(state_home: Path) -> None:
+    spring = folder_of_run("spring", created_s=1000)
+    autumn = folder_of_run("autumn", created_s=1000)
+
     assert spring != autumn
-    assert {spring.parent, autumn.parent} == {home}
-    assert spring == bootstrap_folder(_charter("spring", 1000))
+    assert spring.parent == state_home
+    assert autumn.parent == state_home
+    assert folder_of_run("spring", created_s=1000) == spring
 
 
-def test_runs_of_the_shared_folder_keep_their_key(home: Path) -> None:
-    shared = home / "bootstrap"
+def test_runs_of_the_shared_folder_keep_their_key(state_home: Path) -> None:
+    shared = state_home / "bootstrap"
     shared.mkdir(parents=True)
-    for name, written_s in (("identity.key", 1500), ("ledger.jsonl", 2000)):
-        (shared / name).write_text("x")
-        os.utime(shared / name, (written_s, written_s))
-    assert bootstrap_folder(_charter("spring", 1000)) == shared
-    assert bootstrap_folder(_charter("summer", 1800)) == shared
-    os.utime(shared / "ledger.jsonl", (9000, 9000))  # the run "spring" is still active
-    assert bootstrap_folder(_charter("autumn", 3000)) != shared
-    assert bootstrap_folder(_charter("spring", 1000)) == shared
+    write_file(shared / "identity.key", modified_s=1500)
+    write_file(shared / "ledger.jsonl", modified_s=2000)
+
+    # Both runs were founded before the old release last wrote to the folder.
+    assert folder_of_run("spring", created_s=1000) == shared
+    assert folder_of_run("summer", created_s=1800) == shared
+
+    # Later writes by those runs do not draw a newer run into it.
+    write_file(shared / "ledger.jsonl", modified_s=9000)
+    assert folder_of_run("autumn", created_s=3000) != shared
+    assert folder_of_run("spring", created_s=1000) == shared

@@ -1,86 +1,117 @@
-"""The founder's hook: commands and URLs that work, fail or hang."""
+"""`tapestry bootstrap --hook` sends notices about a run to a command or a URL of the founder's choice.
+
+A hook that fails or hangs must not hold up the server, and no message may show its URL, which often holds a secret.
+"""
 
 import json
 import socket
 import threading
+from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
 
-from peers.cli.bootstrap import hook
+from peers.cli.bootstrap import hook as hook_module
 from peers.cli.bootstrap.hook import MAX_WAITING, Hook, parse_hook
 from peers.cli.bootstrap.notices import Notice
 from swarm.errors import UsageError
 from swarm.net import web
 
-NOTICE = Notice("spring", "alarm", "Frühling: $(exit 1) `false` \"'")
+NOTICE = Notice(run="spring", kind="alarm", text="Frühling: $(exit 1) `false` \"'")
+"""Its text would not survive if a shell interpreted it."""
 
 
 def test_command_hook_receives_the_notice_verbatim(tmp_path: Path) -> None:
-    with Hook(parse_hook(f"sh -c '(echo $TAPESTRY_NOTICE; cat) > {tmp_path}/got'"), pytest.fail) as founder:
-        founder.send(NOTICE)
-    assert (tmp_path / "got").read_text() == f"alarm\n{NOTICE.text}\n"
+    command = f"sh -c '(echo $TAPESTRY_NOTICE; cat) > {tmp_path}/received'"
+
+    with Hook(parse_hook(command), warn=pytest.fail) as hook:
+        hook.send(NOTICE)
+
+    assert (tmp_path / "received").read_text() == f"alarm\n{NOTICE.text}\n"
 
 
 def test_url_hook_receives_json_and_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hook_module, "_PAUSES_S", (0, 0, 0))
+    statuses = iter([HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.NO_CONTENT])
+    paths = list[str]()
+    bodies = list[object]()
+    warnings = list[str]()
+
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            got.append((self.path, json.loads(self.rfile.read(int(self.headers["Content-Length"])))))
-            self.send_response(503 if len(got) == 1 else 204)
+            paths.append(self.path)
+            bodies.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            self.send_response(next(statuses))
             self.end_headers()
 
-    got = list[object]()
-    said = list[str]()
-    monkeypatch.setattr(hook, "_PAUSES_S", (0, 0, 0))
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.timeout = 30
-        with Hook(parse_hook(f"http://127.0.0.1:{server.server_port}/a?key=secret"), said.append) as founder:
-            founder.send(NOTICE)
+        url = f"http://127.0.0.1:{server.server_port}/a?key=secret"
+        with Hook(parse_hook(url), warn=warnings.append) as hook:
+            hook.send(NOTICE)
             server.handle_request()
             server.handle_request()
-    assert got == 2 * [("/a?key=secret", {"run": "spring", "kind": "alarm", "text": NOTICE.text})]
-    assert len(said) == 1
-    assert "503" in said[0]
-    assert "secret" not in said[0]
+
+    assert paths == ["/a?key=secret"] * 2
+    assert bodies == [{"run": "spring", "kind": "alarm", "text": NOTICE.text}] * 2
+    (warning,) = warnings
+    assert "503" in warning
+    assert "secret" not in warning
 
 
-def test_hooks_that_hang_are_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_that_hangs_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web, "ANSWER_LIMIT_S", 0.2)
+    deliver = parse_hook("sh -c 'sleep 600 & wait'")
+
     with pytest.raises(OSError, match="did not end"):
-        parse_hook("sh -c 'sleep 600 & wait'")(NOTICE)
-    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(web.WebLostError, match="no answer"):
-        parse_hook(f"http://127.0.0.1:{silent.getsockname()[1]}")(NOTICE)
+        deliver(NOTICE)
+
+
+def test_a_server_that_never_answers_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(web, "ANSWER_LIMIT_S", 0.2)
+
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        _, port = silent_server.getsockname()
+        deliver = parse_hook(f"http://127.0.0.1:{port}")
+        with pytest.raises(web.WebLostError, match="no answer"):
+            deliver(NOTICE)
 
 
 def test_hanging_hook_does_not_block_and_its_queue_is_bounded() -> None:
-    goes_on = threading.Event()
-    got = list[Notice]()
-    messages = list[str]()
-    with Hook(lambda notice: (goes_on.wait(), got.append(notice)), messages.append) as founder:
+    released = threading.Event()
+    delivered = list[Notice]()
+    warnings = list[str]()
+
+    def deliver_once_released(notice: Notice) -> None:
+        released.wait()
+        delivered.append(notice)
+
+    with Hook(deliver_once_released, warn=warnings.append) as hook:
         for number in range(200):
-            founder.send(Notice("spring", "alarm", str(number)))
-        goes_on.set()
-    assert len(got) <= MAX_WAITING + 1
-    assert got[-1].text == "199"
-    assert len(got) + len(messages) == 200
+            hook.send(Notice(run="spring", kind="alarm", text=str(number)))
+        released.set()
+
+    assert len(delivered) <= MAX_WAITING + 1  # the queue, and the one that was being delivered
+    assert delivered[-1].text == "199"
+    assert len(warnings) == 200 - len(delivered)  # one for each dropped notice
 
 
 @pytest.mark.parametrize(
     "text",
     [
-        " ",
-        "no-such-program",
-        "sh 'open",
-        "sh\nsh",
-        "sh " * 2000,
-        "ftp://a/secret",
-        "http://a/secret",
-        "https://u:secret@a",
+        pytest.param(" ", id="blank"),
+        pytest.param("no-such-program", id="missing program"),
+        pytest.param("sh 'open", id="unclosed quotation"),
+        pytest.param("sh\nsh", id="two lines"),
+        pytest.param("sh " * 2000, id="too long"),
+        pytest.param("ftp://a/secret", id="other protocol"),
+        pytest.param("http://a/secret", id="unencrypted to another host"),
+        pytest.param("https://u:secret@a", id="password in the URL"),
     ],
-    ids=range(8),
 )
 def test_bad_hooks_are_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="--hook") as caught:
+    with pytest.raises(UsageError, match="--hook") as refusal:
         parse_hook(text)
-    assert "secret" not in str(caught.value)
+
+    assert "secret" not in str(refusal.value)

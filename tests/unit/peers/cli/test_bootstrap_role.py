@@ -1,68 +1,89 @@
-"""A bootstrap node is also an auxiliary peer where possible, and otherwise explains why not."""
+"""A run's server, the bootstrap node, is also an auxiliary peer where possible, and otherwise explains why not.
+
+An *auxiliary peer* keeps the model and votes, but does not train. A *plain* node only helps peers to find each other.
+`tapestry found` leaves opening.key beside the charter, and it remains there only until the run has begun.
+"""
 
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from msgspec import structs
 
 from peers.cli.bootstrap import role
 from peers.cli.bootstrap.role import StartingNode, is_auxiliary
 from peers.machine.resources import Resources
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.net.offered import offer_addresses
+from tests.governing import change_charter
 from tests.simulation import make_charter
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> StartingNode:
+def node(tmp_path: Path) -> StartingNode:
+    """The first voter of a new run with timed rounds, with the files that `tapestry found` writes."""
     for name in ("bootstrap.key", "opening.key", "bootstrap.passport", "charter.state0.safetensors"):
         (tmp_path / name).touch()
-    charter = make_charter(1)
-    charter = structs.replace(charter, training=structs.replace(charter.training, round_seconds=1.0))
+    charter = change_charter(make_charter(1), training={"round_seconds": 1.0})
     return StartingNode(
         path=tmp_path / "charter.toml", charter=charter, peer_id=charter.genesis.peers[0], state=tmp_path / "state"
     )
 
 
-def test_only_the_first_voter_of_a_run_with_timed_rounds_is_a_peer(start: StartingNode) -> None:
-    assert is_auxiliary(start, print)
-    assert not is_auxiliary(replace(start, charter=make_charter(1)), pytest.fail)
-    assert not is_auxiliary(replace(start, peer_id="another"), pytest.fail)
-
-
-def test_small_server_falls_back_to_a_plain_node_only_before_it_has_voted(
-    start: StartingNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def small_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(role, "measure_resources", lambda *_: Resources(memory_bytes=50 * 10**6))
-    messages: list[str] = []
-    assert not is_auxiliary(start, messages.append)
-    assert "MB of free memory, and this machine has 50" in messages[0]
-    assert "--no-trainer" in messages[0]
-    assert is_auxiliary(replace(start, anyway=True), messages.append)
-    (start.state / "snapshots").mkdir(parents=True)
-    (start.state / "snapshots/000000").touch()
+
+
+def test_only_the_first_voter_of_a_run_with_timed_rounds_is_a_peer(node: StartingNode) -> None:
+    without_timed_rounds = replace(node, charter=make_charter(1))
+    with_another_key = replace(node, peer_id="another")
+
+    assert is_auxiliary(node, warn=print)
+    assert not is_auxiliary(without_timed_rounds, warn=pytest.fail)
+    assert not is_auxiliary(with_another_key, warn=pytest.fail)
+
+
+@pytest.mark.usefixtures("small_server")
+def test_small_server_falls_back_to_a_plain_node_unless_it_is_told_to_try_anyway(node: StartingNode) -> None:
+    warnings: list[str] = []
+
+    assert not is_auxiliary(node, warn=warnings.append)
+    assert "MB of free memory, and this machine has 50" in warnings[0]
+    assert "--no-trainer" in warnings[0]
+    assert is_auxiliary(replace(node, anyway=True), warn=print)
+
+
+@pytest.mark.usefixtures("small_server")
+def test_a_server_that_has_voted_cannot_become_a_plain_node(node: StartingNode) -> None:
+    # Only a node that has taken part has a snapshot of the model.
+    (node.state / "snapshots").mkdir(parents=True)
+    (node.state / "snapshots/000000").touch()
+
     with pytest.raises(DeviceError, match="to a larger machine"):
-        is_auxiliary(start, pytest.fail)
+        is_auxiliary(node, warn=pytest.fail)
     with pytest.raises(UsageError, match="--plain is for the first start"):
-        is_auxiliary(replace(start, plain=True), pytest.fail)
+        is_auxiliary(replace(node, plain=True), warn=pytest.fail)
 
 
-def test_a_new_state_folder_does_not_begin_the_run_a_second_time(start: StartingNode) -> None:
-    start.path.with_name("opening.key").unlink()
+def test_a_new_state_folder_does_not_begin_the_run_a_second_time(node: StartingNode) -> None:
+    node.path.with_name("opening.key").unlink()
+
     with pytest.raises(StateError, match="this run has begun"):
-        is_auxiliary(start, pytest.fail)
-    assert is_auxiliary(replace(start, has_join_address=True), print)
-    assert is_auxiliary(replace(start, anyway=True), print)
+        is_auxiliary(node, warn=pytest.fail)
+    assert is_auxiliary(replace(node, has_join_address=True), warn=print)
+    assert is_auxiliary(replace(node, anyway=True), warn=print)
 
 
 @pytest.mark.parametrize("name", ["bootstrap.passport", "charter.state0.safetensors"])
-def test_a_missing_file_is_named(start: StartingNode, name: str) -> None:
-    start.path.with_name(name).unlink()
+def test_a_missing_file_is_named(node: StartingNode, name: str) -> None:
+    node.path.with_name(name).unlink()
+
     with pytest.raises(UsageError, match=f"{name} does not exist"):
-        is_auxiliary(start, print)
+        is_auxiliary(node, warn=print)
 
 
-@pytest.mark.parametrize(("host", "remedy"), [("127.0.0.1", "--listen"), ("0.0.0.0", "--announce")])
-def test_local_only_invite_suggests_the_right_option(host: str, remedy: str) -> None:
-    assert remedy in role.explain_unreachable(offer_addresses(["/ip4/127.0.0.1/tcp/31337"]), f"/ip4/{host}/tcp/31337")
+@pytest.mark.parametrize(("listen_host", "remedy"), [("127.0.0.1", "--listen"), ("0.0.0.0", "--announce")])
+def test_local_only_invite_suggests_the_right_option(listen_host: str, remedy: str) -> None:
+    only_loopback = offer_addresses(["/ip4/127.0.0.1/tcp/31337"])
+
+    assert remedy in role.explain_unreachable(only_loopback, f"/ip4/{listen_host}/tcp/31337")

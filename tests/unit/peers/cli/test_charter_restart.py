@@ -1,126 +1,143 @@
-"""`tapestry charter restart` as founders type it, from a survivor's state folder to a document peers accept."""
+"""`tapestry charter restart` lets the founders revive a run that has lost too many of its voters.
+
+They write a document that names a committed round, by the digest of its *record*, and the surviving peers that vote
+from there on. Once a founder has signed it, it begins the run's next *term*.
+"""
 
 import asyncio
-import json
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from peers.cli.app import app
-from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.storage.store import DiskStore
+from tests.command_line import tapestry
 from tests.governing import change_charter, make_amendment
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import SampleRound, initial_head, make_chain, make_round, small_charter
+from tests.unit.peers.cli.invoking import expect_refusal, expect_usage_error, run_command, run_for_json
 
 CHARTER = small_charter()
 RUN = Run(CHARTER)
-CHAIN = make_chain(RUN, 2)
-SURVIVORS = ("--peer", peer_identity(0).peer_id, "--peer", peer_identity(1).peer_id)
+ROUND_1, ROUND_2 = make_chain(RUN, 2)
+SURVIVOR_IDS = [peer_identity(0).peer_id, peer_identity(1).peer_id]
+SURVIVORS = ("--peer", SURVIVOR_IDS[0], "--peer", SURVIVOR_IDS[1])
+STATE = ("--state", "state")
+DOCUMENT = Path("restart.json")
 
 
-def tapestry(*words: object, code: int = 0) -> str:
-    """Runs `tapestry charter restart ...`; returns its output, or the message of its failure."""
-    result = CliRunner().invoke(app, ["charter", "restart", *(str(word) for word in words)])
-    assert result.exit_code == code, result.output
-    if code:
-        assert result.stderr.startswith("tapestry: ")
-        assert result.stderr.count("\n") == 1
-    return result.stderr if code else result.stdout
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Path:
-    """A signed charter, its founder's key, and a state folder with two rounds in it."""
-    return lay_out(tmp_path, CHARTER, CHAIN)
+def two_rounds(working_directory: None) -> None:
+    write_run_files(CHARTER, [ROUND_1, ROUND_2])
 
 
-def lay_out(folder: Path, charter: Charter, chain: list[SampleRound]) -> Path:
-    files.write(folder / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
-    MEMBER_KEYS[0].save(folder / "founder.key")
-    MEMBER_KEYS[1].save(folder / "stranger.key")
-    store = DiskStore(folder / "state")
-    for made in chain:
-        asyncio.run(store.save_record(made.value.round, made.record))
-    return folder
+def write_run_files(charter: Charter, rounds: list[SampleRound]) -> None:
+    """Write the signed charter, the keys of its founder and of a stranger, and a state folder with these rounds."""
+    files.write(Path("charter.toml"), sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
+    MEMBER_KEYS[0].save(Path("founder.key"))
+    MEMBER_KEYS[1].save(Path("stranger.key"))
+    store = DiskStore(Path("state"))
+    for committed in rounds:
+        asyncio.run(store.save_record(committed.value.round, committed.record))
 
 
-def test_restart_document_made_from_a_state_folder_is_accepted(place: Path) -> None:
-    out = place / "restart.json"
-    charter = ("--charter", place / "charter.toml")
-    made = json.loads(tapestry("new", out, *charter, "--state", place / "state", *SURVIVORS, "--json"))
-    assert (made["term"], made["round"], made["record"]) == (1, 2, CHAIN[-1].digest.hex())
-    assert "has 0" in tapestry("verify", out, *charter, code=1)
-    assert "1 valid" in tapestry("sign", out, *charter, "--identity", place / "founder.key")
-    assert json.loads(tapestry("verify", out, *charter, "--json"))["peers"] == list(SURVIVORS[1::2])
-    position: ChainPosition = CHAIN[-1].after.position
-    assert position.restarted(RUN, (out.read_bytes(),)).voter_set.vote_weights.total == 2
+def restart(subcommand: str, document: Path | str = DOCUMENT) -> list[object]:
+    """Return the beginning of a command line that works on a restart document."""
+    return ["charter", "restart", subcommand, document, "--charter", "charter.toml"]
 
 
-def test_restart_refuses_invalid_input(place: Path) -> None:
-    out = place / "restart.json"
-    charter = ("--charter", place / "charter.toml")
-    state = ("--state", place / "state")
-    assert "--state, --round, or both" in tapestry("new", out, *charter, *SURVIVORS, code=2)
-    assert "does not exist" in tapestry("new", out, *charter, "--state", place / "none", *SURVIVORS, code=2)
-    assert "twice" in tapestry("new", out, *charter, *state, *SURVIVORS, *SURVIVORS, code=1)
-    assert "--peer" in tapestry("new", out, *charter, *state, "--peer", "me", code=2)
-    assert "64 lowercase" in tapestry("new", out, *charter, "--round", 2, "--record", "ab", *SURVIVORS, code=1)
-    assert not out.exists()
-    tapestry("new", out, *charter, *state, *SURVIVORS)
-    assert "exists already" in tapestry("new", out, *charter, *state, *SURVIVORS, code=2)
-    assert "founders" in tapestry("sign", out, *charter, "--identity", place / "stranger.key", code=1)
-    out.write_bytes(out.read_bytes().replace(b'"term":1', b'"term": 1'))
-    assert "canonical" in tapestry("verify", out, *charter, code=1)
+@pytest.mark.usefixtures("two_rounds")
+def test_restart_document_made_from_a_state_folder_is_accepted() -> None:
+    report = run_for_json(*restart("new"), *STATE, *SURVIVORS)
+    assert report["term"] == 1
+    assert report["round"] == 2
+    assert report["record"] == ROUND_2.digest.hex()
+
+    # It is valid only once the founder has signed.
+    assert "has 0" in expect_refusal(*restart("verify"))
+    assert "1 valid" in tapestry(*restart("sign"), "--identity", "founder.key")
+    assert run_for_json(*restart("verify"))["peers"] == SURVIVOR_IDS
+
+    # A peer that applies it lets the survivors vote.
+    position = ROUND_2.after.position.restarted(RUN, (DOCUMENT.read_bytes(),))
+    assert position.voter_set.vote_weights.total == len(SURVIVOR_IDS)
 
 
-def test_restart_from_an_earlier_round_of_a_state_folder(place: Path) -> None:
-    out = place / "restart.json"
-    state = ("--charter", place / "charter.toml", "--state", place / "state")
-    made = json.loads(tapestry("new", out, *state, "--round", 1, *SURVIVORS, "--json"))
-    assert (made["term"], made["round"], made["record"]) == (1, 1, CHAIN[0].digest.hex())
-    zero = json.loads(tapestry("new", place / "zero.json", *state, "--round", 0, *SURVIVORS, "--json"))
-    assert (zero["round"], zero["record"]) == (0, "")
-    assert "end at round 2: round 3 is not" in tapestry(
-        "new", place / "x.json", *state, "--round", 3, *SURVIVORS, code=1
-    )
+@pytest.mark.usefixtures("two_rounds")
+def test_invalid_options_write_no_document() -> None:
+    assert "--state, --round, or both" in expect_usage_error(*restart("new"), *SURVIVORS)
+    assert "does not exist" in expect_usage_error(*restart("new"), "--state", "none", *SURVIVORS)
+    assert "twice" in expect_refusal(*restart("new"), *STATE, *SURVIVORS, *SURVIVORS)
+    assert "--peer" in expect_usage_error(*restart("new"), *STATE, "--peer", "me")
+    assert "64 lowercase" in expect_refusal(*restart("new"), "--round", 2, "--record", "ab", *SURVIVORS)
+    assert not DOCUMENT.exists()
 
 
-@pytest.mark.parametrize("is_on_record", [False, True])
-def test_run_with_an_amended_expiry_can_restart_after_the_original_expiry(tmp_path: Path, is_on_record: bool) -> None:
-    run = Run(change_charter(CHARTER, run={"expires": CREATED_S + 10**6}))
-    extended = make_amendment(run.rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
-    fleet = [peer_identity(number) for number in range(3)]
-    documents = (extended,) if is_on_record else ()
-    made = asyncio.run(make_round(run, initial_head(run), fleet, documents=documents))
-    place = lay_out(tmp_path, run.charter, [made])
-    out = place / "restart.json"
-    charter = ("--charter", place / "charter.toml")
-    argv = ("new", out, *charter, "--state", place / "state", *SURVIVORS)
-    if not is_on_record:
-        assert "has expired" in tapestry(*argv, code=1)
-        assert not out.exists()
-        (place / "state" / "governance" / "dropped.json").write_bytes(extended)
-    tapestry(*argv)
-    tapestry("sign", out, *charter, "--identity", place / "founder.key")
-    assert json.loads(tapestry("verify", out, *charter, "--json"))["round"] == 1
+@pytest.mark.usefixtures("two_rounds")
+def test_a_document_cannot_be_overwritten_signed_by_a_stranger_or_reformatted() -> None:
+    tapestry(*restart("new"), *STATE, *SURVIVORS)
+
+    assert "exists already" in expect_usage_error(*restart("new"), *STATE, *SURVIVORS)
+    assert "founders" in expect_refusal(*restart("sign"), "--identity", "stranger.key")
+
+    DOCUMENT.write_bytes(DOCUMENT.read_bytes().replace(b'"term":1', b'"term": 1'))
+    assert "canonical" in expect_refusal(*restart("verify"))
 
 
-def test_a_state_that_the_folder_lacks_is_named_with_a_warning(place: Path) -> None:
-    def warning(name: str, *more: object) -> str:
-        argv = ("charter", "restart", "new", place / name, "--charter", place / "charter.toml", *SURVIVORS, *more)
-        result = CliRunner().invoke(app, [str(word) for word in argv])
-        assert result.exit_code == 0, result.output
-        return result.stderr
+@pytest.mark.usefixtures("two_rounds")
+@pytest.mark.parametrize(("round_number", "record"), [(1, ROUND_1.digest.hex()), (0, "")], ids=["round 1", "the start"])
+def test_restart_from_an_earlier_round_of_a_state_folder(round_number: int, record: str) -> None:
+    report = run_for_json(*restart("new"), *STATE, "--round", round_number, *SURVIVORS)
 
-    state = ("--state", place / "state")
-    after = CHAIN[0].after
-    asyncio.run(DiskStore(place / "state").save_snapshot(1, after.vectors))
-    assert not warning("held.json", *state, "--round", 1)
-    assert "cannot restore round 2; the nearest earlier one is --round 1" in warning("gone.json", *state)
-    assert "nothing shows that round 1" in warning("blind.json", "--round", 1, "--record", after.record_digest.hex())
+    assert report["term"] == 1
+    assert report["round"] == round_number
+    assert report["record"] == record
+
+
+@pytest.mark.usefixtures("two_rounds")
+def test_restart_from_a_round_beyond_the_state_folder_is_refused() -> None:
+    assert "end at round 2: round 3 is not" in expect_refusal(*restart("new"), *STATE, "--round", 3, *SURVIVORS)
+
+
+@pytest.mark.parametrize("is_in_a_record", [False, True])
+def test_run_with_an_amended_expiry_can_restart_after_the_original_expiry(is_in_a_record: bool) -> None:
+    expired_run = Run(change_charter(CHARTER, run={"expires": CREATED_S + 10**6}))
+    enough_members = MEMBER_KEYS[:9]
+    extension = make_amendment(expired_run.rules, enough_members, run={"expires": CREATED_S + 10**9})
+    peers = [peer_identity(number) for number in range(3)]
+    documents = (extension,) if is_in_a_record else ()
+    first_round = asyncio.run(make_round(expired_run, initial_head(expired_run), peers, documents=documents))
+    write_run_files(expired_run.charter, [first_round])
+    if not is_in_a_record:
+        # The command knows of the amendment only once it is among the state folder's documents.
+        assert "has expired" in expect_refusal(*restart("new"), *STATE, *SURVIVORS)
+        assert not DOCUMENT.exists()
+        Path("state/governance/dropped.json").write_bytes(extension)
+
+    tapestry(*restart("new"), *STATE, *SURVIVORS)
+    tapestry(*restart("sign"), "--identity", "founder.key")
+
+    assert run_for_json(*restart("verify"))["round"] == 1
+
+
+@pytest.mark.usefixtures("two_rounds")
+def test_a_round_whose_weights_may_be_lost_is_named_with_a_warning() -> None:
+    # The folder has the records of both rounds, but the weights of only the first.
+    asyncio.run(DiskStore(Path("state")).save_snapshot(1, ROUND_1.after.vectors))
+    record = ROUND_1.after.record_digest.hex()
+
+    with_weights = run_command(*restart("new", "a.json"), *SURVIVORS, *STATE, "--round", 1)
+    without_weights = run_command(*restart("new", "b.json"), *SURVIVORS, *STATE)
+    without_folder = run_command(*restart("new", "c.json"), *SURVIVORS, "--round", 1, "--record", record)
+
+    assert not with_weights.stderr
+    assert "cannot restore round 2; the nearest earlier one is --round 1" in without_weights.stderr
+    assert "nothing shows that round 1" in without_folder.stderr

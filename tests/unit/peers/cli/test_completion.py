@@ -1,8 +1,14 @@
-"""Shell completion, invoked as shells do: bash itself runs its script; answers come without torch."""
+"""Shells can complete `tapestry`'s commands and options, and get their answers without slow imports.
+
+A shell sets `_TAPESTRY_COMPLETE` to ask the command either for a script to install, or for completions. Bash runs its
+script for real here, while the requests of zsh and fish are imitated.
+"""
 
 import os
+import shlex
 import subprocess
 import sys
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
@@ -10,65 +16,70 @@ import pytest
 
 from tests.long import LONG
 
-HEAVY = ("torch", "hivemind", "transformers", "datasets", "matplotlib")
-BIN = Path(sys.executable).parent
+PROGRAMS = Path(sys.executable).parent
+RUN_AND_LIST_SLOW_IMPORTS_SCRIPT = """
+import sys
+from peers.cli import main
+
+sys.argv = ["tapestry"]
+try:
+    main()
+finally:
+    slow_imports = {"torch", "hivemind", "transformers", "datasets", "matplotlib"} & set(sys.modules)
+    sys.stderr.write(",".join(slow_imports))
+"""
+CALL_BASH_COMPLETION = r"""
+function_name=$(complete -p tapestry | sed "s/.*-F \([a-z_]*\) .*/\1/")
+$function_name tapestry
+printf "%s\n" "${COMPREPLY[@]}"
+"""
+"""Calls the function that is registered for `tapestry`, as bash does for the Tab key, and prints its answers."""
 
 
-def complete(shell: str, words: str, **more: str) -> str:
-    """The answer of `tapestry` to a shell that asks for completions of these words."""
-    environment = {**os.environ, "_TAPESTRY_COMPLETE": f"complete_{shell}", **more}
-    code = "import sys\nfrom peers.cli import main\nsys.argv = ['tapestry']\ntry:\n    main()\nfinally:\n"
-    code += f"    sys.stderr.write(','.join(set({HEAVY!r}) & set(sys.modules)))"
-    done = subprocess.run(
-        [sys.executable, "-c", code],
-        env=environment | {"_TYPER_COMPLETE_ARGS": words},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    assert done.stderr == "", done.stderr
-    return done.stdout
+def run_quietly(argv: Sequence[str | Path], variables: dict[str, str]) -> str:
+    """Run a program with more environment variables, and return its output. It must succeed without any message."""
+    process = subprocess.run(argv, env=os.environ | variables, capture_output=True, text=True, timeout=60, check=False)
+    assert process.returncode == 0, process.stderr
+    assert process.stderr == ""
+    return process.stdout
 
 
 @cache
-def script(shell: str) -> str:
-    """The completion script for this shell, which users put where the documentation says."""
-    environment = {**os.environ, "_TAPESTRY_COMPLETE": f"source_{shell}"}
-    done = subprocess.run([BIN / "tapestry"], env=environment, capture_output=True, text=True, timeout=60, check=True)
-    return done.stdout
+def completion_script(shell: str) -> str:
+    return run_quietly([PROGRAMS / "tapestry"], {"_TAPESTRY_COMPLETE": f"source_{shell}"})
 
 
-def in_bash(*words: str) -> list[str]:
-    """The completions that bash offers after these words, by the function in the script."""
-    line = " ".join(f"'{word}'" for word in words)
-    run = f"{script('bash')}\nCOMP_WORDS=({line}); COMP_CWORD={len(words) - 1}\n"
-    run += '$(complete -p tapestry | sed "s/.*-F \\([a-z_]*\\) .*/\\1/") tapestry\nprintf "%s\\n" "${COMPREPLY[@]}"'
-    environment = {**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}"}
-    done = subprocess.run(
-        ["bash", "--norc", "-c", run], env=environment, capture_output=True, text=True, timeout=60, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    assert done.stderr == "", done.stderr
-    return done.stdout.split()
+def complete_in_bash(line: str) -> list[str]:
+    """Return the completions that bash offers for the last word of a line."""
+    words = line.split()
+    typed_so_far = f"COMP_WORDS=({shlex.join(words)}); COMP_CWORD={len(words) - 1}"
+    script = "\n".join([completion_script("bash"), typed_so_far, CALL_BASH_COMPLETION])
+    return run_quietly(["bash", "--norc", "-c", script], {"PATH": f"{PROGRAMS}:{os.environ['PATH']}"}).split()
 
 
 @LONG
 def test_bash_completes_commands_options_and_choices() -> None:
-    assert in_bash("tapestry", "do") == ["doctor"]
-    assert in_bash("tapestry", "charter", "s") == ["sign", "show"]
-    assert in_bash("tapestry", "peer", "--max") == ["--max-rounds"]
-    assert in_bash("tapestry", "peer", "--device", "c") == ["cpu", "cuda"]
-    assert in_bash("tapestry", "nonsense", "x") == []
+    assert complete_in_bash("tapestry do") == ["doctor"]
+    assert complete_in_bash("tapestry charter s") == ["sign", "show"]
+    assert complete_in_bash("tapestry peer --max") == ["--max-rounds"]
+    assert complete_in_bash("tapestry peer --device c") == ["cpu", "cuda"]
+    assert complete_in_bash("tapestry nonsense x") == []
 
 
 @LONG
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
-def test_zsh_and_fish_get_answers_in_their_own_form(shell: str) -> None:
-    said = complete(shell, "tapestry jo", _TYPER_COMPLETE_FISH_ACTION="get-args", _TYPER_COMPLETE_WORD_TO_COMPLETE="jo")
-    assert "join" in said
-    assert "Train in a run" in said
-    assert "bench" not in said
-    assert "tapestry" in script(shell)
-    assert f"complete_{shell}" in script(shell)
+def test_zsh_and_fish_get_answers_with_descriptions(shell: str) -> None:
+    request = {
+        "_TAPESTRY_COMPLETE": f"complete_{shell}",
+        "_TYPER_COMPLETE_ARGS": "tapestry jo",
+        "_TYPER_COMPLETE_FISH_ACTION": "get-args",
+        "_TYPER_COMPLETE_WORD_TO_COMPLETE": "jo",
+    }
+
+    answer = run_quietly([sys.executable, "-c", RUN_AND_LIST_SLOW_IMPORTS_SCRIPT], request)
+
+    assert "join" in answer
+    assert "Train in a run" in answer
+    assert "bench" not in answer
+    assert "tapestry" in completion_script(shell)
+    assert f"complete_{shell}" in completion_script(shell)

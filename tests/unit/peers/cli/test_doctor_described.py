@@ -1,21 +1,26 @@
-"""`tapestry doctor` for a machine that is only described."""
+"""`tapestry doctor --gpu-gb N --memory-gb M` predicts what a described machine can train, without probing this one.
+
+A trainer has three *memory modes*: "float32" is the usual one, "lean" saves memory, and "streamed" keeps most of the
+model outside the GPU. The JSON report has the mode under the key "rung". A *gateway* connects a cluster to a run.
+"""
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
-from typer.testing import CliRunner, Result
 
-from peers.cli.app import app
+from tests.command_line import tapestry
 from tests.lab.sizes.rows import MODELS
+from tests.unit.peers.cli.invoking import USAGE_ERROR, run_command, run_for_json
 from tests.unit.peers.machine.charters import large_charter, write_signed_charter
 
-PC = ("--gpu-gb", "12", "--memory-gb", "32")
+GAMING_PC = ("--gpu-gb", "12", "--memory-gb", "32")
+THREE_BILLION = MODELS["Qwen2.5-3B"]
+FLOAT_BYTES = 4
 
 
 @pytest.fixture(autouse=True)
-def no_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+def forbid_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "needs.plan_here",
         "machine.all_findings",
@@ -26,51 +31,75 @@ def no_probes(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"peers.tools.doctor.{name}", lambda *_: pytest.fail("this machine was probed"))
 
 
-def doctor(*words: object) -> Result:
-    return CliRunner().invoke(app, ["doctor", *map(str, words)])
+def write_config(folder: Path, text: str) -> Path:
+    path = folder / "config.json"
+    path.write_text(text)
+    return path
 
 
-def said(*words: object) -> tuple[int, dict[str, Any]]:
-    result = doctor(*words, "--json")
-    return result.exit_code, json.loads(result.stdout)
+def test_three_billion_parameters_fit_a_gaming_pc_when_streamed(tmp_path: Path) -> None:
+    config = write_config(tmp_path, THREE_BILLION.config_json)
+
+    report = run_for_json("doctor", "--config", config, *GAMING_PC)
+
+    assert report["fits"] is True
+    assert report["rung"] == "streamed"
+    assert report["placement"]["state"] == "files"
+    assert report["needs"]["parameters"] == THREE_BILLION.parameters
+    assert report["written_gb_per_day"] > 100
 
 
-def test_config_may_be_a_file_or_its_folder(tmp_path: Path) -> None:
-    row = MODELS["Qwen2.5-3B"]
-    (tmp_path / "config.json").write_text(row.config_json)
-    code, fitting = said("--config", tmp_path / "config.json", *PC)
-    assert (code, fitting["fits"], fitting["rung"], fitting["placement"]["state"]) == (0, True, "streamed", "files")
-    assert fitting["needs"]["parameters"] == row.parameters
-    assert fitting["written_gb_per_day"] > 100
-    code, small = said("--config", tmp_path, "--gpu-gb", 12, "--memory-gb", 16)
-    assert (code, small["fits"], small["rung"]) == (1, False, None)
-    assert "these needs are those of the streamed mode" in str(small["findings"])
+def test_with_half_the_memory_they_do_not_fit(tmp_path: Path) -> None:
+    write_config(tmp_path, THREE_BILLION.config_json)
+
+    # The option also takes the config's folder.
+    report = run_for_json("doctor", "--config", tmp_path, "--gpu-gb", 12, "--memory-gb", 16, code=1)
+
+    assert report["fits"] is False
+    assert report["rung"] is None
+    assert "these needs are those of the streamed mode" in str(report["findings"])
 
 
 def test_predicts_gateway_needs_for_235_billion_parameters(tmp_path: Path) -> None:
     sizes = {"hidden_size": 4096, "num_hidden_layers": 94, "num_attention_heads": 64, "head_dim": 128}
     experts = {"model_type": "qwen3_moe", "num_experts": 128, "moe_intermediate_size": 1536}
-    (tmp_path / "config.json").write_text(json.dumps(sizes | experts))
-    found = said("--config", tmp_path, *PC)[1]
-    gateway = found["gateway"]
-    parameters = found["needs"]["parameters"]
-    fragment = parameters / gateway["fragments"]
-    stacked = 2 * 128 * 4096 * 1536
+    write_config(tmp_path, json.dumps(sizes | experts))
+
+    # The PC cannot train this model, but the report still says what a cluster's gateway would need.
+    report = run_for_json("doctor", "--config", tmp_path, *GAMING_PC, code=1)
+
+    parameters = report["needs"]["parameters"]
     assert round(parameters / 1e9) == 235
-    assert fragment < 3e9
-    assert gateway["folder_round_bytes"] == pytest.approx(8 * fragment)
-    assert gateway["least_memory_bytes"] == pytest.approx(16 * stacked + 0.9e9, rel=1e-3)
-    assert 4 * parameters <= gateway["download_bytes"] < gateway["memory_bytes"] < gateway["disk_bytes"]
-    assert [each["found"].split()[0] for each in found["findings"] if "gateway" in each["check"]] == ["predicted"] * 5
+
+    # A round handles one fragment of the model. Its update goes one way, and its new weights the other.
+    gateway = report["gateway"]
+    fragment_parameters = parameters / gateway["fragments"]
+    assert fragment_parameters < 3e9
+    assert gateway["folder_round_bytes"] == pytest.approx(2 * FLOAT_BYTES * fragment_parameters)
+
+    # With its vectors in files, the gateway needs 16 bytes for each element of the largest tensor, and 0.9 GB besides.
+    # That tensor stacks two matrices of every expert in a layer.
+    largest_tensor = 2 * experts["num_experts"] * sizes["hidden_size"] * experts["moe_intermediate_size"]
+    assert gateway["least_memory_bytes"] == pytest.approx(16 * largest_tensor + 0.9e9, rel=1e-3)
+    assert FLOAT_BYTES * parameters <= gateway["download_bytes"] < gateway["memory_bytes"] < gateway["disk_bytes"]
+
+    findings = [finding["found"] for finding in report["findings"] if "gateway" in finding["check"]]
+    assert len(findings) == 5
+    assert all(finding.startswith("predicted ") for finding in findings)
 
 
 def test_predicts_needs_of_a_charter_on_a_cpu(tmp_path: Path) -> None:
-    code, found = said("--charter", write_signed_charter(tmp_path, large_charter()), "--gpu-gb", 0, "--memory-gb", 12)
-    assert (code, found["rung"], found["needs"]["accelerator_bytes"]) == (0, "lean", 0)
+    charter = write_signed_charter(tmp_path, large_charter())
+
+    report = run_for_json("doctor", "--charter", charter, "--gpu-gb", 0, "--memory-gb", 12)
+
+    assert report["rung"] == "lean"
+    assert report["needs"]["accelerator_bytes"] == 0
 
 
 def test_without_a_model_it_names_the_largest_of_each_memory_mode() -> None:
-    lines = doctor(*PC).stdout.splitlines()
+    lines = tapestry("doctor", *GAMING_PC).splitlines()
+
     assert [line.split()[1] for line in lines] == ["float32", "lean", "streamed"]
     assert all("of writes a day" in line for line in lines)
     assert "billion" in lines[1]
@@ -78,7 +107,7 @@ def test_without_a_model_it_names_the_largest_of_each_memory_mode() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "cause"),
+    ("options", "cause"),
     [
         ("--gpu-gb 12", "--memory-gb"),
         ("--gpu-gb -1 --memory-gb 8", "0 for a CPU"),
@@ -90,9 +119,9 @@ def test_without_a_model_it_names_the_largest_of_each_memory_mode() -> None:
         ("--gpu-gb 8 --memory-gb 8 --config /nowhere", "does not exist"),
     ],
 )
-def test_bad_options_are_refused(words: str, cause: str) -> None:
-    result = doctor(*words.split())
-    assert result.exit_code == 2
+def test_bad_options_are_refused(options: str, cause: str) -> None:
+    result = run_command("doctor", *options.split(), code=USAGE_ERROR)
+
     assert cause in result.stderr
     assert not result.stdout
 
@@ -107,8 +136,9 @@ def test_bad_options_are_refused(words: str, cause: str) -> None:
     ],
 )
 def test_a_bad_config_is_refused(text: str, cause: str, tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text(text)
-    result = doctor("--config", tmp_path, *PC)
-    assert result.exit_code == 1
+    write_config(tmp_path, text)
+
+    result = run_command("doctor", "--config", tmp_path, *GAMING_PC, code=1)
+
     assert cause in result.stderr
     assert not result.stdout

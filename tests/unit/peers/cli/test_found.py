@@ -1,168 +1,175 @@
-"""`tapestry found` as a person types it: it makes everything that a run needs, or nothing at all."""
+"""`tapestry found` makes everything that a run needs, or nothing at all.
 
-import json
+That is a folder for the run's server, with the signed charter, the initial weights, and the server's keys and passport
+(its proof of admission), and beside that folder the founder's own key.
+"""
+
 import os
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from peers.cli.governing import read_rules
 from peers.models.initial_state import initial_state
 from swarm.charter import files, passport
 from swarm.charter.admission import Admitted, admit
+from swarm.charter.manifest import Charter
 from swarm.charter.signing import run_id, verify_charter
 from swarm.errors import StateError
 from swarm.identity.key import Identity
+from tests.command_line import tapestry
+from tests.unit.peers.cli.invoking import expect_refusal, expect_usage_error, run_for_json
+from tests.unit.peers.cli.sample_model import write_tiny_config
 
-TINY = {
-    "model_type": "llama",
-    "vocab_size": 256,
-    "hidden_size": 8,
-    "intermediate_size": 8,
-    "num_hidden_layers": 1,
-    "num_attention_heads": 1,
-}
+GROUP_AND_OTHER_PERMISSIONS = 0o077
 
 
 @pytest.fixture
 def config(tmp_path: Path) -> Path:
-    (tmp_path / "model.json").write_text(json.dumps(TINY))
-    return tmp_path / "model.json"
+    return write_tiny_config(tmp_path)
 
 
-def _found(folder: Path, *words: object, code: int = 0) -> str:
-    result = CliRunner().invoke(app, ["found", str(folder), "--name", "a run", *map(str, words)])
-    assert result.exit_code == code, result.output
-    if code:
-        assert result.stderr.startswith("tapestry: ")
-        assert result.stderr.count("\n") == 1
-    return result.stderr if code else result.stdout
+def found_argv(folder: Path | str) -> list[object]:
+    return ["found", folder, "--name", "a run"]
+
+
+def read_verified_charter(folder: Path) -> Charter:
+    return verify_charter(files.read(folder / "charter.toml"))
 
 
 def test_one_command_founds_an_open_run(tmp_path: Path, config: Path) -> None:
-    printed = json.loads(_found(tmp_path / "my run", "--config", config, "--open", "--json"))
-    charter = verify_charter(files.read(tmp_path / "my run" / "charter.toml"))
-    assert printed["run_id"] == run_id(charter)
-    assert printed["parameters"] == charter.model.parameters
-    assert printed["next"] == f"tapestry bootstrap --stay --charter '{tmp_path}/my run/charter.toml'"
+    folder = tmp_path / "my run"
+
+    report = run_for_json(*found_argv(folder), "--config", config, "--open")
+
+    charter = read_verified_charter(folder)
+    assert report["run_id"] == run_id(charter)
+    assert report["parameters"] == charter.model.parameters
+    assert report["next"] == f"tapestry bootstrap --stay --charter '{folder}/charter.toml'"
     assert charter.admission.kind == "open"
-    assert (charter.quorum.kind, charter.weights.policy) == ("committee", "tokens")
-    of_node = passport.decode((tmp_path / "my run" / "bootstrap.passport").read_bytes())
-    for now_s in (charter.run.expires - 1, charter.run.expires + 10**8):  # an amendment may extend the run
-        assert isinstance(admit(of_node, charter.genesis.peers[0], charter, run_id(charter), now_s), Admitted)
-    key = Path(printed["identity"])
-    assert Identity.load(key).peer_id in charter.founders.keys
-    assert key.parent == tmp_path, "a founder's key never lies where a node runs"
-    kept = {path.name: path.stat().st_mode & 0o077 for path in (tmp_path / "my run").glob("*.key")} | {
-        "": key.stat().st_mode & 0o077
-    }
-    assert kept == {"bootstrap.key": 0, "opening.key": 0, "": 0}
+    assert charter.quorum.kind == "committee"
+    assert charter.weights.policy == "tokens"
+
+    # The server's passport outlasts the charter, because an amendment may extend the run.
+    server = charter.genesis.peers[0]
+    servers_passport = passport.decode((folder / "bootstrap.passport").read_bytes())
+    for now_s in (charter.run.expires - 1, charter.run.expires + 10**8):
+        assert isinstance(admit(servers_passport, server, charter, run_id(charter), now_s), Admitted)
+
+    # The founder's key is outside the folder that goes to the server, and all keys are private.
+    founders_key = Path(report["identity"])
+    servers_keys = list(folder.glob("*.key"))
+    assert Identity.load(founders_key).peer_id in charter.founders.keys
+    assert founders_key.parent == tmp_path
+    assert {key.name for key in servers_keys} == {"bootstrap.key", "opening.key"}
+    for key in (founders_key, *servers_keys):
+        assert key.stat().st_mode & GROUP_AND_OTHER_PERMISSIONS == 0
 
 
 def test_initial_weights_match_the_charter_with_another_chunk_size(
     tmp_path: Path, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The weights are hashed chunk by chunk, so their digest depends on the chunk size.
     monkeypatch.setattr("peers.founding.presets.usual_chunk_elements", lambda _: 1024)
-    _found(tmp_path / "run", "--config", config)
-    charter = files.read(tmp_path / "run" / "charter.toml").charter
-    made = initial_state(charter.model.config_json, 0, charter.outer, charter.reduce)
-    assert (charter.reduce.chunk_elements, charter.model.state_digest) == (1024, made.state_digest)
+
+    tapestry(*found_argv(tmp_path / "run"), "--config", config)
+
+    charter = read_verified_charter(tmp_path / "run")
+    rebuilt = initial_state(charter.model.config_json, seed=0, outer=charter.outer, reduce=charter.reduce)
+    assert charter.reduce.chunk_elements == 1024
+    assert charter.model.state_digest == rebuilt.state_digest
 
 
 def test_found_uses_the_founders_existing_key(tmp_path: Path, config: Path) -> None:
-    mine = Identity.generate()
-    mine.save(tmp_path / "mine.key")
-    printed = _found(tmp_path / "run", "--config", config, "--identity", tmp_path / "mine.key")
-    charter = verify_charter(files.read(tmp_path / "run" / "charter.toml"))
+    founder = Identity.generate()
+    founder.save(tmp_path / "mine.key")
+
+    output = tapestry(*found_argv(tmp_path / "run"), "--config", config, "--identity", tmp_path / "mine.key")
+
+    charter = read_verified_charter(tmp_path / "run")
     assert charter.admission.kind == "member"
-    assert [member.key for member in charter.members] == [mine.peer_id]
-    assert "the run ends after 90 days, on 20" in printed
-    assert " kB each way a round, under 1 s at " in printed
-    assert printed.splitlines()[-1] == f"tapestry bootstrap --stay --charter {tmp_path}/run/charter.toml"
+    assert [member.key for member in charter.members] == [founder.peer_id]
+    assert "the run ends after 90 days, on 20" in output
+    assert " kB each way a round, under 1 s at " in output
+    assert output.splitlines()[-1] == f"tapestry bootstrap --stay --charter {tmp_path}/run/charter.toml"
     assert sorted(os.listdir(tmp_path)) == ["mine.key", "model.json", "run"]
 
 
-def test_failed_found_leaves_nothing_behind(tmp_path: Path, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    before = sorted(os.listdir(tmp_path))
-    assert "does not exist" in _found(tmp_path / "none" / "run", code=2)
-    assert "exists already" in _found(config, code=2)
-    assert "does not exist" in _found(tmp_path / "run", "--config", tmp_path / "no.json", code=2)
-    assert "does not exist" in _found(tmp_path / "run", "--identity", tmp_path / "no.key", code=2)
+def test_bad_paths_and_a_bad_config_leave_nothing_behind(tmp_path: Path, config: Path) -> None:
+    folder = tmp_path / "run"
     config.write_text("{")
-    assert "is not JSON" in _found(tmp_path / "run", "--config", config, code=1)
-    config.write_text(json.dumps(TINY))
 
-    def refuse(*_: object) -> None:
-        raise StateError("cannot write state 0: No space left on device")
+    assert "does not exist" in expect_usage_error(*found_argv(tmp_path / "none" / "run"))
+    assert "exists already" in expect_usage_error(*found_argv(config))
+    assert "does not exist" in expect_usage_error(*found_argv(folder), "--config", tmp_path / "none.json")
+    assert "does not exist" in expect_usage_error(*found_argv(folder), "--identity", tmp_path / "none.key")
+    assert "is not JSON" in expect_refusal(*found_argv(folder), "--config", config)
+    assert list(tmp_path.iterdir()) == [config]
 
-    monkeypatch.setattr("peers.models.initial_state_file.InitialStateWriter.finish", refuse)
-    assert "No space left" in _found(tmp_path / "run", "--config", config, code=1)
-    assert sorted(os.listdir(tmp_path)) == before
+
+def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_with_full_disk(*_: object) -> None:
+        raise StateError("cannot write the initial weights: No space left on device")
+
+    monkeypatch.setattr("peers.models.initial_state_file.InitialStateWriter.finish", fail_with_full_disk)
+
+    assert "No space left" in expect_refusal(*found_argv(tmp_path / "run"), "--config", config)
+    assert list(tmp_path.iterdir()) == [config]
 
 
 def test_founder_of_an_open_run_amends_the_round_length_and_revokes_a_volunteer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Without a config, the command chooses a model that fits the given GPU, and gives advice.
     monkeypatch.chdir(tmp_path)
-    output = _found(Path("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7, "--contact", "Ada")
+    output = tapestry(*found_argv("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7, "--contact", "Ada")
     assert "keep all votes from strangers" in output
     assert "of memory" in output
     assert "no GPU" in output
     assert "help little" not in output
-    text = Path("run/charter.toml").read_text()
-    Path("new.toml").write_text(text.replace("round_seconds = 7", "round_seconds = 9").replace('"Ada"', '"Bo"'))
+
+    # The founder's signature alone is enough for an amendment and for a revocation.
+    charter_file = Path("run/charter.toml")
+    edited = charter_file.read_text().replace("round_seconds = 7", "round_seconds = 9").replace('"Ada"', '"Bo"')
+    Path("new.toml").write_text(edited)
     volunteer = Identity.generate()
-    ours = "--charter run/charter.toml"
-    key = "--identity run-founder.key"
-    for line in (
-        f"charter amend new a.json {ours} --to new.toml --reason slower",
-        f"charter amend sign a.json {ours} {key}",
-        f"passport revoke r.json {ours} {key} --member {volunteer.peer_id} --reason noise",
-    ):
-        result = CliRunner().invoke(app, line.split())
-        assert result.exit_code == 0, result.output
-    rules = read_rules(Path("run/charter.toml"), [Path("a.json"), Path("r.json")])
-    assert (rules.charter.training.round_seconds, rules.charter.run.contact) == (9, "Bo")
-    assert rules.revoked.withdraws(passport.volunteer(volunteer, rules.charter, "DE", 2, 1, run=rules.run_id))
+    as_founder = ("--charter", charter_file, "--identity", "run-founder.key")
+    tapestry(
+        "charter", "amend", "new", "amendment.json", "--charter", charter_file, "--to", "new.toml", "--reason", "slower"
+    )
+    tapestry("charter", "amend", "sign", "amendment.json", *as_founder)
+    tapestry("passport", "revoke", "revocation.json", *as_founder, "--member", volunteer.peer_id, "--reason", "noise")
 
-
-def test_charter_new_uses_timed_rounds_only_when_asked(tmp_path: Path, config: Path) -> None:
-    ada, bo, peer = (Identity.generate().peer_id for _ in range(3))
-    usual = f"--name x --region eu=DE --founder {ada} --member a={ada} --genesis a={peer} --config {config}"
-
-    def new(name: str, words: str) -> str:
-        return CliRunner().invoke(app, f"charter new {tmp_path / name} {usual} {words}".split()).output
-
-    new("steps", "--quorum committee")
-    new("waits", "--round-seconds 30 --wait")
-    for name, due in (("steps", "steps"), ("waits", "seconds")):
-        charter = files.read(tmp_path / name).charter
-        assert (charter.training.due, charter.training.waits, charter.needs) == (due, True, "0.10")
-    assert "witness" not in new("one", "--round-seconds 30")
-    assert "add a witness" in new("two", f"--round-seconds 30 --member b={bo}")
-    for name, kind in (("one", "committee"), ("two", "majority")):
-        charter = files.read(tmp_path / name).charter
-        assert (charter.quorum.kind, charter.weights.policy, charter.training.round_seconds) == (kind, "tokens", 30)
+    rules = read_rules(charter_file, [Path("amendment.json"), Path("revocation.json")])
+    assert rules.charter.training.round_seconds == 9
+    assert rules.charter.run.contact == "Bo"
+    volunteers_passport = passport.volunteer(volunteer, rules.charter, "DE", expires_s=2, now_s=1, run=rules.run_id)
+    assert rules.revoked.withdraws(volunteers_passport)
 
 
 def test_public_page_texts_are_signed_with_the_charter(tmp_path: Path, config: Path) -> None:
     url = "https://example.org:8443/a/b.git@v1"
-    about = ("--description", "<b>Für\r\nalle</b> [/x]\n", "--contact", "Ada", "--install-from", f"git+{url}")
-    _found(tmp_path / "run", "--config", config, *about)
-    run = verify_charter(files.read(tmp_path / "run/charter.toml")).run
-    assert (run.description, run.contact, run.install_from) == ("<b>Für alle</b> [/x]", "Ada", url)
-    assert run.description in CliRunner().invoke(app, ["charter", "show", str(tmp_path / "run/charter.toml")]).stdout
+    texts = ("--description", "<b>Für\r\nalle</b> [/x]\n", "--contact", "Ada", "--install-from", f"git+{url}")
+
+    tapestry(*found_argv(tmp_path / "run"), "--config", config, *texts)
+
+    run = read_verified_charter(tmp_path / "run").run
+    assert run.description == "<b>Für alle</b> [/x]"
+    assert run.contact == "Ada"
+    assert run.install_from == url
+    assert run.description in tapestry("charter", "show", tmp_path / "run/charter.toml")
 
 
 @pytest.mark.parametrize(
     ("option", "text"),
     [
-        pytest.param("--description", "x" * 1001, id="long"),
-        ("--contact", "a\x1b[2J"),
-        *(("--install-from", url) for url in ("https://a.org/b;ls", "https://me:pw@a.org/b", "http://a.org/b", "b")),
+        pytest.param("--description", "x" * 1001, id="too long"),
+        pytest.param("--contact", "a\x1b[2J", id="terminal escape"),
+        pytest.param("--install-from", "https://a.org/b;ls", id="shell syntax"),
+        pytest.param("--install-from", "https://me:pw@a.org/b", id="password"),
+        pytest.param("--install-from", "http://a.org/b", id="unencrypted"),
+        pytest.param("--install-from", "b", id="no URL"),
     ],
 )
 def test_a_bad_text_for_the_page_is_refused(tmp_path: Path, config: Path, option: str, text: str) -> None:
-    assert option in _found(tmp_path / "run", "--config", config, option, text, code=1)
+    assert option in expect_refusal(*found_argv(tmp_path / "run"), "--config", config, option, text)

@@ -1,53 +1,62 @@
-"""`tapestry invite` as a person types it."""
+"""`tapestry invite` encodes a run's id and its server's addresses as one word, and warns if few can reach those."""
 
 import json
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
+from typer.testing import Result
 
-from peers.cli.app import app
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter, run_id
 from swarm.net.invite import Invite, decode
 from tests.unit.charter import samples
+from tests.unit.peers.cli.invoking import USAGE_ERROR, run_command
 
-HOME, OUTSIDE, HERE = (
-    f"/{host}/tcp/31337/p2p/{samples.PEERS[0].peer_id}" for host in ("ip4/192.168.1.2", "dns4/example.org", "ip6/::1")
-)
+SERVER = samples.PEERS[0].peer_id
+LOOPBACK = f"/ip6/::1/tcp/31337/p2p/{SERVER}"
+LOCAL_NETWORK = f"/ip4/192.168.1.2/tcp/31337/p2p/{SERVER}"
+PUBLIC = f"/dns4/example.org/tcp/31337/p2p/{SERVER}"
 
 
 @pytest.fixture
 def charter(tmp_path: Path) -> Path:
-    files.write(tmp_path / "charter.toml", samples.signed_charter(samples.charter(), *samples.FOUNDERS))
-    return tmp_path / "charter.toml"
+    path = tmp_path / "charter.toml"
+    files.write(path, samples.signed_charter(samples.charter(), *samples.FOUNDERS))
+    return path
 
 
-def _invite(charter: Path, *addresses: str, code: int = 0) -> tuple[str, str]:
-    words = [word for address in addresses for word in ("--address", address)]
-    result = CliRunner().invoke(app, ["invite", "--charter", str(charter), *words, "--json"])
-    assert result.exit_code == code, result.output
-    return result.stdout, result.stderr
+def run_invite(charter: Path, *addresses: str, code: int = 0) -> Result:
+    address_options = [f"--address={address}" for address in addresses]
+    return run_command("invite", "--charter", charter, *address_options, "--json", code=code)
 
 
-def test_invite_contains_the_run_id_and_dialable_addresses(charter: Path) -> None:
-    printed, said = _invite(charter, HERE, HOME, OUTSIDE)
+def test_invite_has_the_run_id_and_the_widest_reaching_address_first(charter: Path) -> None:
+    result = run_invite(charter, LOOPBACK, LOCAL_NETWORK, PUBLIC)
+
+    report = json.loads(result.stdout)
     run = run_id(samples.charter())
-    document = json.loads(printed)
-    assert decode(document["invite"]) == Invite(run, (OUTSIDE, HOME))
-    assert document | {"invite": ""} == {"invite": "", "run_id": run, "addresses": [OUTSIDE, HOME]}
-    assert said == ""
+    assert decode(report.pop("invite")) == Invite(run, (PUBLIC, LOCAL_NETWORK))
+    assert report == {"run_id": run, "addresses": [PUBLIC, LOCAL_NETWORK]}
+    assert result.stderr == ""
 
 
-def test_invite_warns_if_its_addresses_are_local(charter: Path) -> None:
-    assert "machines of other networks cannot join" in _invite(charter, HOME)[1]
-    printed, said = _invite(charter, HERE)
-    assert "only this machine can join" in said
-    assert decode(json.loads(printed)["invite"]).addresses == (HERE,)
+def test_invite_warns_if_its_address_is_in_a_local_network(charter: Path) -> None:
+    assert "machines of other networks cannot join" in run_invite(charter, LOCAL_NETWORK).stderr
 
 
-def test_bad_address_or_charter_is_refused(charter: Path) -> None:
-    assert "does not name the peer" in _invite(charter, "/ip4/192.168.1.2/tcp/31337", code=2)[1]
-    files.write(charter.with_name("unsigned.toml"), SignedCharter(charter=samples.charter()))
-    assert "signature" in _invite(charter.with_name("unsigned.toml"), HOME, code=1)[1]
-    assert "does not exist" in _invite(charter.with_name("none.toml"), HOME, code=2)[1]
+def test_invite_keeps_a_loopback_address_if_it_has_no_other_and_warns(charter: Path) -> None:
+    result = run_invite(charter, LOOPBACK)
+
+    assert "only this machine can join" in result.stderr
+    assert decode(json.loads(result.stdout)["invite"]).addresses == (LOOPBACK,)
+
+
+def test_an_address_without_a_peer_id_is_refused(charter: Path) -> None:
+    assert "does not name the peer" in run_invite(charter, "/ip4/192.168.1.2/tcp/31337", code=USAGE_ERROR).stderr
+
+
+def test_an_unsigned_or_missing_charter_is_refused(tmp_path: Path) -> None:
+    files.write(tmp_path / "unsigned.toml", SignedCharter(charter=samples.charter()))
+
+    assert "signature" in run_invite(tmp_path / "unsigned.toml", LOCAL_NETWORK, code=1).stderr
+    assert "does not exist" in run_invite(tmp_path / "none.toml", LOCAL_NETWORK, code=USAGE_ERROR).stderr

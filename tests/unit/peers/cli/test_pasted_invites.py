@@ -1,4 +1,7 @@
-"""An invite works wherever an address does, also when a mail program has broken it into words."""
+"""An invite works wherever an address does, also when a mail program has broken it into several words.
+
+An *invite* is one long word that encodes a run's id and the addresses of its server.
+"""
 
 import textwrap
 from pathlib import Path
@@ -13,79 +16,104 @@ from swarm.diloco import library
 from swarm.errors import UsageError
 from swarm.net.addresses import parse_listen_address
 from swarm.net.invite import Invite, decode, encode, expand_invites
-from tests.processes.commands import run_in_process
+from tests.command_line import tapestry
 from tests.unit.charter import samples
+from tests.unit.peers.cli.invoking import USAGE_ERROR
 
-RUN = "ab" * 32
+RUN_ID = "ab" * 32
 PEER = samples.PEERS[0].peer_id
 ADDRESSES = (f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}", f"/ip6/::1/tcp/1/p2p/{PEER}")
-INVITE = encode(Invite(RUN, ADDRESSES))
-OTHER = f"/ip4/127.0.0.1/tcp/2/p2p/{PEER}"
+INVITE = encode(Invite(RUN_ID, ADDRESSES))
+OTHER_ADDRESS = f"/ip4/127.0.0.1/tcp/2/p2p/{PEER}"
+PASTED_FORMS = {
+    "two lines": [INVITE[:62], INVITE[62:]],
+    "last letter alone": [INVITE[:-1], INVITE[-1:]],
+    "many lines": textwrap.wrap(INVITE, 10),
+    "brackets, a soft line break and a full stop": [f"<{INVITE[:70]}=", f"{INVITE[70:]}>."],
+    "hyphenated": [f"{INVITE[:70]}-", INVITE[70:]],
+    "with the command": ["tapestry", "join", INVITE],
+    "quoted with the prompt": [f"$ tapestry join {INVITE}"],
+}
 
 
-@pytest.mark.parametrize(
-    "pieces",
-    [
-        [INVITE[:62], INVITE[62:]],
-        [INVITE[:-1], INVITE[-1:]],
-        textwrap.wrap(INVITE, 10),
-        [f"<{INVITE[:70]}=", f"{INVITE[70:]}>."],
-        [f"{INVITE[:70]}-", INVITE[70:]],
-        ["tapestry", "join", INVITE],
-        [f"$ tapestry join {INVITE}"],
-    ],
-)
-def test_split_invite_is_rejoined_and_other_arguments_are_kept(pieces: list[str]) -> None:
-    command, peer, whole, prompt, mark = rejoin_invites(["admit", PEER, *pieces, "Hallo", "?"])
-    assert (command, peer, prompt, mark) == ("admit", PEER, "Hallo", "?")
-    assert decode(whole) == decode(INVITE)
-    option, flag = rejoin_invites([f"--invite={pieces[0]}", *pieces[1:], "--json"])
+@pytest.mark.parametrize("form", PASTED_FORMS)
+def test_split_invite_is_rejoined_and_other_arguments_are_kept(form: str) -> None:
+    argv = rejoin_invites(["admit", PEER, *PASTED_FORMS[form], "Hallo", "?"])
+
+    assert decode(argv.pop(2)) == decode(INVITE)
+    assert argv == ["admit", PEER, "Hallo", "?"]
+
+
+@pytest.mark.parametrize("form", PASTED_FORMS)
+def test_split_invite_is_rejoined_after_an_equals_sign(form: str) -> None:
+    words = PASTED_FORMS[form]
+
+    option, next_option = rejoin_invites([f"--invite={words[0]}", *words[1:], "--json"])
+
     assert decode(option.removeprefix("--invite=")) == decode(INVITE)
-    assert flag == "--json"
+    assert next_option == "--json"
 
 
-def test_other_arguments_are_never_joined() -> None:
-    for words in (["sample", INVITE, "Hallo"], ["export", INVITE, "."], ["a", PEER, PEER, PEER], [""]):
-        assert rejoin_invites(words) == words
+@pytest.mark.parametrize("argv", [["sample", INVITE, "Hallo"], ["export", INVITE, "."], ["a", PEER, PEER, PEER], [""]])
+def test_other_arguments_are_never_joined(argv: list[str]) -> None:
+    assert rejoin_invites(argv) == argv
 
 
-def test_commands_accept_a_split_invite_and_report_a_damaged_one_once() -> None:
-    assert "--hours" in run_in_process("join", INVITE[:62], INVITE[62:], "--hours", "never").stderr
-    assert "parts of an invite" in run_in_process("join", INVITE[:62], INVITE[63:]).stderr
-    for words in (
-        ["watch"],
-        ["dashboard"],
-        ["doctor", "--join"],
-        ["peer", "--join"],
-        ["run", "recover", "--identity=k"],
-    ):
-        refused = run_in_process(*words, INVITE[:-3])
-        assert refused.returncode == 2
-        assert "the invite is cut" in refused.stderr
-        assert INVITE[:20] not in refused.stderr
-    for wrong in (INVITE, f"/{INVITE}"):
-        with pytest.raises(UsageError) as raised:
-            parse_listen_address(wrong)
-        assert str(raised.value).count(INVITE) == 1
+def test_join_accepts_a_split_invite_unless_a_letter_is_missing() -> None:
+    # A complaint about the next option shows that the invite has passed.
+    assert "--hours" in tapestry("join", INVITE[:62], INVITE[62:], "--hours", "never", code=USAGE_ERROR)
+    assert "parts of an invite" in tapestry("join", INVITE[:62], INVITE[63:], code=USAGE_ERROR)
 
 
-def test_an_invite_gives_its_addresses_and_pins_its_run() -> None:
-    options = PeerOptions(join=[OTHER, INVITE])
-    assert options.addresses == (OTHER, *ADDRESSES)
+@pytest.mark.parametrize("command", ["watch", "dashboard", "doctor --join", "peer --join", "run recover --identity=k"])
+def test_a_truncated_invite_is_reported_without_repeating_it(command: str) -> None:
+    refusal = tapestry(*command.split(), INVITE[:-3], code=USAGE_ERROR)
+
+    assert "the invite is cut" in refusal
+    assert INVITE[:20] not in refusal
+
+
+@pytest.mark.parametrize("text", [INVITE, f"/{INVITE}"], ids=["alone", "after a slash"])
+def test_an_invite_in_place_of_a_listening_address_is_quoted_once(text: str) -> None:
+    with pytest.raises(UsageError) as refusal:
+        parse_listen_address(text)
+
+    assert str(refusal.value).count(INVITE) == 1
+
+
+def test_an_invite_gives_a_peer_its_addresses_and_its_run() -> None:
+    options = PeerOptions(join=[OTHER_ADDRESS, INVITE])
+
+    assert options.addresses == (OTHER_ADDRESS, *ADDRESSES)
     assert options.invited == decode(INVITE)
-    assert PeerOptions(join=[OTHER]).invited is None
+    assert PeerOptions(join=[OTHER_ADDRESS]).invited is None
+
+
+def test_an_invite_gives_tapestry_watch_its_addresses_and_its_run() -> None:
     source = Source(INVITE, None, run_id=None, passport=None, identity=None)
-    assert (tuple(map(str, source._joins)), source._run_id) == (ADDRESSES, RUN)
-    with pytest.raises(UsageError, match=f"leads to run {RUN}, not to run cd"):
-        expand_invites([encode(Invite("cd" * 32, ADDRESSES)), INVITE])
+
+    assert tuple(str(address) for address in source._joins) == ADDRESSES
+    assert source._run_id == RUN_ID
 
 
-@pytest.mark.parametrize("bootstrap", [INVITE, [INVITE]])
+def test_invites_to_two_runs_are_refused() -> None:
+    other_runs_invite = encode(Invite("cd" * 32, ADDRESSES))
+
+    with pytest.raises(UsageError, match=f"leads to run {RUN_ID}, not to run cd"):
+        expand_invites([other_runs_invite, INVITE])
+
+
+@pytest.mark.parametrize("bootstrap", [INVITE, [INVITE]], ids=["string", "list"])
 def test_a_training_loop_joins_by_an_invite(
     bootstrap: str | list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(library, "NodeProcess", start := Mock(side_effect=InterruptedError))
+    # Stop where the node would start, and look at its configuration.
+    start_node = Mock(side_effect=InterruptedError)
+    monkeypatch.setattr(library, "NodeProcess", start_node)
+
     with pytest.raises(InterruptedError):
         library.join(bootstrap=bootstrap, state=tmp_path)
-    (config,) = start.call_args.args
-    assert (config.join, config.run_id) == (ADDRESSES, RUN)
+
+    (config,) = start_node.call_args.args
+    assert config.join == ADDRESSES
+    assert config.run_id == RUN_ID

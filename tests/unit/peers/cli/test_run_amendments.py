@@ -1,10 +1,15 @@
-"""The amendments that `tapestry run set` and `run finish` make, and what they refuse before connecting to a run."""
+"""The amendments that `tapestry run set` and `run finish` make, and what they refuse before connecting to a run.
+
+An *amendment* is a signed document that changes a run's charter. It takes effect in the round whose commit record
+carries it. The `Rules` are the charter with all amendments so far. Finishing a run sets `final_rounds`, over which the
+learning rate decays.
+"""
 
 import asyncio
-from dataclasses import replace as with_fields
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -17,94 +22,137 @@ from swarm.charter.manifest import MIN_SHARE
 from swarm.net.invite import Invite, encode
 from swarm.node.discovery.charters import apply_documents
 from swarm.storage.memory_store import MemoryStore
+from tests.command_line import tapestry
 from tests.governing import change_charter, make_amendment
-from tests.processes.commands import run_in_process
 from tests.simulation import MEMBER_KEYS, make_charter, with_timed_rounds
+from tests.unit.peers.cli.invoking import USAGE_ERROR
 
 CHARTER = with_timed_rounds(make_charter(1))
-GENESIS = Rules.genesis(CHARTER)
-FOUNDER = MEMBER_KEYS[:1]
+FIRST_RULES = Rules.genesis(CHARTER)
+FOUNDERS = MEMBER_KEYS[:1]
+INVITE = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{FOUNDERS[0].peer_id}",)))
 
 
-@pytest.mark.parametrize(("bound", "rate", "wanted"), [(10.0, 0.004, 10.0), (0.05, 0.004, 0.1), (0.05, 0.001, 0.05)])
-def test_only_a_tight_norm_bound_rises_with_the_rate(bound: float, rate: float, wanted: float) -> None:
-    assert (
-        amend_charter(change_charter(CHARTER, reduce={"max_rms": bound}), SetOptions(inner_lr=rate)).reduce.max_rms
-        == wanted
+@pytest.mark.parametrize(
+    ("limit", "new_rate", "new_limit"),
+    [
+        pytest.param(10.0, 0.004, 10.0, id="a loose limit stays"),
+        pytest.param(0.05, 0.004, 0.1, id="a tight limit doubles with the rate"),
+        pytest.param(0.05, 0.001, 0.05, id="no limit falls"),
+    ],
+)
+def test_only_a_tight_limit_on_updates_rises_with_the_rate(limit: float, new_rate: float, new_limit: float) -> None:
+    charter = change_charter(CHARTER, reduce={"max_rms": limit}, training={"inner_lr": 0.002})
+
+    amended = amend_charter(charter, SetOptions(inner_lr=new_rate))
+
+    assert amended.reduce.max_rms == new_limit
+
+
+def learning_rate_in(round_number: int, rules: Rules) -> float:
+    """Return the rate that a trainer gives its optimizer in a round."""
+    optimizer: Any = SimpleNamespace(
+        param_groups=[{}],
+        inner_lr=rules.charter.training.inner_lr,
+        lr_decay=rules.lr_decay,
+        round=round_number,
+        tokens_of_run=10**6,
     )
+    set_rate(optimizer, CHARTER.training)
+    return optimizer.param_groups[0]["lr"]
 
 
 def test_learning_rate_decays_from_the_finish_record_to_the_last_round() -> None:
-    document = make_amendment(GENESIS, FOUNDER, run={"final_rounds": 5}, training={"inner_lr": 0.01})
-    rules = epochs.apply_record_documents(GENESIS, [document], 20)
-    later = epochs.apply_record_documents(rules, [make_amendment(rules, FOUNDER, lr_decay={"tokens": 10**9})], 22)
-    assert rules.last_round == later.last_round == 24
+    finish = make_amendment(FIRST_RULES, FOUNDERS, run={"final_rounds": 5}, training={"inner_lr": 0.01})
 
-    def rate(round_number: int) -> float:
-        fields = {"inner_lr": 0.01, "lr_decay": rules.lr_decay, "round": round_number, "tokens_of_run": 10**6}
-        optimizer = SimpleNamespace(param_groups=[{}], **fields)
-        set_rate(cast(Any, optimizer), CHARTER.training)
-        return optimizer.param_groups[0]["lr"]
+    rules = epochs.apply_record_documents(FIRST_RULES, [finish], round_number=20)
 
-    assert [rate(number) for number in (20, 22, 24)] == pytest.approx([0.01, 0.005, 0.01 * MIN_SHARE])
-    assert with_fields(rules, finish_from=0).last_round == 0, "an amendment that no record has carried sets no round"
+    assert rules.last_round == 24
+    assert learning_rate_in(20, rules) == pytest.approx(0.01)
+    assert learning_rate_in(22, rules) == pytest.approx(0.005)
+    assert learning_rate_in(24, rules) == pytest.approx(0.01 * MIN_SHARE)
+
+
+def test_only_the_record_that_carries_the_finish_sets_the_last_round() -> None:
+    finish = make_amendment(FIRST_RULES, FOUNDERS, run={"final_rounds": 5})
+    rules = epochs.apply_record_documents(FIRST_RULES, [finish], round_number=20)
+    other_change = make_amendment(rules, FOUNDERS, lr_decay={"tokens": 10**9})
+
+    amended_again = epochs.apply_record_documents(rules, [other_change], round_number=22)
+    not_in_a_record_yet = replace(rules, finish_from=0)
+
+    assert amended_again.last_round == 24
+    assert not_in_a_record_yet.last_round == 0
 
 
 def test_cancelling_and_reissuing_a_finish_starts_a_new_decay() -> None:
-    rules = epochs.apply_record_documents(GENESIS, [make_amendment(GENESIS, FOUNDER, run={"final_rounds": 500})], 8)
-    off = make_amendment(rules, FOUNDER, run={"final_rounds": 0})
-    again = make_amendment(epochs.apply_document(rules, off), FOUNDER, run={"final_rounds": 5})
-    assert epochs.apply_record_documents(rules, [off, again], 13).last_round == 17
+    slow_finish = make_amendment(FIRST_RULES, FOUNDERS, run={"final_rounds": 500})
+    rules = epochs.apply_record_documents(FIRST_RULES, [slow_finish], round_number=8)
+    cancellation = make_amendment(rules, FOUNDERS, run={"final_rounds": 0})
+    quick_finish = make_amendment(epochs.apply_document(rules, cancellation), FOUNDERS, run={"final_rounds": 5})
+
+    rules = epochs.apply_record_documents(rules, [cancellation, quick_finish], round_number=13)
+
+    assert rules.last_round == 17  # the five rounds from 13 on
 
 
 def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() -> None:
-    loser, winner = sorted(
-        (make_amendment(GENESIS, FOUNDER, training={"inner_lr": rate}) for rate in (0.1, 0.2)), key=epochs.digest_of
-    )
-    longer = make_amendment(epochs.apply_document(GENESIS, winner), FOUNDER, run={"expires": CHARTER.run.expires + 1})
+    # Two amendments compete. The run has adopted the one with the higher digest, and has built on it since.
+    rivals = [make_amendment(FIRST_RULES, FOUNDERS, training={"inner_lr": rate}) for rate in (0.1, 0.2)]
+    loser, winner = sorted(rivals, key=epochs.digest_of)
+    new_expiry = CHARTER.run.expires + 1
+    extension = make_amendment(epochs.apply_document(FIRST_RULES, winner), FOUNDERS, run={"expires": new_expiry})
     store = MemoryStore()
     asyncio.run(store.save_document("loser", loser))
-    assert (
-        asyncio.run(apply_documents(Run(CHARTER), [winner, longer], store)).charter.run.expires
-        == CHARTER.run.expires + 1
-    )
+
+    run = asyncio.run(apply_documents(Run(CHARTER), [winner, extension], store))
+
+    assert run.charter.run.expires == new_expiry
     assert loser not in store.load_documents()
 
 
 @pytest.mark.parametrize(
-    ("words", "cause"),
+    ("command", "options", "cause"),
     [
-        (["set"], "say what to change"),
-        (["set", "--inner-lr", "nan"], "--inner-lr"),
-        (["set", "--inner-lr", "0"], "above 0"),
-        (["set", "--tokens", "many"], "no count"),
-        (["set", "--corpus", "nowhere"], "nowhere"),
-        (["set", "--corpus", "one", "--corpus", "two"], "give one --corpus"),
-        (["set", "--inner-lr", "0,0001"], "with a point"),
-        (["rollback", "--round", "4,210"], "digits alone"),
-        (["finish", "--now", "--rounds", "3"], "only one of"),
-        (["sign", "nowhere"], "does not exist"),
+        ("set", "", "say what to change"),
+        ("set", "--inner-lr nan", "--inner-lr"),
+        ("set", "--inner-lr 0", "above 0"),
+        ("set", "--tokens many", "no count"),
+        ("set", "--corpus nowhere", "nowhere"),
+        ("set", "--corpus one --corpus two", "give one --corpus"),
+        ("set", "--inner-lr 0,0001", "with a point"),
+        ("rollback", "--round 4,210", "digits alone"),
+        ("finish", "--now --rounds 3", "only one of"),
+        ("sign", "nowhere", "does not exist"),
     ],
 )
-def test_bad_options_are_refused_before_connecting(words: list[str], cause: str, tmp_path: Path) -> None:
-    ended = run_in_process("run", words[0], "INVITE", "--identity", tmp_path / "key", *words[1:])
-    assert ended.returncode == 2
-    assert cause in ended.stderr
+def test_bad_options_are_refused_before_connecting(command: str, options: str, cause: str, tmp_path: Path) -> None:
+    refusal = tapestry("run", command, "INVITE", "--identity", tmp_path / "key", *options.split(), code=USAGE_ERROR)
+
+    assert cause in refusal
 
 
-def test_wrong_files_are_named_with_the_right_remedy(tmp_path: Path) -> None:
-    invite = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{FOUNDER[0].peer_id}",)))
-    missing = run_in_process("run", "finish", "tapestry", "join", invite, "--identity", tmp_path / "key")
-    assert missing.returncode == 2
-    assert "RUN-founder.key" in missing.stderr
-    (other := tmp_path / "charter.toml").write_text("[run]")
-    assert "give the key file" in run_in_process("run", "finish", invite, "--identity", other).stderr
-    refused = run_in_process("run", "sign", invite, other, "--identity", other)
-    assert refused.returncode == 1
-    assert f"{other}: " in refused.stderr
-    assert "attachment" in refused.stderr
+def test_a_missing_key_is_refused_with_the_usual_name_of_the_founders(tmp_path: Path) -> None:
+    pasted_line = ("tapestry", "join", INVITE)
+
+    refusal = tapestry("run", "finish", *pasted_line, "--identity", tmp_path / "key", code=USAGE_ERROR)
+
+    assert "RUN-founder.key" in refusal
+
+
+def test_a_charter_in_place_of_a_key_or_a_proposal_is_refused_with_the_remedy(tmp_path: Path) -> None:
+    charter = tmp_path / "charter.toml"
+    charter.write_text("[run]")
+
+    as_key = tapestry("run", "finish", INVITE, "--identity", charter, code=1)
+    as_proposal = tapestry("run", "sign", INVITE, charter, "--identity", charter, code=1)
+
+    assert "give the key file" in as_key
+    assert f"{charter}: " in as_proposal
+    assert "attachment" in as_proposal
 
 
 def test_spaces_around_the_lines_of_a_proposal_do_not_matter() -> None:
-    line = make_amendment(GENESIS, FOUNDER, training={"inner_lr": 0.01})
+    line = make_amendment(FIRST_RULES, FOUNDERS, training={"inner_lr": 0.01})
+
     assert proposal.decode(b" \n  " + line.rstrip() + b" \n\t\n") == proposal.decode(line)

@@ -1,22 +1,21 @@
-"""`tapestry service` and `status` with stand-ins for the service managers. `make lab NAME=service` has real systemd."""
+"""`tapestry service` installs a peer that trains in the background, and `tapestry status` reports on it.
 
-import json
+The service is a unit of systemd on Linux, and an agent of launchd on macOS. Here their programs are stand-ins that only
+log their calls. `make lab NAME=service` tests with the real systemd.
+"""
+
 import os
 import platform
 import plistlib
-import shlex
 import shutil
 import subprocess
-from collections.abc import Callable
-from functools import partial
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
+from unittest.mock import Mock
 
 import pytest
-from typer.testing import CliRunner
 
 from peers.cli import peer, service
-from peers.cli.app import app
 from peers.running import pausing, state_folders
 from peers.running.options import PeerOptions
 from peers.running.schedule import Schedule
@@ -26,58 +25,92 @@ from swarm import events
 from swarm.errors import NetworkError
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
+from tests.command_line import tapestry
 from tests.mock_bus import MockBus
+from tests.unit.peers.cli.invoking import USAGE_ERROR, run_command, run_for_json
 
+RUN_ID = "a" * 64
 ADDRESS = f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.generate().peer_id}"
-INVITE, OTHER = (encode(Invite(digit * 64, (ADDRESS,))) for digit in "ab")
-ANALYZE = shutil.which("systemd-analyze")
-folder: Callable[[], Path] = partial(state_folders.state_folder_for, "a" * 64)
+INVITE = encode(Invite(RUN_ID, (ADDRESS,)))
+OTHER_RUNS_INVITE = encode(Invite("b" * 64, (ADDRESS,)))
+SYSTEMD_ANALYZE = shutil.which("systemd-analyze")
+LINUX_KERNEL = "6.1.0-amd64"
+WSL_KERNEL = "6.6.87.2-microsoft-standard-WSL2"
+CALL_LOG = Path("calls")
+STAND_IN_MANAGER = f"""#!/bin/sh
+echo "$@" >> {CALL_LOG}
+# When asked to print the peer's agent, answer as launchctl does for one that is not loaded.
+case "$*" in print*peer) exit 113; esac
+"""
 
 
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("HOME", "PATH"):
-        monkeypatch.setenv(name, str(tmp_path))
-    for name in ("STATE", "CONFIG", "CACHE"):
-        monkeypatch.delenv(f"XDG_{name}_HOME", raising=False)
+    """Work in an empty home directory, with only the stand-ins on the PATH, and without contacting any run."""
     monkeypatch.chdir(tmp_path)
-    for name in ("systemctl", "loginctl", "launchctl"):
-        Path(name).write_text('#!/bin/sh\necho "$@" >> calls\ncase "$*" in print*peer) exit 113; esac\n')
-        Path(name).chmod(0o755)
-    monkeypatch.setattr("peers.running.run.ask_to_take_part", lambda given, _: state_folders.lock(given.folder).close())
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    for program in ("systemctl", "loginctl", "launchctl"):
+        Path(program).write_text(STAND_IN_MANAGER)
+        Path(program).chmod(0o755)
+
+    def only_create_state_folder(options: PeerOptions, _screen: object) -> None:
+        state_folders.lock(options.folder).close()
+
+    monkeypatch.setattr("peers.running.run.ask_to_take_part", only_create_state_folder)
 
 
-def typed(*words: str, code: int = 0, answer: str = "") -> str:
-    result = CliRunner().invoke(app, words, input=answer)
-    assert result.exit_code == code, (result.output, result.exception)
-    return result.stderr if code else result.stdout
+@pytest.fixture
+def macos(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "local_service_manager", Launchd)
 
 
-def refuse(*_: object, **__: object) -> NoReturn:
+def default_state_folder() -> Path:
+    return state_folders.state_folder_for(RUN_ID)
+
+
+def read_launchd_agent() -> dict[str, Any]:
+    return plistlib.loads(Launchd().file.read_bytes())
+
+
+def fail_to_connect(*_: object, **__: object) -> NoReturn:
     raise NetworkError("nobody answers")
 
 
+@pytest.mark.usefixtures("macos")
 def test_launchd_agent_starts_the_peer_with_the_typed_options(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "local_service_manager", Launchd)
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
-    monkeypatch.setenv("HF_TOKEN", "secret")
-    typed("service", "install", f"{INVITE[:70]}\n{INVITE[70:]}", *shlex.split("--hours 22-7 --anyway --state '<a> b'"))
-    agent = plistlib.loads(Launchd().file.read_bytes())
-    state = Path("<a> b").absolute()
-    started = []
-    assert agent["EnvironmentVariables"]["CUDA_VISIBLE_DEVICES"] == "1"
-    assert "secret" not in str(agent)
-    monkeypatch.setattr(peer, "take_part", lambda options, *_, **__: started.append(options) or Totals(state))
-    typed(*agent["ProgramArguments"][4:], code=START_AGAIN)
-    assert started == [PeerOptions(join=[INVITE], hours="22-7", anyway=True, state=state, yes=True)]
-    assert f"kept: {state}" in typed("service", "remove", "--delete"), "the user has chosen that folder"
+    state = Path("<a> b")  # XML must escape this name
+    take_part = Mock(return_value=Totals(state.absolute()))
+    monkeypatch.setattr(peer, "take_part", take_part)
+    invite_in_two_lines = f"{INVITE[:70]}\n{INVITE[70:]}"
+    tapestry("service", "install", invite_in_two_lines, "--hours", "22-7", "--anyway", "--state", state)
+
+    # Run the agent's command line, whose first four words start Python on `peers`.
+    tapestry(*read_launchd_agent()["ProgramArguments"][4:], code=START_AGAIN)
+
+    take_part.assert_called_once()
+    options = take_part.call_args.args[0]
+    assert options == PeerOptions(join=[INVITE], hours="22-7", anyway=True, state=state.absolute(), yes=True)
+
+
+@pytest.mark.usefixtures("macos")
+def test_remove_unloads_the_launchd_agent_but_keeps_a_folder_that_the_user_chose() -> None:
+    state = Path("<a> b")
+    tapestry("service", "install", INVITE, "--state", state)
+
+    output = tapestry("service", "remove", "--delete")
+
+    assert f"kept: {state.absolute()}" in output
     assert not Launchd().file.exists()
-    assert f"bootout gui/{os.getuid()}/tapestry.peer" in Path("calls").read_text()
+    assert f"bootout gui/{os.getuid()}/tapestry.peer" in CALL_LOG.read_text()
 
 
+@pytest.mark.usefixtures("macos")
 def test_the_service_inherits_the_settings_but_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "local_service_manager", Launchd)
     settings = {
+        "CUDA_VISIBLE_DEVICES": "1",
         "CUDA_DEVICE_ORDER": "PCI_BUS_ID",
         "NCCL_P2P_DISABLE": "1",
         "PYTORCH_ALLOC_CONF": "expandable_segments:True",
@@ -96,99 +129,153 @@ def test_the_service_inherits_the_settings_but_no_secret(monkeypatch: pytest.Mon
     for name, value in {**settings, **secrets, "HF_HOME": "models"}.items():
         monkeypatch.setenv(name, value)
 
-    text = typed("service", "install", INVITE)
+    output = tapestry("service", "install", INVITE)
 
-    agent = plistlib.loads(Launchd().file.read_bytes())
+    agent = read_launchd_agent()
     assert agent["EnvironmentVariables"].items() >= settings.items()
     assert agent["EnvironmentVariables"]["HF_HOME"] == str(Path("models").absolute())
-    assert "s3cret" not in str(agent) + text
-    assert "does not get HF_TOKEN" in text
-    assert "AWS" not in text
+    assert "s3cret" not in str(agent)
+    assert "s3cret" not in output
+    assert "does not get HF_TOKEN" in output
+    assert "AWS" not in output
     assert Launchd().file.stat().st_mode & 0o777 == 0o600, "a proxy's address may hold a password"
     assert agent["ProcessType"] == "Interactive"
 
 
 def test_install_says_when_a_desktop_will_fall_asleep(short_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(platform, "release", lambda: "6.1.0-amd64")
-    with MockBus(short_folder) as mock:
-        monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", mock.environment["DBUS_SYSTEM_BUS_ADDRESS"])
-        assert "sleep" not in typed("service", "install", INVITE, "--hours", "22-7"), "this is a server"
-        mock.show_desktop()
-        text = " ".join(typed("service", "install", INVITE, "--hours", "22-7").split())
-    assert "does not wake up for --hours" in text
-    assert "lock the screen instead of logging out" in text
+    monkeypatch.setattr(platform, "release", lambda: LINUX_KERNEL)
+
+    with MockBus(short_folder) as bus:
+        monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", bus.environment["DBUS_SYSTEM_BUS_ADDRESS"])
+        on_server = tapestry("service", "install", INVITE, "--hours", "22-7")
+        bus.show_desktop()
+        on_desktop = " ".join(tapestry("service", "install", INVITE, "--hours", "22-7").split())
+
+    assert "sleep" not in on_server
+    assert "does not wake up for --hours" in on_desktop
+    assert "lock the screen instead of logging out" in on_desktop
 
 
 def test_systemd_unit_escapes_special_characters_in_paths() -> None:
-    typed("service", "install", INVITE, "--state", odd := 'ä 5%h $HOME "x"\\')
-    assert Systemd().state() == Path(odd).absolute()
+    odd_name = 'ä 5%h $HOME "x"\\'
+
+    tapestry("service", "install", INVITE, "--state", odd_name)
+
+    assert Systemd().state() == Path(odd_name).absolute()
     assert r'ä 5%%h $$HOME \"x\"\\"' in Systemd().file.read_text()
-    if ANALYZE:
-        done = subprocess.run([ANALYZE, "verify", Systemd().file], capture_output=True, text=True, check=False)
-        assert (done.returncode, done.stderr) == (0, "")
-    assert "control characters" in typed("service", "install", INVITE, "--state", "a\nb", code=2)
+    if SYSTEMD_ANALYZE:
+        process = subprocess.run(
+            [SYSTEMD_ANALYZE, "verify", Systemd().file], capture_output=True, text=True, check=False
+        )
+        assert process.stderr == ""
+        assert process.returncode == 0
+
+
+def test_a_path_with_a_line_end_is_refused() -> None:
+    assert "control characters" in tapestry("service", "install", INVITE, "--state", "a\nb", code=USAGE_ERROR)
 
 
 def test_a_refused_install_leaves_the_service_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    typed("service", "install", INVITE)
+    tapestry("service", "install", INVITE)
     unit = Systemd().file.read_text()
-    assert "`tapestry service remove` first" in typed("service", "install", OTHER, code=1)
-    monkeypatch.setattr("peers.running.run.ask_to_take_part", refuse)
-    typed("service", "install", INVITE, "--hours", "1-2", code=1)
-    assert [line.split()[1] for line in Path("calls").read_text().splitlines()[-2:]] == ["stop", "enable"]
+
+    assert "`tapestry service remove` first" in tapestry("service", "install", OTHER_RUNS_INVITE, code=1)
+    monkeypatch.setattr("peers.running.run.ask_to_take_part", fail_to_connect)
+    tapestry("service", "install", INVITE, "--hours", "1-2", code=1)
+
+    # The service was stopped for the attempt, and then started again.
+    last_calls = CALL_LOG.read_text().splitlines()[-2:]
+    assert [call.split()[1] for call in last_calls] == ["stop", "enable"]
     assert Systemd().file.read_text() == unit
 
 
-@pytest.mark.parametrize("kernel", ["6.1.0-amd64", "6.6.87.2-microsoft-standard-WSL2"])
-def test_each_missing_part_has_a_remedy(kernel: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("kernel", [LINUX_KERNEL, WSL_KERNEL])
+def test_each_missing_part_of_systemd_has_a_remedy(kernel: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(platform, "release", lambda: kernel)
+    is_wsl = kernel == WSL_KERNEL
+
     Path("loginctl").unlink()
-    text = typed("service", "install", INVITE)
-    assert "sudo loginctl enable-linger" in text
-    assert ("instanceIdleTimeout=-1" in text) == ("WSL" in kernel)
+    output = tapestry("service", "install", INVITE)
+    assert "sudo loginctl enable-linger" in output
+    assert ("instanceIdleTimeout=-1" in output) == is_wsl
+
     Path("systemctl").unlink()
-    text = typed("service", "install", INVITE, code=1)
-    assert "nohup tapestry join" in text
-    assert ("wsl.conf" in text) == ("WSL" in kernel)
+    refusal = tapestry("service", "install", INVITE, code=1)
+    assert "nohup tapestry join" in refusal
+    assert ("wsl.conf" in refusal) == is_wsl
 
 
-@pytest.mark.parametrize(("is_terminal", "answer", "stays"), [(True, "y", False), (True, "", True), (False, "y", True)])
-def test_remove_offers_to_delete(is_terminal: bool, answer: str, stays: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.cli.corpus.source.has_terminal", lambda: is_terminal)
-    typed("service", "install", INVITE)
-    (cache := Path(".cache/tapestry")).mkdir(parents=True)
-    typed("service", "remove", answer=answer + "\n")
-    assert folder().exists() == cache.exists() == stays
-    assert "no service" in typed("service", "remove", code=1)
+@pytest.mark.parametrize(
+    ("has_terminal", "answer", "is_kept"),
+    [
+        pytest.param(True, "y\n", False, id="yes deletes"),
+        pytest.param(True, "\n", True, id="the default keeps"),
+        pytest.param(False, "y\n", True, id="no question without a terminal"),
+    ],
+)
+def test_remove_offers_to_delete(
+    has_terminal: bool, answer: str, is_kept: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peers.cli.corpus.source.has_terminal", lambda: has_terminal)
+    tapestry("service", "install", INVITE)
+    cache = Path(".cache/tapestry")
+    cache.mkdir(parents=True)
+
+    run_command("service", "remove", stdin=answer)
+
+    assert default_state_folder().exists() == is_kept
+    assert cache.exists() == is_kept
+    assert "no service" in tapestry("service", "remove", code=1)
 
 
 def test_refused_peer_backs_off_and_a_finished_one_stays_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    typed("service", "install", INVITE)
-    waits: list[float] = []
-    monkeypatch.setattr(service, "pause_s", waits.append)
+    tapestry("service", "install", INVITE)
+    pauses_s: list[float] = []
+    monkeypatch.setattr(service, "pause_s", pauses_s.append)
     monkeypatch.setattr(service.signal, "signal", lambda *_: None)
-    monkeypatch.setattr(peer, "take_part", refuse)
+
+    # `service run` is what the manager starts, and starts again ten seconds after each failure.
+    monkeypatch.setattr(peer, "take_part", fail_to_connect)
     for _ in range(9):
-        typed("service", "run", INVITE, code=1)
-    assert waits == [0, 10, 30, 70, 150, 310, 630, 1270, 1270]
-    assert "(service): tries again within 1280 s: nobody answers" in typed("status")
-    totals = Totals(folder())
+        tapestry("service", "run", INVITE, code=1)
+    assert [pause_s + 10 for pause_s in pauses_s] == [10, 20, 40, 80, 160, 320, 640, 1280, 1280]
+    assert "(service): tries again within 1280 s: nobody answers" in tapestry("status")
+
+    # After its last round the peer exits with 0, which the manager takes as the end.
+    totals = Totals(default_state_folder())
     totals.fields["rounds_committed"] = 5
-    monkeypatch.setattr(peer, "take_part", lambda *_, **__: totals)
-    typed("service", "run", INVITE, "--max-rounds", "5")
-    assert "last round is over" in typed("status")
+    monkeypatch.setattr(peer, "take_part", Mock(return_value=totals))
+    tapestry("service", "run", INVITE, "--max-rounds", "5", code=0)
+    assert "last round is over" in tapestry("status")
+
+
+def test_status_lists_no_peer_on_a_new_machine() -> None:
+    assert run_for_json("status") == {"peers": []}
+
+
+def test_status_refuses_a_folder_that_is_no_peers() -> None:
+    assert "no peer's state folder" in tapestry("status", "--state", ".", code=USAGE_ERROR)
 
 
 def test_status_works_for_a_peer_that_is_not_a_service() -> None:
-    assert json.loads(typed("status", "--json")) == {"peers": []}
-    with state_folders.lock(state := folder()):
+    state = default_state_folder()
+
+    with state_folders.lock(state):  # as a running peer holds it
+        # The status comes from the last intact event, whose control characters are replaced.
         (state / "given.json").write_text('{"rounds": 3, "tokens": 4000, "bytes": 5000000}')
-        line = events.encode_line(0, events.Note(text="waits for \x1b[2J[b]text", holds_up="files"))
-        (state / "events.jsonl").write_bytes(b"\xff\n" + line + line[:30])
-        assert "waits for ?[2J[b]text\n  given so far: 3 rounds counted, 4,000 tokens, 5.0 MB sent" in typed("status")
+        event = events.encode_line(0, events.Note(text="waits for \x1b[2J[b]text", holds_up="files"))
+        half_written_event = event[:30]
+        (state / "events.jsonl").write_bytes(b"\xff\n" + event + half_written_event)
+        assert "waits for ?[2J[b]text\n  given so far: 3 rounds counted, 4,000 tokens, 5.0 MB sent" in tapestry(
+            "status"
+        )
+
+        # Pause the peer, and run its schedule just until that reports the pause.
         pausing.pause(state)
-        schedule = Schedule(state, None, lambda _: schedule.stop(), "tapestry resume")
-        schedule.run(None, refuse)
-        assert "paused: this machine is free" in typed("status")
-    assert json.loads(typed("status", "--json"))["peers"][0]["doing"] == "not running"
-    assert "no peer's state folder" in typed("status", "--state", ".", code=2)
+        show_idle = Mock()
+        schedule = Schedule(state, hours=None, show_idle=show_idle, resume_command="tapestry resume")
+        show_idle.side_effect = lambda _reason: schedule.stop()
+        schedule.run(first=None, new_peer=fail_to_connect)
+        assert "paused: this machine is free" in tapestry("status")
+
+    assert run_for_json("status")["peers"][0]["doing"] == "not running"

@@ -1,8 +1,10 @@
-"""Command lines are understood as people mean them, whatever shell or daemon starts the command."""
+"""`tapestry` copes with the ways in which shells and daemons start it, and ends without needless delay."""
 
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,44 +12,73 @@ from peers.cli.output import _expand_home
 from peers.models.model import build
 from swarm.errors import ModelError
 
+STDERR_DESCRIPTOR = 2
+OPEN_FILE_AND_PRINT_SCRIPT = """
+import sys
+from peers.cli import open_standard_streams
 
-def test_tilde_is_expanded_after_an_equals_sign(monkeypatch: pytest.MonkeyPatch) -> None:
+open_standard_streams()
+with open(sys.argv[1], "w") as file:
+    print("lost")
+    print("lost", file=sys.stderr)
+    file.write(str(file.fileno()))
+"""
+COUNT_FROZEN_OBJECTS_SCRIPT = """
+import atexit, gc, sys
+from peers.cli import main
+
+atexit.register(lambda: print(gc.get_freeze_count(), file=sys.stderr))
+{setup}
+main()
+"""
+"""Runs `tapestry`, and prints at exit how many objects are frozen, and so exempt from the last garbage collection."""
+
+
+@pytest.mark.parametrize(
+    ("argument", "expanded"), [("--state=~/x", "--state=/home/somebody/x"), ("~/x", "/home/somebody/x")]
+)
+def test_tilde_is_expanded_also_after_an_equals_sign(
+    argument: str, expanded: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HOME", "/home/somebody")
-    assert _expand_home("--state=~/x") == "--state=/home/somebody/x"
-    assert _expand_home("~/x") == "/home/somebody/x"
-    for word in ("--state=x~/y", "~x", "--name=a=~/b", "--json", "a=~/b"):
-        assert _expand_home(word) == word
+
+    assert _expand_home(argument) == expanded
+
+
+@pytest.mark.parametrize("argument", ["--state=x~/y", "~x", "--name=a=~/b", "--json", "a=~/b"])
+def test_tilde_elsewhere_is_kept(argument: str) -> None:
+    assert _expand_home(argument) == argument
 
 
 def test_closed_standard_streams_are_replaced_before_a_file_takes_their_numbers(tmp_path: Path) -> None:
-    script = (
-        "from peers.cli import open_standard_streams as start; start(); import sys; "
-        f"file = open({str(tmp_path / 'file')!r}, 'w'); print('lost'); print('lost', file=sys.stderr); "
-        "file.write(str(file.fileno()))"
+    with_closed_streams = ["/bin/sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"]
+
+    subprocess.run(
+        [*with_closed_streams, sys.executable, "-c", OPEN_FILE_AND_PRINT_SCRIPT, tmp_path / "file"], check=True
     )
-    closed = 'exec "$0" -c "$1" <&- >&- 2>&-'
-    done = subprocess.run(["/bin/sh", "-c", closed, sys.executable, script], check=False)
-    assert done.returncode == 0
-    assert int((tmp_path / "file").read_text()) > 2
+
+    files_descriptor = int((tmp_path / "file").read_text())
+    assert files_descriptor > STDERR_DESCRIPTOR
 
 
 def test_python_without_docstrings_is_named_as_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Flags:
-        optimize = 2
+    # Imitate `python -OO`, under which transformers fails with an obscure error.
+    monkeypatch.setattr("peers.models.model.sys.flags", SimpleNamespace(optimize=2))
+    monkeypatch.setattr("peers.models.model.AutoConfig.for_model", Mock(side_effect=ZeroDivisionError))
 
-    monkeypatch.setattr("peers.models.model.sys.flags", Flags)
-    monkeypatch.setattr("peers.models.model.AutoConfig.for_model", lambda *words, **fields: 1 / 0)
     with pytest.raises(ModelError, match="-OO removes"):
         build('{"model_type": "llama"}')
 
 
-@pytest.mark.parametrize("has_triton", [True, False])
-def test_garbage_collection_at_exit_is_skipped_unless_triton_is_loaded(has_triton: bool) -> None:
-    script = (
-        "import atexit, gc, sys; from peers.cli import main; "
-        "atexit.register(lambda: print(gc.get_freeze_count(), file=sys.stderr)); "
-        + "sys.modules['triton'] = sys; gc.freeze(); " * has_triton
-        + "main()"
-    )
-    done = subprocess.run([sys.executable, "-c", script, "--version"], capture_output=True, text=True, check=True)
-    assert (int(done.stderr) == 0) == has_triton
+def count_frozen_objects_at_exit(*, setup: str) -> int:
+    argv = [sys.executable, "-c", COUNT_FROZEN_OBJECTS_SCRIPT.format(setup=setup), "--version"]
+    return int(subprocess.run(argv, capture_output=True, text=True, check=True).stderr)
+
+
+def test_the_slow_garbage_collection_at_exit_is_skipped() -> None:
+    assert count_frozen_objects_at_exit(setup="") > 0
+
+
+def test_garbage_is_collected_at_exit_if_triton_is_loaded() -> None:
+    """Triton would report its frozen objects as leaks."""
+    assert count_frozen_objects_at_exit(setup="sys.modules['triton'] = sys; gc.freeze()") == 0

@@ -1,4 +1,4 @@
-"""Writes and reads documents in every supported file format."""
+"""Encodes documents in every supported file format and compression, and reads them back."""
 
 import bz2
 import csv
@@ -16,57 +16,75 @@ import pyarrow.parquet
 from peers.data.formats import compressed
 from peers.data.formats.rows import documents
 
+GIT_LFS_POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:" + b"7" * 64 + b"\nsize 4096000\n"
+"""What a clone holds in place of a large file until `git lfs pull` downloads it."""
+WIKIPEDIA_EXTRACT = (
+    '<doc id="1" url="https://example.org/1" title="Ferry">\nFerry\n\nRopes &amp; winches.\nA second line.\n\n</doc>\n'
+    '<doc id="2" url="https://example.org/2" title="Ferries">\nFerries\n\n\n\n</doc>\n'
+    '<doc id="3" url="https://example.org/3" title="Tide">\nTide\n\nIt turns.\n\n</doc>\n'
+)
+"""Three articles as wikiextractor writes them. The second has only a title."""
+
 zstd = compressed._zstd()
-PACK: dict[str, Callable[[bytes], bytes]] = {"": bytes, ".gz": gzip.compress, ".zst": zstd.compress}
-MORE_PACKS = {
+COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
+    "": bytes,
+    ".gz": gzip.compress,
+    ".zst": zstd.compress,
     ".zstd": zstd.compress,
     ".xz": partial(lzma.compress, preset=0),
     ".bz2": partial(bz2.compress, compresslevel=1),
 }
+"""The compression for each ending of a file name. The empty ending leaves the data as it is."""
 
 
-def json_lines(texts: Sequence[str]) -> bytes:
-    return "".join(json.dumps({"id": n, "text": text}) + "\n" for n, text in enumerate(texts)).encode()
+def encode_json_lines(texts: Sequence[str | None]) -> bytes:
+    return "".join(json.dumps({"id": number, "text": text}) + "\n" for number, text in enumerate(texts)).encode()
 
 
-def json_array(texts: Sequence[str]) -> bytes:
-    return json.dumps([{"id": n, "text": text} for n, text in enumerate(texts)], ensure_ascii=False, indent=1).encode()
+def encode_json_array(texts: Sequence[str | None]) -> bytes:
+    rows = [{"id": number, "text": text} for number, text in enumerate(texts)]
+    return json.dumps(rows, ensure_ascii=False, indent=1).encode()
 
 
-def table(texts: Sequence[str], delimiter: str = ",") -> bytes:
-    written = io.StringIO(newline="")
-    writer = csv.writer(written, delimiter=delimiter)
+def encode_csv(texts: Sequence[str | None], delimiter: str = ",") -> bytes:
+    file = io.StringIO(newline="")
+    writer = csv.writer(file, delimiter=delimiter)
     writer.writerow(["id", "text", "year"])
-    writer.writerows([n, text, 2024] for n, text in enumerate(texts))
-    return written.getvalue().encode()
+    writer.writerows([number, text, 2024] for number, text in enumerate(texts))
+    return file.getvalue().encode()
 
 
-def parquet(texts: Sequence[str]) -> bytes:
-    written = io.BytesIO()
-    columns = {"id": range(len(texts)), "text": pyarrow.array(texts, pyarrow.string())}
-    pyarrow.parquet.write_table(pyarrow.table(columns), written, row_group_size=2)
-    return written.getvalue()
+def encode_parquet(texts: Sequence[str | None]) -> bytes:
+    file = io.BytesIO()
+    pyarrow.parquet.write_table(_make_table(texts), file, row_group_size=2)
+    return file.getvalue()
 
 
-def arrow(texts: Sequence[str | None], writer: Callable = pyarrow.ipc.new_stream) -> bytes:
-    written = io.BytesIO()
-    rows = pyarrow.table({"id": range(len(texts)), "text": pyarrow.array(texts, pyarrow.string())})
-    with writer(written, rows.schema) as file:
-        file.write_table(rows, max_chunksize=2)
-    return written.getvalue()
+def encode_arrow(texts: Sequence[str | None], open_writer: Callable = pyarrow.ipc.new_stream) -> bytes:
+    file = io.BytesIO()
+    table = _make_table(texts)
+    with open_writer(file, table.schema) as writer:
+        writer.write_table(table, max_chunksize=2)
+    return file.getvalue()
 
 
-WRITE: dict[str, Callable[[Sequence[str]], bytes]] = {
-    "a.jsonl": json_lines,
-    "a.ndjson": json_lines,
-    "a.json": json_array,
-    "b.json": json_lines,
-    "a.csv": table,
-    "a.tsv": lambda texts: table(texts, "\t"),
-    "speeches[1].parquet": parquet,
-    "a.arrow": arrow,
+def _make_table(texts: Sequence[str | None]) -> pyarrow.Table:
+    return pyarrow.table({"id": range(len(texts)), "text": pyarrow.array(texts, pyarrow.string())})
+
+
+ENCODERS: dict[str, Callable[[Sequence[str | None]], bytes]] = {
+    "a.jsonl": encode_json_lines,
+    "a.ndjson": encode_json_lines,
+    "a.json": encode_json_array,
+    "b.json": encode_json_lines,  # many published ".json" files hold JSON lines
+    "a.csv": encode_csv,
+    "a.tsv": partial(encode_csv, delimiter="\t"),
+    "speeches[1].parquet": encode_parquet,  # the brackets must not be taken for a pattern
+    "a.arrow": encode_arrow,
 }
+"""A file name for each format, with the function that encodes texts as the rows of such a file."""
 
 
-def read(data: bytes, name: str, **how: str) -> list[str]:
-    return list(documents(io.BytesIO(data), name, **how))
+def read_documents(content: bytes, name: str, **options: str) -> list[str]:
+    """Return the documents that Tapestry reads from a file with this content and name."""
+    return list(documents(io.BytesIO(content), name, **options))

@@ -1,30 +1,45 @@
-"""Interrupts the packing of a corpus."""
+"""Interrupts `tapestry corpus pack` at a chosen point."""
 
 import errno
-from itertools import count
+from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 
 from tests.unit.peers.data.packing import invoke_pack
 
-FULL = OSError(errno.ENOSPC, "No space left on device")
+DISK_FULL = OSError(errno.ENOSPC, "No space left on device")
 
 
-def interrupted(owner: object, name: str, call: int, fault: BaseException, *words: object) -> str:
-    """Runs the command, injecting a fault after a given call of a method.
+def pack_with_fault(
+    source: Path,
+    out: Path,
+    options: Sequence[object],
+    *,
+    method: tuple[type, str],
+    after_call: int,
+    fault: BaseException,
+) -> str:
+    """Run the command, and raise `fault` once `method` (a class and a name) has been called `after_call` times.
 
-    Returns its stderr, which is empty if that call never happened.
+    Returns:
+        The command's stderr, or an empty string if it finished before that call.
     """
-    calls = count(1)
-    method = getattr(owner, name)
+    owner, name = method
+    original = getattr(owner, name)
+    calls = 0
 
-    def failing(*given: object) -> None:
-        method(*given)
-        if next(calls) == call:
+    def call_then_fail(*args: object) -> None:
+        nonlocal calls
+        original(*args)
+        calls += 1
+        if calls == after_call:
             raise fault
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(owner, name, failing)
-        result = invoke_pack(*words)
-    assert result.exit_code == (next(calls) > call), result.output
-    return result.stderr if result.exit_code else ""
+        patch.setattr(owner, name, call_then_fail)
+        result = invoke_pack(source, out, *options)
+
+    was_interrupted = calls >= after_call
+    assert result.exit_code == (1 if was_interrupted else 0), result.output
+    return result.stderr if was_interrupted else ""

@@ -1,4 +1,4 @@
-"""A member's own text with its policy."""
+"""A policy for a member's private text, and the description of that text which a trainer receives."""
 
 from pathlib import Path
 
@@ -20,6 +20,8 @@ uses = ["shared-base"]
 
 
 def make_trainer_data(data: Path, state: Path) -> TrainerData:
+    """Return what the supervisor of a peer with this data folder and state folder would hand to its trainer."""
     choice = select_data(data, None)
-    used = data_used(data, choice.trained, state)
-    return TrainerData(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest_of(used))
+    fingerprints = data_used(data, choice.trained, state)
+    files = tuple(DataFile.of(file) for file in choice.trained)
+    return TrainerData(trained=files, rules=choice.rules, digest=digest_of(fingerprints))

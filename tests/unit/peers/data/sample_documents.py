@@ -1,44 +1,50 @@
-"""Small PDF, DOCX, EPUB and mail files, written from their specifications."""
+"""Makes small PDF, DOCX, EPUB and mail files, following the specifications of those formats."""
 
 import io
 import zipfile
 from email.message import EmailMessage
-from pathlib import Path
 
 from pypdf import PdfWriter
 from pypdf.generic import DecodedStreamObject, DictionaryObject, NameObject
 
-_RELATED = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
-_WORD = 'xmlns="http://schemas.openxmlformats.org/wordprocessingml/2006/main"'
-SCAN = b"q 500 0 0 700 0 0 cm BI /W 1 /H 1 /CS /G /BPC 8 ID \x80 EI Q"
+_RELATIONSHIPS = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
+_WORD_NAMESPACE = 'xmlns="http://schemas.openxmlformats.org/wordprocessingml/2006/main"'
+_HELVETICA = {"/Type": "/Font", "/Subtype": "/Type1", "/BaseFont": "/Helvetica", "/Encoding": "/WinAnsiEncoding"}
+SCANNED_PAGE = b"q 500 0 0 700 0 0 cm BI /W 1 /H 1 /CS /G /BPC 8 ID \x80 EI Q"
+"""The PDF operators of a page that shows one image and no text."""
 
 
 def make_pdf(*pages: str | bytes, password: str | None = None) -> bytes:
-    """A page is its text, or its operators."""
+    """Return a PDF of A4 pages. Each is given as its text, or as the bytes of its drawing operators."""
     writer = PdfWriter()
-    out = io.BytesIO()
-    named = {"/Type": "/Font", "/Subtype": "/Type1", "/BaseFont": "/Helvetica", "/Encoding": "/WinAnsiEncoding"}
-    fonts = {NameObject("/F"): DictionaryObject({NameObject(key): NameObject(name) for key, name in named.items()})}
+    font = DictionaryObject({NameObject(key): NameObject(value) for key, value in _HELVETICA.items()})
     for content in pages:
-        if isinstance(content, str):
-            lines = "".join(f"({line}) Tj T* " for line in content.splitlines())
-            content = f"BT /F 10 Tf 12 TL 50 800 Td {lines}ET".encode("cp1252")
-        page = writer.add_blank_page(595, 842)
         stream = DecodedStreamObject()
-        stream.set_data(content)
-        page[NameObject("/Resources")] = DictionaryObject({NameObject("/Font"): DictionaryObject(fonts)})
+        stream.set_data(_draw_text(content) if isinstance(content, str) else content)
+        page = writer.add_blank_page(width=595, height=842)
+        fonts = DictionaryObject({NameObject("/F"): font})
+        page[NameObject("/Resources")] = DictionaryObject({NameObject("/Font"): fonts})
         page.replace_contents(stream.flate_encode())
     if password is not None:
         writer.encrypt(password, "the owner's", algorithm="AES-128")
-    writer.write(out)
-    return out.getvalue()
+
+    file = io.BytesIO()
+    writer.write(file)
+    return file.getvalue()
+
+
+def _draw_text(text: str) -> bytes:
+    """Return the PDF operators that print a text, line by line, from the top of a page."""
+    lines = "".join(f"({line}) Tj T* " for line in text.splitlines())
+    return f"BT /F 10 Tf 12 TL 50 800 Td {lines}ET".encode("cp1252")
 
 
 def make_zip(parts: dict[str, str]) -> bytes:
-    with zipfile.ZipFile(out := io.BytesIO(), "w") as archive:
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w") as archive:
         for name, text in parts.items():
             archive.writestr(zipfile.ZipInfo(name), text, zipfile.ZIP_DEFLATED)
-    return out.getvalue()
+    return file.getvalue()
 
 
 def docx_paragraph(text: str) -> str:
@@ -46,18 +52,25 @@ def docx_paragraph(text: str) -> str:
 
 
 def make_docx(body: str, notes: str = "", doctype: str = "") -> bytes:
-    related = f'<Relationships><Relationship Type="{_RELATED}/{{}}" Target="{{}}"/></Relationships>'
+    """Return a Word document whose body and footnotes are given as XML."""
+    relationship = f'<Relationships><Relationship Type="{_RELATIONSHIPS}/{{}}" Target="{{}}"/></Relationships>'
     parts = {
-        "_rels/.rels": related.format("officeDocument", "/word/document2.xml"),
-        "word/_rels/document2.xml.rels": related.format("footnotes", "footnotes.xml"),
-        "word/footnotes.xml": f"<footnotes {_WORD}>{notes}</footnotes>",
-        "word/document2.xml": f"{doctype}<document {_WORD}><body>{body}</body></document>",
+        "_rels/.rels": relationship.format("officeDocument", "/word/document2.xml"),
+        "word/_rels/document2.xml.rels": relationship.format("footnotes", "footnotes.xml"),
+        "word/footnotes.xml": f"<footnotes {_WORD_NAMESPACE}>{notes}</footnotes>",
+        "word/document2.xml": f"{doctype}<document {_WORD_NAMESPACE}><body>{body}</body></document>",
     }
     return make_zip(parts)
 
 
 def make_epub(*chapters: str, encrypted: str = "font.otf", times: int = 1) -> bytes:
-    """Makes an EPUB whose chapter names sort in the reverse of the reading order."""
+    """Return an EPUB whose chapters' file names sort in the reverse of the reading order.
+
+    Args:
+        chapters: The HTML of each chapter's body.
+        encrypted: The one file that the book declares as encrypted.
+        times: How often the reading order lists every chapter.
+    """
     numbers = range(len(chapters), 0, -1)
     items = "".join(f'<item id="c{n}" href="c%20{n}.xhtml" media-type="application/xhtml+xml"/>' for n in numbers)
     spine = "".join(f'<itemref idref="c{n}"/>' for n in numbers) * times
@@ -67,13 +80,16 @@ def make_epub(*chapters: str, encrypted: str = "font.otf", times: int = 1) -> by
         "META-INF/encryption.xml": f'<encryption><CipherReference URI="book/{encrypted}"/></encryption>',
         "book/all.opf": f"<package><manifest>{items}</manifest><spine>{spine}</spine></package>",
     }
-    return make_zip(parts | {f"book/c {n}.xhtml": page.format(text) for n, text in zip(numbers, chapters, strict=True)})
+    for number, chapter in zip(numbers, chapters, strict=True):
+        parts[f"book/c {number}.xhtml"] = page.format(chapter)
+    return make_zip(parts)
 
 
 def make_mail(subject: str, body: str) -> bytes:
-    """Makes a mail that also has its body as HTML, and an attachment."""
+    """Return a mail that has its body both as plain text and as HTML, and an attachment."""
     message = EmailMessage()
-    message["From"], message["Subject"] = "clerk@example.org", subject
+    message["From"] = "clerk@example.org"
+    message["Subject"] = subject
     message.set_content(body, charset="iso-8859-1", cte="quoted-printable")
     message.add_alternative(f"<p>{body}</p>", subtype="html")
     message.set_boundary("inner")
@@ -83,12 +99,6 @@ def make_mail(subject: str, body: str) -> bytes:
 
 
 def make_mbox(*mails: bytes) -> bytes:
-    return b"".join(b"From - Mon May  4 10:00:00 2020\n" + e.replace(b"\nFrom ", b"\n>From ") + b"\n" for e in mails)
-
-
-def label(folder: Path, **datasets: str) -> None:
-    """Writes a policy. Each data set is given by its further keys."""
-    common = 'label = "open"\nresidency = "DE"\nlicence = "CC0-1.0"\nlanguage = "de"'
-    uses = {name: "evaluation" if name == "scored" else "shared-base" for name in datasets}
-    tables = (f'[[dataset]]\nname = "{n}"\n{common}\nuses = ["{uses[n]}"]\n{keys}\n' for n, keys in datasets.items())
-    (folder / "policy.toml").write_text("version = 2\n" + "".join(tables))
+    """Return a mailbox. A line that begins with "From " starts a mail there, so such lines in a mail are escaped."""
+    separator = b"From - Mon May  4 10:00:00 2020\n"
+    return b"".join(separator + mail.replace(b"\nFrom ", b"\n>From ") + b"\n" for mail in mails)

@@ -1,4 +1,8 @@
-"""Tokens and targets agree with those of TRL, which a peer does not need."""
+"""Tapestry gives conversations the same tokens and targets as TRL, Hugging Face's library for fine-tuning.
+
+*Targets* are the tokens that a model learns to predict. TRL ships the chat templates of many models, and replaces some
+of them for training. `trl_targets.json` records the results of TRL 1.16 with those, which peers must keep.
+"""
 
 import json
 from pathlib import Path
@@ -11,31 +15,40 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 from peers.data.chat import Tokens
 from swarm.errors import ModelError
 from tests.long import LONG, lab_after
-from tests.unit.peers.data.chat_encoder import MARKED, Model
+from tests.unit.peers.data.chat_encoder import CHATML_WITH_GENERATION_TAGS, ChatEncoder
 from tests.unit.peers.data.trl_targets import (
-    FOR_IMAGES,
-    ROWS,
-    TALK,
+    IMAGE_TEMPLATES,
+    PLAIN_ROWS,
     TARGETS_FILE,
-    TEMPLATES,
-    WITH_TOOLS,
+    TEMPLATE_NAMES,
+    TOOL_ROWS,
+    TWO_EXCHANGES,
     rows_for,
     summarise,
-    tokenizer_for,
+    write_trl_tokenizer,
 )
 from tests.unit.peers.models.chat_tokenizers import CHATML, write_chat_tokenizer
 
 pytestmark = LONG
-TRL_TARGETS = json.loads(TARGETS_FILE.read_text())
-OTHER_TEMPLATES = ["llama3_1", *sorted(set(TEMPLATES) - {"llama3_1", *TRL_TARGETS})]
+RECORDED_TARGETS = json.loads(TARGETS_FILE.read_text())
+UNRECORDED_TEMPLATES = ["llama3_1", *sorted(set(TEMPLATE_NAMES) - {"llama3_1", *RECORDED_TARGETS})]
+"""The templates that TRL does not replace. CI tests only the first of them."""
+
+COMPLETIONS_AS_TURNS = [
+    {"prompt": TWO_EXCHANGES[:1], "completion": TWO_EXCHANGES[1:2]},
+    {"prompt": TWO_EXCHANGES[:3], "completion": TWO_EXCHANGES[3:]},
+]
+COMPLETIONS_AS_TEXT = [{"prompt": "the ans", "completion": text} for text in ("wer is", " here", "!<|endoftext|>")]
 
 
-@pytest.mark.parametrize("name", TRL_TARGETS)
+@pytest.mark.parametrize("name", RECORDED_TARGETS)
 def test_tokens_and_targets_are_exactly_those_of_trl_1_16(tmp_path: Path, name: str) -> None:
-    model = Model(tokenizer_for(name, tmp_path))
+    encoder = ChatEncoder(write_trl_tokenizer(name, tmp_path))
     tokenizer = AutoTokenizer.from_pretrained(tmp_path)
-    for row, expected in zip(rows_for(name), TRL_TARGETS[name], strict=True):
-        tokens = model.encode(row)
+
+    for row, expected in zip(rows_for(name), RECORDED_TARGETS[name], strict=True):
+        tokens = encoder.encode(row)
+
         if tokens is None:
             assert expected is None, row
         else:
@@ -54,57 +67,68 @@ def is_refused(row: dict[str, Any], tokenizer: Any) -> bool:
     return False
 
 
-@pytest.mark.parametrize("name", lab_after(1, OTHER_TEMPLATES))
+@pytest.mark.parametrize("name", lab_after(1, UNRECORDED_TEMPLATES))
 def test_other_known_templates_target_answers_but_never_questions(tmp_path: Path, name: str) -> None:
-    model = Model(tokenizer_for(name, tmp_path))
-    if name in FOR_IMAGES:
+    encoder = ChatEncoder(write_trl_tokenizer(name, tmp_path))
+    simplest_row = PLAIN_ROWS[0]
+    if name in IMAGE_TEMPLATES:
         with pytest.raises(ModelError, match=r"leaves answers in plain text out|fails on a question"):
-            model.encode(ROWS[0])
+            encoder.encode(simplest_row)
         return
 
     tokenizer: Any = AutoTokenizer.from_pretrained(tmp_path)
-    assert not is_refused(ROWS[0], tokenizer)
-    for row in ROWS + WITH_TOOLS:
-        drops_calls = row in WITH_TOOLS and "tool_calls" not in tokenizer.chat_template
+    assert not is_refused(simplest_row, tokenizer)
+    for row in PLAIN_ROWS + TOOL_ROWS:
+        drops_calls = row in TOOL_ROWS and "tool_calls" not in tokenizer.chat_template
         if drops_calls or is_refused(row, tokenizer):
-            assert model.encode(row) is None, row
+            assert encoder.encode(row) is None, row
             continue
-        learnt = "".join(model.targets(row))
-        assert "QUESTION" not in learnt, row
-        assert learnt.count("ANSWER") == str(row).count("ANSWER"), row
+        # In the sample rows, every answer contains "ANSWER" and every other turn "QUESTION".
+        learnt_text = "".join(encoder.target_texts(row))
+        assert "QUESTION" not in learnt_text, row
+        assert learnt_text.count("ANSWER") == str(row).count("ANSWER"), row
+
+
+def encode_with_trl(rows: list[Any], folder: Path, settings: dict[str, Any]) -> list[Tokens]:
+    """Return the tokens and targets that TRL's trainer prepares with the tokenizer in `folder`."""
+    from datasets import Dataset
+    from trl.trainer.sft_config import SFTConfig
+    from trl.trainer.sft_trainer import SFTTrainer
+
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    trainer: Any = SFTTrainer(
+        model=LlamaForCausalLM(LlamaConfig(vocab_size=400, **sizes)),
+        args=SFTConfig(
+            str(folder / "out"), use_cpu=True, bf16=False, report_to="none", gradient_checkpointing=False, **settings
+        ),
+        train_dataset=Dataset.from_list(rows),
+        processing_class=AutoTokenizer.from_pretrained(folder),
+    )
+
+    encoded = []
+    for example in trainer.train_dataset:
+        is_target = [label >= 0 for label in example["labels"]]  # all other tokens have the label -100
+        encoded.append(Tokens(example["input_ids"], is_target))
+    return encoded
 
 
 @pytest.mark.parametrize(
     ("template", "rows", "settings"),
     [
-        (MARKED, ROWS[:3], {"assistant_only_loss": True}),
-        (CHATML, [{"prompt": TALK[:n], "completion": TALK[n : n + 1]} for n in (1, 3)], {}),
-        ("qwen3_6", [{"prompt": TALK[:n], "completion": TALK[n : n + 1]} for n in (1, 3)], {}),
-        ("", [{"prompt": "the ans", "completion": text} for text in ("wer is", " here", "!<|endoftext|>")], {}),
+        pytest.param(CHATML_WITH_GENERATION_TAGS, PLAIN_ROWS[:3], {"assistant_only_loss": True}, id="generation tags"),
+        pytest.param(CHATML, COMPLETIONS_AS_TURNS, {}, id="completions as turns"),
+        pytest.param("qwen3_6", COMPLETIONS_AS_TURNS, {}, id="a template that prompts to think"),
+        pytest.param("", COMPLETIONS_AS_TEXT, {}, id="no template"),
     ],
-    ids=["marks", "lists", "lists that think", "texts"],
 )
 @pytest.mark.filterwarnings("ignore:`gradient_checkpointing` is deprecated")
 def test_labels_match_those_of_trls_trainer(
     tmp_path: Path, template: str, rows: list[Any], settings: dict[str, Any]
 ) -> None:
-    from datasets import Dataset
-    from trl.trainer.sft_config import SFTConfig
-    from trl.trainer.sft_trainer import SFTTrainer
+    if template in TEMPLATE_NAMES:
+        write_trl_tokenizer(template, tmp_path)
+    else:
+        write_chat_tokenizer(tmp_path, template, bos=True)
+    encoder = ChatEncoder(tmp_path)
 
-    folder = (
-        tokenizer_for(template, tmp_path)
-        if template in TEMPLATES
-        else write_chat_tokenizer(tmp_path, template, bos=True)
-    )
-    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
-    trainer: Any = SFTTrainer(
-        model=LlamaForCausalLM(LlamaConfig(vocab_size=400, **sizes)),
-        args=SFTConfig(
-            str(tmp_path / "out"), use_cpu=True, bf16=False, report_to="none", gradient_checkpointing=False, **settings
-        ),
-        train_dataset=Dataset.from_list(rows),
-        processing_class=AutoTokenizer.from_pretrained(folder),
-    )
-    wanted = [Tokens(each["input_ids"], [label >= 0 for label in each["labels"]]) for each in trainer.train_dataset]
-    assert list(map(Model(folder).encode, rows)) == wanted
+    assert [encoder.encode(row) for row in rows] == encode_with_trl(rows, tmp_path, settings)

@@ -1,8 +1,13 @@
-"""From a data folder to the trainer: exactly the labelled bytes arrive, whatever the files are called."""
+"""Exactly the files that a data policy allows for training reach the trainer, whatever they are called.
+
+The policy groups a folder's files into data sets by patterns, and gives each a *label*, such as "open", and its *uses*.
+Only the use "shared-base" allows training the common model. "sovereign-build" is for the owner's private model.
+"""
 
 import os
 import random
 import unicodedata
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -10,9 +15,10 @@ import pytest
 from peers.data.choice import select_data
 from peers.data.gather import DataFile, gather
 from swarm.errors import PolicyError, UnlabelledDataError, UsageError
-from tests.unit.peers.data.policies import write_policy
+from tests.unit.peers.data.data_folder import write_data_folder
+from tests.unit.peers.data.policies import DataSet, write_policy
 
-ODD = [
+ODD_NAMES = [
     "speeches[1].txt",
     "speeches1.txt",
     "{a,b}.txt",
@@ -39,71 +45,92 @@ ODD = [
     "x" * 251 + ".txt",
     os.fsdecode(b"latin-\xe9.txt"),
 ]
+NEVER_DATA = ("-rf", "..txt")
+"""The first has no known ending, and the second is hidden."""
+
+
+def write_texts(folder: Path, *names: str) -> None:
+    write_data_folder(folder, dict.fromkeys(names, b"text\n"))
+
+
+def write_open_and_private_policy(folder: Path, *, open_patterns: list[str], private_patterns: list[str]) -> None:
+    """Write a policy whose data set "o" is for the shared model, while "p" is only for the owner's."""
+    write_policy(
+        folder,
+        DataSet("o", "open", "shared-base", open_patterns),
+        DataSet("p", "private", "sovereign-build", private_patterns),
+    )
+
+
+def read_training_text(folder: Path, scratch: Path) -> str:
+    """Return all the text that a trainer gets from a data folder."""
+    text = gather([DataFile.of(file) for file in select_data(folder, policy=None).trained], scratch)
+    return text.read(0, len(text)).decode()
+
+
+def can_be_spelt_in_a_policy(name: str) -> bool:
+    """Return whether a file name is free of wildcards, backslashes and bytes that are not text."""
+    return not any(character in "*?\\" or unicodedata.category(character) == "Cs" for character in name)
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_exactly_the_labelled_bytes_arrive(seed: int, tmp_path: Path) -> None:
-    """Oddly named files, some of them links, are assigned at random to an open folder and a private one."""
-    draw = random.Random(seed)
-    folder = tmp_path / draw.choice(["data", "Projekt [2024]", "--data", "d\u00e9j\u00e0 *"])
-    expected: list[str] = []
-    for name in ("open", "private"):
-        (folder / name).mkdir(parents=True)
-        for file in draw.sample(ODD, 12):
-            text = f"{name} {draw.random()}\n"
-            (folder / name / file).write_text(text)
-            if name == "open" and file not in ("-rf", "..txt"):
-                expected.append(text)
-    write_policy(folder, ("o", "open", "shared-base", ["open/*"]), ("p", "private", "sovereign-build", ["private"]))
-    choice = select_data(folder, None)
-    text = gather([DataFile.of(file) for file in choice.trained], tmp_path)
-    assert sorted(text.read(0, len(text)).decode().splitlines(keepends=True)) == sorted(expected)
+    rng = random.Random(seed)
+    folder = tmp_path / rng.choice(["data", "Projekt [2024]", "--data", "d\u00e9j\u00e0 *"])
+    open_lines: list[str] = []
+    for subfolder in ("open", "private"):
+        (folder / subfolder).mkdir(parents=True)
+        for name in rng.sample(ODD_NAMES, 12):
+            unique_line = f"{subfolder} {rng.random()}\n"
+            (folder / subfolder / name).write_text(unique_line)
+            if subfolder == "open" and name not in NEVER_DATA:
+                open_lines.append(unique_line)
+    write_open_and_private_policy(folder, open_patterns=["open/*"], private_patterns=["private"])
+
+    text = read_training_text(folder, scratch=tmp_path)
+
+    assert sorted(text.splitlines(keepends=True)) == sorted(open_lines)
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_file_name_in_a_policy_matches_no_other_file(seed: int, tmp_path: Path) -> None:
-    """One of a few odd file names is open and the others are private, so a name must never match as a pattern."""
-    draw = random.Random(seed)
-    files = [file for file in draw.sample(ODD, 8) if file not in ("-rf", "..txt") and not _needs_care(file)]
-    for file in files:
-        (tmp_path / file).write_text(file.encode(errors="replace").hex() + "\n")
-    write_policy(
-        tmp_path, ("o", "open", "shared-base", files[:1]), ("p", "private", "sovereign-build", files[1:] or ["none"])
-    )
-    choice = select_data(tmp_path, None)
-    assert [file.path.name for file in choice.trained] == files[:1]
-    text = gather([DataFile.of(file) for file in choice.trained], tmp_path)
-    assert text.read(0, len(text)).decode() == files[0].encode(errors="replace").hex() + "\n"
+    """For example, "speeches[1].txt" must not match "speeches1.txt" as a shell's pattern would."""
+    drawn_names = random.Random(seed).sample(ODD_NAMES, 8)
+    names = [name for name in drawn_names if name not in NEVER_DATA and can_be_spelt_in_a_policy(name)]
+    texts = {name: name.encode().hex() + "\n" for name in names}
+    for name, text in texts.items():
+        (tmp_path / name).write_text(text)
+    open_name = names[0]
+    write_open_and_private_policy(tmp_path, open_patterns=[open_name], private_patterns=names[1:] or ["none"])
 
+    choice = select_data(tmp_path, policy=None)
 
-def _needs_care(name: str) -> bool:
-    """Names that a policy cannot spell: with wildcards, backslashes or bytes that are no text."""
-    return any(char in "*?\\" or unicodedata.category(char) == "Cs" for char in name)
+    assert [file.path.name for file in choice.trained] == [open_name]
+    assert read_training_text(tmp_path, scratch=tmp_path) == texts[open_name]
 
 
 @pytest.mark.parametrize("link", [os.symlink, os.link])
-def test_linked_file_cannot_have_two_labels(tmp_path: Path, link: object) -> None:
-    for name in ("open", "private"):
-        (tmp_path / name).mkdir()
-    (tmp_path / "private" / "a.txt").write_text("secret")
-    assert callable(link)
+def test_linked_file_cannot_have_two_labels(tmp_path: Path, link: Callable[[Path, Path], None]) -> None:
+    write_texts(tmp_path, "private/a.txt")
+    (tmp_path / "open").mkdir()
     link(tmp_path / "private" / "a.txt", tmp_path / "open" / "b.txt")
-    write_policy(tmp_path, ("o", "open", "shared-base", ["open"]), ("p", "private", "sovereign-build", ["private"]))
+    write_open_and_private_policy(tmp_path, open_patterns=["open"], private_patterns=["private"])
+
     with pytest.raises(UnlabelledDataError, match=r"two labels, o and p"):
-        select_data(tmp_path, None)
+        select_data(tmp_path, policy=None)
 
 
 def test_left_out_files_are_counted_and_reported_with_the_cause(tmp_path: Path) -> None:
-    for name in ("a.txt", "._a.txt", "b.png", "c.png", "README.md", "index.csv", "own/d.txt"):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text("text\n")
+    write_texts(tmp_path, "a.txt", "._a.txt", "b.png", "c.png", "README.md", "index.csv", "own/d.txt")
     write_policy(
         tmp_path,
-        ("texts", "open", "shared-base", ["*.txt", "README*", "protocolls"]),
-        ("mine", "private", "sovereign-build", ["own"]),
+        DataSet("texts", "open", "shared-base", ["*.txt", "README*", "protocolls"]),
+        DataSet("mine", "private", "sovereign-build", ["own"]),
     )
-    choice = select_data(tmp_path, None)
-    assert {each.path.relative_to(tmp_path).as_posix(): each.why for each in choice.left_out} == {
+
+    choice = select_data(tmp_path, policy=None)
+
+    assert {file.path.relative_to(tmp_path).as_posix(): file.why for file in choice.left_out} == {
         "._a.txt": "hidden",
         "README.md": 'no pattern names its ending, such as "*.md"',
         "b.png": "no known data format",
@@ -111,38 +138,44 @@ def test_left_out_files_are_counted_and_reported_with_the_cause(tmp_path: Path) 
         "index.csv": "no data set of the policy covers it",
         "own/d.txt": "its data set mine is for sovereign-build",
     }
-    (tmp_path / "\x1b[31m.txt").write_text("")
-    assert "(?[31m.txt, a.txt)" in select_data(tmp_path, None).sentence
-    said = choice.sentence
-    assert said.startswith(
+    assert choice.sentence.startswith(
         "trains on 1 file (a.txt), 5 bytes; leaves out 2 files (b.png, c.png): no known data format;"
     )
-    assert said.endswith("'protocolls' matches no data file")
+    assert choice.sentence.endswith("'protocolls' matches no data file")
+
+
+def test_terminal_escapes_in_file_names_are_not_printed(tmp_path: Path) -> None:
+    write_data_folder(tmp_path, {"a.txt": b"text\n", "\x1b[31m.txt": b""}, patterns=["*.txt"])
+
+    assert "(?[31m.txt, a.txt)" in select_data(tmp_path, policy=None).sentence
 
 
 def test_hidden_files_are_refused_when_a_users_script_sees_the_folder(tmp_path: Path) -> None:
-    (tmp_path / ".drafts").mkdir()
-    for name in ("a.txt", "._a.txt", ".drafts/b.txt"):
-        (tmp_path / name).write_text("text\n")
-    write_policy(tmp_path, ("texts", "open", "shared-base", ["*.txt"]))
-    assert len(select_data(tmp_path, None).trained) == 1
+    write_texts(tmp_path, "a.txt", "._a.txt", ".drafts/b.txt")
+    write_policy(tmp_path, DataSet("texts", "open", "shared-base", ["*.txt"]))
+
+    assert len(select_data(tmp_path, policy=None).trained) == 1
     with pytest.raises(UnlabelledDataError, match=r"\.drafts/b\.txt is hidden"):
-        select_data(tmp_path, None, script_sees_folder=True)
+        select_data(tmp_path, policy=None, script_sees_folder=True)
 
 
 def test_a_folder_without_anything_to_train_on_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "a.txt").write_text("text\n")
-    write_policy(tmp_path, ("texts", "open", "evaluation", ["*.txt"]))
+    write_texts(tmp_path, "a.txt")
+    write_policy(tmp_path, DataSet("texts", "open", "evaluation", ["*.txt"]))
+
     with pytest.raises(PolicyError, match="not for shared-base"):
-        select_data(tmp_path, None)
+        select_data(tmp_path, policy=None)
+
+
+def test_a_missing_folder_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
-        select_data(tmp_path / "nowhere", None)
+        select_data(tmp_path / "nowhere", policy=None)
 
 
 @pytest.mark.parametrize("name", ["b.txt", "B.TXT"])
 def test_text_without_a_label_is_refused_in_any_letter_case(tmp_path: Path, name: str) -> None:
-    for each in ("a.md", name):
-        (tmp_path / each).write_text("text\n")
-    write_policy(tmp_path, ("texts", "open", "shared-base", ["a.md"]))
+    write_texts(tmp_path, "a.md", name)
+    write_policy(tmp_path, DataSet("texts", "open", "shared-base", ["a.md"]))
+
     with pytest.raises(UnlabelledDataError, match=f"{name} has no label"):
-        select_data(tmp_path, None)
+        select_data(tmp_path, policy=None)

@@ -1,4 +1,7 @@
-"""PDF, DOCX, HTML, EPUB and mail give their text or a refusal, and base64 is no text."""
+"""Tapestry extracts the visible text of PDF, DOCX, HTML, EPUB and mail files, and refuses damaged or oversized ones.
+
+It also removes pictures that are embedded as base64 from text of any format, since a model should not learn those.
+"""
 
 import base64
 import gzip
@@ -20,12 +23,12 @@ from peers.data.documents.mail import mails
 from peers.data.documents.pdf import pdf_text
 from peers.data.formats.remarks import Remarks
 from swarm.errors import DataError
+from tests.unit.peers.data.data_folder import data_show_report, write_data_folder
 from tests.unit.peers.data.packing import pack_corpus, read_packed_texts, write_tokenizer
-from tests.unit.peers.data.preview import shown
+from tests.unit.peers.data.policies import write_open_policy
 from tests.unit.peers.data.sample_documents import (
-    SCAN,
+    SCANNED_PAGE,
     docx_paragraph,
-    label,
     make_docx,
     make_epub,
     make_mail,
@@ -34,17 +37,20 @@ from tests.unit.peers.data.sample_documents import (
     make_zip,
 )
 
-TEXT = "Fähre\n\nFrom May on, the quay is open."
-TITLE, BODY = TEXT.split("\n\n")
-PICTURE = base64.b64encode(random.Random(1).randbytes(1000)).decode()
-WRAPPED = base64.encodebytes(random.Random(1).randbytes(1000)).decode().strip()
+TITLE = "Fähre"
+BODY = "From May on, the quay is open."
+PICTURE = random.Random(1).randbytes(1000)
+BASE64_IN_ONE_LINE = base64.b64encode(PICTURE).decode()
+BASE64_IN_LINES = base64.encodebytes(PICTURE).decode().strip()
+DATA_URL = f"data:image/png;base64,{BASE64_IN_ONE_LINE}"
 
 
-def in_every_format(body: str) -> dict[str, bytes]:
+def make_file_in_every_format(body: str) -> dict[str, bytes]:
+    """Return files by name, each of which has `TITLE` and `body` as its text."""
     return {
         "a.pdf": make_pdf(TITLE, body),
         "locked.PDF": make_pdf(TITLE, body, password=""),
-        "a.docx": make_docx(docx_paragraph(TITLE), docx_paragraph(body)),
+        "a.docx": make_docx(docx_paragraph(TITLE), notes=docx_paragraph(body)),
         "a.html": f"<h1>{TITLE}</h1><p>{body}".encode(),
         "a.epub": make_epub(TITLE, body),
         "a.eml": make_mail(TITLE, body),
@@ -54,158 +60,212 @@ def in_every_format(body: str) -> dict[str, bytes]:
     }
 
 
-def read(name: str, data: bytes) -> list[str]:
-    return list(gather.documents_in(io.BytesIO(data), gather.DataFile(path=name.encode()), None))
+def extract_texts(name: str, content: bytes) -> list[str]:
+    return list(gather.documents_in(io.BytesIO(content), gather.DataFile(path=name.encode()), remarks=None))
 
 
-@pytest.mark.parametrize("picture", [f"data:image/png;base64,{PICTURE}", WRAPPED], ids=["address", "lines"])
+@pytest.mark.parametrize("picture", [DATA_URL, BASE64_IN_LINES], ids=["data URL", "lines"])
 def test_every_format_packs_to_the_same_text_without_its_base64(tmp_path: Path, picture: str) -> None:
-    (folder := tmp_path / "text").mkdir()
-    for name, data in (files := in_every_format(f"{BODY} [{picture}]")).items():
-        (folder / name).write_bytes(data)
-    said = pack_corpus(folder, tmp_path / "out", "--licence", "MIT", "--tokenizer", write_tokenizer("bytes", tmp_path))[
-        "said"
-    ]
-    assert read_packed_texts(tmp_path / "out") == [f"{TEXT} []"] * len(files)
-    assert "extracts the text of 7 files" in said
-    assert "mail are left out: 1 in a.eml, 1 in a.mbox.gz" in said
-    assert f"base64 are left out: {', '.join(f'1 in {name}' for name in sorted(files))}" in said
+    files = make_file_in_every_format(f"{BODY} [{picture}]")
+    data = write_data_folder(tmp_path / "text", files)
+
+    report = pack_corpus(data, tmp_path / "out", "--licence", "MIT", "--tokenizer", write_tokenizer("bytes", tmp_path))
+
+    assert read_packed_texts(tmp_path / "out") == [f"{TITLE}\n\n{BODY} []"] * len(files)
+    assert "extracts the text of 7 files" in report["stderr"]  # all but Markdown and JSON lines
+    assert "mail are left out: 1 in a.eml, 1 in a.mbox.gz" in report["stderr"]
+    one_in_each_file = ", ".join(f"1 in {name}" for name in sorted(files))
+    assert f"base64 are left out: {one_in_each_file}" in report["stderr"]
 
 
-_WORD = (
-    "<p><pPr><tabs><tab/></tabs></pPr><r><t>Ke</t></r><ins><r><t>pt</t></r></ins><del><r><delText>x</delText></r></del>"
-    "<r><rPr><vanish/></rPr><t>x</t></r><r><instrText>PAGE</instrText><noBreakHyphen/><t>on</t></r></p>"
-    f"<tbl>{f'<tr><tc>{docx_paragraph(str(1))}</tc><tc>{docx_paragraph(str(2))}</tc></tr>' * 2}</tbl>"
-    f"<Choice>{docx_paragraph('Box')}</Choice><Fallback>{docx_paragraph('Box')}</Fallback>"
+def test_docx_gives_only_its_visible_text() -> None:
+    tracked_changes = "<r><t>Ke</t></r><ins><r><t>pt</t></r></ins><del><r><delText>x</delText></r></del>"
+    hidden_text = "<r><rPr><vanish/></rPr><t>x</t></r>"
+    field_code_and_hyphen = "<r><instrText>PAGE</instrText><noBreakHyphen/><t>on</t></r>"
+    paragraph = f"<p><pPr><tabs><tab/></tabs></pPr>{tracked_changes}{hidden_text}{field_code_and_hyphen}</p>"
+    table_row = f"<tr><tc>{docx_paragraph('1')}</tc><tc>{docx_paragraph('2')}</tc></tr>"
+    box_stored_twice = f"<Choice>{docx_paragraph('Box')}</Choice><Fallback>{docx_paragraph('Box')}</Fallback>"
+    content = make_docx(f"{paragraph}<tbl>{table_row}{table_row}</tbl>{box_stored_twice}")
+
+    assert extract_texts("changes.docx", content) == ["Kept-on\n\n1\t2\n1\t2\n\nBox"]
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "visible_text"),
+    [
+        (
+            "unseen.html",
+            b'<nav>x</nav><script>x</script><!--x--><p style="display: none">x<p>a<b>b</b>\n &amp; c',
+            "ab & c",
+        ),
+        ("gaps.html", b"<table><tr><td>1<td>2<tr><td>3</table><pre>a\n  b</pre>c<br>d", "1\t2\n3\n\na\n  b\n\nc\nd"),
+        ("after-the-end.html", b"<html><body><p>a</p></body></html><p>b", "a\n\nb"),
+        ("declared.htm", '<meta charset="windows-1250">Łódź'.encode("cp1250"), "Łódź"),
+        ("misdeclared.htm", '<meta charset="iso-8859-1">Łódź'.encode(), "Łódź"),
+        ("byte-order-mark.htm", "<p>Łódź".encode("utf-16"), "Łódź"),
+        ("html.eml", b"Subject: \xc3\xa4\r\nContent-Type: text/html; charset=x\r\n\r\n<p>\xf6</p>", "ä\n\nö"),
+        ("japanese.eml", "Content-Type: text/plain; charset=ISO-2022-JP\n\n港".encode("iso-2022-jp"), "港"),
+    ],
 )
-_READ = {
-    "changes.docx": (make_docx(_WORD), "Kept-on\n\n1\t2\n1\t2\n\nBox"),
-    "unseen.html": (
-        b'<nav>x</nav><script>x</script><!--x--><p style="display: none">x<p>a<b>b</b>\n &amp; c',
-        "ab & c",
-    ),
-    "gaps.html": (b"<table><tr><td>1<td>2<tr><td>3</table><pre>a\n  b</pre>c<br>d", "1\t2\n3\n\na\n  b\n\nc\nd"),
-    "late.html": (b"<html><body><p>a</p></body></html><p>b", "a\n\nb"),
-    "declared.htm": ('<meta charset="windows-1250">Łódź'.encode("cp1250"), "Łódź"),
-    "misdeclared.htm": ('<meta charset="iso-8859-1">Łódź'.encode(), "Łódź"),
-    "marked.htm": ("<p>Łódź".encode("utf-16"), "Łódź"),
-    "html.eml": (b"Subject: \xc3\xa4\r\nContent-Type: text/html; charset=x\r\n\r\n<p>\xf6</p>", "ä\n\nö"),
-    "japanese.eml": ("Content-Type: text/plain; charset=ISO-2022-JP\n\n港".encode("iso-2022-jp"), "港"),
-}
-
-
-@pytest.mark.parametrize("name", _READ)
-def test_extracted_text_is_the_visible_text(name: str) -> None:
-    assert read(name, _READ[name][0]) == [_READ[name][1]]
+def test_html_and_mail_give_their_visible_text(name: str, content: bytes, visible_text: str) -> None:
+    assert extract_texts(name, content) == [visible_text]
 
 
 def test_a_mailbox_has_a_document_for_each_mail() -> None:
-    data = make_mbox(*(make_mail(str(number), BODY) for number in range(3)))
-    assert read("a.mbox", data) == read("a.mbox", data.replace(b"\n", b"\r\n")) == [f"{n}\n\n{BODY}" for n in range(3)]
-    assert list(mails(data[at : at + 7] for at in range(0, len(data), 7))) == list(mails(iter([data])))
+    subjects = ["0", "1", "2"]
+    mailbox = make_mbox(*[make_mail(subject, BODY) for subject in subjects])
+    expected = [f"{subject}\n\n{BODY}" for subject in subjects]
+    small_chunks = [mailbox[start : start + 7] for start in range(0, len(mailbox), 7)]
+
+    assert extract_texts("a.mbox", mailbox) == expected
+    assert extract_texts("a.mbox", mailbox.replace(b"\n", b"\r\n")) == expected
+    assert list(mails(iter(small_chunks))) == list(mails(iter([mailbox])))
 
 
 def test_scans_and_damaged_pages_are_counted_and_named(tmp_path: Path) -> None:
-    (tmp_path / "scan.pdf").write_bytes(make_pdf(SCAN, SCAN))
-    (tmp_path / "half.pdf").write_bytes(make_pdf(BODY, SCAN))
-    (tmp_path / "torn.pdf").write_bytes(make_pdf(TITLE, TITLE).replace(b"stream\nx\x9c", b"stream\nzz", 1))
-    label(tmp_path, all='files = ["*.pdf"]')
-    said = "\n".join(shown(tmp_path)["warnings"])
-    assert "scans: 1 in half.pdf, 2 in scan.pdf" in said
-    assert "skipped: 1 in scan.pdf; a scan needs OCR" in said
-    assert "incomplete: 1 in torn.pdf" in said
+    (tmp_path / "scan.pdf").write_bytes(make_pdf(SCANNED_PAGE, SCANNED_PAGE))
+    (tmp_path / "half.pdf").write_bytes(make_pdf(BODY, SCANNED_PAGE))
+    zlib_header = b"x\x9c"
+    with_first_page_damaged = make_pdf(TITLE, TITLE).replace(b"stream\n" + zlib_header, b"stream\nzz", 1)
+    (tmp_path / "torn.pdf").write_bytes(with_first_page_damaged)
+    write_open_policy(tmp_path, all='files = ["*.pdf"]')
+
+    warnings = "\n".join(data_show_report(tmp_path)["warnings"])
+
+    assert "scans: 1 in half.pdf, 2 in scan.pdf" in warnings
+    assert "skipped: 1 in scan.pdf; a scan needs OCR" in warnings
+    assert "incomplete: 1 in torn.pdf" in warnings
 
 
-def test_documents_need_a_pattern_and_a_known_format(tmp_path: Path) -> None:
-    for name in ("a.txt", "b.pdf", "c.msg", "d.odt"):
-        (tmp_path / name).write_text(BODY)
-    label(tmp_path, all='files = ["*"]', other='files = ["b*"]')
-    for each, way_on in zip(shown(tmp_path)["left_out"], ('"**/*.pdf"', ".eml", ".docx"), strict=True):
-        assert way_on in each["why"]
+def test_documents_need_a_pattern_with_their_ending_and_a_known_format(tmp_path: Path) -> None:
+    write_data_folder(tmp_path, dict.fromkeys(["a.txt", "b.pdf", "c.msg", "d.odt"], BODY.encode()))
+    write_open_policy(tmp_path, all='files = ["*"]', other='files = ["b*"]')
+
+    pdf, outlook_mail, open_document = data_show_report(tmp_path)["left_out"]
+
+    # Each reason says what would work instead.
+    assert '"**/*.pdf"' in pdf["why"]
+    assert ".eml" in outlook_mail["why"]
+    assert ".docx" in open_document["why"]
 
 
-def _stating(size_bytes: int) -> bytes:
-    data = bytearray(make_docx(docx_paragraph("secret " * 1000)))
-    struct.pack_into("<I", data, data.rindex(b"PK\1\2") + 24, size_bytes)
-    return bytes(data)
+def make_docx_that_claims(*, unpacked_bytes: int) -> bytes:
+    """Return a DOCX file whose zip directory states a false size for the text, which has some 7,000 bytes."""
+    content = bytearray(make_docx(docx_paragraph("secret " * 1000)))
+    last_directory_entry = content.rindex(b"PK\1\2")
+    size_field_offset = 24
+    struct.pack_into("<I", content, last_directory_entry + size_field_offset, unpacked_bytes)
+    return bytes(content)
 
 
-_LAUGHS = "".join(f'<!ENTITY e{n + 1} "{f"&e{n};" * 10}">' for n in range(10))
-_MIXED = b"Content-Type: multipart/mixed; boundary=b\n\n"
-_REFUSED: dict[str, tuple[Callable[[], bytes], str]] = {
+def make_billion_laughs_docx() -> bytes:
+    """Return a DOCX file with ten XML entities, each of which expands to ten of the one before."""
+    entities = '<!ENTITY e0 "a">'
+    for level in range(10):
+        expansion = f"&e{level};" * 10
+        entities += f'<!ENTITY e{level + 1} "{expansion}">'
+    return make_docx(docx_paragraph("&e10;"), doctype=f"<!DOCTYPE d [{entities}]>")
+
+
+TOO_LARGE = "more than 8,388,608 bytes"
+OLE_SIGNATURE = b"\xd0\xcf\x11\xe0"
+"""The beginning of Outlook's messages and of encrypted Word files."""
+MULTIPART_HEADER = b"Content-Type: multipart/mixed; boundary=b\n\n"
+BAD_FILES: dict[str, tuple[Callable[[], bytes], str]] = {
     "password.pdf": (lambda: make_pdf("secret", password="x"), "it is encrypted"),
     "cut.pdf": (lambda: make_pdf("secret")[:300], "damaged, or not PDF"),
     "page.pdf": (lambda: b"<html>secret", "damaged, or not PDF"),
-    "bomb.pdf": (lambda: make_pdf(b" " * 10**7), "more than 8,388,608 bytes"),
-    "bomb.docx": (lambda: _stating(4 * 10**9), "more than 8,388,608 bytes"),
-    "tags.docx": (lambda: make_docx("<p/>" * 10**6), "more than 8,388,608 bytes"),
-    "bomb.html.gz": (lambda: gzip.compress(b"<p>" * 3 * 10**6), "more than 8,388,608 bytes"),
-    "lying.docx": (lambda: _stating(200), "damaged"),
-    "laughs.docx": (
-        lambda: make_docx(docx_paragraph("&e10;"), doctype=f'<!DOCTYPE d [<!ENTITY e0 "a">{_LAUGHS}]>'),
-        "damaged",
-    ),
+    "bomb.pdf": (lambda: make_pdf(b" " * 10**7), TOO_LARGE),
+    "bomb.docx": (lambda: make_docx_that_claims(unpacked_bytes=4 * 10**9), TOO_LARGE),
+    "tags.docx": (lambda: make_docx("<p/>" * 10**6), TOO_LARGE),
+    "bomb.html.gz": (lambda: gzip.compress(b"<p>" * 3 * 10**6), TOO_LARGE),
+    "lying.docx": (lambda: make_docx_that_claims(unpacked_bytes=200), "damaged"),
+    "laughs.docx": (make_billion_laughs_docx, "damaged"),
     "cut.docx": (lambda: make_docx("<p><r><t>secret"), "damaged"),
-    "password.docx": (lambda: b"\xd0\xcf\x11\xe0secret", "encrypted"),
+    "password.docx": (lambda: OLE_SIGNATURE + b"secret", "encrypted"),
     "other.docx": (lambda: make_zip({"secret": ""}), "not DOCX"),
     "deep.docx": (lambda: make_docx("<p>" * 5000 + "</p>" * 5000), "more than 1,000 deep"),
     "deep.html": (lambda: b"<div>" * 10**5, "more than 1,000 deep"),
     "binary.html": (lambda: make_docx(""), "no HTML"),
     "drm.epub": (lambda: make_epub("secret", encrypted="c%201.xhtml"), "it is encrypted"),
-    "bomb.epub": (lambda: make_epub(" " * 10**6, times=5000), "more than 8,388,608 bytes"),
+    "bomb.epub": (lambda: make_epub(" " * 10**6, times=5000), TOO_LARGE),
     "deep.eml": (lambda: b"Content-Type: message/rfc822\n\n" * 5000, "too deep|1,000 parts"),
-    "parts.eml": (lambda: _MIXED + b"--b\n\na\n" * 5000, "more than 1,000 parts"),
-    "outlook.eml": (lambda: b"\xd0\xcf\x11\xe0secret", "not a mail"),
+    "parts.eml": (lambda: MULTIPART_HEADER + b"--b\n\na\n" * 5000, "more than 1,000 parts"),
+    "outlook.eml": (lambda: OLE_SIGNATURE + b"secret", "not a mail"),
 }
+"""For each file name, a function that makes the content, and a pattern for the cause of the refusal."""
 
 
-@pytest.mark.parametrize("name", _REFUSED)
+@pytest.mark.parametrize("name", BAD_FILES)
 def test_a_bad_file_is_refused_with_its_name_and_without_its_content(name: str) -> None:
-    make, cause = _REFUSED[name]
+    make_content, cause = BAD_FILES[name]
+
     with pytest.raises(DataError, match=f"^{name}: .*({cause})") as refusal:
-        read(name, make())
+        extract_texts(name, make_content())
+
     assert "secret" not in str(refusal.value)
 
 
 def test_a_document_cannot_include_another_file(tmp_path: Path) -> None:
-    (other := tmp_path / "other").write_text("secret")
+    other_file = tmp_path / "other"
+    other_file.write_text("secret")
+    external_entity = f'<!DOCTYPE d [<!ENTITY e SYSTEM "{other_file.as_uri()}">]>'
+
     with pytest.raises(DataError, match="damaged"):
-        read(
-            "a.docx", make_docx(docx_paragraph("&e;"), doctype=f'<!DOCTYPE d [<!ENTITY e SYSTEM "{other.as_uri()}">]>')
-        )
+        extract_texts("a.docx", make_docx(docx_paragraph("&e;"), doctype=external_entity))
 
 
 def test_damaged_files_give_text_or_a_refusal_and_print_nothing(capfd: pytest.CaptureFixture[str]) -> None:
-    draw = random.Random(1)
-    for name, whole in list(in_every_format(BODY).items()) * 60:
-        at = draw.randrange(len(whole))
-        try:
-            assert len("".join(read(name, whole[:at] + draw.randbytes(3) + whole[at + draw.randrange(9) :]))) < 2000
-        except DataError as error:
-            assert str(error).startswith(name)
-            assert "quay" not in str(error)
+    rng = random.Random(1)
+    intact_files = make_file_in_every_format(BODY)
+
+    for _ in range(60):
+        for name, intact in intact_files.items():
+            position = rng.randrange(len(intact))
+            damaged = intact[:position] + rng.randbytes(3) + intact[position + rng.randrange(9) :]
+            try:
+                text = "".join(extract_texts(name, damaged))
+            except DataError as error:
+                assert str(error).startswith(name)
+                assert "quay" not in str(error)
+            else:
+                assert len(text) < 2000
+
     assert capfd.readouterr() == ("", "")
 
 
-def test_base64_is_removed_across_part_boundaries_and_other_long_words_stay() -> None:
-    kept = ", ".join(("ACGTacgt" * 99, "3141" * 99, "9f0a" * 99, "-" * 400, "src/main/Java2/" * 40, PICTURE[:88]))
-    text = f"{kept} ![](data:image/png;base64,{PICTURE}) and\n{WRAPPED}\nMore text"
-    for size in (1, 50, 999):
-        parts = cut_outside_base64(text[at : at + size] for at in range(0, len(text), size))
-        assert "".join(without_base64(parts, "a", Remarks())) == f"{kept} ![]() and\n\nMore text"
-    assert "".join(read("a.md", f"a {PICTURE[:1200] * 6000} b".encode())) == "a  b"
+@pytest.mark.parametrize("part_size", [1, 50, 999])
+def test_base64_is_removed_across_part_boundaries_and_other_long_words_stay(part_size: int) -> None:
+    short_base64 = BASE64_IN_ONE_LINE[:88]
+    long_words = ", ".join(("ACGTacgt" * 99, "3141" * 99, "9f0a" * 99, "-" * 400, "src/main/Java2/" * 40, short_base64))
+    text = f"{long_words} ![]({DATA_URL}) and\n{BASE64_IN_LINES}\nMore text"
+    parts = (text[start : start + part_size] for start in range(0, len(text), part_size))
+
+    cleaned = "".join(without_base64(cut_outside_base64(parts), "a", Remarks()))
+
+    assert cleaned == f"{long_words} ![]() and\n\nMore text"
+
+
+def test_megabytes_of_base64_are_removed() -> None:
+    huge_picture = BASE64_IN_ONE_LINE[:1200] * 6000
+
+    assert "".join(extract_texts("a.md", f"a {huge_picture} b".encode())) == "a  b"
 
 
 def test_a_file_with_base64_is_not_used_in_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Plain files above this size are otherwise read as they are, without a copy.
     monkeypatch.setattr(gather, "IN_PLACE_BYTES", 1)
-    (tmp_path / "a.md").write_text(f"[{PICTURE}]\n")
+    (tmp_path / "a.md").write_text(f"[{BASE64_IN_ONE_LINE}]\n")
     files = [gather.DataFile(path=bytes(tmp_path / "a.md"))]
-    assert (
-        gather.gather(files, tmp_path).read(0, 99) == gather.as_text_files(files, tmp_path)[0].read_bytes() == b"[]\n"
-    )
+
+    assert gather.gather(files, tmp_path).read(0, 99) == b"[]\n"
+    assert gather.as_text_files(files, tmp_path)[0].read_bytes() == b"[]\n"
 
 
 def test_a_pdf_that_unpacks_too_far_is_refused_before_any_page_is_extracted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(PageObject, "extract_text")
-    with pytest.raises(RefusedError, match="more than 8,388,608 bytes"):
-        pdf_text(io.BytesIO(make_pdf(*[b"q Q " * 10**6] * 3)), Counter())
+    monkeypatch.delattr(PageObject, "extract_text")  # so any attempt to extract fails in another way
+    page_of_4_mb = b"q Q " * 10**6
+    content = make_pdf(page_of_4_mb, page_of_4_mb, page_of_4_mb)
+
+    with pytest.raises(RefusedError, match=TOO_LARGE):
+        pdf_text(io.BytesIO(content), Counter())

@@ -1,4 +1,8 @@
-"""`tapestry corpus pack` resumes after an interruption, and writes the same bytes."""
+"""`tapestry corpus pack` resumes after an interruption, and then writes the same bytes as without one.
+
+The command tokenizes text into files called *shards*. For `--out out` it works in the folder `.out.new`, where
+`Journal.keep` saves its progress after every batch of text. It begins anew if text that it has packed has changed.
+"""
 
 import json
 import os
@@ -7,7 +11,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -16,163 +20,230 @@ import pytest
 
 from peers.cli.corpus import progress
 from peers.cli.long_work import ProgressReporter
-from peers.data.shards import pieces, vocabulary, writing
+from peers.data.shards import batching, pieces, vocabulary, writing
 from peers.data.shards.journal import Journal
 from peers.data.shards.layout import ShardWriter
 from peers.machine.scratch import locked
 from swarm.clock import pause_s
 from tests.long import LONG
-from tests.unit.peers.data.interruptions import FULL, interrupted
+from tests.unit.peers.data.interruptions import DISK_FULL, pack_with_fault
 from tests.unit.peers.data.packing import invoke_pack, pack_corpus, read_all_files, write_text_rows, write_tokenizer
+from tests.unit.peers.data.policies import write_open_policy
 
-POLICY = "version = 2\n" + "".join(
-    f'[[dataset]]\nname = "{name}"\nfiles = ["{name}*"]\nlabel = "open"\nresidency = "DE"\nlicence = "CC0-1.0"\n'
-    'language = "de"\nuses = ["shared-base"]\n'
-    for name in "ab"
-)
-_KILLED = """
-import os, sys
+PACK_AND_SIGNAL_SCRIPT = """
+import os
 from peers.cli import main
 from peers.data.shards import batching, journal, pieces, writing
-pieces.PIECE_BYTES, batching._BATCH_BYTES, writing.SHARD_TOKENS, keep = 100, 500, 1000, journal.Journal.keep
-def keep_or_die(self, mark):
-    if mark.tokens > 1500 and (number := int(os.environ["END_BY"])):
-        os.kill(os.getpid(), number)
-    keep(self, mark)
-journal.Journal.keep = keep_or_die
+
+pieces.PIECE_BYTES = 100
+batching._BATCH_BYTES = 500
+writing.SHARD_TOKENS = 1000
+signal_number = int(os.environ["SIGNAL_NUMBER"])
+save_progress = journal.Journal.keep
+
+def signal_or_save_progress(self, position):
+    if signal_number and position.tokens > 1500:
+        os.kill(os.getpid(), signal_number)
+    save_progress(self, position)
+
+journal.Journal.keep = signal_or_save_progress
 main()
 """
+"""Runs `tapestry`, which sends itself a signal once it has packed 1,500 tokens."""
 
 
 @pytest.fixture
-def text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder with 4 kB of text in two data sets. Batches and shards are so small that it fills several."""
     monkeypatch.setattr(pieces, "PIECE_BYTES", 100)
-    monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 500)
+    monkeypatch.setattr(batching, "_BATCH_BYTES", 500)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 1000)
-    draw = random.Random(1)
+    rng = random.Random(1)
+
+    def draw_words(word_count: int) -> str:
+        return " ".join("".join(rng.choices("abcdeé", k=4)) for _ in range(word_count))
+
     folder = tmp_path / "text"
-
-    def words(number: int) -> str:
-        return " ".join("".join(draw.choices("abcdeé", k=4)) for _ in range(number))
-
-    write_text_rows(folder / "a1.jsonl", [None, *(words(8) for _ in range(25))])
-    (folder / "a2.txt").write_text(f"{words(200)}</s>{words(100)}")
-    write_text_rows(folder / "b1.jsonl", [words(8) for _ in range(25)])
-    (folder / "policy.toml").write_text(POLICY)
+    write_text_rows(folder / "a1.jsonl", [None] + [draw_words(8) for _ in range(25)])
+    (folder / "a2.txt").write_text(f"{draw_words(200)}</s>{draw_words(100)}")
+    write_text_rows(folder / "b1.jsonl", [draw_words(8) for _ in range(25)])
+    write_open_policy(folder, a='files = ["a*"]', b='files = ["b*"]')
     return folder
 
 
-@LONG
-@pytest.mark.parametrize(
-    ("owner", "name", "fault"),
-    [(ShardWriter, "extend", FULL), (ShardWriter, "close", FULL), (Journal, "keep", KeyboardInterrupt())],
-)
-def test_packing_resumes_from_any_point_of_interruption(
-    owner: object, name: str, fault: BaseException, text: Path, tmp_path: Path
-) -> None:
-    given = ("--tokenizer", write_tokenizer("llama", tmp_path), "--tokens", 3700)
-    out = tmp_path / "out"
-    whole = pack_corpus(text, tmp_path / "whole", *given)
-    resumed: list[int] = []
-    for call in count(2, 2):
-        if not (said := interrupted(owner, name, call, fault, text, out, *given)):
-            break
-        assert "the same command resumes" in said
-        assert not out.exists()
-        again = pack_corpus(text, out, *given)
-        assert read_all_files(out) == read_all_files(tmp_path / "whole")
-        assert not (tmp_path / ".out.new").exists()
-        assert all(again[key] == whole[key] for key in ("warnings", "lost_share", "separators", "skipped_rows"))
-        resumed.append(again["resumed_tokens"])
-        shutil.rmtree(out)
-    assert len(resumed) >= 2
-    assert resumed == sorted(resumed)
-    assert resumed[0] > 0
-    assert resumed[-1] > 2000
+def pack_until_ctrl_c(data: Path, out: Path, options: Sequence[object], *, batches: int) -> None:
+    """Begin to pack, and press Ctrl+C once this many batches are saved."""
+    assert pack_with_fault(data, out, options, method=(Journal, "keep"), after_call=batches, fault=KeyboardInterrupt())
 
 
-def _same_size_and_time(path: Path) -> None:
+def edit_keeping_size_and_time(path: Path) -> None:
     before = path.stat()
     path.write_bytes(path.read_bytes().replace(b"ab", b"ba"))
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
+@LONG
 @pytest.mark.parametrize(
-    ("change", "goes_on"),
+    ("method", "fault"),
     [
-        (lambda text: _same_size_and_time(text / "a1.jsonl"), False),
-        (lambda text: (text / "a0.txt").write_text("new"), False),
-        (lambda text: (text / "a1.jsonl").unlink(), False),
-        (lambda text: (text.parent / "tokenizer-bytes/tokenizer_config.json").write_text('{"eos_token":"<s>"}'), False),
-        (lambda text: (text.parent / ".out.new/corpus/shard-0-000000.tokens.bin").write_bytes(b"torn"), False),
-        (lambda text: (text.parent / ".out.new/journal.json").write_text("{"), False),
-        (lambda text: _same_size_and_time(text / "a2.txt"), True),
-        (lambda text: (text / "b1.jsonl").unlink(), True),
-        (lambda text: (text / "policy.toml").write_text(POLICY.replace("CC0-1.0", "MIT")), True),
+        pytest.param((ShardWriter, "extend"), DISK_FULL, id="disk full within a shard"),
+        pytest.param((ShardWriter, "close"), DISK_FULL, id="disk full at a shard's end"),
+        pytest.param((Journal, "keep"), KeyboardInterrupt(), id="Ctrl+C after saving"),
     ],
 )
-def test_changed_input_is_noticed(change: Callable[[Path], object], goes_on: bool, text: Path, tmp_path: Path) -> None:
-    given = ("--tokenizer", write_tokenizer("bytes", tmp_path))
-    assert interrupted(Journal, "keep", 5, KeyboardInterrupt(), text, tmp_path / "out", *given)
-    change(text)
-    again = pack_corpus(text, tmp_path / "out", *given)
-    assert (again["resumed_tokens"] > 0, "packing begins anew" not in again["said"]) == (goes_on, goes_on)
-    pack_corpus(text, tmp_path / "whole", *given)
+def test_packing_resumes_from_any_point_of_interruption(
+    method: tuple[type, str], fault: BaseException, data: Path, tmp_path: Path
+) -> None:
+    options = ("--tokenizer", write_tokenizer("llama", tmp_path), "--tokens", 3700)
+    out = tmp_path / "out"
+    uninterrupted = pack_corpus(data, tmp_path / "whole", *options)
+    resumed_tokens: list[int] = []
+
+    # Interrupt at every second call, until the command finishes before that call.
+    for call in count(start=2, step=2):
+        stderr = pack_with_fault(data, out, options, method=method, after_call=call, fault=fault)
+        if not stderr:
+            break
+        assert "the same command resumes" in stderr
+        assert not out.exists()
+
+        resumed = pack_corpus(data, out, *options)
+
+        assert read_all_files(out) == read_all_files(tmp_path / "whole")
+        assert not (tmp_path / ".out.new").exists()
+        for key in ("warnings", "lost_share", "separators", "skipped_rows"):
+            assert resumed[key] == uninterrupted[key]
+        resumed_tokens.append(resumed["resumed_tokens"])
+        shutil.rmtree(out)
+
+    # The later the interruption, the more work is kept, and in the end more than half of it.
+    assert len(resumed_tokens) >= 2
+    assert resumed_tokens == sorted(resumed_tokens)
+    assert resumed_tokens[0] > 0
+    assert resumed_tokens[-1] > 2000
+
+
+CHANGES_THAT_FORCE_A_NEW_START: dict[str, Callable[[Path], object]] = {
+    "packed file edited": lambda root: edit_keeping_size_and_time(root / "text/a1.jsonl"),
+    "earlier file added": lambda root: (root / "text/a0.txt").write_text("new"),
+    "packed file deleted": lambda root: (root / "text/a1.jsonl").unlink(),
+    "other tokenizer": lambda root: (root / "tokenizer-bytes/tokenizer_config.json").write_text('{"eos_token":"<s>"}'),
+    "shard damaged": lambda root: (root / ".out.new/corpus/shard-0-000000.tokens.bin").write_bytes(b"torn"),
+    "journal damaged": lambda root: (root / ".out.new/journal.json").write_text("{"),
+}
+
+
+def change_licence(root: Path) -> None:
+    policy = root / "text/policy.toml"
+    policy.write_text(policy.read_text().replace("CC0-1.0", "MIT"))
+
+
+CHANGES_THAT_ALLOW_RESUMING: dict[str, Callable[[Path], object]] = {
+    "half-packed file edited": lambda root: edit_keeping_size_and_time(root / "text/a2.txt"),
+    "later file deleted": lambda root: (root / "text/b1.jsonl").unlink(),
+    "other licence": change_licence,
+}
+CHANGES = CHANGES_THAT_FORCE_A_NEW_START | CHANGES_THAT_ALLOW_RESUMING
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_changed_input_is_noticed(change: str, data: Path, tmp_path: Path) -> None:
+    options = ("--tokenizer", write_tokenizer("bytes", tmp_path))
+    pack_until_ctrl_c(data, tmp_path / "out", options, batches=5)  # this stops within a2.txt
+    CHANGES[change](tmp_path)
+
+    report = pack_corpus(data, tmp_path / "out", *options)
+
+    if change in CHANGES_THAT_ALLOW_RESUMING:
+        assert report["resumed_tokens"] > 0
+        assert "packing begins anew" not in report["stderr"]
+    else:
+        assert report["resumed_tokens"] == 0
+        assert "packing begins anew" in report["stderr"]
+    pack_corpus(data, tmp_path / "whole", *options)
     assert read_all_files(tmp_path / "out") == read_all_files(tmp_path / "whole")
 
 
-def test_a_broken_row_costs_only_its_own_file(text: Path, tmp_path: Path) -> None:
-    given = ("--tokenizer", write_tokenizer("bytes", tmp_path))
-    good = (text / "b1.jsonl").read_bytes()
-    (text / "b1.jsonl").write_bytes(good + b"{broken\n")
-    assert "b1.jsonl, line 26" in invoke_pack(text, tmp_path / "out", *given).stderr
-    (text / "b1.jsonl").write_bytes(good)
-    again = pack_corpus(text, tmp_path / "out", *given)
-    assert again["resumed_tokens"] == again["sources"][0]["tokens"]
+def test_a_broken_row_costs_only_its_own_file(data: Path, tmp_path: Path) -> None:
+    options = ("--tokenizer", write_tokenizer("bytes", tmp_path))
+    last_file = data / "b1.jsonl"
+    intact = last_file.read_bytes()
+    last_file.write_bytes(intact + b"{broken\n")
+    assert "b1.jsonl, line 26" in invoke_pack(data, tmp_path / "out", *options).stderr
+
+    last_file.write_bytes(intact)
+    report = pack_corpus(data, tmp_path / "out", *options)
+
+    first_data_set = report["sources"][0]
+    assert report["resumed_tokens"] == first_data_set["tokens"]
 
 
-def test_a_trained_tokenizer_is_kept_until_any_file_changes(text: Path, tmp_path: Path) -> None:
-    for out, trains in ((tmp_path / "same", False), (tmp_path / "changed", True)):
-        assert interrupted(Journal, "keep", 1, KeyboardInterrupt(), text, out, "--vocabulary", 300)
-        if trains:
-            _same_size_and_time(text / "b1.jsonl")
-        assert ("training a tokenizer" in pack_corpus(text, out, "--vocabulary", 300)["said"]) == trains
+@pytest.mark.parametrize("is_changed", [False, True], ids=["same text", "changed text"])
+def test_a_trained_tokenizer_is_kept_until_any_file_changes(is_changed: bool, data: Path, tmp_path: Path) -> None:
+    options = ("--vocabulary", 300)
+    pack_until_ctrl_c(data, tmp_path / "out", options, batches=1)
+    if is_changed:
+        edit_keeping_size_and_time(data / "b1.jsonl")
+
+    report = pack_corpus(data, tmp_path / "out", *options)
+
+    trains_again = "training a tokenizer" in report["stderr"]
+    assert trains_again == is_changed
 
 
-def test_a_trained_tokenizer_names_the_inputs_that_generate_takes(text: Path, tmp_path: Path) -> None:
-    pack_corpus(text, tmp_path / "out", "--vocabulary", 300)
-    (settings,) = (tmp_path / "out").rglob("tokenizer_config.json")
-    assert json.loads(settings.read_text())["model_input_names"] == ["input_ids", "attention_mask"]
+def test_a_trained_tokenizer_names_the_inputs_that_generate_takes(data: Path, tmp_path: Path) -> None:
+    pack_corpus(data, tmp_path / "out", "--vocabulary", 300)
+
+    (config,) = (tmp_path / "out").rglob("tokenizer_config.json")
+    assert json.loads(config.read_text())["model_input_names"] == ["input_ids", "attention_mask"]
 
 
-def test_two_commands_do_not_write_one_corpus(text: Path, tmp_path: Path) -> None:
-    with locked(tmp_path / ".out.new", ""):
-        assert "another `tapestry corpus pack` is writing" in invoke_pack(text, tmp_path / "out").stderr
+def test_two_commands_do_not_write_one_corpus(data: Path, tmp_path: Path) -> None:
+    with locked(tmp_path / ".out.new", refusal=""):
+        result = invoke_pack(data, tmp_path / "out")
+
+    assert "another `tapestry corpus pack` is writing" in result.stderr
 
 
-def test_progress_is_shown_without_a_terminal(text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    train = vocabulary._train
-    keep = Journal.keep
-    monkeypatch.setattr(progress, "ProgressReporter", partial(ProgressReporter, 0.0))
+def delay(function: Callable[..., object], *, delay_s: float) -> Callable[..., object]:
+    def delayed(*args: object) -> object:
+        pause_s(delay_s)
+        return function(*args)
+
+    return delayed
+
+
+def test_progress_is_shown_without_a_terminal(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Report at once and often, and slow the work down, so that there are reports of both of its phases.
+    monkeypatch.setattr(progress, "ProgressReporter", partial(ProgressReporter, quiet_s=0.0))
     monkeypatch.setattr(progress, "LINE_EVERY_S", 0.005)
-    monkeypatch.setattr(vocabulary, "_train", lambda *given: (pause_s(0.5), train(*given)))
-    monkeypatch.setattr(Journal, "keep", lambda *given: (pause_s(0.05), keep(*given)))
-    said = pack_corpus(text, tmp_path / "out", "--vocabulary", 300)["said"]
-    assert "training a tokenizer on 4.0 kB, for " in said
-    assert " kB read, " in said
-    assert "%\n" in said
-    assert "\x1b" not in said
+    monkeypatch.setattr(vocabulary, "_train", delay(vocabulary._train, delay_s=0.5))
+    monkeypatch.setattr(Journal, "keep", delay(Journal.keep, delay_s=0.05))
+
+    stderr = pack_corpus(data, tmp_path / "out", "--vocabulary", 300)["stderr"]
+
+    assert "training a tokenizer on 4.0 kB, for " in stderr
+    assert " kB read, " in stderr
+    assert "%\n" in stderr
+    assert "\x1b" not in stderr  # no escape sequences
+
+
+def pack_in_child(data: Path, out: Path, *, cores: int, signal_number: int = 0) -> subprocess.CompletedProcess[str]:
+    argv = [sys.executable, "-c", PACK_AND_SIGNAL_SCRIPT, "corpus", "pack", data, "--out", out, "--vocabulary", "270"]
+    environment = os.environ | {"RAYON_NUM_THREADS": str(cores), "SIGNAL_NUMBER": str(int(signal_number))}
+    return subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
 
 
 @LONG
-def test_real_signals_and_any_number_of_cores_give_the_same_bytes(text: Path, tmp_path: Path) -> None:
-    def packed(out: str, cores: int, number: int) -> subprocess.CompletedProcess[str]:
-        argv = [sys.executable, "-c", _KILLED, "corpus", "pack", text, "--out", tmp_path / out, "--vocabulary", "270"]
-        environment = os.environ | {"RAYON_NUM_THREADS": str(cores), "END_BY": str(int(number))}
-        return subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
+def test_real_signals_and_any_number_of_cores_give_the_same_bytes(data: Path, tmp_path: Path) -> None:
+    uninterrupted = pack_in_child(data, tmp_path / "whole", cores=1)
 
-    assert packed("whole", 1, 0).returncode == 0
-    assert packed("out", 4, signal.SIGKILL).returncode == -signal.SIGKILL
-    assert "the same command resumes" in packed("out", 2, signal.SIGTERM).stderr
-    assert "resuming after 1," in packed("out", 3, 0).stderr
+    killed = pack_in_child(data, tmp_path / "out", cores=4, signal_number=signal.SIGKILL)
+    terminated = pack_in_child(data, tmp_path / "out", cores=2, signal_number=signal.SIGTERM)
+    finished = pack_in_child(data, tmp_path / "out", cores=3)
+
+    assert uninterrupted.returncode == 0
+    assert killed.returncode == -signal.SIGKILL
+    assert "the same command resumes" in terminated.stderr
+    assert "resuming after 1," in finished.stderr  # between 1,000 and 1,999 tokens
     assert read_all_files(tmp_path / "out") == read_all_files(tmp_path / "whole")

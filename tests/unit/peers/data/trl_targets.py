@@ -21,49 +21,61 @@ from typing import Any
 from jinja2 import TemplateError
 from transformers import AutoTokenizer
 
-from tests.unit.peers.data.conversations import CALL, turns
+from tests.unit.peers.data.conversation_files import TOOL_CALL, make_turns
 from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 
 TARGETS_FILE = Path(__file__).with_suffix(".json")
-FOLDER = Path(str(files("trl") / "chat_templates"))
-TEMPLATES = sorted(path.stem for path in FOLDER.glob("*.jinja") if not path.stem.endswith("_training"))
-FOR_IMAGES = ("idefics2", "idefics3", "llava_next", "smolvlm")
+_TEMPLATE_FOLDER = Path(str(files("trl") / "chat_templates"))
+TEMPLATE_NAMES = sorted(path.stem for path in _TEMPLATE_FOLDER.glob("*.jinja") if not path.stem.endswith("_training"))
+IMAGE_TEMPLATES = ("idefics2", "idefics3", "llava_next", "smolvlm")
 """Templates that cannot render a turn whose content is a plain string."""
 _DATE = re.compile(r"(\d ){4}- (\d ){2}- \d \d")
 """Today's date, which some templates write into the system prompt, with a space between its tokens."""
-_TOKEN = re.compile(r"<\|\w+\|?>|<\w+\|>|<\uff5c[^\uff5c]+\uff5c>|<(?:start|end)_of_\w+>|</?(?:think|tool_\w+)>")
+_ADDED_TOKEN = re.compile(r"<\|\w+\|?>|<\w+\|>|<\uff5c[^\uff5c]+\uff5c>|<(?:start|end)_of_\w+>|</?(?:think|tool_\w+)>")
+"""The strings in a template that its model has as single tokens."""
 _PARAMETERS = {"type": "object", "properties": {"a": {"type": "integer", "description": "A number."}}}
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "Adds.", "parameters": _PARAMETERS}}]
-TALK = turns("QUESTION one", "\nANSWER one ", "QUESTION two\n", "ANSWER two")
-_CALLED = [TALK[0], {"role": "assistant", "content": "", "tool_calls": [CALL]}]
-ROWS: list[dict[str, Any]] = [
-    {"messages": TALK[:2]},
-    {"messages": TALK},
-    {"messages": [{"role": "system", "content": "QUESTION zero"}, *TALK]},
-    {"messages": [turn | {"reasoning_content": "hm"} if n % 2 else turn for n, turn in enumerate(TALK)]},
-    {"messages": turns("QUESTION", "<think>\nhm\n</think>\n\nANSWER", "QUESTION", "<think>\nso\n</think>\n\nANSWER")},
+TWO_EXCHANGES = make_turns("QUESTION one", "\nANSWER one ", "QUESTION two\n", "ANSWER two")
+_QUESTION_AND_CALL = [TWO_EXCHANGES[0], {"role": "assistant", "content": "", "tool_calls": [TOOL_CALL]}]
+PLAIN_ROWS: list[dict[str, Any]] = [
+    {"messages": TWO_EXCHANGES[:2]},
+    {"messages": TWO_EXCHANGES},
+    {"messages": [{"role": "system", "content": "QUESTION zero"}, *TWO_EXCHANGES]},
+    {
+        "messages": [
+            turn | {"reasoning_content": "hm"} if turn["role"] == "assistant" else turn for turn in TWO_EXCHANGES
+        ]
+    },
+    {
+        "messages": make_turns(
+            "QUESTION", "<think>\nhm\n</think>\n\nANSWER", "QUESTION", "<think>\nso\n</think>\n\nANSWER"
+        )
+    },
 ]
-WITH_TOOLS = [
-    {"messages": _CALLED, "tools": TOOLS},
-    {"messages": [*_CALLED, {"role": "tool", "name": "add", "content": "QUESTION"}, *TALK[1:]], "tools": TOOLS},
+TOOL_ROWS = [
+    {"messages": _QUESTION_AND_CALL, "tools": TOOLS},
+    {
+        "messages": [*_QUESTION_AND_CALL, {"role": "tool", "name": "add", "content": "QUESTION"}, *TWO_EXCHANGES[1:]],
+        "tools": TOOLS,
+    },
 ]
 
 
-def tokenizer_for(name: str, folder: Path) -> Path:
+def write_trl_tokenizer(name: str, folder: Path) -> Path:
     """Write a tiny tokenizer with one of TRL's chat templates and the tokens that it uses."""
-    template = (FOLDER / f"{name}.jinja").read_text()
-    tokens = sorted(set(_TOKEN.findall(template)))
+    template = (_TEMPLATE_FOLDER / f"{name}.jinja").read_text()
+    tokens = sorted(set(_ADDED_TOKEN.findall(template)))
     plain = [token for token in tokens if "think>" in token or "tool_" in token]
     return write_chat_tokenizer(folder, template, [token for token in tokens if token not in plain], plain)
 
 
 def rows_for(name: str) -> list[dict[str, Any]]:
     """Return the conversations on which a template is compared with TRL."""
-    template = (FOLDER / f"{name}.jinja").read_text()
+    template = (_TEMPLATE_FOLDER / f"{name}.jinja").read_text()
     # With R1's template TRL drops a call whose content is empty, and Tapestry keeps it.
     if "tool_calls" in template and name != "deepseek_r1_distill":
-        return ROWS + WITH_TOOLS
-    return ROWS
+        return PLAIN_ROWS + TOOL_ROWS
+    return PLAIN_ROWS
 
 
 def summarise(ids: Sequence[int], is_target: Sequence[int], tokenizer: Any) -> dict[str, Any]:
@@ -84,7 +96,7 @@ def _targets_of_trl(name: str, folder: Path) -> list[dict[str, Any] | None]:
     """Return a summary for each conversation, or None where the template refuses it."""
     from trl.chat_template_utils import get_training_chat_template
 
-    tokenizer: Any = AutoTokenizer.from_pretrained(tokenizer_for(name, folder))
+    tokenizer: Any = AutoTokenizer.from_pretrained(write_trl_tokenizer(name, folder))
     training_template = get_training_chat_template(tokenizer)
     summaries: list[dict[str, Any] | None] = []
     for row in rows_for(name):
@@ -105,7 +117,11 @@ def _targets_of_trl(name: str, folder: Path) -> list[dict[str, Any] | None]:
 def main() -> None:
     if version("trl") != "1.16.0":
         raise SystemExit(__doc__)
-    replaced = [name for name in TEMPLATES if (FOLDER / f"{name}_training.jinja").exists() and name not in FOR_IMAGES]
+    replaced = [
+        name
+        for name in TEMPLATE_NAMES
+        if (_TEMPLATE_FOLDER / f"{name}_training.jinja").exists() and name not in IMAGE_TEMPLATES
+    ]
     with tempfile.TemporaryDirectory() as scratch:
         targets = {name: _targets_of_trl(name, Path(scratch, name)) for name in replaced}
     lines = [f"{json.dumps(name)}: {json.dumps(summaries)}" for name, summaries in targets.items()]

@@ -1,40 +1,55 @@
-"""A starting peer reports everything that is missing in one message, before slow imports, and suggests a policy."""
+"""A starting peer reports everything that is missing in one message, before slow imports, and suggests a policy.
 
-import os
+A member's peer needs the run's address, a data folder with a *policy* that labels its files, and a *passport*: the
+member's signed statement that the peer's key belongs to it, in a certain country (its *jurisdiction*).
+"""
+
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from peers.data.policy_help import suggested_policy
 from peers.running.checks import check_ready
 from peers.running.options import PeerOptions
 from peers.running.totals import describe_saved_model
-from swarm.charter import passport as passports
-from swarm.charter.documents import write_document
-from swarm.clock import unix_s
 from swarm.errors import PassportError, TapestryError
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.unit.charter import samples
-from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS, PEER
+from tests.unit.peers.cli.invoking import USAGE_ERROR, run_command
+from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS
+from tests.unit.peers.running.members_machine import KEY_FILE, PASSPORT_FILE, PEER, write_credentials
 from tests.unit.peers.tools.lineage.state_folders import save_checkpoint
 
-OTHER = samples.STRANGER
+STRANGERS_KEY_FILE = Path("stranger.key")
+REFUSAL_WITHOUT_SLOW_IMPORTS_SCRIPT = """
+import sys
+from peers.cli import main
+
+sys.argv = ["tapestry", "peer", "--data", sys.argv[1]]
+try:
+    main()
+except SystemExit as end:
+    assert end.code == 2, end.code
+slow_imports = {"torch", "numpy", "hivemind", "transformers", "prometheus_client"} & set(sys.modules)
+assert not slow_imports, slow_imports
+"""
 
 
-def refused(*words: object) -> tuple[int, list[str]]:
-    result = CliRunner().invoke(app, ["peer", *map(str, words)])
+def refusal_lines(*options: object, code: int) -> list[str]:
+    """Run `tapestry peer`, which must refuse. The last line is the refusal, after any suggested policy."""
+    result = run_command("peer", *options, code=code)
     assert result.stdout == ""
-    return result.exit_code, result.stderr.splitlines()
+    return result.stderr.splitlines()
 
 
 @pytest.fixture
-def texts(tmp_path: Path) -> Path:
+def data(tmp_path: Path) -> Path:
+    """A data folder without a policy."""
     folder = tmp_path / "texts"
     (folder / "old").mkdir(parents=True)
     (folder / "a.txt").write_text("Guten Tag")
@@ -43,118 +58,130 @@ def texts(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def credentials(tmp_path: Path) -> Path:
-    """The folder with a valid passport of PEER, and two keys."""
-    now_s = unix_s()
-    signed = passports.issue(samples.ADA, samples.charter(), PEER.peer_id, "FR", now_s + 86_400, now_s)
-    write_document(tmp_path / "passport", passports.encode(signed), PassportError)
-    PEER.save(tmp_path / "peer.key")
-    OTHER.save(tmp_path / "other.key")
-    return tmp_path
+def credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in a folder with a key, its passport for France, and a stranger's key."""
+    monkeypatch.chdir(tmp_path)
+    write_credentials(tmp_path, samples.charter())
+    samples.STRANGER.save(STRANGERS_KEY_FILE)
 
 
-def test_everything_that_is_missing_is_in_one_message(texts: Path, credentials: Path) -> None:
-    argv = (
-        "--join",
-        "/ip4/127.0.0.1/tcp/1",
-        "--passport",
-        credentials / "passport",
-        "--identity",
-        credentials / "other.key",
+@pytest.mark.usefixtures("credentials")
+def test_everything_that_is_missing_is_in_one_message(data: Path) -> None:
+    address_without_peer_id = ("--join", "/ip4/127.0.0.1/tcp/1")
+    mismatched_key = ("--passport", PASSPORT_FILE, "--identity", STRANGERS_KEY_FILE)
+
+    # The exit code is that of the first cause.
+    lines = refusal_lines(
+        *address_without_peer_id, *mismatched_key, "--data", data, "--state", "state", code=USAGE_ERROR
     )
-    code, lines = refused(*argv, "--data", texts, "--state", credentials / "never")
-    assert code == 2  # as for the first cause alone
-    for cause in ("3 things", "does not end in /p2p/", OTHER.peer_id, PEER.peer_id, "has no policy.toml"):
+
+    for cause in ("3 things", "does not end in /p2p/", samples.STRANGER.peer_id, PEER.peer_id, "has no policy.toml"):
         assert cause in lines[-1]
-    assert 'residency = "FR"' in "\n".join(lines[:-1])
-    assert not (credentials / "never").exists()
+    assert 'residency = "FR"' in "\n".join(lines[:-1])  # taken from the passport
+    assert not Path("state").exists()
 
 
 def test_empty_command_line_lists_every_missing_option(tmp_path: Path) -> None:
-    code, lines = refused("--state", tmp_path / "never")
-    assert code == 2
+    lines = refusal_lines("--state", tmp_path / "state", code=USAGE_ERROR)
+
     assert lines[0] == "version = 2"
     for option in ("--join", "--data", "--passport", "--jurisdiction", "policy.toml"):
         assert option in lines[-1]
 
 
-def test_suggested_policy_labels_the_folder(texts: Path) -> None:
-    (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
-    labelled = label_folder(texts, read_policy(texts / "policy.toml"))
+def test_suggested_policy_labels_the_folder(data: Path) -> None:
+    (data / "policy.toml").write_text(suggested_policy(data, "FR"))
+
+    labelled = label_folder(data, read_policy(data / "policy.toml"))
+
     assert [file.path.name for file in labelled] == ["a.txt", "b.jsonl"]
     assert labelled[0].dataset.files == ("**/*.jsonl", "**/*.txt")
     assert labelled[0].dataset.residency == "FR"
 
 
-def test_suggested_policy_without_a_country_is_refused_until_edited(texts: Path) -> None:
-    (texts / "policy.toml").write_text(suggested_policy(texts, None))
-    code, lines = refused("--join", BOOTSTRAP_ADDRESS, "--data", texts)
-    assert code == 1
+def test_suggested_policy_without_a_country_is_refused_until_edited(data: Path) -> None:
+    (data / "policy.toml").write_text(suggested_policy(data, jurisdiction=None))
+
+    lines = refusal_lines("--join", BOOTSTRAP_ADDRESS, "--data", data, code=1)
+
     assert "two-letter ISO 3166 code such as DE" in lines[-1]
 
 
-def test_all_keys_that_a_policy_lacks_are_named(texts: Path) -> None:
-    (texts / "policy.toml").write_text('[[dataset]]\nname = "x"\nfiles = ["**/*"]\nlabel = "open"\n')
-    code, lines = refused("--join", BOOTSTRAP_ADDRESS, "--data", texts, "--jurisdiction", "FR")
-    assert (code, len(lines)) == (1, 1)
-    assert lines[0].endswith("[missing_field]")
-    assert 'version = 2; in [[dataset]] 1 residency = "FR", licence = ' in lines[0]
-    assert "uses = " in lines[0]
+def test_all_keys_that_a_policy_lacks_are_named(data: Path) -> None:
+    (data / "policy.toml").write_text('[[dataset]]\nname = "x"\nfiles = ["**/*"]\nlabel = "open"\n')
+
+    (line,) = refusal_lines("--join", BOOTSTRAP_ADDRESS, "--data", data, "--jurisdiction", "FR", code=1)
+
+    assert line.endswith("[missing_field]")
+    assert 'version = 2; in [[dataset]] 1 residency = "FR", licence = ' in line
+    assert "uses = " in line
 
 
+@pytest.mark.usefixtures("credentials")
 @pytest.mark.parametrize(
-    ("identity", "jurisdiction", "cause"),
-    [("other.key", None, "wrong peer"), (None, None, "--identity"), ("peer.key", "DE", "says jurisdiction FR")],
+    ("key", "jurisdiction", "cause"),
+    [
+        pytest.param(STRANGERS_KEY_FILE, None, "wrong peer", id="another key"),
+        pytest.param(None, None, "--identity", id="no key"),
+        pytest.param(KEY_FILE, "DE", "says jurisdiction FR", id="another country"),
+    ],
 )
-def test_mismatched_passport_is_refused(
-    texts: Path, credentials: Path, identity: str | None, jurisdiction: str | None, cause: str
-) -> None:
-    (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
-
-    def typed(key: str | None, jurisdiction: str | None) -> PeerOptions:
-        return PeerOptions(
-            join=[BOOTSTRAP_ADDRESS],
-            data=texts,
-            passport=credentials / "passport",
-            identity=None if key is None else credentials / key,
-            jurisdiction=jurisdiction,
-            state=credentials / "state",
-        )
-
-    check_ready(typed("peer.key", "FR"))
-    with pytest.raises(PassportError, match=cause):
-        check_ready(typed(identity, jurisdiction))
-
-
-def test_refusal_imports_nothing_slow(texts: Path) -> None:
-    script = (
-        "import sys; sys.argv = ['tapestry', 'peer', '--data', sys.argv[1]]\n"
-        "from peers.cli import main\n"
-        "try: main()\n"
-        "except SystemExit as end: assert end.code == 2, end.code\n"
-        "slow = {'torch', 'numpy', 'hivemind', 'transformers', 'prometheus_client'} & set(sys.modules)\n"
-        "assert not slow, slow\n"
+def test_mismatched_passport_is_refused(data: Path, key: Path | None, jurisdiction: str | None, cause: str) -> None:
+    (data / "policy.toml").write_text(suggested_policy(data, "FR"))
+    matching = PeerOptions(
+        join=[BOOTSTRAP_ADDRESS],
+        data=data,
+        passport=PASSPORT_FILE,
+        identity=KEY_FILE,
+        jurisdiction="FR",
+        state=Path("state"),
     )
-    done = subprocess.run([sys.executable, "-c", script, texts], capture_output=True, text=True, env={**os.environ})
-    assert done.returncode == 0, done.stderr
-    assert "policy.toml" in done.stderr, done.stderr
+    check_ready(matching)
+
+    with pytest.raises(PassportError, match=cause):
+        check_ready(replace(matching, identity=key, jurisdiction=jurisdiction))
 
 
-def test_single_problem_is_reported_without_a_list(texts: Path) -> None:
-    check_ready(PeerOptions(join=[BOOTSTRAP_ADDRESS]))  # the run may provide the text
-    (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
+def test_refusal_imports_nothing_slow(data: Path) -> None:
+    process = subprocess.run(
+        [sys.executable, "-c", REFUSAL_WITHOUT_SLOW_IMPORTS_SCRIPT, data], capture_output=True, text=True
+    )
+
+    assert process.returncode == 0, process.stderr
+    assert "policy.toml" in process.stderr
+
+
+def test_a_peer_without_data_is_ready_because_the_run_may_provide_text() -> None:
+    assert check_ready(PeerOptions(join=[BOOTSTRAP_ADDRESS])) == []
+
+
+def test_single_problem_is_reported_without_a_list(data: Path) -> None:
+    (data / "policy.toml").write_text(suggested_policy(data, "FR"))
+
     with pytest.raises(TapestryError, match=r"^give an invite, or --join") as refusal:
-        check_ready(PeerOptions(join=[], data=texts))
+        check_ready(PeerOptions(join=[], data=data))
+
     assert not getattr(refusal.value, "__notes__", [])
 
 
 def test_a_peer_that_ended_early_names_no_shared_base(tmp_path: Path) -> None:
-    assert describe_saved_model(tmp_path, 0, None) == f"ended before there was a Shared Base in {tmp_path}"
+    description = describe_saved_model(tmp_path, round_number=0, exported=None)
+
+    assert description == f"ended before there was a Shared Base in {tmp_path}"
+
+
+@pytest.mark.parametrize("last_round_seen", [4, 0])
+def test_a_peer_without_an_export_names_its_checkpoint(tmp_path: Path, last_round_seen: int) -> None:
     (tmp_path / "snapshots").mkdir()
     save_checkpoint(tmp_path, 4, (np.zeros(3, np.float32),))
-    kept = f"Shared Base of round 4: in {tmp_path}; `tapestry export {tmp_path} --out model` writes it"
-    kept += " for transformers"
-    assert describe_saved_model(tmp_path, 4, None) == describe_saved_model(tmp_path, 0, None) == kept
-    assert (
-        describe_saved_model(tmp_path, 4, tmp_path / "shared-base") == f"Shared Base of round 4: {tmp_path}/shared-base"
-    )
+
+    description = describe_saved_model(tmp_path, last_round_seen, exported=None)
+
+    remedy = f"`tapestry export {tmp_path} --out model` writes it for transformers"
+    assert description == f"Shared Base of round 4: in {tmp_path}; {remedy}"
+
+
+def test_a_peer_with_an_export_names_its_folder(tmp_path: Path) -> None:
+    description = describe_saved_model(tmp_path, round_number=4, exported=tmp_path / "shared-base")
+
+    assert description == f"Shared Base of round 4: {tmp_path}/shared-base"

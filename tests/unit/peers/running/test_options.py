@@ -1,148 +1,191 @@
-"""The options of `tapestry join` and `tapestry peer` reach node and trainer, whichever command is typed."""
+"""The options of `tapestry join` reach the node and the trainer, and so do those of its older twin, `tapestry peer`.
+
+A *shared* machine is one that its owner also uses, so that the peer makes way for games. A *part-time* peer is one that
+has hours or a data cap, and so is expected to leave the run.
+"""
 
 import json
 import re
-import shutil
-from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from peers.machine.resources import Resources
 from peers.running import state_folders
 from peers.running.options import PeerOptions
-from swarm.charter import passport as passports
-from swarm.clock import unix_s
-from swarm.node.lifecycle.preflight_process import Findings
 from swarm.sovereignty.policy import read_policy
 from tests.simulated.acceptance.gated_peer import dataset_table, write_data_folder
 from tests.unit.charter import samples
-from tests.unit.peers.machine.charters import write_signed_charter
-from tests.unit.peers.running.command_lines import PEER
-from tests.unit.peers.running.samples import INVITE
-from tests.unit.peers.running.ways_to_start import WAYS_IN
+from tests.unit.peers.cli.invoking import USAGE_ERROR
+from tests.unit.peers.running.command_lines import BOOTSTRAP_ADDRESS, BY_INVITE_AND_BY_ADDRESS, INVITE, RUN_ID
+from tests.unit.peers.running.members_machine import PASSPORT_FILE, MembersMachine
+
+POLICY = Path("data/policy.toml")
 
 
 @pytest.fixture(params=["join", "peer"])
-def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Runs command lines for a member's peer, and keeps the settings that its processes would have received."""
+def command(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def machine(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MembersMachine:
+    """A machine that trains on its CPU, with a folder of text and the default state folder."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    write_data_folder(tmp_path / "data", dataset_table())
-    charter = write_signed_charter(tmp_path, samples.charter())
-    PEER.save(tmp_path / "key")
-    signed = passports.issue(samples.ADA, samples.charter(), PEER.peer_id, "FR", unix_s() + 86_400, unix_s())
-    Path("pass").write_bytes(passports.encode(signed))
-    begin = f"{request.param} --data data --identity key --passport pass --device cpu"
-    seen = SimpleNamespace(command=request.param, type=lambda line: CliRunner().invoke(app, f"{begin} {line}"))
-
-    def scout(config: Any, *_: object) -> object:
-        assert config.identity == str(tmp_path / "key")
-        shutil.copy(charter, config.state)
-        return nullcontext(SimpleNamespace(found=lambda: Findings(peer_id=PEER.peer_id)))
-
-    def run(peer: Any) -> None:
-        seen.node, seen.training = peer.settings, peer._training
-
-    monkeypatch.setattr("peers.running.by_invite.PreflightProcess", scout)
-    monkeypatch.setattr("peers.running.supervisor.Peer.run", run)
-    monkeypatch.setattr("peers.running.run.stop_on_signals", lambda stop: None)
-    return seen
+    write_data_folder(POLICY.parent, dataset_table())
+    return MembersMachine(monkeypatch, samples.charter(), command=f"{command} --data data --device cpu")
 
 
-@WAYS_IN
-def test_options_reach_node_and_trainer(machine: Any, way_in: str) -> None:
-    result = machine.type(
-        f"{way_in} --checkpoints 3 --archive --upload-limit 50 --max-rounds 7 --listen /ip4/127.0.0.1/tcp/0 "
-        "--inner-state 8bit --threads 2 --devices 2 --split whole --json --monthly-gb 1.5"
+def relabel_data(label: str) -> None:
+    POLICY.write_text(re.sub("label = .*", f'label = "{label}"', POLICY.read_text()))
+
+
+@BY_INVITE_AND_BY_ADDRESS
+def test_options_reach_node_and_trainer(machine: MembersMachine, command: str, run_locator: str) -> None:
+    node_options = (
+        "--checkpoints 3 --archive --upload-limit 50 --max-rounds 7 --listen /ip4/127.0.0.1/tcp/0 --monthly-gb 1.5"
     )
-    assert result.exit_code == 0, result.output
-    node = machine.node
-    training = machine.training.options
-    assert node.monthly_bytes == 1_500_000_000
-    assert node.is_part_time
-    assert (node.checkpoints, node.archive, node.upload_bps, node.max_rounds) == (3, True, 50_000_000, 7)
-    assert node.listen == ("/ip4/127.0.0.1/tcp/0",)
-    assert node.passport == str(Path("pass").absolute())
-    assert (training.inner_state, training.threads, training.devices, training.split) == ("8bit", 2, 2, "whole")
-    assert ("given" in json.loads(result.stdout)) == (machine.command == "join")
-    assert Path(node.state).name == (f"run-{'ab' * 8}" if way_in == INVITE else "default")
-    assert state_folders.default_folders() == [Path(node.state)], "`tapestry pause` finds it"
+    trainer_options = "--inner-state 8bit --threads 2 --devices 2 --split whole"
+
+    outcome = machine.run(f"{run_locator} {node_options} {trainer_options} --json")
+
+    assert outcome.exit_code == 0, outcome
+    (peer,) = machine.started
+    assert peer.node.checkpoints == 3
+    assert peer.node.archive is True
+    assert peer.node.upload_bps == 50_000_000
+    assert peer.node.max_rounds == 7
+    assert peer.node.listen == ("/ip4/127.0.0.1/tcp/0",)
+    assert peer.node.monthly_bytes == 1_500_000_000
+    assert peer.node.is_part_time
+    assert peer.node.passport == str(PASSPORT_FILE.absolute())
+
+    assert peer.trainer.options.inner_state == "8bit"
+    assert peer.trainer.options.threads == 2
+    assert peer.trainer.options.devices == 2
+    assert peer.trainer.options.split == "whole"
+
+    # Only `join` reports the peer's total contribution, under the key "given".
+    assert ("given" in json.loads(outcome.stdout)) == (command == "join")
+
+    # An invite names its run, so the peer gets a folder for that run. `tapestry pause` looks in both places.
+    state = Path(peer.node.state)
+    assert state.name == (f"run-{RUN_ID[:16]}" if run_locator == INVITE else "default")
+    assert state_folders.default_folders() == [state]
 
 
-def test_hours_make_a_part_time_peer(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.running.pausing.Hours.includes", lambda *_: True)
-    assert machine.type(f"{INVITE} --hours 22-7").exit_code == 0
-    assert machine.node.is_part_time
+def test_hours_make_a_part_time_peer(machine: MembersMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.running.pausing.Hours.includes", lambda *_: True)  # whenever this test runs
+
+    assert machine.start(f"{INVITE} --hours 22-7").node.is_part_time
 
 
-def test_an_auxiliary_peer_takes_no_data(machine: Any) -> None:
-    assert "leave out --data, --device" in machine.type(f"{INVITE} --no-trainer").stderr
+def test_a_peer_without_a_trainer_takes_no_data(machine: MembersMachine) -> None:
+    assert "leave out --data, --device" in machine.run(f"{INVITE} --no-trainer").stderr
 
 
-def test_anyway_starts_a_machine_that_is_too_small(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_anyway_starts_a_machine_that_is_too_small(machine: MembersMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.running.configs.measure_resources", lambda *_: Resources(memory_bytes=1000))
-    refused = machine.type(INVITE)
+
+    refused = machine.run(INVITE)
+    forced = machine.run(f"{INVITE} --anyway --trainer 'python train.py'")
+
     assert refused.exit_code == 1
     assert "--anyway" in refused.stderr
-    started = machine.type(f"{INVITE} --anyway --trainer 'python train.py'")
-    assert "of free memory" in started.stdout
-    assert machine.training.command[1:] == ("train.py",)
+    assert "of free memory" in forced.stdout
+    (peer,) = machine.started
+    assert peer.trainer.command[1:] == ("train.py",)
 
 
-@WAYS_IN
-@pytest.mark.parametrize("line", ["--data-disk 5", "--inner-state 8bit --trainer python"])
-def test_an_option_without_effect_is_named(machine: Any, way_in: str, line: str) -> None:
-    result = machine.type(f"{way_in} {line}")
-    assert f"{line.split()[0]} has no effect" in result.output
-    assert result.exit_code == (2 if way_in == INVITE else 0), "lines that a release took still start"
+@pytest.mark.parametrize(
+    ("options", "ineffective"),
+    [
+        pytest.param("--data-disk 5", "--data-disk", id="space for the run's text beside own data"),
+        pytest.param(
+            "--inner-state 8bit --trainer python", "--inner-state", id="built-in trainer's option for a script"
+        ),
+    ],
+)
+def test_an_option_without_effect_is_named(machine: MembersMachine, options: str, ineffective: str) -> None:
+    by_invite = machine.run(f"{INVITE} {options}")
+    by_address = machine.run(f"--join {BOOTSTRAP_ADDRESS} {options}")
+
+    assert f"{ineffective} has no effect" in by_invite.stderr
+    assert by_invite.exit_code == USAGE_ERROR
+    # An earlier release accepted this command line, so it only gets a warning.
+    assert f"{ineffective} has no effect" in by_address.stdout
+    assert by_address.exit_code == 0
 
 
-def test_the_labels_and_the_typed_level_reach_the_trainer(machine: Any) -> None:
-    policy = Path("data/policy.toml")
-    policy.write_text(re.sub("label = .*", 'label = "open"', policy.read_text()))
-    assert machine.type(INVITE).exit_code == 0
-    assert machine.training.sandbox.min_level == "none"
-    policy.write_text(policy.read_text().replace('"open"', '"controlled"'))
-    assert machine.type(INVITE).exit_code == 0
-    assert machine.training.sandbox.min_level == "system call filter"
-    agreed = machine.type(f"{INVITE} --sandbox NONE")
-    assert "the trainer has no sandbox" in agreed.stdout
-    assert machine.training.sandbox.requested_level == "none"
-    refused = machine.type(f"{INVITE} --sandbox off")
-    assert refused.exit_code == 2
-    assert "none, system-call-filter, network-namespace" in refused.stderr
+@pytest.mark.parametrize(("label", "min_level"), [("open", "none"), ("controlled", "system call filter")])
+def test_the_datas_label_sets_the_weakest_sandbox_allowed(machine: MembersMachine, label: str, min_level: str) -> None:
+    relabel_data(label)
+
+    assert machine.start(INVITE).trainer.sandbox.min_level == min_level
 
 
-def test_policy_changed_while_the_peer_waits_takes_effect(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    policy = Path("data/policy.toml")
-    before = read_policy(policy).digest
+def test_the_user_may_waive_the_sandbox_that_a_label_suggests(machine: MembersMachine) -> None:
+    relabel_data("controlled")
 
-    def wait(_options: object, node: object, *_: object) -> object:
-        policy.write_text(f'isolation = "confined"\n{policy.read_text()}')
+    outcome = machine.run(f"{INVITE} --sandbox NONE")
+
+    assert "the trainer has no sandbox" in outcome.stdout
+    (peer,) = machine.started
+    assert peer.trainer.sandbox.requested_level == "none"
+
+
+def test_an_unknown_sandbox_level_is_refused_with_the_known_ones(machine: MembersMachine) -> None:
+    outcome = machine.run(f"{INVITE} --sandbox off")
+
+    assert outcome.exit_code == USAGE_ERROR
+    assert "none, system-call-filter, network-namespace" in outcome.stderr
+
+
+def test_policy_changed_while_the_peer_waits_takes_effect(
+    machine: MembersMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old_digest = read_policy(POLICY).digest
+
+    def edit_policy_instead_of_asking(_options: object, node: object, *_: object) -> object:
+        POLICY.write_text(f'isolation = "confined"\n{POLICY.read_text()}')
         return node
 
-    monkeypatch.setattr("peers.running.by_invite.ask_to_join", wait)
-    assert machine.type(INVITE).exit_code == 0
-    assert machine.node.policy == read_policy(policy).digest != before
-    assert machine.training.sandbox.min_level == "confined"
+    monkeypatch.setattr("peers.running.by_invite.ask_to_join", edit_policy_instead_of_asking)
+
+    peer = machine.start(INVITE)
+
+    assert peer.node.policy == read_policy(POLICY).digest
+    assert peer.node.policy != old_digest
+    assert peer.trainer.sandbox.min_level == "confined"
 
 
-def test_only_a_shared_machine_takes_more_threads_by_itself(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OMP_NUM_THREADS", "5")
-    monkeypatch.setattr("peers.running.run.Contention.watch", lambda *_: None)
-    for words, threads in (("", 1), ("--machine shared", 5), ("--machine shared --threads 1", 1)):
-        assert machine.type(f"{INVITE} {words}").exit_code == 0
-        assert (machine.training.options.threads, machine.training.options.is_shared) == (threads, bool(words))
-    assert "for the built-in trainer" in machine.type(f"{INVITE} --machine shared --trainer python").stderr
+@pytest.mark.parametrize(
+    ("options", "is_shared", "threads"),
+    [("", False, 1), ("--machine shared", True, 5), ("--machine shared --threads 1", True, 1)],
+)
+def test_only_a_shared_machine_takes_more_threads_by_itself(
+    machine: MembersMachine, monkeypatch: pytest.MonkeyPatch, options: str, is_shared: bool, threads: int
+) -> None:
+    monkeypatch.setenv("OMP_NUM_THREADS", "5")  # this stands for the spare cores
+    monkeypatch.setattr("peers.running.run.Contention.watch", lambda *_: None)  # it would watch for games for ever
+
+    trainer = machine.start(f"{INVITE} {options}").trainer
+
+    assert trainer.options.is_shared == is_shared
+    assert trainer.options.threads == threads
+
+
+def test_a_users_script_cannot_train_on_a_shared_machine(machine: MembersMachine) -> None:
+    assert "for the built-in trainer" in machine.run(f"{INVITE} --machine shared --trainer python").stderr
 
 
 def test_only_a_volunteers_machine_is_shared_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("TAPESTRY_DEDICATED")
-    others = {"data": Path(), "passport": Path(), "cluster": Path(), "no_trainer": True, "machine": "dedicated"}
+    monkeypatch.delenv("TAPESTRY_DEDICATED")  # which is set for all other tests
+
     assert PeerOptions().is_shared
-    assert not any(PeerOptions(**{name: value}).is_shared for name, value in others.items())
+    assert not PeerOptions(data=Path()).is_shared
+    assert not PeerOptions(passport=Path()).is_shared
+    assert not PeerOptions(cluster=Path()).is_shared
+    assert not PeerOptions(no_trainer=True).is_shared
+    assert not PeerOptions(machine="dedicated").is_shared

@@ -1,117 +1,123 @@
-"""A peer stops for a pause and outside its hours, and restarts by itself afterwards."""
+"""A `Schedule` stops its peer for a pause, for a game and outside its hours, and starts a new one afterwards."""
 
 import threading
 from datetime import datetime
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from peers.running import pausing, schedule
+from peers.machine.contention import Contention
+from peers.running import pausing
 from peers.running.pausing import parse_hours
 from peers.running.schedule import FREE_WITHIN_S, Schedule
+from tests.unit.peers.running.stand_in_peer import WAIT_LIMIT_S, StandInPeer
 
-LIMIT_S = 20.0
-
-
-class Peer:
-    """Runs until it is stopped, or told to end by itself."""
-
-    exported = None
-    is_machine_free = False
-
-    def __init__(self) -> None:
-        self.limits: list[float | None] = []
-        self.begun = threading.Event()
-        self.ended = threading.Event()
-
-    def run(self) -> None:
-        self.begun.set()
-        assert self.ended.wait(LIMIT_S)
-
-    def stop(self, trainer_limit_s: float | None = None) -> None:
-        self.limits.append(trainer_limit_s)
-        self.ended.set()
+HOUR_S = 3600
+A_MOMENT_S = 0.1
 
 
-class Machine:
-    """A schedule in a thread, with the peers that it starts."""
+class RunningSchedule:
+    """A schedule in a thread, which starts the stand-ins in `peers` one after another. Its clock begins at 23:00."""
 
     def __init__(self, state: Path, monkeypatch: pytest.MonkeyPatch, hours: str | None = None) -> None:
-        self.state = state
-        self.clock = datetime(2026, 1, 1, 23).timestamp()
-        self.peers = [Peer() for _ in range(3)]
-        waiting = iter(self.peers)
-        monkeypatch.setattr(schedule, "unix_s", lambda: self.clock)
+        self.now_s = datetime(2026, 1, 1, 23).timestamp()
+        self.peers = [StandInPeer(ends_when_stopped=True) for _ in range(3)]
+        monkeypatch.setattr("peers.running.schedule.unix_s", lambda: self.now_s)
         pausing.reset_for_start(state)
-        self.schedule = Schedule(state, hours and parse_hours(hours), lambda text: None, "tapestry resume")
-        self.thread = threading.Thread(target=self.schedule.run, args=(None, lambda: next(waiting)), daemon=True)
-        self.thread.start()
 
-    def end(self) -> None:
-        self.schedule.stop()
-        self.thread.join(LIMIT_S)
-        assert not self.thread.is_alive()
+        parsed_hours = None if hours is None else parse_hours(hours)
+        self._schedule = Schedule(state, parsed_hours, show_idle=lambda _: None, resume_command="tapestry resume")
+        unstarted = iter(self.peers)
+        arguments = {"first": None, "new_peer": lambda: next(unstarted)}
+        self._thread = threading.Thread(target=self._schedule.run, kwargs=arguments, daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._schedule.stop()
+        self.wait_for_end()
+
+    def wait_for_end(self) -> None:
+        self._thread.join(WAIT_LIMIT_S)
+        assert not self._thread.is_alive()
 
 
 def test_a_pause_ends_the_trainer_soon_and_resuming_starts_another_peer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    machine = Machine(tmp_path, monkeypatch)
-    first, second, _ = machine.peers
-    assert first.begun.wait(LIMIT_S)
+    schedule = RunningSchedule(tmp_path, monkeypatch)
+    first, second, _ = schedule.peers
+    assert first.has_begun.wait(WAIT_LIMIT_S)
     assert not pausing.is_idle(tmp_path)
+
     pausing.pause(tmp_path)
-    assert first.ended.wait(LIMIT_S)
-    assert first.limits == [FREE_WITHIN_S]
-    assert not second.begun.wait(0.1)
+    assert first.may_end.wait(WAIT_LIMIT_S)
+    assert first.stop_limits_s == [FREE_WITHIN_S]
+    assert not second.has_begun.wait(A_MOMENT_S)
+
     assert pausing.resume(tmp_path)
-    assert second.begun.wait(LIMIT_S)
-    machine.end()
-    assert second.limits == [None]
+    assert second.has_begun.wait(WAIT_LIMIT_S)
 
-
-def test_peer_runs_only_during_its_hours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = Machine(tmp_path, monkeypatch, "22-7")
-    first, second, third = machine.peers
-    assert first.begun.wait(LIMIT_S)
-    machine.clock += 9 * 3600
-    # The trainer may finish its step without a time limit.
-    assert first.ended.wait(LIMIT_S)
-    assert first.limits == [None]
-    assert not second.begun.wait(0.1)
-    machine.clock += 15 * 3600
-    assert second.begun.wait(LIMIT_S)
-    machine.end()
-    assert not third.begun.is_set()
-
-
-def test_a_peer_that_has_ended_by_itself_is_not_started_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = Machine(tmp_path, monkeypatch)
-    assert machine.peers[0].begun.wait(LIMIT_S)
-    machine.peers[0].ended.set()
-    machine.thread.join(LIMIT_S)
-    assert not machine.thread.is_alive()
-    assert not machine.peers[1].begun.is_set()
-
-
-def test_stop_during_a_pause_returns_the_last_export(tmp_path: Path) -> None:
-    peer = Peer()
-    peer.exported = tmp_path / "shared-base"
-    pausing.pause(tmp_path)
-    shown: list[str] = []
-    paused = Schedule(tmp_path, None, lambda text: (shown.append(text), paused.stop()), "tapestry resume --state x")
-    assert paused.run(peer, pytest.fail) == peer.exported
-    assert shown == ["paused: this machine is free; `tapestry resume --state x` resumes it"]
+    # An ordinary stop, unlike a pause, lets the trainer finish its step.
+    schedule.stop()
+    assert second.stop_limits_s == [None]
 
 
 def test_a_game_frees_the_machine_like_a_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = Machine(tmp_path, monkeypatch)
-    first, second, _ = machine.peers
-    assert first.begun.wait(LIMIT_S)
-    monkeypatch.setattr(schedule.Contention, "reason", "a game")
-    assert first.ended.wait(LIMIT_S)
-    assert first.limits == [FREE_WITHIN_S]
-    assert not second.begun.wait(0.1)
-    monkeypatch.setattr(schedule.Contention, "reason", "")
-    assert second.begun.wait(LIMIT_S)
-    machine.end()
+    schedule = RunningSchedule(tmp_path, monkeypatch)
+    first, second, _ = schedule.peers
+    assert first.has_begun.wait(WAIT_LIMIT_S)
+
+    monkeypatch.setattr(Contention, "reason", "a game")
+    assert first.may_end.wait(WAIT_LIMIT_S)
+    assert first.stop_limits_s == [FREE_WITHIN_S]
+    assert not second.has_begun.wait(A_MOMENT_S)
+
+    monkeypatch.setattr(Contention, "reason", "")
+    assert second.has_begun.wait(WAIT_LIMIT_S)
+    schedule.stop()
+
+
+def test_peer_runs_only_during_its_hours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    schedule = RunningSchedule(tmp_path, monkeypatch, hours="22-7")
+    first, second, third = schedule.peers
+    assert first.has_begun.wait(WAIT_LIMIT_S)
+
+    # At 08:00 the peer stops, and its trainer may finish its step without a time limit.
+    schedule.now_s += 9 * HOUR_S
+    assert first.may_end.wait(WAIT_LIMIT_S)
+    assert first.stop_limits_s == [None]
+    assert not second.has_begun.wait(A_MOMENT_S)
+
+    # At 23:00 the next one starts.
+    schedule.now_s += 15 * HOUR_S
+    assert second.has_begun.wait(WAIT_LIMIT_S)
+    schedule.stop()
+    assert not third.has_begun.is_set()
+
+
+def test_a_peer_that_has_ended_by_itself_is_not_started_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    schedule = RunningSchedule(tmp_path, monkeypatch)
+    first, second, _ = schedule.peers
+    assert first.has_begun.wait(WAIT_LIMIT_S)
+
+    first.may_end.set()
+
+    schedule.wait_for_end()
+    assert not second.has_begun.is_set()
+
+
+def test_stop_during_a_pause_returns_the_last_export(tmp_path: Path) -> None:
+    peer: Any = StandInPeer(ends_when_stopped=True)
+    peer.exported = tmp_path / "shared-base"
+    pausing.pause(tmp_path)
+    # The user presses Ctrl+C as soon as the pause is shown.
+    show_idle = Mock()
+    schedule = Schedule(tmp_path, hours=None, show_idle=show_idle, resume_command="tapestry resume --state x")
+    show_idle.side_effect = lambda _reason: schedule.stop()
+
+    exported = schedule.run(peer, new_peer=pytest.fail)
+
+    assert exported == tmp_path / "shared-base"
+    show_idle.assert_called_once_with("paused: this machine is free; `tapestry resume --state x` resumes it")

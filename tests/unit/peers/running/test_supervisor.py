@@ -1,22 +1,21 @@
-"""The supervisor stores the tokenizer and the exported Shared Base in the state folder, and limits a stop's time."""
+"""The supervisor keeps the tokenizer and the exported Shared Base in the state folder, and limits a stop's time.
 
-import subprocess
-from collections.abc import Iterator
+The trainer exports into its own scratch folder, from which `take_export` moves the model. A *signed* export has a
+statement of its origin beside it. `Peer._follow` is the supervisor's loop, which runs until the node process ends.
+"""
+
 from pathlib import Path
-from typing import cast
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from msgspec.structs import replace
-from rich.console import Console
 
 from peers.data.handover import TrainerData
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.options import PeerOptions
 from peers.running.run import run
-from peers.running.screen import Screen
 from peers.running.supervisor import Peer, take_export
-from peers.running.totals import Totals
 from peers.running.trainer_launch import TrainerLaunch
 from swarm import events
 from swarm.charter import files
@@ -24,147 +23,172 @@ from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s
 from swarm.errors import StateError
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.spawn import CUT_OFF, NodeProcess
+from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.lifecycle.state_lock import StateLock
+from tests.governing import change_charter
 from tests.simulation import make_charter
+from tests.unit.peers.running.recorded_screen import RecordedScreen
 
-
-def wrote(scratch: Path, text: str) -> None:
-    """Writes a Shared Base as a trainer would export it."""
-    (scratch / "shared-base").mkdir(parents=True)
-    (scratch / "shared-base" / "model.safetensors").write_text(text)
+WEIGHTS = "model.safetensors"
 
 
 @pytest.fixture
-def scratch(tmp_path: Path) -> Path:
-    return tmp_path / "state" / "trainer"
+def state(tmp_path: Path) -> Path:
+    folder = tmp_path / "state"
+    folder.mkdir()
+    return folder
 
 
-def test_a_signed_base_stays_when_the_peer_ends_again(scratch: Path) -> None:
-    state = scratch.parent
-    kept: list[str] = []
-    for text in ("first", "second", "third"):
-        wrote(scratch, text)
-        assert take_export(scratch, state) == state / "shared-base"
-        assert (state / "shared-base" / "model.safetensors").read_text() == text
-        assert not (state / "shared-base" / STATEMENT_NAME).exists()
-        kept = [path.read_text() for path in sorted(state.glob(f"shared-base.before-*/{STATEMENT_NAME}"))]
-        (state / "shared-base" / STATEMENT_NAME).write_text(f"says {text}")
-    assert kept == ["says first", "says second"]
-    weights = sorted(state.glob("shared-base.before-*/model.safetensors"))
-    assert [path.read_text() for path in weights] == ["first", "second"]
+def export_and_take(state: Path, weights: str) -> Path | None:
+    """Write a Shared Base as a trainer would export it, and let the supervisor take it."""
+    scratch = state / "trainer"
+    (scratch / "shared-base").mkdir(parents=True)
+    (scratch / "shared-base" / WEIGHTS).write_text(weights)
+    return take_export(scratch, state)
 
 
-def test_unsigned_base_is_replaced(scratch: Path) -> None:
-    state = scratch.parent
-    for text in ("first", "second"):
-        wrote(scratch, text)
-        take_export(scratch, state)
+def test_a_signed_base_is_set_aside_when_the_peer_ends_again(state: Path) -> None:
+    newest = state / "shared-base"
+
+    for weights in ("first", "second", "third"):
+        assert export_and_take(state, weights) == newest
+        assert (newest / WEIGHTS).read_text() == weights
+        assert not (newest / STATEMENT_NAME).exists()
+        (newest / STATEMENT_NAME).write_text(f"about {weights}")
+
+    earlier_exports = sorted(state.glob("shared-base.before-*"))
+    assert [(folder / WEIGHTS).read_text() for folder in earlier_exports] == ["first", "second"]
+    assert [(folder / STATEMENT_NAME).read_text() for folder in earlier_exports] == ["about first", "about second"]
+
+
+def test_unsigned_base_is_replaced(state: Path) -> None:
+    export_and_take(state, "first")
+
+    export_and_take(state, "second")
+
     assert {path.name for path in state.iterdir()} == {"trainer", "shared-base"}
-    assert (state / "shared-base" / "model.safetensors").read_text() == "second"
+    assert (state / "shared-base" / WEIGHTS).read_text() == "second"
 
 
-def test_older_base_stays_if_no_new_one_was_exported(scratch: Path) -> None:
-    state = scratch.parent
-    wrote(scratch, "first")
-    take_export(scratch, state)
-    assert take_export(scratch, state) is None
-    assert (state / "shared-base" / "model.safetensors").read_text() == "first"
+def test_older_base_stays_if_no_new_one_was_exported(state: Path) -> None:
+    export_and_take(state, "first")
+
+    assert take_export(state / "trainer", state) is None
+    assert (state / "shared-base" / WEIGHTS).read_text() == "first"
 
 
-def test_a_second_start_leaves_the_running_peers_files_alone(tmp_path: Path) -> None:
-    writing = tmp_path / "trainer" / "tmp" / "mine"
-    writing.parent.mkdir(parents=True)
-    writing.write_text("what the first one's trainer writes")
-    with StateLock(tmp_path), pytest.raises(StateError, match="another peer is using the state folder"):
-        run(PeerOptions(state=tmp_path), Screen(Console(quiet=True), Totals(tmp_path), is_detailed=True), ())
-    assert writing.read_text() == "what the first one's trainer writes"
+def test_a_second_start_leaves_the_running_peers_files_alone(state: Path) -> None:
+    trainers_file = state / "trainer" / "tmp" / "mine"
+    trainers_file.parent.mkdir(parents=True)
+    trainers_file.write_text("work in progress")
+
+    with StateLock(state), pytest.raises(StateError, match="another peer is using the state folder"):
+        run(PeerOptions(state=state), RecordedScreen(state, is_detailed=True).screen, listeners=())
+
+    assert trainers_file.read_text() == "work in progress"
 
 
-class Node:
-    """A node process that sends one message and ends."""
+def make_supervisor(state: Path, emitted: list[events.AnyEvent], *, adopted: Path | None = None) -> Peer:
+    """Return a supervisor that has started no process, and adds the events that it passes on to `emitted`."""
+    trainer = TrainerLaunch(data_files=TrainerData(trained=()), data=state.parent, adopted=adopted)
+    return Peer(NodeConfig(join=(), state=str(state)), trainer, on_event=lambda stamped: emitted.append(stamped.event))
 
-    def __init__(self, event: events.CharterReady) -> None:
-        self._left: Iterator[events.CharterReady] = iter([event])
+
+def follow(supervisor: Peer, node: Any, *, with_trainer: bool = False) -> None:
+    """Run the supervisor's loop over a stand-in for the node, and perhaps one for a trainer that keeps running."""
+    running_trainer = Mock(poll=Mock(return_value=None))
+    supervisor._follow(node, running_trainer if with_trainer else None)
+
+
+class NodeWithOneEvent:
+    """A node process that sends one event and ends."""
+
+    def __init__(self, event: events.AnyEvent) -> None:
+        self._unsent = [event]
         self.ended = False
 
     def next_event(self, timeout_s: float) -> events.Stamped | None:
-        event = next(self._left, None)
-        self.ended = event is None
-        return None if event is None else events.Stamped(at=0.0, event=event)
+        if self._unsent:
+            return events.Stamped(at=0.0, event=self._unsent.pop())
+        self.ended = True
+        return None
 
 
-class Trainer:
-    def poll(self) -> None:
-        """The process is still at work."""
-
-
-@pytest.mark.parametrize("is_the_runs", [True, False])
-def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_runs: bool, tmp_path: Path) -> None:
-    adopted = tmp_path / "adopted"
-    state = tmp_path / "state"
-    adopted.mkdir()
-    state.mkdir()
-    (adopted / "tokenizer.json").write_text('{"of": "the run"}')
-    charter = make_charter(3)
-    charter = replace(charter, model=replace(charter.model, tokenizer_digest=tokenizer_digest_of(adopted)))
-    files.write(state / "charter.toml", SignedCharter(charter=charter))
-    if not is_the_runs:
-        (adopted / "tokenizer.json").write_text('{"of": "another"}')
-    ready = events.CharterReady(path=str(state / "charter.toml"), run_id="", parameters=1, trust="first use")
-    seen: list[events.Stamped] = []
-    peer = Peer(
-        NodeConfig(join=(), state=str(state)),
-        TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path, adopted=adopted),
-        seen.append,
-    )
-    peer._follow(cast(NodeProcess, Node(ready)), cast("subprocess.Popen[bytes]", Trainer()))
-    assert [stamped.event for stamped in seen] == [ready]
-    assert (tokenizer_digest_of(state / "tokenizer") == charter.model.tokenizer_digest) == is_the_runs
-
-
-def test_the_output_of_a_script_keeps_its_newest_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.running.supervisor.MAX_OUTPUT_BYTES", 1000)
-    training = TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path)
-    peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None)
-    with (tmp_path / "output.log").open("a+b", buffering=0) as output:
-        output.write(b"".join(b"%d\n" % number for number in range(1000)))
-        peer._output_fd = output.fileno()
-        peer._follow(cast(NodeProcess, Node(events.Note(text=""))), cast("subprocess.Popen[bytes]", Trainer()))
-        output.write(b"1000\n")
-    assert list(map(int, (tmp_path / "output.log").read_bytes().split())) == list(range(876, 1001))
-
-
-@pytest.mark.parametrize(("is_hurried", "killed_at"), [(False, 5), (True, 1)])
-def test_a_node_that_saves_is_not_ended_unless_the_user_hurries(
-    tmp_path: Path, is_hurried: bool, killed_at: int
+@pytest.mark.parametrize("matches_charter", [True, False])
+def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_confirms_it(
+    matches_charter: bool, state: Path, tmp_path: Path
 ) -> None:
-    class Saving:
-        looks = 0
-        ended = False
-        is_handing_over = False
-        hand_over_s = 0.0
+    adopted = tmp_path / "adopted"  # the folder that `--adopt` names
+    adopted.mkdir()
+    (adopted / "tokenizer.json").write_text('{"of": "the run"}')
+    runs_digest = tokenizer_digest_of(adopted)
+    charter = change_charter(make_charter(3), model={"tokenizer_digest": runs_digest})
+    files.write(state / "charter.toml", SignedCharter(charter=charter))
+    if not matches_charter:
+        (adopted / "tokenizer.json").write_text('{"of": "another"}')
+    charter_ready = events.CharterReady(path=str(state / "charter.toml"), run_id="", parameters=1, trust="first use")
+    emitted: list[events.AnyEvent] = []
 
-        @property
-        def is_saving(self) -> bool:
-            return self.looks < 5
+    follow(make_supervisor(state, emitted, adopted=adopted), NodeWithOneEvent(charter_ready), with_trainer=True)
 
-        def next_event(self, timeout_s: float) -> None:
-            self.looks += 1
+    assert emitted == [charter_ready]
+    has_runs_tokenizer = tokenizer_digest_of(state / "tokenizer") == runs_digest
+    assert has_runs_tokenizer == matches_charter
 
-        def kill(self) -> None:
-            self.ended = True
 
-    training = TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path)
-    peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None)
-    node = Saving()
-    peer._node_asked_s, peer._is_hurried = process_s() - 60, is_hurried
-    peer._follow(cast(NodeProcess, node), None)
-    assert node.looks == killed_at
+def test_the_log_of_a_users_script_keeps_its_newest_lines(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.running.supervisor.MAX_OUTPUT_BYTES", 1000)
+    supervisor = make_supervisor(state, emitted=[])
+    log_path = state / "output.log"
+
+    with log_path.open("a+b", buffering=0) as log:
+        log.write(b"".join(b"%d\n" % number for number in range(1000)))
+        supervisor._output_fd = log.fileno()
+        follow(supervisor, NodeWithOneEvent(events.Note(text="")), with_trainer=True)
+        log.write(b"1000\n")
+
+    # The log is trimmed to the whole lines within half of its limit, which are 124 of four bytes each.
+    numbers = [int(line) for line in log_path.read_bytes().split()]
+    assert numbers == list(range(1000 - 124, 1001))
+
+
+class SavingNode:
+    """A node that is saving its checkpoint until it has been polled five times, and never ends by itself."""
+
+    is_handing_over = False
+    hand_over_s = 0.0
+
+    def __init__(self) -> None:
+        self.polls = 0
+        self.ended = False
+
+    @property
+    def is_saving(self) -> bool:
+        return self.polls < 5
+
+    def next_event(self, timeout_s: float) -> None:
+        self.polls += 1
+
+    def kill(self) -> None:
+        self.ended = True
+
+
+@pytest.mark.parametrize(("is_hurried", "killed_at_poll"), [(False, 5), (True, 1)], ids=["one Ctrl+C", "two"])
+def test_a_node_that_saves_is_not_killed_unless_the_user_hurries(
+    state: Path, is_hurried: bool, killed_at_poll: int
+) -> None:
+    supervisor = make_supervisor(state, emitted=[])
+    supervisor._node_asked_s = process_s() - 60  # it was asked to stop a minute ago, so it is overdue
+    supervisor._is_hurried = is_hurried
+    node = SavingNode()
+
+    follow(supervisor, node)
+
+    assert node.polls == killed_at_poll
 
 
 class VotingNode:
-    """A node whose hand-over does not end by itself."""
+    """A node that never finishes handing its vote over to other peers."""
 
     ended = False
     is_saving = False
@@ -175,20 +199,22 @@ class VotingNode:
         """It has nothing to report."""
 
     def ask_to_stop(self) -> None:
-        """Ignores the request, like a node that is still voting."""
+        """It ignores the request, like a node that is still voting."""
 
     def kill(self) -> None:
         self.ended = True
 
 
-def test_the_earliest_limit_of_a_stop_cuts_a_hand_over_off(tmp_path: Path) -> None:
-    seen: list[events.Stamped] = []
-    training = TrainerLaunch(data_files=TrainerData(trained=()), data=tmp_path)
-    peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
-    peer.set_stop_timeouts(0.0, 0.0)
-    assert not peer._is_trainer_overdue, "a limit alone stops nothing"
-    peer.set_stop_timeouts(900.0, 900.0)
-    peer.stop(900.0)
-    assert peer._is_trainer_overdue
-    peer._follow(cast(NodeProcess, VotingNode()), None)
-    assert [stamped.event for stamped in seen] == [CUT_OFF]
+def test_the_earliest_limit_of_a_stop_cuts_a_hand_over_off(state: Path) -> None:
+    emitted: list[events.AnyEvent] = []
+    supervisor = make_supervisor(state, emitted)
+    supervisor.set_stop_timeouts(trainer_limit_s=0.0, node_limit_s=0.0)
+    assert not supervisor._is_trainer_overdue, "a limit alone stops nothing"
+
+    # Later, more generous limits do not replace the first.
+    supervisor.set_stop_timeouts(trainer_limit_s=900.0, node_limit_s=900.0)
+    supervisor.stop(trainer_limit_s=900.0)
+    assert supervisor._is_trainer_overdue
+
+    follow(supervisor, VotingNode())
+    assert emitted == [CUT_OFF]

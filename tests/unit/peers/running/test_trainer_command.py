@@ -1,4 +1,4 @@
-"""Parsing the command in `tapestry peer --trainer CMD`, and finding its program."""
+"""`--trainer CMD` replaces the built-in trainer by a user's script. Its command is split, and its program looked up."""
 
 import sys
 from pathlib import Path
@@ -13,12 +13,14 @@ from swarm.errors import UsageError
 def test_bare_python_means_the_interpreter_that_runs_tapestry(
     python: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    other = tmp_path / python
-    other.write_text("#!/bin/sh\nexit 127\n")
-    other.chmod(0o755)
+    python_on_path = tmp_path / python
+    python_on_path.write_text("#!/bin/sh\nexit 127\n")
+    python_on_path.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
+
     assert parse_trainer_command(f"{python} 'my train.py' --fast") == (sys.executable, "my train.py", "--fast")
-    assert parse_trainer_command(f"{other} train.py") == (str(other), "train.py")
+    # A full path still chooses another interpreter.
+    assert parse_trainer_command(f"{python_on_path} train.py") == (str(python_on_path), "train.py")
 
 
 def test_no_command_gives_an_empty_argv() -> None:
