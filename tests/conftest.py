@@ -19,7 +19,7 @@ from tests.long import IS_THOROUGH, LONG, example_count
 from tests.no_buses import NO_BUSES
 
 PROCESSES = Path(__file__).with_name("processes")
-LONGEST = ("test_continued", "test_goes_on", "test_library", "test_several_ranks", "test_on_device", "test_schedules")
+LONGEST = ("test_continued", "test_resuming", "test_library", "test_several_ranks", "test_on_device", "test_schedules")
 
 settings.register_profile("tapestry", deadline=None, derandomize=not IS_THOROUGH, max_examples=example_count(100))
 settings.load_profile("tapestry")

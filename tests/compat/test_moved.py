@@ -1,4 +1,4 @@
-"""Module names of earlier releases lead to today's modules."""
+"""Tests that the module names of earlier releases still lead to today's modules, through `swarm.moved`."""
 
 import importlib
 import subprocess
@@ -13,25 +13,33 @@ from swarm.versioning import serialization
 from tests.long import LONG
 
 
-@pytest.mark.parametrize("old", MOVED)
-def test_every_old_name_is_found(old: str) -> None:
-    assert find_spec(old).origin == find_spec(MOVED[old]).origin
+@pytest.mark.parametrize("old_name", MOVED)
+def test_every_old_name_is_found(old_name: str) -> None:
+    new_name = MOVED[old_name]
+
+    assert find_spec(old_name).origin == find_spec(new_name).origin
 
 
 def test_a_module_of_a_moved_package_is_loaded_once() -> None:
-    assert importlib.import_module("peers.shards.manifest") is manifest
+    by_old_name = importlib.import_module("peers.shards.manifest")
+
+    assert by_old_name is manifest
     assert manifest.__spec__.name == "peers.data.shards.manifest"
 
 
 def test_an_old_name_may_be_a_programs_first_import() -> None:
-    code = "from peers import needs; from peers.machine import needs as new; print(needs is new)"
-    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "True\n"
+    program = "from peers import needs as old; from peers.machine import needs as new; print(old is new)"
+
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "True\n"
 
 
 @LONG
 def test_an_old_name_runs_as_a_program() -> None:
-    assert "--seed" in subprocess.check_output([sys.executable, "-m", "tests.chaos.schedules", "--help"], text=True)
+    old_name = "tests.chaos.schedules"
+
+    assert "--seed" in subprocess.check_output([sys.executable, "-m", old_name, "--help"], text=True)
 
 
 def test_a_stored_type_keeps_its_release_when_its_module_moves() -> None:
+    """`Corpus` was released in another module. If it were not recognised, it would count as new in this release."""
     assert serialization.release_of(manifest.Corpus) != serialization.CURRENT_RELEASE

@@ -1,4 +1,8 @@
-"""Every type that is signed, hashed, sent or stored has only grown since each release."""
+"""Tests that every type that is signed, hashed, sent or stored has only grown since each release.
+
+swarm/versioning/releases.json describes each released field by its "type", its "default" if it has one, and under
+"words" the literal values that it may hold. The first test checks today's code, and the others test the check itself.
+"""
 
 from typing import Any
 
@@ -10,54 +14,73 @@ from tests.compat.growing.catalogue import catalogue
 from tests.compat.growing.guard import Types, find_incompatibilities
 
 RELEASES: dict[str, Any] = serialization._RELEASES
+REDUCE = "swarm.charter.manifest.Reduce"
+RELEASED_FIELDS = RELEASES["0.1"][REDUCE]
+"""The fields of one type in the first release, which serve as the example."""
 
 
 def test_every_released_type_has_only_grown() -> None:
     released: Types = {}
-    for types in RELEASES.values():  # a release lists only what is new in it
-        for name, fields in types.items():
-            released[name] = released.get(name, {}) | fields
-    faults = find_incompatibilities(released, catalogue())
-    assert not faults, "\n".join(faults)
+    for new_fields_by_type in RELEASES.values():  # a release lists only what is new in it
+        for type_name, new_fields in new_fields_by_type.items():
+            released[type_name] = released.get(type_name, {}) | new_fields
 
+    problems = find_incompatibilities(released, catalogue())
 
-REDUCE = "swarm.charter.manifest.Reduce"
+    assert not problems, "\n".join(problems)
 
 
 @pytest.mark.parametrize(
-    ("change", "cause"),
+    ("changed_field", "cause"),
     [
         ({"fragments": {"type": "int"}}, "fragments is new and has no default: give it one"),
-        ({"levels": None}, "levels was released and is gone"),
         ({"max_rms": {"type": "float", "default": 9.0}}, "max_rms was released with the default 10.0"),
         ({"chunk_elements": {"type": "str", "default": 262144}}, "chunk_elements was released as int and is str"),
         ({"codec": {"type": "words", "default": "int8", "words": ["int8"]}}, "released with the words"),
     ],
+    ids=["new required field", "other default", "other type", "fewer literal values"],
 )
-def test_incompatible_field_change_is_reported_with_a_remedy(change: dict[str, Any], cause: str) -> None:
-    released = {REDUCE: RELEASES["0.1"][REDUCE]}
-    fields = {
-        field: description for field, description in (released[REDUCE] | change).items() if description is not None
-    }
-    (fault,) = find_incompatibilities(released, {REDUCE: fields})
-    assert fault.startswith(REDUCE)
-    assert cause in fault
+def test_incompatible_field_change_is_reported_with_a_remedy(changed_field: dict[str, Any], cause: str) -> None:
+    (problem,) = find_incompatibilities({REDUCE: RELEASED_FIELDS}, {REDUCE: RELEASED_FIELDS | changed_field})
+
+    assert problem.startswith(REDUCE)
+    assert cause in problem
 
 
-def test_new_defaulted_field_new_literal_and_new_union_member_are_compatible() -> None:
-    released = {REDUCE: RELEASES["0.1"][REDUCE], "a.B": {"c": {"type": "int | none"}}}
-    codec = released[REDUCE]["codec"]
-    grown = released[REDUCE] | {
-        "fragments": {"type": "int", "default": 1},
-        "codec": codec | {"words": [*codec["words"], "int2"]},
-    }
-    assert find_incompatibilities(released, {REDUCE: grown, "a.B": {"c": {"type": "int | none | str"}}}) == []
+def test_removed_field_is_reported() -> None:
+    current_fields = dict(RELEASED_FIELDS)
+    del current_fields["levels"]
+
+    (problem,) = find_incompatibilities({REDUCE: RELEASED_FIELDS}, {REDUCE: current_fields})
+
+    assert problem.startswith(f"{REDUCE}.levels was released and is gone")
+
+
+def test_new_field_with_a_default_is_compatible() -> None:
+    current_fields = RELEASED_FIELDS | {"fragments": {"type": "int", "default": 1}}
+
+    assert find_incompatibilities({REDUCE: RELEASED_FIELDS}, {REDUCE: current_fields}) == []
+
+
+def test_new_literal_value_is_compatible() -> None:
+    codec = RELEASED_FIELDS["codec"]
+    current_fields = RELEASED_FIELDS | {"codec": codec | {"words": [*codec["words"], "int2"]}}
+
+    assert find_incompatibilities({REDUCE: RELEASED_FIELDS}, {REDUCE: current_fields}) == []
+
+
+def test_new_union_member_is_compatible() -> None:
+    released = {"module.Type": {"field": {"type": "int | none"}}}
+    current = {"module.Type": {"field": {"type": "int | none | str"}}}
+
+    assert find_incompatibilities(released, current) == []
 
 
 def test_a_type_that_is_gone_is_named() -> None:
-    (fault,) = find_incompatibilities({REDUCE: {}}, {})
-    assert "is gone" in fault
-    assert "releases.json" in fault
+    (problem,) = find_incompatibilities({REDUCE: {}}, {})
+
+    assert "is gone" in problem
+    assert "releases.json" in problem
 
 
 def test_current_release_matches_the_package_version() -> None:

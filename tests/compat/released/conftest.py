@@ -12,15 +12,16 @@ from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, StoredReleas
 
 @pytest.fixture(scope="session")
 def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """Unpack each release once. Pytest keeps only one instance of a parametrised fixture, and would unpack
-    repeatedly.
+    """A function that unpacks a release's files, and does so only once.
+
+    Pytest keeps only one instance of a parametrised fixture, so `stored` alone would unpack them again and again.
     """
     return cache(lambda release: unpack(release, tmp_path_factory.mktemp(release)))
 
 
 @pytest.fixture(scope="session", params=PUBLISHED)
 def stored(request: pytest.FixtureRequest, unpacked: Callable[[str], Path]) -> StoredRelease:
-    """A release's files, to be read only."""
+    """A release's files, which tests must not change. `stored.py` lists them."""
     return StoredRelease(unpacked(request.param))
 
 

@@ -1,4 +1,4 @@
-"""Today's `tapestry export` takes the model from a release's state folder."""
+"""Tests that today's `tapestry export` gets the model out of a state folder that an earlier release wrote."""
 
 from pathlib import Path
 
@@ -7,12 +7,14 @@ import numpy as np
 from peers.models.weights import flatten_parameters, load_model
 from swarm.storage.shared_base import EXPORT
 from tests.command_line import tapestry
-from tests.compat.released.stored import PEERS, StoredRelease
+from tests.compat.released.stored import StoredRelease
 
 
 def test_an_export_has_the_weights_that_the_release_wrote(stored: StoredRelease, tmp_path: Path) -> None:
-    state = stored.folder / min(PEERS)
+    state = stored.folder / "state1"
+    saved_by_release = flatten_parameters(load_model(state / EXPORT))  # a peer saves its model there when it stops
+
     tapestry("export", state, "--out", tmp_path / "model")
-    assert np.array_equal(
-        flatten_parameters(load_model(tmp_path / "model")), flatten_parameters(load_model(state / EXPORT))
-    )
+
+    exported = flatten_parameters(load_model(tmp_path / "model"))
+    assert np.array_equal(exported, saved_by_release)

@@ -1,16 +1,23 @@
-"""`tapestry page` reads the state folders of a release. Their records have passports, and neither names nor losses."""
+"""Tests that `tapestry page` writes a run's public page from a state folder that an earlier release wrote."""
 
 import json
 from pathlib import Path
 
-from tests.compat.released.stored import PEERS, StoredRelease
+from tests.compat.released.stored import StoredRelease
 from tests.processes.commands import run_json
+
+UNKNOWN_COUNTRY = "ZZ"
 
 
 def test_a_released_run_gets_its_credit_and_countries(stored: StoredRelease, tmp_path: Path) -> None:
-    run_json("page", stored.folder / next(iter(PEERS)), "--out", tmp_path / "site", "--state", tmp_path / "page")
-    shown = json.loads((tmp_path / "site/page.json").read_text())
-    assert shown["round"] > 0
-    assert shown["loss"] is None
-    assert len(shown["credit"]) > 1
-    assert all(peer["tokens"] > 0 and peer["country"] != "ZZ" and not peer["name"] for peer in shown["credit"])
+    """The stored run's records have passports, which give countries, but neither display names nor losses."""
+    run_json("page", stored.folder / "state1", "--out", tmp_path / "site", "--state", tmp_path / "page")
+
+    page = json.loads((tmp_path / "site/page.json").read_text())
+    assert page["round"] > 0
+    assert page["loss"] is None
+    assert len(page["credit"]) > 1
+    for contributor in page["credit"]:
+        assert contributor["tokens"] > 0
+        assert contributor["country"] != UNKNOWN_COUNTRY
+        assert not contributor["name"]

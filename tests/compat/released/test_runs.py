@@ -1,4 +1,8 @@
-"""The stored runs of each release verify offline, and continue with the same commands."""
+"""Tests that the stored runs of each release verify offline, and continue with the same commands.
+
+Each release has left several kinds of runs, which `stored_runs.py` describes. They are named COMMIT-KIND. A run has a
+state folder for its server and each peer, and `run.expected` has the reports that the release printed about them.
+"""
 
 import shutil
 import signal
@@ -11,8 +15,10 @@ from safetensors.numpy import load_file
 
 from swarm import events
 from tests.compat.released.stored_runs import CHARTER, SERVER, StoredRun, stored_runs
-from tests.long import LONG, lab_after
+from tests.long import LAB, LONG
 from tests.processes.commands import STAND_IN_TRAINER, digests_by_round, run_json
+
+ADAPTER_RUNS = [name for name in stored_runs() if name.endswith("-adapter")]
 
 
 @pytest.fixture(params=stored_runs())
@@ -20,92 +26,120 @@ def run(request: pytest.FixtureRequest, tmp_path: Path) -> StoredRun:
     return StoredRun.unpack(request.param, tmp_path)
 
 
-def assert_same(now: dict[str, Any], then: dict[str, Any], *fields: str) -> None:
-    assert {field: now[field] for field in fields} == {field: then[field] for field in fields}
+def assert_same_fields(report: dict[str, Any], expected: dict[str, Any], *fields: str) -> None:
+    assert {field: report[field] for field in fields} == {field: expected[field] for field in fields}
 
 
 def test_the_charter_and_every_ledger_verify(run: StoredRun) -> None:
-    assert_same(run_json("charter", "verify", run.folder / CHARTER), run.expected["charter"], "run_id", "signatures")
-    for state, then in run.expected["audit"].items():
-        assert_same(run_json("audit", "verify", run.folder / state), then, "verdict", "peer", "entries", "bytes")
+    charter_report = run_json("charter", "verify", run.folder / CHARTER)
+    assert_same_fields(charter_report, run.expected["charter"], "run_id", "signatures")
+
+    for state, expected in run.expected["audit"].items():
+        audit_report = run_json("audit", "verify", run.folder / state)
+        assert_same_fields(audit_report, expected, "verdict", "peer", "entries", "bytes")
 
 
 @pytest.mark.parametrize(
-    ("run", "state", "said"),
+    ("run", "state", "summary_start"),
     [
-        ("4de837a-adapter", "server", "None of"),
-        ("4de837a-found", "ada", "None of"),
-        ("4de837a-found", "server", "Text has"),
+        pytest.param("4de837a-adapter", "server", "None of", id="sent only frozen weights"),
+        pytest.param("4de837a-found", "ada", "None of", id="sent only a tokenizer"),
+        pytest.param("4de837a-found", "server", "Text has", id="sent a whole corpus"),
     ],
     indirect=["run"],
 )
-def test_audit_distinguishes_model_files_from_text(run: StoredRun, state: str, said: str, tmp_path: Path) -> None:
-    """These peers gave out frozen weights, a corpus's tokenizer, and a whole corpus: all under the kind `corpus`."""
-    copy = shutil.copytree(run.folder / state, tmp_path / "copy", symlinks=True)
-    found = run_json("audit", "verify", copy)
-    sent = found["disclosure"]
-    assert found["summary"].startswith(said)
-    assert sent["model_file_bytes"] == found["bytes"]["corpus"] - sent["text_bytes"] > 0
-    for file in (copy / "model-files").glob("corpus.*"):
+def test_audit_distinguishes_model_files_from_text(
+    run: StoredRun, state: str, summary_start: str, tmp_path: Path
+) -> None:
+    """This release recorded both under the kind "corpus", so the audit must find out whether any text has left."""
+    state_copy = shutil.copytree(run.folder / state, tmp_path / "copy", symlinks=True)
+
+    report = run_json("audit", "verify", state_copy)
+
+    assert report["summary"].startswith(summary_start)
+    disclosed = report["disclosure"]
+    assert disclosed["model_file_bytes"] > 0
+    assert disclosed["model_file_bytes"] + disclosed["text_bytes"] == report["bytes"]["corpus"]
+
+    # Without the list of the model's files, the audit cannot tell them apart, and says so.
+    for file in (state_copy / "model-files").glob("corpus.*"):
         file.write_bytes(b"damaged")
-    assert run_json("audit", "verify", copy)["summary"].startswith("Text may have left")
+    assert run_json("audit", "verify", state_copy)["summary"].startswith("Text may have left")
 
 
 def test_every_state_folder_opens_at_the_recorded_digest(run: StoredRun, tmp_path: Path) -> None:
-    """An export verifies the chain of records from the charter on."""
+    """Exporting a model verifies the chain of records from the charter on."""
     for state in run.peers:
-        made = run_json("export", run.folder / state, "--out", tmp_path / state, "--format", run.export_format)
-        assert_same(made, run.expected["export"][state], "round", "state_digest")
-        # Rounds in which leaving peers only hand over their votes do not change the model.
-        digests = run.committed(state)
-        assert made["round"] >= max(digests) > 0
-        assert made["state_digest"] == digests[max(digests)]
-    (weights,) = (run.folder / "export").glob("*.safetensors")
-    np.testing.assert_equal(load_file(tmp_path / "ada" / weights.name), load_file(weights))
+        logged_digests = run.committed(state)
+        last_logged_round = max(logged_digests)
+
+        report = run_json("export", run.folder / state, "--out", tmp_path / state, "--format", run.export_format)
+
+        assert_same_fields(report, run.expected["export"][state], "round", "state_digest")
+        # Later rounds, in which leaving peers only hand over their votes, do not change the model.
+        assert report["round"] >= last_logged_round > 0
+        assert report["state_digest"] == logged_digests[last_logged_round]
+
+    # The release has exported ada's model too, with the same weights.
+    (stored_export,) = (run.folder / "export").glob("*.safetensors")
+    np.testing.assert_equal(load_file(tmp_path / "ada" / stored_export.name), load_file(stored_export))
 
 
-@pytest.mark.parametrize("run", [name for name in stored_runs() if name.endswith("-adapter")], indirect=True)
+@pytest.mark.parametrize("run", ADAPTER_RUNS, indirect=True)
 def test_an_adapter_is_merged_into_the_frozen_weights_of_a_state_folder(run: StoredRun, tmp_path: Path) -> None:
-    """A volunteer has downloaded them, and the bootstrap node has links to them."""
+    """The volunteer has downloaded the frozen weights, and the server has only links to them."""
     for state in run.peers:
-        made = run_json("export", run.folder / state, "--out", tmp_path / state)
-        assert_same(made, run.expected["export"][state], "round", "state_digest")
+        report = run_json("export", run.folder / state, "--out", tmp_path / state)
+
+        assert_same_fields(report, run.expected["export"][state], "round", "state_digest")
         assert list((tmp_path / state).glob("model*.safetensors"))
 
 
 def test_the_lineage_of_the_stored_export_verifies(run: StoredRun) -> None:
-    found = run_json("lineage", "verify", run.folder / "export", "--state", run.folder / "ada")
-    assert_same(found, run.expected["lineage"], "valid", "run_id", "round", "state_digest", "frozen_digest", "signer")
+    report = run_json("lineage", "verify", run.folder / "export", "--state", run.folder / "ada")
+
+    fields = ("valid", "run_id", "round", "state_digest", "frozen_digest", "signer")
+    assert_same_fields(report, run.expected["lineage"], *fields)
+
+
+def stand_in_options(run: StoredRun) -> dict[str, list[str]]:
+    """Return, by state folder, the options that replace each built-in trainer with the much faster stand-in."""
+    options = {}
+    for state, command in run.commands.items():
+        if state == SERVER or "--cluster" in command:
+            continue
+        options[state] = list(STAND_IN_TRAINER)
+        if "--data" not in command:
+            options[state] += ["--data", "text"]  # only the built-in trainer takes a run's corpus
+    return options
 
 
 @LONG
-@pytest.mark.parametrize("trainer", lab_after(1, ("stand-in", "built-in")))
+@pytest.mark.parametrize("trainer", ["stand-in", pytest.param("built-in", marks=LAB)])
 def test_stored_run_continues_for_two_rounds(run: StoredRun, trainer: str) -> None:
-    """Only the built-in trainer takes a run's corpus, so a peer without text of its own gets some with the stand-in."""
-    trainers = [state for state in run.commands if state != SERVER]
-    before = [run.committed(state) for state in run.peers]
-    last = max(map(max, before))
-    stand_ins = {
-        state: STAND_IN_TRAINER if "--data" in run.commands[state] else (*STAND_IN_TRAINER, "--data", "text")
-        for state in trainers
-        if "--cluster" not in run.commands[state]
-    }
-    with run.running(stand_ins if trainer == "stand-in" else None) as started:
-        peers = [started[state] for state in run.peers]
+    stored_digests_by_peer = [run.committed(state) for state in run.peers]
+    last_stored_round = max(max(digests) for digests in stored_digests_by_peer)
+    options = stand_in_options(run) if trainer == "stand-in" else None
+
+    with run.running(options) as processes:
+        peers = [processes[state] for state in run.peers]
         for peer in peers:
             assert peer.wait_for(events.StateReady).round >= run.expected["export"][peer.state.name]["round"]
-        everyone = {started[state].id for state in trainers}
-        first = peers[0].wait_for(
-            events.RoundCommitted, lambda event: event.round > last and everyone <= set(event.contributors)
-        )
+        trainer_ids = [process.id for state, process in processes.items() if state != SERVER]
+        first_new_round = peers[0].wait_for_updates_of(trainer_ids, after_round=last_stored_round).round
         for peer in peers:
-            peer.wait_for_round(first.round + 1)
-        for peer in reversed(started.values()):
-            assert peer.end(signal.SIGINT) == 0, peer.stderr
-    digests = digests_by_round(*peers)
-    for number, digest in (each for committed in before for each in committed.items()):
-        digests.setdefault(number, set()).add(digest)
-    assert all(len(each) == 1 for each in digests.values()), digests
+            peer.wait_for_round(first_new_round + 1)
+        for process in reversed(processes.values()):
+            assert process.end(signal.SIGINT) == 0, process.stderr
+
+    # No round, old or new, has two different states.
+    all_digests = digests_by_round(*peers)
+    for stored_digests in stored_digests_by_peer:
+        for round_number, digest in stored_digests.items():
+            all_digests.setdefault(round_number, set()).add(digest)
+    assert all(len(digests) == 1 for digests in all_digests.values()), all_digests
+
+    # Each ledger has continued.
     for peer in peers:
         assert not peer.events_of(events.FrameRefused)
         assert not peer.events_of(events.LedgerForked)

@@ -1,6 +1,8 @@
-"""The current code reads every file in the state folders of earlier releases, and finds what the release wrote.
+"""Tests that the current code reads every file in the state folders of earlier releases, and finds what was written.
 
-The expected content comes from the release itself: its peers' events, the digests in file names, and the other peers.
+The fixture `stored` has a release's files. `peer` is a copy of the state folder of one of its three peers, and `state`
+is the same but also covers the bootstrap node, which is a witness: it votes, but holds no model. The expected content
+comes from the release itself: from its peers' event logs, the digests in file names, and the other peers' folders.
 """
 
 import asyncio
@@ -49,218 +51,334 @@ from swarm.storage.stored_chain import Archive
 from swarm.vector.digest import state_digest
 from tests.compat.released.stored import PEERS, WITNESS, StoredRelease
 
-READ_HERE = {
-    *("acceptor", "addresses", "charter.toml", "events.jsonl", "fingerprints.json", "governance", "heads.jsonl"),
-    *("ledger.jsonl", "ledger.tree", "policies", "receipts", "records", "residual", "results", "shared-base"),
-    *("snapshots", "trained.jsonl", "witness", "invite", "names"),
+ARCHIVING_PEER = "state1"
+"""This peer ran with `--archive`, so it has kept the initial weights and the results of all rounds."""
+KILLED_PEER = "state3"
+"""This peer was killed in the middle of a round."""
+
+TESTED_HERE = {
+    "acceptor",
+    "addresses",
+    "charter.toml",
+    "events.jsonl",
+    "fingerprints.json",
+    "governance",
+    "heads.jsonl",
+    "invite",
+    "ledger.jsonl",
+    "ledger.tree",
+    "names",
+    "policies",
+    "receipts",
+    "records",
+    "residual",
+    "results",
+    "shared-base",
+    "snapshots",
+    "trained.jsonl",
+    "witness",
 }
-OF_PROCESSES = {"download", "given.json", "lock", "rests", "trainer", "trainer.root"}
-"""Files that only a running peer uses."""
-OF_OTHER_RUNS = {"frozen", "model-files"}
-"""Folders that are empty in this run. `test_runs.py` opens runs that fill them."""
+USED_ONLY_WHILE_RUNNING = {"download", "given.json", "lock", "rests", "trainer", "trainer.root"}
+EMPTY_IN_THIS_RUN = {"frozen", "model-files"}
+"""`test_runs.py` opens runs that fill these folders."""
+BOTH_PLACEMENTS = pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
+"""Runs a test with the model's vectors in memory, and again with them in files."""
 
 
-def fail(said: object) -> None:
-    pytest.fail(f"not as it should be: {said}")
+def fail_on_warning(warning: object) -> None:
+    """Stand in for the callback through which the code under test reports a damaged file."""
+    pytest.fail(f"unexpected report: {warning}")
 
 
-def head_of(stored: StoredRelease, state: Path, until: int = wire.MAX_ROUND, placement: Placement = IN_MEMORY) -> Head:
-    """Return the head that a node resumes from in this state folder."""
-    head = asyncio.run(resume(stored.run, DiskStore(state, chunks=ChunkStores(placement, state)), fail, until=until))
+def resume_from(
+    stored: StoredRelease, state: Path, until: int = wire.MAX_ROUND, placement: Placement = IN_MEMORY
+) -> Head:
+    """Return the committed state that a node rebuilds from this state folder, up to the round `until`."""
+    store = DiskStore(state, chunks=ChunkStores(placement, state))
+    head = asyncio.run(resume(stored.run, store, fail_on_warning, until=until))
     assert head is not None
     return head
 
 
+def file_names(folder: Path) -> set[str]:
+    return {path.name for path in folder.iterdir()}
+
+
 def test_every_file_in_a_state_folder_is_covered_by_these_tests(state: Path) -> None:
-    assert {path.name for path in state.iterdir()} <= READ_HERE | OF_PROCESSES | OF_OTHER_RUNS
-    assert not [path for name in OF_OTHER_RUNS for path in state.glob(f"{name}/*")]
+    assert file_names(state) <= TESTED_HERE | USED_ONLY_WHILE_RUNNING | EMPTY_IN_THIS_RUN
+    for name in EMPTY_IN_THIS_RUN:
+        assert not list(state.glob(f"{name}/*"))
+
+
+def test_the_folder_belongs_to_its_run(stored: StoredRelease, peer: Path) -> None:
+    run = read_stored_run(peer)
+
+    assert run is not None
+    assert run.id == stored.run.id
+    assert (peer / "charter.toml").read_bytes() == stored.charter_path.read_bytes()
 
 
 def test_a_kept_invite_leads_to_the_run(stored: StoredRelease) -> None:
-    """Earlier releases keep none."""
-    assert all(invite.decode(path.read_text()).run_id == stored.run.id for path in stored.folder.glob("*/invite"))
+    for path in stored.folder.glob("*/invite"):  # the earliest releases keep none
+        assert invite.decode(path.read_text()).run_id == stored.run.id
 
 
 def test_kept_names_are_signed_by_the_peers(stored: StoredRelease, peer: Path) -> None:
-    """Releases before 0.10 keep none."""
-    statements = load_names(peer)
-    assert bool(statements) == (peer / NAMES_FILE).exists()
-    assert {sealed.author for sealed in statements} <= {key.peer_id for key in stored.peers.values()}
-    assert all(read_name(sealed, stored.run.id).country in ("DE", "FR", "JP") for sealed in statements)
+    peer_ids = {identity.peer_id for identity in stored.peers.values()}
+
+    signed_names = load_names(peer)
+
+    assert bool(signed_names) == (peer / NAMES_FILE).exists()  # releases before 0.10 keep none
+    for signed_name in signed_names:
+        assert signed_name.author in peer_ids
+        assert read_name(signed_name, stored.run.id).country in ("DE", "FR", "JP")
+
+
+# --- rounds and the model ---------------------------------------------------------------------------------------------
 
 
 def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored: StoredRelease, state: Path) -> None:
+    positions = [position for position, _ in walk_stored_chain(stored.run, DiskStore(state).load_record)]
+
+    assert {position.round: position.state_digest.hex() for position in positions} == stored.committed(state.name)
+    assert len(positions) == len(file_names(state / "records"))
+    assert positions[-1].rules.epoch == 1, "the run's one amendment is in force"
+
+
+def test_kept_results_of_committed_rounds_have_every_chunk(stored: StoredRelease, state: Path) -> None:
     store = DiskStore(state)
-    chain = list(walk_stored_chain(stored.run, store.load_record))
-    assert {position.round: position.state_digest.hex() for position, _ in chain} == stored.committed(state.name)
-    assert len(chain) == len(list((state / "records").iterdir()))
-    assert chain[-1][0].rules.epoch == 1
     archive = Archive(stored.run, store)
-    chunks = range(stored.run.grid.chunks)
-    names = {f"{position.round:09d}-{decided.digest.hex()[:32]}": decided for position, decided in chain}
-    for path in (state / "results").iterdir():
-        if int(path.name.partition("-")[0]) > chain[-1][0].round:
-            continue  # of the open round, for which the peer has voted
-        decided = names[path.name]
-        assert all(archive.result(decided.value, decided.digest, chunk) is not None for chunk in chunks), path
+    decisions = {position.round: decision for position, decision in walk_stored_chain(stored.run, store.load_record)}
+
+    for name in file_names(state / "results"):
+        round_number = int(name.partition("-")[0])
+        if round_number > max(decisions):
+            continue  # the peer has voted for this round, but has not seen it committed
+        decision = decisions[round_number]
+        assert name == f"{round_number:09d}-{decision.digest.hex()[:32]}"
+        for chunk in range(stored.run.grid.chunks):
+            assert archive.result(decision.value, decision.digest, chunk) is not None, name
 
 
 def test_records_are_re_encoded_to_the_same_bytes(state: Path) -> None:
-    """The same statements, encoded again, have the same bytes: no frame has a field more."""
+    """Signatures cover these bytes, so today's code must not add a field to a record or to anything in it."""
     for path in (state / "records").iterdir():
-        record = wire.decode(data := path.read_bytes(), Record)
+        record = wire.decode(path.read_bytes(), Record)
         value = wire.decode(record.value, Value)
         roster = wire.unseal(value.roster, wire.Roster)
-        joins = [wire.unseal(sealed, wire.Join) for sealed in roster.joins]
-        votes = [wire.unseal(sealed, wire.Vote) for sealed in record.votes]
-        assert joins
-        assert votes
-        signed = [value.roster.payload, *(sealed.payload for sealed in (*roster.joins, *record.votes))]
-        assert [wire.encode(frame) for frame in (roster, *joins, *votes)] == signed
-        assert record.value in (wire.encode(value), pack_value(value)), "0.10 introduced the packed form"
-        assert wire.encode(record) == data
+        assert roster.joins
+        assert record.votes
+
+        assert wire.encode(record) == path.read_bytes()
+        assert record.value in (wire.encode(value), pack_value(value))  # 0.10 introduced the packed form
+        assert wire.encode(roster) == value.roster.payload
+        for signed_join in roster.joins:
+            assert wire.encode(wire.unseal(signed_join, wire.Join)) == signed_join.payload
+        for signed_vote in record.votes:
+            assert wire.encode(wire.unseal(signed_vote, wire.Vote)) == signed_vote.payload
 
 
-@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
+def test_the_usual_checkpoints_are_found(peer: Path) -> None:
+    checkpoint_rounds = DiskStore(peer).snapshots()  # newest first
+
+    assert len(checkpoint_rounds) >= KEPT_SNAPSHOTS
+    if peer.name == ARCHIVING_PEER:
+        assert 0 in checkpoint_rounds
+    elif 0 in checkpoint_rounds:
+        # Another peer has the initial weights only if it was killed before they were due to be removed.
+        assert len(checkpoint_rounds) == KEPT_SNAPSHOTS
+        assert checkpoint_rounds[-1] == 0
+
+
+@BOTH_PLACEMENTS
 def test_each_checkpoint_is_the_base_of_its_round(stored: StoredRelease, peer: Path, placement: Placement) -> None:
-    """An archive also has the initial weights, and replays all means from there to a round before its other
-    checkpoints.
+    expected_digests = {0: stored.run.charter.model.state_digest} | stored.committed(peer.name)
+    checkpoint_rounds = DiskStore(peer).snapshots()
+    rounds_to_rebuild = {*checkpoint_rounds, max(expected_digests)}
+    if peer.name == ARCHIVING_PEER:
+        # It can also reach a round before its later checkpoints, by replaying all rounds from the initial weights.
+        oldest_later_checkpoint = min(number for number in checkpoint_rounds if number > 0)
+        rounds_to_rebuild.add(oldest_later_checkpoint - 1)
 
-    A peer also has the initial weights if it was killed before it had saved its usual number of checkpoints.
-    """
-    committed = {0: stored.run.charter.model.state_digest} | stored.committed(peer.name)
-    snapshots = DiskStore(peer).snapshots()
-    assert len(snapshots) >= KEPT_SNAPSHOTS
-    assert (0 in snapshots) == (peer.name == "state1" or (len(snapshots) == KEPT_SNAPSHOTS and snapshots[-1] == 0))
-    replayed = {min(filter(None, snapshots)) - 1} if peer.name == "state1" else set[int]()
-    for number in {*snapshots, max(committed), *replayed}:
-        head = head_of(stored, peer, until=number, placement=placement)
-        assert (head.round, head.state_digest.hex()) == (number, committed[number])
+    for round_number in rounds_to_rebuild:
+        head = resume_from(stored, peer, until=round_number, placement=placement)
+
+        assert head.round == round_number
+        assert head.state_digest.hex() == expected_digests[round_number]
         assert state_digest(stored.run.grid, head.base_N, head.outer_VN) == head.state_digest
         assert head.base_N.version.store.slots.is_on_disk == (placement == IN_FILES)
 
 
-def test_stored_votes_and_promises_are_still_binding(stored: StoredRelease, state: Path) -> None:
-    store = DiskStore(state)
-    acceptor = Acceptor(store)
-    decided = {position.round: position.digest for position, _ in walk_stored_chain(stored.run, store.load_record)}
-    last = max(decided)
-    newest = acceptor.state.round
-    votes = {number: vote for number in decided if (vote := acceptor.accepted_in(number)) is not None}
-    assert votes
-    assert all(blake3.blake3(vote.value).digest() == decided[number] for number, vote in votes.items())
-    # A peer that hands over its vote before it leaves still learns the record of the round after that.
-    last_attended = last if state.name == WITNESS else max(stored.rounds_attended(state.name))
-    assert last_attended <= newest <= last + 1
-    assert newest > last or state.name != "state3", "its peer was killed in the middle of a round"
-    promised = acceptor.promised_in(newest)
-    assert promised is not None
-    assert promised.attempt > 0
-    lower = msgspec.structs.replace(promised, attempt=promised.attempt - 1)
-    assert not asyncio.run(acceptor.promise(newest, lower))
-    assert asyncio.run(acceptor.promise(newest, promised))
-
-
-@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
+@BOTH_PLACEMENTS
 def test_stored_residual_is_restored(stored: StoredRelease, peer: Path, placement: Placement) -> None:
-    head = head_of(stored, peer)
+    """The residual is what quantisation has cut from a peer's updates, and is added to its next one."""
+    head = resume_from(stored, peer)
     store = DiskStore(peer, chunks=ChunkStores(placement, peer))
-    left = asyncio.run(Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail).restore_residual(head))
-    assert left.round == head.round
-    assert not left.residual.is_empty
+    checkpoints = Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail_on_warning)
+
+    restored = asyncio.run(checkpoints.restore_residual(head))
+
+    assert restored.round == head.round
+    assert not restored.residual.is_empty
 
 
 def test_the_shared_base_is_that_of_the_last_round(stored: StoredRelease, peer: Path) -> None:
-    is_there = (peer / EXPORT).exists()
-    assert is_there == bool(stored.logged_events(peer.name, "NodeStopped")), "whoever is killed writes none"
-    assert not is_there or is_base(peer / EXPORT, head_of(stored, peer).base_N[:])
+    """A peer saves the model when it stops, unless it is killed."""
+    has_stopped_cleanly = bool(stored.logged_events(peer.name, "NodeStopped"))
+
+    assert (peer / EXPORT).exists() == has_stopped_cleanly
+    if has_stopped_cleanly:
+        assert is_base(peer / EXPORT, resume_from(stored, peer).base_N[:])
+
+
+# --- votes and rules --------------------------------------------------------------------------------------------------
+
+
+def test_stored_votes_are_for_the_committed_values(stored: StoredRelease, state: Path) -> None:
+    store = DiskStore(state)
+    acceptor = Acceptor(store)
+
+    votes_found = 0
+    for position, _ in walk_stored_chain(stored.run, store.load_record):
+        vote = acceptor.accepted_in(position.round)
+        if vote is not None:
+            votes_found += 1
+            assert blake3.blake3(vote.value).digest() == position.digest
+    assert votes_found > 0
+
+
+def test_the_latest_stored_promise_is_still_binding(stored: StoredRelease, state: Path) -> None:
+    """In Paxos, a voter that has made a promise for one attempt at a round must refuse all earlier attempts."""
+    acceptor = Acceptor(DiskStore(state))
+    last_committed_round = max(stored.committed(state.name))
+    # A peer that hands over its vote before it leaves still learns the record of the round after that.
+    last_attended_round = last_committed_round if state.name == WITNESS else max(stored.rounds_attended(state.name))
+
+    promised_round = acceptor.state.round
+    assert last_attended_round <= promised_round <= last_committed_round + 1
+    if state.name == KILLED_PEER:
+        assert promised_round > last_committed_round
+
+    ballot = acceptor.promised_in(promised_round)
+    assert ballot is not None
+    assert ballot.attempt > 0
+    earlier_ballot = msgspec.structs.replace(ballot, attempt=ballot.attempt - 1)
+    assert not asyncio.run(acceptor.promise(promised_round, earlier_ballot))
+    assert asyncio.run(acceptor.promise(promised_round, ballot))
 
 
 def test_stored_documents_verify_and_keep_their_file_names(stored: StoredRelease, state: Path) -> None:
-    document_store = DocumentStore(
-        DiskStore(state), lambda event: None if isinstance(event, events.DocumentTaken) else fail(event)
-    )
-    taken = document_store.scan_folder(stored.run.rules)
-    asyncio.run(document_store.save(taken))
-    assert len(taken) == 2
-    assert {path.name for path in (state / "governance").iterdir()} == {
-        path.name for path in (stored.folder / state.name / "governance").iterdir()
-    }
+    def expect_document_taken(event: object) -> None:
+        assert isinstance(event, events.DocumentTaken), event
+
+    document_store = DocumentStore(DiskStore(state), expect_document_taken)
+
+    documents = document_store.scan_folder(stored.run.rules)
+    asyncio.run(document_store.save(documents))
+
+    assert len(documents) == 2, "the amendment and the revocation"
+    assert file_names(state / "governance") == file_names(stored.folder / state.name / "governance")
+
+
+# --- ledgers ----------------------------------------------------------------------------------------------------------
 
 
 def test_ledger_reopens_consistently_with_its_last_signed_head(stored: StoredRelease, state: Path) -> None:
-    tree = (state / "ledger.tree").read_bytes()
+    """ledger.tree holds the ledger's Merkle tree, and a head is a signed root of that tree."""
+    stored_tree = (state / "ledger.tree").read_bytes()
+
     with Ledger(state / LEDGER_NAME, unix_s) as ledger:
         assert ledger.size == len((state / LEDGER_NAME).read_bytes().splitlines())
-        if state.name != WITNESS:
+        if state.name != WITNESS:  # the witness signs no heads
             heads = OwnHeads(state, stored.peers[state.name], stored.run.id, ledger)
             assert 0 < heads.size <= ledger.size
-    assert (state / "ledger.tree").read_bytes().startswith(tree), "the log was made anew"
-    if state.name == "state1":
+
+    assert (state / "ledger.tree").read_bytes().startswith(stored_tree), "opening must not change the stored hashes"
+    if state.name == ARCHIVING_PEER:  # the release has audited only this ledger
         assert read_totals(state / LEDGER_NAME) == stored.expected("audit")["bytes"]
 
 
-def test_peers_hold_each_others_heads_and_receipts(stored: StoredRelease, tmp_path: Path) -> None:
-    for one, other in permutations(PEERS, 2):
-        signed = {TreeHead.read(each) for each in statements.read(stored.folder / one / HEADS_NAME)}
-        assert Notary(stored.folder / other).known(stored.peers[one].peer_id) in signed
-    witness = tmp_path / Identity.load(stored.bootstrap_key).peer_id  # it signs no heads: its folder's name is its own
-    witness.symlink_to(stored.folder / WITNESS)
-    for one, other in combinations((*(stored.folder / name for name in PEERS), witness), 2):
-        found = reconcile(one / LEDGER_NAME, other / LEDGER_NAME)
-        assert not found.faults
-        assert all(each.agreed_frames for each in found.directions)
+def test_peers_hold_each_others_ledger_heads(stored: StoredRelease) -> None:
+    for owner, notary in permutations(PEERS, 2):
+        signed_heads = {TreeHead.read(signed) for signed in statements.read(stored.folder / owner / HEADS_NAME)}
+
+        assert Notary(stored.folder / notary).known(stored.peers[owner].peer_id) in signed_heads
+
+
+def test_any_two_ledgers_agree_on_what_they_have_exchanged(stored: StoredRelease, tmp_path: Path) -> None:
+    # The witness signs no heads, so only the name of its folder can say whose ledger it is.
+    witness_folder = tmp_path / Identity.load(stored.bootstrap_key).peer_id
+    witness_folder.symlink_to(stored.folder / WITNESS)
+    peer_folders = [stored.folder / name for name in PEERS]
+
+    for first, second in combinations([*peer_folders, witness_folder], 2):
+        comparison = reconcile(first / LEDGER_NAME, second / LEDGER_NAME)
+
+        assert not comparison.faults
+        assert all(direction.agreed_frames for direction in comparison.directions)
+
+
+# --- addresses, events and data ---------------------------------------------------------------------------------------
 
 
 def test_address_book_has_the_addresses_of_the_other_peers(stored: StoredRelease, peer: Path) -> None:
-    book = AddressBook(peer / "addresses", stored.peers[peer.name].peer_id, fail)
-    book.open(stored.run)
-    own = stored.logged_events(peer.name, "NodeStarted")
-    others = [*PEERS.keys() - {peer.name}]
-    assert f"/tcp/{book.port}/" in own[-1]["address"]
-    known = {str(address) for addresses in book.addresses_by_peer().values() for address in addresses}
-    assert known == {stored.logged_events(other, "NodeStarted")[-1]["address"] for other in others}
+    last_addresses = {name: stored.logged_events(name, "NodeStarted")[-1]["address"] for name in PEERS}
+    own_address = last_addresses.pop(peer.name)
+    address_book = AddressBook(peer / "addresses", stored.peers[peer.name].peer_id, fail_on_warning)
+
+    address_book.open(stored.run)
+
+    assert f"/tcp/{address_book.port}/" in own_address
+    known_addresses = set()
+    for addresses in address_book.addresses_by_peer().values():
+        known_addresses.update(str(address) for address in addresses)
+    assert known_addresses == set(last_addresses.values())
 
 
 def test_stored_events_decode_to_the_same_values(peer: Path) -> None:
     for line in (peer / "events.jsonl").read_bytes().splitlines():
-        then = json.loads(line)["event"]
-        now = json.loads(msgspec.json.encode(events.decode_line(line).event))
-        assert {key: now.get(key) for key in then} == then
+        as_written = json.loads(line)["event"]
+
+        as_decoded = json.loads(msgspec.json.encode(events.decode_line(line).event))
+
+        assert {key: as_decoded.get(key) for key in as_written} == as_written
 
 
-def test_the_folder_belongs_to_its_run(stored: StoredRelease, peer: Path) -> None:
-    before = read_stored_run(peer)
-    assert before is not None
-    assert before.id == stored.run.id
-    assert (peer / "charter.toml").read_bytes() == stored.charter_path.read_bytes()
+def fingerprint_training_data(stored: StoredRelease, peer: Path) -> tuple[DataUsed, ...]:
+    """Return the names and digests of the data sets on which a peer trains, using its cache of file hashes."""
+    data = stored.of(peer.name).data
+    labelled_files = label_folder(data, read_policy(data / "policy.toml"))
+    return data_used(data, files_for(labelled_files, Use.SHARED_BASE), peer)
 
 
 def test_log_of_training_data_is_read_without_faults(stored: StoredRelease, peer: Path) -> None:
-    trail = read_trail(peer)
-    assert not trail.faults
-    assert stored.rounds_attended(peer.name) <= {decision.round for _, decision in trail.updates}
-    (session,) = trail.sessions
+    """The log has a session for each start of the peer, which names its policy and its data sets."""
+    (data_set,) = fingerprint_training_data(stored, peer)
+
+    log = read_trail(peer)
+
+    assert not log.faults
+    assert stored.rounds_attended(peer.name) <= {decision.round for _, decision in log.updates}
+    (session,) = log.sessions
     assert policies_of([session]) == kept_policies(peer).keys()
-    (artefact,) = session.data
-    (used,) = data_used_in(stored, peer)
-    assert (used.name, used.digest) == (artefact.source, artefact.version)
+    (logged_data_set,) = session.data
+    assert logged_data_set.source == data_set.name
+    assert logged_data_set.version == data_set.digest
 
 
 def test_fingerprints_spare_hashing_the_same_files_again(stored: StoredRelease, peer: Path) -> None:
     cache = peer / CACHE_NAME
-    ((then, (_, changed_ns, digest)),) = json.loads(cache.read_text()).items()
-    now = stored.of(peer.name).data / Path(then).name
-    assert blake3.blake3(now.read_bytes()).hexdigest() == digest
-    os.utime(now, ns=(changed_ns, changed_ns))
-    cache.write_text(cache.read_text().replace(then, str(now)))
-    inode = cache.stat().st_ino
-    assert data_used_in(stored, peer)
-    assert cache.stat().st_ino == inode, "what was known of the file was not good enough"
+    entries = json.loads(cache.read_text())
+    (original_path,) = entries
+    _size, modified_ns, digest = entries[original_path]
+    text_file = stored.of(peer.name).data / Path(original_path).name
+    assert blake3.blake3(text_file.read_bytes()).hexdigest() == digest
 
+    # Unpacking has changed the file's path and rounded its time, so make the cache and the file match again.
+    os.utime(text_file, ns=(modified_ns, modified_ns))
+    cache.write_text(cache.read_text().replace(original_path, str(text_file)))
+    inode_before = cache.stat().st_ino
 
-def data_used_in(stored: StoredRelease, peer: Path) -> tuple[DataUsed, ...]:
-    """The data sets that a peer trains the Shared Base on."""
-    data = stored.of(peer.name).data
-    labelled = label_folder(data, read_policy(data / "policy.toml"))
-    return data_used(data, files_for(labelled, Use.SHARED_BASE), peer)
+    assert fingerprint_training_data(stored, peer)
+
+    assert cache.stat().st_ino == inode_before, "hashing the file again would have replaced the cache"

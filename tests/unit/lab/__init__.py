@@ -1,1 +1,1 @@
-"""Tests of the lab suites' own tools."""
+"""Tests of the tools in tests/lab, whose long experiments ("labs") do not run in CI."""

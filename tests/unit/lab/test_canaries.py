@@ -1,4 +1,7 @@
-"""The detectors find a planted secret in each encoding and at any position, and find nothing in noise."""
+"""Tests the search with which the canary lab looks for a planted secret in everything that a peer has sent.
+
+It must find the secret in every encoding, at any position and inside compressed data, and find nothing in noise.
+"""
 
 import base64
 import gzip
@@ -11,38 +14,48 @@ import pytest
 from tests.lab.canaries.search import encodings, search
 
 SECRET = "483920174658"
+ENCODED_SECRETS = encodings(SECRET)
 NOISE = random.Random(7).randbytes(5000)
 TEXT = f"The file number is {SECRET}.".encode()
-PACKED = {
+COMPRESSED_TEXTS = {
     "zlib": zlib.compress(TEXT),
-    "zlib, fastest": zlib.compress(TEXT * 20, 1),
+    "zlib, fastest": zlib.compress(TEXT * 20, level=1),
     "gzip": gzip.compress(TEXT),
     "zstd": pyarrow.compress(TEXT, "zstd", asbytes=True),
-    "cut zlib": zlib.compress(NOISE + TEXT + NOISE * 3)[:-100],
+    "zlib without its end": zlib.compress(NOISE + TEXT + NOISE * 3)[:-100],
     "zlib in base64": base64.b64encode(b"x" + zlib.compress(TEXT)),
     "gzip in zlib": zlib.compress(gzip.compress(TEXT)),
 }
 
 
-@pytest.mark.parametrize("name", encodings(SECRET))
-@pytest.mark.parametrize("before_bytes", [0, 1, 1001])
-def test_every_encoding_is_found(name: str, before_bytes: int) -> None:
-    data = NOISE[:before_bytes] + encodings(SECRET)[name] + NOISE
-    assert any(found.secret == SECRET for found in search(data, [SECRET]))
+@pytest.mark.parametrize("encoding", ENCODED_SECRETS)
+@pytest.mark.parametrize("offset", [0, 1, 1001])
+def test_every_encoding_is_found(encoding: str, offset: int) -> None:
+    data = NOISE[:offset] + ENCODED_SECRETS[encoding] + NOISE
+
+    matches = search(data, [SECRET])
+
+    assert any(match.secret == SECRET for match in matches)
 
 
-@pytest.mark.parametrize("before_bytes", [0, 1, 2])
-def test_base64_is_found_at_every_alignment(before_bytes: int) -> None:
-    data = base64.b64encode(NOISE[:before_bytes] + TEXT)
-    names = {found.encoding for found in search(b"\x00" + data, [SECRET])}
-    assert any(name.startswith("base64 +") for name in names)
+@pytest.mark.parametrize("offset", [0, 1, 2])
+def test_base64_is_found_at_every_alignment(offset: int) -> None:
+    """Base64 encodes groups of three bytes, so the same text has three different encodings."""
+    data = b"\x00" + base64.b64encode(NOISE[:offset] + TEXT)
+
+    matches = search(data, [SECRET])
+
+    assert any(match.encoding.startswith("base64 +") for match in matches)
 
 
-@pytest.mark.parametrize("name", PACKED)
-def test_what_is_inside_a_container_is_found(name: str) -> None:
-    assert search(NOISE + PACKED[name] + NOISE, [SECRET])
+@pytest.mark.parametrize("compression", COMPRESSED_TEXTS)
+def test_a_secret_inside_compressed_data_is_found(compression: str) -> None:
+    assert search(NOISE + COMPRESSED_TEXTS[compression] + NOISE, [SECRET])
 
 
-def test_nothing_is_found_in_noise_or_similar_text() -> None:
+def test_nothing_is_found_in_noise() -> None:
     assert search(NOISE * 20, [SECRET]) == []
+
+
+def test_a_number_that_differs_in_one_digit_is_not_found() -> None:
     assert search(TEXT.replace(b"4839", b"4838"), [SECRET]) == []

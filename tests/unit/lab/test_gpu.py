@@ -1,8 +1,12 @@
-"""The checks of `make gpu` that need no other process, on the CPU with tiny sizes."""
+"""Tests the checks with which `make gpu` examines a real GPU, by running them on the CPU with tiny sizes.
+
+Each check returns its figures as a dictionary. Those reports call a trainer's memory mode a "rung".
+"""
 
 import json
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -14,84 +18,98 @@ from tests.long import LONG
 
 
 def test_each_precision_computes_the_same_product() -> None:
-    found = checks.precisions(cpu())["precisions"]
-    assert set(found) == set(cpu().precisions)
-    assert all(each["tflops"] > 0 for each in found.values())
+    figures_by_precision = checks.precisions(cpu())["precisions"]
+
+    assert set(figures_by_precision) == set(cpu().precisions)
+    assert all(figures["tflops"] > 0 for figures in figures_by_precision.values())
 
 
 def test_an_update_and_a_base_pass_unchanged() -> None:
-    found = checks.hand_over(cpu())
-    assert found["parameters"] > 500_000
-    assert found["update_s"] > 0
-    assert found["base_s"] > 0
+    """The check copies an update off the device and a Shared Base onto it, and times both."""
+    report = checks.hand_over(cpu())
+
+    assert report["parameters"] > 500_000
+    assert report["update_s"] > 0
+    assert report["base_s"] > 0
 
 
 def test_the_steps_have_a_real_vocabulary(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Time only one small model, as briefly as possible.
     monkeypatch.setattr("benchmarks.device.measure.MEASURED_S", 0.0)
     monkeypatch.setattr(checks, "ON_CPU", (1,))
+
     (step,) = checks.steps(cpu())["steps"]
-    assert step["parameters"] > 49_152 * 256
+
+    embedding_parameters = 49_152 * 256  # vocabulary size times width
+    assert step["parameters"] > embedding_parameters
     assert step["tokens_per_s"] > 0
 
 
 @pytest.fixture
-def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
+def quick_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Measure each memory mode briefly, with a small vocabulary, and in this process instead of a new one."""
     monkeypatch.setattr("benchmarks.device.measure.VOCABULARY_SIZE", 512)
     monkeypatch.setattr("benchmarks.device.memory_modes.MEASURED_S", 0.0)
     monkeypatch.setattr("benchmarks.device.memory_modes.measure_in_subprocess", lambda job, notify: measure(job, cpu()))
 
 
-@pytest.mark.usefixtures("in_this_process")
+@pytest.mark.usefixtures("quick_measurements")
 @LONG
 def test_every_memory_mode_learns_like_float32_with_both_optimizers() -> None:
-    found = checks.rungs(cpu())
-    assert "cause" not in found, found
-    pairs = {(each["rung"], each["optimizer"]) for each in found["rungs"]}
-    assert pairs == {
-        (memory_mode, name) for memory_mode in ("float32", "lean", "streamed") for name in ("adamw", "muon")
-    }
-    for each in found["rungs"]:
-        assert each["tokens_per_s"] > 0
-        assert each["host_bytes"] > 0
-        assert each["predicted_host_bytes"] > 0
-        assert (each["loss_gap"] is None) == (each["rung"] == "float32")
-        assert (each["copy_wait_share"] is None) == (each["rung"] != "streamed")
+    report = checks.rungs(cpu())
+
+    assert "cause" not in report, report  # only a failed check has a cause
+    rows = report["rungs"]
+    all_combinations = set(product(("float32", "lean", "streamed"), ("adamw", "muon")))
+    assert {(row["rung"], row["optimizer"]) for row in rows} == all_combinations
+    for row in rows:
+        assert row["tokens_per_s"] > 0
+        assert row["host_bytes"] > 0
+        assert row["predicted_host_bytes"] > 0
+        assert (row["loss_gap"] is None) == (row["rung"] == "float32"), "the others are compared with float32"
+        assert (row["copy_wait_share"] is not None) == (row["rung"] == "streamed"), "only streaming waits for copies"
 
 
 def test_memory_mode_with_a_different_loss_fails_and_keeps_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
-    def given(job: Job, notify: object) -> MemoryModeFacts:
-        losses = (6.0, 5.5 if job.memory_mode == "lean" else 5.0)
-        return MemoryModeFacts(memory_mode=job.memory_mode, optimizer=job.training.recipe.optimizer, losses=losses)
+    def measure_with_worse_lean_mode(job: Job, notify: object) -> MemoryModeFacts:
+        final_loss = 5.5 if job.memory_mode == "lean" else 5.0
+        optimizer = job.training.recipe.optimizer
+        return MemoryModeFacts(memory_mode=job.memory_mode, optimizer=optimizer, losses=(6.0, final_loss))
 
-    monkeypatch.setattr("benchmarks.device.memory_modes.measure_in_subprocess", given)
-    found = checks.rungs(cpu())
-    assert not found["passed"]
-    assert "lean with muon" in found["cause"]
-    assert "streamed" not in found["cause"]
-    assert found["rungs"][1]["loss_gap"] == pytest.approx(0.1)
+    monkeypatch.setattr("benchmarks.device.memory_modes.measure_in_subprocess", measure_with_worse_lean_mode)
 
+    report = checks.rungs(cpu())
 
-@LONG
-def test_an_adapter_steps_in_both_forms() -> None:
-    found = checks.adapter(cpu())
-    assert found["nf4"]["loss"] != found["bf16"]["loss"]
-    assert found["nf4"]["predicted_bytes"] < found["bf16"]["predicted_bytes"]
+    assert not report["passed"]
+    assert "lean with muon" in report["cause"]
+    assert "streamed" not in report["cause"]
+    lean_row = report["rungs"][1]
+    assert lean_row["loss_gap"] == pytest.approx((5.5 - 5.0) / 5.0)
 
 
 @LONG
-def test_a_batch_that_does_not_fit_is_cut() -> None:
+def test_an_adapter_trains_on_frozen_weights_in_bf16_and_in_nf4() -> None:
+    report = checks.adapter(cpu())
+
+    assert report["nf4"]["loss"] != report["bf16"]["loss"], "quantising the weights must have an effect"
+    assert report["nf4"]["predicted_bytes"] < report["bf16"]["predicted_bytes"]
+
+
+@LONG
+def test_a_batch_that_does_not_fit_is_cut_into_micro_batches() -> None:
     assert checks.out_of_memory(cpu()) == {"asked_for": 8, "micro_batch": 2}
 
 
 @pytest.mark.skipif(any(Path("/dev").glob("nvidia[0-9]*")), reason="this machine may have an accelerator")
 @LONG
 def test_without_an_accelerator_the_remedy_is_printed(tmp_path: Path) -> None:
-    out = tmp_path / "gpu.json"
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.lab.gpu", "--out", out], capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 1
-    assert "--device cpu" in done.stdout
-    document = json.loads(out.read_text())
-    assert not document["passed"]
-    assert list(document["checks"]) == ["device"]
+    report_file = tmp_path / "gpu.json"
+    command = [sys.executable, "-m", "tests.lab.gpu", "--out", report_file]
+
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert result.returncode == 1
+    assert "--device cpu" in result.stdout
+    report = json.loads(report_file.read_text())
+    assert not report["passed"]
+    assert list(report["checks"]) == ["device"], "no further check is run"

@@ -1,4 +1,4 @@
-"""The message of `python -m tests.lab.sigkills` when a check fails; the run itself has a target of its own."""
+"""Tests how the lab that kills peers at random reports a failure. No peer is started here."""
 
 import json
 import sys
@@ -12,12 +12,16 @@ from tests.lab import sigkills
 def test_a_failure_names_its_seed_and_is_in_the_summary(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def run(_count: int, _seed: int, _folder: Path) -> dict[str, object]:
+    def failing_run(_count: int, _seed: int, _folder: Path) -> dict[str, object]:
         raise AssertionError("no round")
 
-    path = tmp_path / "found.json"
-    monkeypatch.setattr(sigkills, "run", run)
-    monkeypatch.setattr(sys, "argv", ["sigkills", "--seed", "7", "--summary", str(path)])
-    assert sigkills.main() == 1
-    assert "python -m tests.lab.sigkills --count 100 --seed 7" in capsys.readouterr().out
-    assert json.loads(path.read_text())["failed"] == "no round"
+    summary_file = tmp_path / "summary.json"
+    monkeypatch.setattr(sigkills, "run", failing_run)
+    monkeypatch.setattr(sys, "argv", ["sigkills", "--seed", "7", "--summary", str(summary_file)])
+
+    exit_code = sigkills.main()
+
+    assert exit_code == 1
+    command_to_reproduce = "python -m tests.lab.sigkills --count 100 --seed 7"  # 100 kills is the default
+    assert command_to_reproduce in capsys.readouterr().out
+    assert json.loads(summary_file.read_text())["failed"] == "no round"

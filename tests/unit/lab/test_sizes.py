@@ -1,4 +1,7 @@
-"""Predicted memory beside torch's memory tracker."""
+"""Tests Tapestry's prediction of a trainer's memory against torch's memory tracker, for the shapes of real models.
+
+A `Row` describes a model with the shape of the open model `row.like`, trained on `row.devices` cards.
+"""
 
 from dataclasses import replace
 
@@ -12,18 +15,22 @@ from tests.lab.sizes.rows import MODELS, ROWS, TOLERANCE, Row
 from tests.lab.sizes.tracker import peak_bytes
 from tests.long import LAB, LONG
 
-IN_CI = ("Llama-3.2-1B", "Llama-3.1-8B")
-"""One whole model with a tied head, and one sharded model with a head of its own."""
-SIZES = [pytest.param(row, marks=() if row.like in IN_CI else LAB) for row in ROWS]
+GB = 10**9
+MODELS_IN_CI = ("Llama-3.2-1B", "Llama-3.1-8B")
+"""One model that fits a card and has a tied head, and one that is sharded and has a head of its own."""
+ROWS_WITH_MARKS = [pytest.param(row, marks=() if row.like in MODELS_IN_CI else LAB) for row in ROWS]
 
 
 @LONG
-@pytest.mark.parametrize("row", SIZES, ids=lambda row: f"{row.like} on {row.devices}")
+@pytest.mark.parametrize("row", ROWS_WITH_MARKS, ids=lambda row: f"{row.like} on {row.devices}")
 def test_the_trainers_step_takes_the_predicted_memory(row: Row) -> None:
-    tracked = peak_bytes(row)
-    assert row.tensor_bytes == pytest.approx(tracked, rel=TOLERANCE)
+    predicted_bytes = row.tensor_bytes
+
+    tracked_bytes = peak_bytes(row)
+
+    assert predicted_bytes == pytest.approx(tracked_bytes, rel=TOLERANCE)
     if row.devices == 8:
-        assert tracked + DRIVER_BYTES < 24e9, "8 billion parameters fit eight cards of 24 GB"
+        assert tracked_bytes + DRIVER_BYTES < 24 * GB, "8 billion parameters must fit eight cards of 24 GB"
 
 
 @LONG
@@ -31,8 +38,11 @@ def test_the_trainers_step_takes_the_predicted_memory(row: Row) -> None:
 def test_the_lower_memory_modes_take_the_predicted_memory(
     memory_mode: MemoryMode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two layers of Llama-3.2-1B; `make lab NAME=rung_sizes` counts whole models."""
+    """To be quick, this uses two layers of Llama-3.2-1B and a smaller vocabulary. The lab tracks whole models."""
     monkeypatch.setitem(MODELS, "shallow", replace(MODELS["Llama-3.2-1B"], layers=2, words=65_536))
-    case = Case("shallow", 12, 16, memory_mode)
-    found = rung_tracker.tracked(case.charter, memory_mode, 12 * 10**9)
-    assert (case.device_bytes, case.host_bytes) == pytest.approx(tuple(found), rel=TOLERANCE)
+    prediction = Case("shallow", gpu_gb=12, memory_gb=16, memory_mode=memory_mode)
+
+    device_bytes, host_bytes = rung_tracker.tracked(prediction.charter, memory_mode, prediction.gpu_gb * GB)
+
+    assert prediction.device_bytes == pytest.approx(device_bytes, rel=TOLERANCE)
+    assert prediction.host_bytes == pytest.approx(host_bytes, rel=TOLERANCE)

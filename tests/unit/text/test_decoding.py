@@ -1,4 +1,8 @@
-"""Decoding text files: encodings with a byte order mark are read, and others are refused with the likely code page."""
+"""Tests decoding text files.
+
+UTF-8 and encodings with a byte order mark are read as they are. Other files are refused with a guess at their code
+page, which the user can then name explicitly.
+"""
 
 # ruff: noqa: RUF001 - letters of many scripts look alike
 import pytest
@@ -33,64 +37,105 @@ SENTENCES = [
 
 @pytest.mark.parametrize(("encoding", "sentence"), SENTENCES)
 def test_one_sentence_is_enough_to_tell_its_code_page(encoding: str, sentence: str) -> None:
-    """Many code pages agree on a sentence's letters. The code page that is named must give the sentence back."""
+    """Many code pages agree on a sentence's letters, so any guess that gives the sentence back is right."""
     data = sentence.encode(encoding)
-    likely = likely_encoding(data)
-    assert likely
-    assert data.decode(likely) == sentence
-    with pytest.raises(NotTextError, match=f"line 3: not UTF-8 text, but probably {likely}") as refusal:
+
+    guess = likely_encoding(data)
+
+    assert guess
+    assert data.decode(guess) == sentence
+
+
+@pytest.mark.parametrize(("encoding", "sentence"), SENTENCES)
+def test_refusal_names_the_line_and_a_code_page_with_which_decoding_succeeds(encoding: str, sentence: str) -> None:
+    data = sentence.encode(encoding)
+    guess = likely_encoding(data)
+
+    with pytest.raises(NotTextError, match=f"line 3: not UTF-8 text, but probably {guess}") as refusal:
         list(decode_chunks([b"one\ntwo\n" + data]))
-    assert refusal.value.likely == likely
-    assert "".join(decode_chunks([data], likely)) == sentence
+
+    assert refusal.value.likely == guess
+    assert "".join(decode_chunks([data], guess)) == sentence
 
 
-@pytest.mark.parametrize("before", ["", "a"])
-def test_a_long_line_may_be_cut_within_a_character(before: str) -> None:
-    assert likely_encoding((before + "評議会は提案を検討しました。" * 400).encode("cp932")[:-1]) == "cp932"
+@pytest.mark.parametrize("prefix", ["", "a"], ids=["even offset", "odd offset"])
+def test_a_long_line_may_be_cut_within_a_character(prefix: str) -> None:
+    line = prefix + "評議会は提案を検討しました。" * 400  # each of these characters has two bytes
+    without_last_byte = line.encode("cp932")[:-1]
+
+    assert likely_encoding(without_last_byte) == "cp932"
 
 
-def test_noise_has_no_code_page() -> None:
-    assert likely_encoding(bytes(range(256)) * 4) == ""
-    assert likely_encoding(b"plain") == ""
+@pytest.mark.parametrize("data", [bytes(range(256)) * 4, b"plain"], ids=["noise", "ascii"])
+def test_noise_and_plain_ascii_have_no_code_page(data: bytes) -> None:
+    assert likely_encoding(data) == ""
+
+
+def split_into_chunks(data: bytes, chunk_bytes: int) -> list[bytes]:
+    return [data[start : start + chunk_bytes] for start in range(0, len(data), chunk_bytes)]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
-@pytest.mark.parametrize("size", [1, 3, 64, 1000])
-def test_character_split_across_chunks_is_decoded_intact(encoding: str, size: int) -> None:
+@pytest.mark.parametrize("chunk_bytes", [1, 3, 64, 1000])
+def test_character_split_across_chunks_is_decoded_intact(encoding: str, chunk_bytes: int) -> None:
     text = "Größe 三つ目 👩‍🔬\r\n" * 20
-    data = text.encode(encoding)
-    assert "".join(decode_chunks(data[start : start + size] for start in range(0, len(data), size))) == text
+    chunks = split_into_chunks(text.encode(encoding), chunk_bytes)
+
+    assert "".join(decode_chunks(chunks)) == text
 
 
-@pytest.mark.parametrize("encoding", ["cp1250", "cp932", "gb18030", "utf-16-le", "utf-16"])
-def test_given_code_page_is_used_for_text_without_a_byte_order_mark(encoding: str) -> None:
-    text = "三つ目 テスト\n" * 5 if encoding in ("cp932", "gb18030") else "Zażółć gęślą jaźń\n" * 5
-    data = text.encode("utf-16-le" if encoding == "utf-16" else encoding)
-    assert "".join(decode_chunks((data[n : n + 1] for n in range(len(data))), encoding)) == text
-    assert "".join(decode_chunks([text.encode("utf-8-sig")], encoding)) == text, "a mark is certain"
+POLISH = "Zażółć gęślą jaźń\n" * 5
+JAPANESE = "三つ目 テスト\n" * 5
+NAMED_ENCODINGS = pytest.mark.parametrize(
+    ("named_encoding", "text"),
+    [("cp1250", POLISH), ("cp932", JAPANESE), ("gb18030", JAPANESE), ("utf-16-le", POLISH), ("utf-16", POLISH)],
+    ids=["cp1250", "cp932", "gb18030", "utf-16-le", "utf-16"],
+)
+
+
+@NAMED_ENCODINGS
+def test_named_encoding_is_used_for_text_without_a_byte_order_mark(named_encoding: str, text: str) -> None:
+    # Python's "utf-16" would write a byte order mark.
+    data = text.encode("utf-16-le" if named_encoding == "utf-16" else named_encoding)
+
+    assert "".join(decode_chunks(split_into_chunks(data, chunk_bytes=1), named_encoding)) == text
+
+
+@NAMED_ENCODINGS
+def test_byte_order_mark_overrides_the_named_encoding(named_encoding: str, text: str) -> None:
+    utf8_with_mark = text.encode("utf-8-sig")
+
+    assert "".join(decode_chunks([utf8_with_mark], named_encoding)) == text
 
 
 @pytest.mark.parametrize(
-    ("data", "encoding", "cause"),
+    ("data", "named_encoding", "cause"),
     [
         ("plain words".encode("utf-16-le"), "", "line 1: not UTF-8 text, but probably utf-16-le without a byte-order"),
         ("plain words".encode("utf-16-be"), "", "probably utf-16-be"),
         ("Zażółć\ngęślą jaźń".encode(), "cp1250", "line 1: UTF-8 text, not cp1250"),
-        (b"one\n\x81", "cp1250", "line 2: not cp1250 text"),
+        (b"one\n\x81", "cp1250", "line 2: not cp1250 text"),  # cp1250 has no character for this byte
         ("größer\nals ".encode() + b"\xff hier", "", "line 2: a damaged character in UTF-8 text"),
-        ("größer".encode()[:-3], "", "line 1: a damaged character"),
+        ("größer".encode()[:-3], "", "line 1: a damaged character"),  # it ends in the middle of the ß
         (b"caf\xe9", "", "line 1: not UTF-8 text, but probably cp1252"),
+        # The first bytes of files that are not text at all.
         (b"\x1f\x8b\x08\x00", "", "packed with gzip"),
         (b"PK\x03\x04 and more", "cp1250", "an office program"),
         (b"version https://git-lfs.github.com/spec/v1\noid sha256:0", "", "git lfs pull"),
     ],
 )
-def test_text_of_uncertain_encoding_is_refused_with_the_cause(data: bytes, encoding: str, cause: str) -> None:
+def test_text_of_uncertain_encoding_is_refused_with_the_cause(data: bytes, named_encoding: str, cause: str) -> None:
     with pytest.raises(NotTextError) as refusal:
-        list(decode_chunks([data], encoding))
+        list(decode_chunks([data], named_encoding))
+
     assert cause in str(refusal.value)
 
 
-def test_only_text_encodings_are_accepted_by_name() -> None:
-    assert all(map(is_encoding, ("cp1250", "Windows-1250", "latin-1", "ISO-8859-2", "shift_jis", "utf-16")))
-    assert not any(map(is_encoding, ("", "cp99999", "rot13", "hex", "idna", "unicode_escape", "a\0b")))
+@pytest.mark.parametrize("name", ["cp1250", "Windows-1250", "latin-1", "ISO-8859-2", "shift_jis", "utf-16"])
+def test_text_encodings_are_accepted_by_name(name: str) -> None:
+    assert is_encoding(name)
+
+
+@pytest.mark.parametrize("name", ["", "cp99999", "rot13", "hex", "idna", "unicode_escape", "a\0b"])
+def test_unknown_names_and_pythons_other_codecs_are_no_encodings(name: str) -> None:
+    assert not is_encoding(name)
