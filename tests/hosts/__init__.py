@@ -1,1 +1,1 @@
-"""Imitations of the hosts where GPUs live, each for one child process, and a stand-in for a GPU's driver."""
+"""Imitations of typical GPU hosts such as Docker or WSL2, on which tests see which sandbox a trainer gets."""

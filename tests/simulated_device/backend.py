@@ -23,23 +23,25 @@ _LIBRARIES: list[torch.library.Library] = []
 
 
 class _AnyEvent(type):
-    """`torch.Event`, which would not call back into Python for this device."""
+    """The metaclass of a new `torch.Event`, whose original would not call back into Python for this device."""
 
     def __call__(cls, device: Any = KIND, **options: Any) -> Any:
         return Event() if torch.device(device).type == KIND else torch._C.Event(device, **options)
 
 
 class _Guard(torch._C._acc.DeviceGuard):
-    """Torch also asks it while an exception leaves a hook of the backward pass, and would abort the process then.
+    """The device guard, which also carries exceptions out of the backward pass.
 
-    So the guard takes that exception, and `backward` raises it.
+    Torch calls the guard even while an exception from a hook of the backward pass is pending, and would abort the
+    process if that call failed. So `type_` catches the pending exception, and `backward` raises it afterwards.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._taken: list[BaseException] = []
         self._backward = torch.autograd.backward
-        vars(self)["type_"] = self.type_  # beside an exception, a miss in this dictionary would count as an error
+        # While an exception is pending, Python would treat a miss in the instance's dictionary as an error.
+        vars(self)["type_"] = self.type_
 
     def type_(self, raise_pending: Any = ctypes.pythonapi.PyErr_Occurred) -> Any:
         try:
@@ -60,6 +62,7 @@ class _Guard(torch._C._acc.DeviceGuard):
 
 
 def install() -> None:
+    """Register the simulated device with torch."""
     guard = _Guard()
     _setup_privateuseone_for_python_backend(KIND, _device_module(), device_guard=guard)
     torch.autograd.backward = guard.backward
@@ -73,7 +76,7 @@ def install() -> None:
 
 
 def _device_module() -> ModuleType:
-    """`torch.sim`."""
+    """Return the module `torch.sim`, which is to this device what `torch.cuda` is to a GPU."""
     module = ModuleType(f"torch.{KIND}")
     vars(module).update(
         is_available=lambda: True,
@@ -99,14 +102,17 @@ def _device_module() -> ModuleType:
 
 
 def _accelerator() -> dict[str, Any]:
+    """Return the replacements for the functions `torch._C._accelerator_NAME`, by NAME."""
+
     def capability(index: int) -> dict[str, Any]:
-        return {
-            "supported_dtypes": {torch.float32, *(_DTYPES[name] for name in DRIVER.machine.cards[index].precisions)}
-        }
+        half_precisions = [_DTYPES[name] for name in DRIVER.machine.cards[index].precisions]
+        return {"supported_dtypes": {torch.float32, *half_precisions}}
 
     def stats(index: int) -> dict[str, Any]:
-        held = {"all": {"current": DRIVER.used_bytes, "peak": DRIVER.peak_bytes}}
-        return {"allocated_bytes": held, "reserved_bytes": {"all": {"current": DRIVER.reserved_bytes}}}
+        return {
+            "allocated_bytes": {"all": {"current": DRIVER.used_bytes, "peak": DRIVER.peak_bytes}},
+            "reserved_bytes": {"all": {"current": DRIVER.reserved_bytes}},
+        }
 
     return {
         "getDeviceIndex": lambda: DRIVER.index,

@@ -13,17 +13,22 @@ from pathlib import Path
 
 import torch
 
-from .machine import BROKEN, SHOWN, Card, Installed
+from .machine import BROKEN, RESERVATION_FILE_PREFIX, Card, Installed
 
 
 class Driver:
+    """Accounts for one process's memory on its card, and raises the errors that CUDA would raise."""
+
     def __init__(self, machine: Installed) -> None:
         self.machine = machine
         self.index = 0
-        self.used_bytes = self.peak_bytes = 0
+        """The card that this process uses."""
+        self.used_bytes = 0
+        self.peak_bytes = 0
         self.reserved_bytes = 0
         """Used or cached. Like torch, the allocator keeps freed memory, and checks its limit only for new memory."""
-        self._shown_fd, name = tempfile.mkstemp(prefix=SHOWN)
+        # Tests read the reserved bytes from outside, through /proc and this deleted file.
+        self._reservation_fd, name = tempfile.mkstemp(prefix=RESERVATION_FILE_PREFIX)
         Path(name).unlink()
         self.fraction = 1.0
         """The share of the card that this process has limited itself to."""
@@ -35,7 +40,7 @@ class Driver:
         return self.machine.cards[self.index]
 
     def memory_info(self, index: int) -> tuple[int, int]:
-        """Free and total bytes of a card."""
+        """Return the free and the total bytes of a card."""
         self._start()
         if self.machine.taken_bytes(index) == BROKEN:
             raise RuntimeError("CUDA error: unknown error\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1")
@@ -44,9 +49,12 @@ class Driver:
         return max(0, total_bytes - self.machine.taken_bytes(index) - own_bytes), total_bytes
 
     def allocate(self, size_bytes: int) -> None:
+        """Take memory from the cache or else from the card, or raise `torch.OutOfMemoryError`."""
         free_bytes, total_bytes = self.memory_info(self.index)
-        if (new_bytes := self.used_bytes + size_bytes - self.reserved_bytes) > 0:
-            if new_bytes > min(free_bytes, self.fraction * total_bytes - self.reserved_bytes):
+        new_bytes = self.used_bytes + size_bytes - self.reserved_bytes
+        if new_bytes > 0:
+            allowed_bytes = self.fraction * total_bytes - self.reserved_bytes
+            if new_bytes > min(free_bytes, allowed_bytes):
                 self.empty_cache()
                 raise torch.OutOfMemoryError(
                     f"sim out of memory. Tried to allocate {size_bytes} bytes, {free_bytes} free"
@@ -63,10 +71,10 @@ class Driver:
 
     def _reserve(self, size_bytes: int) -> None:
         self.reserved_bytes = size_bytes
-        os.pwrite(self._shown_fd, size_bytes.to_bytes(8), 0)
+        os.pwrite(self._reservation_fd, size_bytes.to_bytes(8), 0)
 
     def pin(self, tensor: torch.Tensor) -> torch.Tensor:
-        """A copy that counts as pinned memory."""
+        """Return a copy of a CPU tensor that counts as pinned memory for as long as it lives."""
         if self.pinned_bytes + tensor.nbytes > self.card.pinnable_bytes:
             raise RuntimeError("CUDA error: out of memory")
         pinned = tensor.clone()
@@ -88,7 +96,10 @@ class Driver:
 
 
 def _take_cudas_first_steps() -> None:
-    """Names a thread, listens on an abstract unix socket, and makes a file of shared memory."""
+    """Make system calls that CUDA makes at its start and that a sandbox might forbid.
+
+    These name a thread, listen on an abstract unix socket, and create a file of shared memory.
+    """
     name = Path(f"/proc/self/task/{threading.get_native_id()}/comm")
     name.write_text(name.read_text().strip())
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:

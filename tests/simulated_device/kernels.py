@@ -1,4 +1,8 @@
-"""The simulated device's operators. Each device storage has a CPU storage, on which torch's CPU kernels compute."""
+"""Implements the simulated device's operators, through the backend "PrivateUse1" that torch keeps for other devices.
+
+Each storage on the device is backed by a CPU storage, called its host. An operator swaps its tensors for their hosts,
+runs torch's CPU kernel, and wraps the results as device tensors again.
+"""
 
 import warnings
 from collections.abc import Callable
@@ -44,9 +48,11 @@ class _Allocation:
 
 
 def register() -> list[torch.library.Library]:
-    """Registers all operators, for as long as the result lives."""
-    every, ops, collectives = (torch.library.Library(name, "IMPL") for name in ("_", "aten", "c10d"))
-    every.fallback(_on_host, "PrivateUse1")
+    """Register all operators. They stay registered for as long as the returned libraries live."""
+    fallbacks = torch.library.Library("_", "IMPL")
+    ops = torch.library.Library("aten", "IMPL")
+    collectives = torch.library.Library("c10d", "IMPL")
+    fallbacks.fallback(_on_host, "PrivateUse1")
     for op in (aten.empty.memory_format, aten.empty_strided.default):
         ops.impl(op, partial(_empty, getattr(torch, op.overloadpacket.__name__)), "PrivateUse1")
     ops.impl("_copy_from", _copy, "PrivateUse1")
@@ -57,7 +63,7 @@ def register() -> list[torch.library.Library]:
     for view in _VIEWS:
         ops.impl(view.default, partial(view.default.redispatch, _ON_CPU), "PrivateUse1")
     ops.impl("scaled_dot_product_attention", _attention, "AutogradPrivateUse1")
-    every.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
+    fallbacks.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     for op in _AUTOCAST:
         ops.impl(op.default, partial(_autocast, op.default), "AutocastPrivateUse1")
     with warnings.catch_warnings(action="ignore"):  # torch warns that its own kernels are replaced
@@ -65,10 +71,11 @@ def register() -> list[torch.library.Library]:
             collectives.impl(name, partial(_on_host, getattr(torch.ops.c10d, name).default), "PrivateUse1")
     torch.UntypedStorage.resize_ = _resize  # FSDP frees gathered weights with it
     torch.UntypedStorage.cpu = _storage_on_host  # `torch.save` copies whole storages
-    return [every, ops, collectives]
+    return [fallbacks, ops, collectives]
 
 
 def _storage_over(host: torch.UntypedStorage) -> Any:
+    """Return a device storage over the bytes of a CPU storage, which counts towards the card's memory."""
     allocation = _Allocation(host)
     storage = _C._construct_storage_from_data_pointer(host.data_ptr(), torch.device(KIND, 0), host.nbytes())
     storage.allocation = allocation
@@ -91,7 +98,7 @@ def _resize(storage: Any, size_bytes: int) -> Any:
 
 
 def _point(tensor: Tensor, host: Tensor) -> Tensor:
-    """Makes a device tensor own the bytes of a CPU tensor."""
+    """Make a device tensor own the bytes of a CPU tensor, and return it."""
     if host.dtype == torch.float64 and not DRIVER.card.has_float64:
         raise TypeError("this device has no float64")
     storage = _storage_over(host.untyped_storage())
@@ -101,6 +108,7 @@ def _point(tensor: Tensor, host: Tensor) -> Tensor:
 
 
 def _on_card(host: Tensor) -> Tensor:
+    """Return a new device tensor over the bytes of a CPU tensor."""
     return _point(_C._acc.create_empty_tensor((0,), host.dtype), host)
 
 
@@ -109,7 +117,7 @@ def _empty(make: Callable[..., Tensor], *sizes: Any, **options: Any) -> Tensor:
 
 
 def _host(tensor: Any) -> Tensor:
-    """A CPU tensor over the bytes of a device tensor."""
+    """Return a CPU tensor over the bytes of a device tensor."""
     storage = tensor.untyped_storage()
     if not storage.nbytes():
         if tensor.numel():
@@ -120,21 +128,23 @@ def _host(tensor: Any) -> Tensor:
 
 
 def _mapped(change: Callable[[Any], Any], value: Any) -> Any:
+    """Apply `change` to a value, or to every value inside nested lists and tuples."""
     if type(value) in (list, tuple):
-        return type(value)(_mapped(change, each) for each in value)
+        return type(value)(_mapped(change, element) for element in value)
     return change(value)
 
 
 @cache
-def _tensor_places(op: Any) -> list[int]:
-    return [place for place, declared in enumerate(op._schema.arguments) if str(declared.type) == "Tensor"]
+def _tensor_positions(op: Any) -> list[int]:
+    """Return the positions of the arguments that an operator declares as tensors."""
+    return [position for position, declared in enumerate(op._schema.arguments) if str(declared.type) == "Tensor"]
 
 
 def _on_host(op: Any, *args: Any, **kwargs: Any) -> Any:
-    """Runs an operator's CPU kernel. A collective uses the gloo backend of its group."""
-    given: dict[int, tuple[Tensor, Tensor]] = {}
+    """Run an operator's CPU kernel on device tensors. A collective uses the gloo backend of its group."""
+    inputs_by_host_id: dict[int, tuple[Tensor, Tensor]] = {}
 
-    def down(value: Any) -> Any:
+    def to_host(value: Any) -> Any:
         if isinstance(value, torch.device):
             return _CPU
         if not isinstance(value, Tensor):
@@ -142,66 +152,86 @@ def _on_host(op: Any, *args: Any, **kwargs: Any) -> Any:
         if value.device.type == KIND:
             host = _host(value)
             _note_kernel(value)
-            given[id(host)] = value, host
+            inputs_by_host_id[id(host)] = (value, host)
             return host
+        # As on a GPU, a CPU tensor is allowed only as a scalar or as an index.
         if value.ndim and op.overloadpacket not in _TAKE_CPU_INDICES:
             raise RuntimeError(f"{op}: expected all tensors on one device, and found {KIND} and {value.device}")
         return value
 
-    def up(value: Any) -> Any:
+    def to_device(value: Any) -> Any:
         if not isinstance(value, Tensor):
             return value
-        if id(value) in given:
-            return given[id(value)][0]
+        if id(value) in inputs_by_host_id:  # an in-place operator returns its input
+            device_tensor, _ = inputs_by_host_id[id(value)]
+            return device_tensor
         return _on_card(value)
 
-    words = [_mapped(down, value) for value in args]
-    for place in _tensor_places(op):  # the dispatcher hands wrapped numbers to Python as numbers
-        if place < len(words) and isinstance(words[place], int | float):
-            words[place] = torch.tensor(words[place])
-    if op is aten._local_scalar_dense.default:
+    host_args = [_mapped(to_host, value) for value in args]
+    for position in _tensor_positions(op):  # the dispatcher hands wrapped numbers to Python as numbers
+        if position < len(host_args) and isinstance(host_args[position], int | float):
+            host_args[position] = torch.tensor(host_args[position])
+    if op is aten._local_scalar_dense.default:  # `.item()` waits for the stream
         Stream.current.synchronize()
     if op.overloadpacket in _PRODUCTS:
-        PRODUCTS.add(words[1].dtype)
-    result = op(*words, **{name: _mapped(down, value) for name, value in kwargs.items()})
-    for tensor, host in given.values():
+        PRODUCTS.add(host_args[1].dtype)
+
+    result = op(*host_args, **{name: _mapped(to_host, value) for name, value in kwargs.items()})
+
+    for tensor, host in inputs_by_host_id.values():
         if tensor.shape != host.shape:  # the kernel has resized its output
             _point(tensor, host.clone())
-    return _mapped(up, result)
+    return _mapped(to_device, result)
 
 
 def _note_kernel(tensor: Any) -> None:
+    """Record that a new kernel uses this tensor's memory."""
     if tensor.numel():
         tensor.untyped_storage().allocation.kernel = next_kernel()
 
 
+def _bytes_on_host(tensor: Tensor) -> Tensor:
+    return _host(tensor) if tensor.device.type == KIND else tensor.detach()
+
+
 def _copy(source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
-    read, written = (_host(each) if each.device.type == KIND else each.detach() for each in (source, target))
+    """Copy a tensor to, from or within the card. The target holds garbage for as long as it might on a GPU."""
+    source_data = _bytes_on_host(source)
+    target_data = _bytes_on_host(target)
     stream = Stream.current
     on_card = target if target.device.type == KIND else source
     if non_blocking and source.device != target.device and source.dtype != target.dtype:
         _Allocation(torch.UntypedStorage(on_card.nbytes))  # CUDA converts on the card then, in a temporary tensor
+
     if source.device == target.device:
-        written.copy_(read)
+        target_data.copy_(source_data)
         _note_kernel(target)
     elif on_card.numel() and cast("Any", on_card.untyped_storage()).allocation.kernel > stream.kernels:
-        _spoil(written)  # this stream has not waited for the kernels
+        # This stream has not waited for the last kernel that uses the memory.
+        _spoil(target_data)
     elif not non_blocking:
         stream.synchronize()
-        written.copy_(read)
+        target_data.copy_(source_data)
     elif target.device == _CPU:
-        _spoil(written)
-        stream.issue(partial(written.copy_, read.clone()))
+        # A download arrives only when the host waits for it.
+        _spoil(target_data)
+        stream.issue(for_host=partial(target_data.copy_, source_data.clone()))
     elif stream is FIRST:
-        written.copy_(read)
-        stream.issue(partial(_require_unchanged, read, read.clone()))
+        # Later kernels see this upload at once, but the host must leave the source alone until it has waited.
+        target_data.copy_(source_data)
+        stream.issue(for_host=partial(_require_unchanged, source_data, source_data.clone()))
     else:
-        _spoil(written)
-        stream.issue(partial(_require_unchanged, read, read.clone()), partial(written.copy_, read))
+        # Kernels see an upload on another stream only after waiting for that stream.
+        _spoil(target_data)
+        stream.issue(
+            for_host=partial(_require_unchanged, source_data, source_data.clone()),
+            for_kernels=partial(target_data.copy_, source_data),
+        )
     return target
 
 
 def _spoil(tensor: Tensor) -> None:
+    """Fill a tensor with values that a test will notice."""
     tensor.fill_(torch.nan if tensor.is_floating_point() else 1)
 
 
@@ -227,7 +257,7 @@ def _attention(
     scale: float | None = None,
     enable_gqa: bool = False,
 ) -> Tensor:
-    """The CPU's flash kernel: the general one would keep the whole square for the backward pass."""
+    """Use the CPU's flash attention, because the general kernel would keep all scores for the backward pass."""
     if attn_mask is not None and attn_mask.dtype == torch.bool:
         attn_mask = torch.zeros_like(attn_mask, dtype=query.dtype).masked_fill_(~attn_mask, -torch.inf)
     flash = aten._scaled_dot_product_flash_attention_for_cpu
@@ -235,6 +265,7 @@ def _attention(
 
 
 def _autocast(op: Any, *args: Any, **kwargs: Any) -> Any:
+    """Run an operator with its floating-point tensors converted to the type of the active `torch.autocast`."""
     dtype = torch.get_autocast_dtype(KIND)
 
     def narrow(value: Any) -> Any:

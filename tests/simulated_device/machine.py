@@ -16,13 +16,16 @@ RESERVATION_FILE_PREFIX = "simulated-card-"
 _PACKAGE = "simulated_device"
 _CARDS = "cards.json"
 _TAKEN = "taken"
+"""The file that says, with one `_COUNT` for each card, how many bytes other programs hold."""
 _COUNT = struct.Struct("q")
 BROKEN = -1
-"""In place of the bytes that other programs hold: the driver has stopped working."""
+"""In place of the bytes that other programs hold, this means that the driver has stopped working."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Card:
+    """The properties of one simulated GPU."""
+
     name: str = "Simulated GPU"
     memory_bytes: int = 2**33
     precisions: Sequence[str] = ("bf16", "fp16")
@@ -60,7 +63,7 @@ class Machine:
         return {"PYTHONPATH": os.pathsep.join(paths), "TORCHDYNAMO_DISABLE": "1"}
 
     def fill(self, size_bytes: int, card: int = 0) -> None:
-        """Lets another program hold so much of a card's memory from now on; 0 ends that program."""
+        """Let another program hold this much of a card's memory from now on. A size of 0 ends that program."""
         fill(self._packages / _PACKAGE, size_bytes, card)
 
     def break_driver(self) -> None:
@@ -69,7 +72,7 @@ class Machine:
 
 
 def reserved_bytes(pid: int) -> int:
-    """A process's memory, as a driver sees it from outside a sandbox."""
+    """Return the card memory that a process has reserved, as a driver sees it from outside a sandbox."""
     with suppress(OSError):
         for link in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):
@@ -79,6 +82,7 @@ def reserved_bytes(pid: int) -> int:
 
 
 def fill(package: Path, size_bytes: int, card: int) -> None:
+    """Tell the processes that use the installed `package` how much of a card other programs hold."""
     with (package / _TAKEN).open("r+b") as file:  # in place: running processes have the file open
         os.pwrite(file.fileno(), _COUNT.pack(size_bytes), card * _COUNT.size)
 
@@ -93,6 +97,7 @@ class Installed:
 
     @classmethod
     def here(cls) -> Self:
+        """Read the description that `Machine` has written beside this installed copy of the package."""
         package = Path(__file__).parent
         described = json.loads((package / _CARDS).read_text())
         cards = [Card(**card) for card in described["cards"]]

@@ -1,4 +1,8 @@
-"""The simulated streams. Kernels run at once, on the first stream; copies end as late as a GPU may end them."""
+"""Simulates a GPU's streams and events, so that tests notice code that forgets to wait for a copy.
+
+Kernels run at once, and always on the first stream. A non-blocking copy, however, takes effect as late as a GPU may
+let it: for kernels once the first stream has waited for it, and for the host once that has synchronised.
+"""
 
 from collections import deque
 from collections.abc import Callable, Generator
@@ -9,12 +13,14 @@ from weakref import WeakSet
 import torch
 
 _Work = deque[tuple[int, Callable[[], object]]]
+"""Pending effects of copies, each with the number of its copy."""
 
 
 class Stream(torch.cpu.Stream):
-    """A queue of copies."""
+    """A queue of non-blocking copies, which are numbered from 1."""
 
     every: ClassVar["WeakSet[Stream]"] = WeakSet()
+    """All streams that exist."""
     current: ClassVar["Stream"]
     # FSDP in torch 2.16 passes these to an operator that does nothing.
     stream_id = device_index = device_type = 0
@@ -23,23 +29,25 @@ class Stream(torch.cpu.Stream):
         self.issued = 0
         """The number of non-blocking copies so far."""
         self.kernels = 0
-        """The kernels that come before this stream's next copy: all for the first stream, else those waited for."""
+        """The kernels that end before this stream's next copy: all on the first stream, else those waited for."""
         self._for_kernels: _Work = deque()
         self._for_host: _Work = deque()
         self.every.add(self)
 
     def issue(self, for_host: Callable[[], object], for_kernels: Callable[[], object] = lambda: None) -> None:
-        """Queues the end of a copy: what the host sees once it has waited, and what kernels see once they have."""
+        """Queue a copy as its effects for the host and for kernels, which each sees only after waiting."""
         self.issued += 1
         self._for_host.append((self.issued, for_host))
         self._for_kernels.append((self.issued, for_kernels))
 
     def show_to_kernels(self, up_to: int) -> None:
-        _do(self._for_kernels, up_to)
+        """Let the copies up to this number take effect for kernels."""
+        _run_pending(self._for_kernels, up_to)
 
     def show_to_host(self, up_to: int) -> None:
-        _do(self._for_kernels, up_to)
-        _do(self._for_host, up_to)
+        """Let the copies up to this number take effect for kernels and for the host."""
+        _run_pending(self._for_kernels, up_to)
+        _run_pending(self._for_host, up_to)
 
     def synchronize(self) -> None:
         self.show_to_host(self.issued)
@@ -57,7 +65,7 @@ class Stream(torch.cpu.Stream):
 
 
 class Event:
-    """A place in a stream."""
+    """A position in a stream, for which the host or another stream can wait."""
 
     def __init__(self, *_: object, **__: object) -> None:
         self._stream = FIRST
@@ -65,14 +73,15 @@ class Event:
         self._kernels = 0
 
     def record(self, stream: object = None) -> None:
-        self._stream = _ours(stream)
-        self._issued, self._kernels = self._stream.issued, self._stream.kernels
+        self._stream = _stream_or_current(stream)
+        self._issued = self._stream.issued
+        self._kernels = self._stream.kernels
 
     def synchronize(self) -> None:
         self._stream.show_to_host(self._issued)
 
     def wait(self, stream: object = None) -> None:
-        waiting = _ours(stream)
+        waiting = _stream_or_current(stream)
         waiting.kernels = max(waiting.kernels, self._kernels)
         if waiting is FIRST:
             self._stream.show_to_kernels(self._issued)
@@ -80,11 +89,14 @@ class Event:
 
 @contextmanager
 def using(stream: Stream | None) -> Generator[None]:
-    before, Stream.current = Stream.current, stream or Stream.current
+    """Make a stream the current one within the block, as `torch.cuda.stream` does."""
+    previous = Stream.current
+    if stream is not None:
+        Stream.current = stream
     try:
         yield
     finally:
-        Stream.current = before
+        Stream.current = previous
 
 
 def synchronize_all() -> None:
@@ -93,18 +105,19 @@ def synchronize_all() -> None:
 
 
 def next_kernel() -> int:
-    """Counts a kernel, and returns its number."""
+    """Count a kernel, and return its number."""
     FIRST.kernels += 1
     return FIRST.kernels
 
 
-def _ours(stream: object) -> Stream:
+def _stream_or_current(stream: object) -> Stream:
     return stream if isinstance(stream, Stream) else Stream.current
 
 
-def _do(work: _Work, up_to: int) -> None:
+def _run_pending(work: _Work, up_to: int) -> None:
     while work and work[0][0] <= up_to:
-        work.popleft()[1]()
+        _, effect = work.popleft()
+        effect()
 
 
 FIRST = Stream.current = Stream()

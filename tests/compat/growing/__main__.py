@@ -13,38 +13,40 @@ _FILE = Path(serialization.__file__).with_name("releases.json")
 
 
 def main() -> None:
-    """Writes the fields that no earlier release has, one type a line."""
+    """Record under the current release every type and field that no earlier release has."""
     releases = json.loads(_FILE.read_bytes())
-    before = [types for release, types in releases.items() if release != serialization.CURRENT_RELEASE]
-    found = {}
-    for name, fields in catalogue().items():
-        more = {
-            field: description
-            for field, description in fields.items()
-            if not any(_has(types, name, field, description) for types in before)
-        }
-        if more or not any(name in types for types in before):
-            found[name] = more
-    releases[serialization.CURRENT_RELEASE] = found
-    _FILE.write_text(formatted(releases))
-    print(f"release {serialization.CURRENT_RELEASE}: {len(found)} types have new fields")
+    earlier_releases = [types for release, types in releases.items() if release != serialization.CURRENT_RELEASE]
+
+    additions = {}
+    for type_name, fields in catalogue().items():
+        new_fields = {}
+        for field, description in fields.items():
+            if not any(_has_field(types, type_name, field, description) for types in earlier_releases):
+                new_fields[field] = description
+        is_new_type = not any(type_name in types for types in earlier_releases)
+        if new_fields or is_new_type:
+            additions[type_name] = new_fields
+
+    releases[serialization.CURRENT_RELEASE] = additions
+    _FILE.write_text(format_releases(releases))
+    print(f"release {serialization.CURRENT_RELEASE}: {len(additions)} types have new fields")
 
 
-def formatted(releases: dict[str, dict[str, object]]) -> str:
-    """The file's text."""
-    parts = [
-        f"{json.dumps(release)}: {{\n"
-        + ",\n".join(f"  {json.dumps(name)}: {json.dumps(fields)}" for name, fields in types.items())
-        + "\n}"
-        for release, types in releases.items()
-    ]
-    return "{" + ",\n".join(parts) + "}\n"
+def format_releases(releases: dict[str, dict[str, object]]) -> str:
+    """Return the releases as JSON with one type on each line."""
+    sections = []
+    for release, types in releases.items():
+        lines = ",\n".join(f"  {json.dumps(name)}: {json.dumps(fields)}" for name, fields in types.items())
+        sections.append(f"{json.dumps(release)}: {{\n{lines}\n}}")
+    return "{" + ",\n".join(sections) + "}\n"
 
 
-def _has(types: dict[str, dict[str, dict[str, object]]], name: str, field: str, said: dict[str, object]) -> bool:
-    """Whether a release has this field, with all the literal values (`words`) that it may hold now."""
-    known = types.get(name, {}).get(field)
-    return known is not None and known.get("words") == said.get("words")
+def _has_field(
+    types: dict[str, dict[str, dict[str, object]]], name: str, field: str, current: dict[str, object]
+) -> bool:
+    """Return whether a release has this field, with all the literal values (`words`) that it may hold now."""
+    released = types.get(name, {}).get(field)
+    return released is not None and released.get("words") == current.get("words")
 
 
 if __name__ == "__main__":

@@ -35,62 +35,63 @@ Field = dict[str, Any]
 
 
 def catalogue() -> dict[str, dict[str, Field]]:
-    """Fields by type, under their encoded names."""
-    return {name: fields_of(kind) for name, kind in sorted(types().items())}
+    """Return the fields of every type, by the type's full name and the field's encoded name."""
+    return {name: fields_of(struct) for name, struct in sorted(types().items())}
 
 
 def types() -> dict[str, type[msgspec.Struct]]:
-    """The types by module and name."""
-    found: dict[str, type[msgspec.Struct]] = {}
-    for package in PACKAGES:
-        module = importlib.import_module(package)
-        inside = pkgutil.walk_packages(getattr(module, "__path__", ()), f"{package}.")
-        for each in (module, *(importlib.import_module(one.name) for one in inside)):
-            for kind in vars(each).values():
-                if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and kind.__module__ == each.__name__:
-                    found[f"{kind.__module__}.{kind.__qualname__}"] = kind
-    return found
+    """Return every struct that is defined in `PACKAGES`, by its full name."""
+    structs: dict[str, type[msgspec.Struct]] = {}
+    for package_name in PACKAGES:
+        package = importlib.import_module(package_name)
+        submodules = pkgutil.walk_packages(getattr(package, "__path__", ()), f"{package_name}.")
+        modules = [package, *(importlib.import_module(submodule.name) for submodule in submodules)]
+        for module in modules:
+            for value in vars(module).values():
+                is_struct = isinstance(value, type) and issubclass(value, msgspec.Struct)
+                if is_struct and value.__module__ == module.__name__:
+                    structs[f"{value.__module__}.{value.__qualname__}"] = value
+    return structs
 
 
-def fields_of(kind: type[msgspec.Struct]) -> dict[str, Field]:
-    """One type's fields."""
-    info = msgspec.inspect.type_info(kind)
+def fields_of(struct: type[msgspec.Struct]) -> dict[str, Field]:
+    """Describe the fields of one struct, by their encoded names."""
+    info = msgspec.inspect.type_info(struct)
     assert isinstance(info, msgspec.inspect.StructType)
-    return {field.encode_name: _described(field) for field in info.fields}
+    return {field.encode_name: _describe_field(field) for field in info.fields}
 
 
-def _described(field: msgspec.inspect.Field) -> Field:
-    described: Field = {"type": _told(field.type)}
+def _describe_field(field: msgspec.inspect.Field) -> Field:
+    description: Field = {"type": _format_type(field.type)}
     if field.default_factory is not msgspec.NODEFAULT:
-        described["default"] = _as_json(field.default_factory())
+        description["default"] = _as_json(field.default_factory())
     elif field.default is not msgspec.NODEFAULT:
-        described["default"] = _as_json(field.default)
-    match field.type:
-        case msgspec.inspect.LiteralType(values=values):
-            described["words"] = list(values)
-        case msgspec.inspect.EnumType(cls=cls):
-            described["words"] = [each.value for each in cls]
-        case _:
-            pass
-    return described
+        description["default"] = _as_json(field.default)
+
+    if isinstance(field.type, msgspec.inspect.LiteralType):
+        description["words"] = list(field.type.values)
+    elif isinstance(field.type, msgspec.inspect.EnumType):
+        description["words"] = [member.value for member in field.type.cls]
+    return description
 
 
 def _as_json(value: object) -> Any:
     return json.loads(serialization.to_json(value))
 
 
-def _told(kind: msgspec.inspect.Type) -> str:
+def _format_type(kind: msgspec.inspect.Type) -> str:
+    """Return a type as releases.json spells it, such as "int | none" or "tuple[str, ...]"."""
     match kind:
         case msgspec.inspect.StructType(cls=cls):
             return cls.__qualname__
-        case msgspec.inspect.UnionType(types=types):
-            return " | ".join(sorted(map(_told, types)))
-        case msgspec.inspect.TupleType(item_types=types):
-            return f"tuple[{', '.join(map(_told, types))}]"
-        case msgspec.inspect.VarTupleType(item_type=one):
-            return f"tuple[{_told(one)}, ...]"
-        case msgspec.inspect.DictType(key_type=key, value_type=one):
-            return f"dict[{_told(key)}, {_told(one)}]"
+        case msgspec.inspect.UnionType(types=members):
+            return " | ".join(sorted(map(_format_type, members)))
+        case msgspec.inspect.TupleType(item_types=items):
+            return f"tuple[{', '.join(map(_format_type, items))}]"
+        case msgspec.inspect.VarTupleType(item_type=item):
+            return f"tuple[{_format_type(item)}, ...]"
+        case msgspec.inspect.DictType(key_type=key, value_type=value):
+            return f"dict[{_format_type(key)}, {_format_type(value)}]"
         case msgspec.inspect.LiteralType() | msgspec.inspect.EnumType():
             return "words"
         case _:

@@ -1,15 +1,14 @@
-"""Pins what programs use of a release, once per release; a test compares it with today's code.
+"""Pins the interface that each release offers to users' programs, and tests that today's code still offers it.
 
-    COMMIT.json      what the release of that commit offered; written by its own code, never edited
-    __main__.py      writes such a file: `python -m tests.compat.programs COMMIT`, in a checkout of that very commit
-    offered.py       all that is pinned, from the modules below
-    names.py         `swarm.__all__`: signatures, members, bases
-    fields.py        events, policy files, recipes: their fields
-    command_line.py  commands, arguments, options
-    printed.py       fields of what commands print with `--json`, and exit codes; `typed.py` runs them on released files
-    compare.py       the rules: more is fine, less or different is a break
-    corrected.py     breaks that are none, because the release itself gave something wrong
+    COMMIT.json      the interface of that commit's release, written by its own code and never edited
+    __main__.py      writes such a file: `python -m tests.compat.programs COMMIT`, in a checkout of that commit
+    interface.py     collects the whole interface from the next four modules
+    names.py         the Python names in `swarm.__all__`, with their signatures, members and bases
+    fields.py        the fields of events, policy files and recipes
+    command_line.py  commands, arguments and options
+    printed.py       the fields that commands print with `--json`, and exit codes; `recorder.py` runs the commands
+    compare.py       the rules of the comparison: additions are fine, but removals and changes are breaks
+    corrected.py     breaks that are accepted, because the release itself was wrong
 
-A release that has no such folder yet is pinned from a checkout of it into which `tests/compat/programs` and
-`tests/compat/released` were copied.
+To pin a release that has no such folder, copy `tests/compat/programs` and `tests/compat/released` into its checkout.
 """

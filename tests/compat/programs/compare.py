@@ -1,11 +1,13 @@
-"""Compares a release's promises with today's code: more is fine, less or different is a break.
+"""Compares the interface that a release has promised with today's. Additions are fine, and all else is a "break".
 
-names        stay, with their bases and members; a new parameter has a default
-events       stay, with types that today's readers of old logs and yesterday's readers of new ones understand
-files        say what they could say, and it means the same
-commands     take what they took, under every spelling, with the same defaults
-exit codes   are the same for the same mistakes
-printed      has the same fields of the same kinds
+- Python names stay, with their bases and members. A new parameter has a default.
+- Events stay, with types that let today's code read old logs, and old code read new ones.
+- Policy files and recipes may contain whatever they could before, with the same defaults.
+- Commands take what they took, under every spelling and with the same defaults.
+- Exit codes are the same for the same mistakes.
+- Printed JSON has the same fields, with the same kinds of values.
+
+A "slot" is anything that takes a value: a parameter, a field, an argument or an option.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,6 +16,7 @@ from typing import Any
 
 from tests.compat.programs.type_text import accepts, can_read
 
+# The remedies that a break's message suggests.
 ALIAS = "keep the old name as a thin alias that warns"
 BESIDE = "keep it beside what took its place; using it may warn"
 AS_BEFORE = "give it a default that means what was done before"
@@ -39,19 +42,24 @@ class Break:
 
 
 def find_breaks(promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
-    """Every promise of a pinned file that today's code does not keep."""
+    """Yield every promise of a pinned file that today's code does not keep."""
     yield from _members("swarm.", promised["names"], now["names"])
-    for title, subject in (("event", "events"), ("file", "files")):
-        for name, fields in promised[subject].items():
-            if (today := now[subject].get(name)) is None:
-                yield Break(f"{title} {name}", "", "gone", ALIAS)
+
+    for title, section, agrees in (("event", "events", _reads_both), ("file", "files", _accepts)):
+        for name, fields in promised[section].items():
+            if name in now[section]:
+                yield from _slots(f"{title} {name}: ", fields, now[section][name], agrees)
             else:
-                yield from _slots(f"{title} {name}: ", fields, today, _reads_both if subject == "events" else _accepts)
+                yield Break(f"{title} {name}", "", "gone", ALIAS)
+
     for name, command in promised["commands"].items():
         yield from _command(f"tapestry {name}", command, now["commands"].get(name))
-    for words, code in promised["exit_codes"].items():
-        if (today := now["exit_codes"].get(words)) != code:
-            yield Break(f"tapestry {words}", f"exit code {code}", str(today), "exit as before")
+
+    for arguments, promised_code in promised["exit_codes"].items():
+        code = now["exit_codes"].get(arguments)
+        if code != promised_code:
+            yield Break(f"tapestry {arguments}", f"exit code {promised_code}", str(code), "exit as before")
+
     yield from _printed(promised["printed"], now["printed"], now.get("failed", {}))
 
 
@@ -76,8 +84,9 @@ def _members(owner: str, promised: dict[str, Any], now: dict[str, Any]) -> Itera
         elif old["kind"] == "value":
             yield from _result(place, old["type"], new["type"])
         else:
-            for base in (each for each in old["bases"] if each not in new["bases"]):
-                yield Break(place, f"a {base}", "none", "derive it from that as before")
+            for base in old["bases"]:
+                if base not in new["bases"]:
+                    yield Break(place, f"a {base}", "none", "derive it from that as before")
             yield from _members(f"{place}.", old["members"], new["members"])
 
 
@@ -95,12 +104,13 @@ def _slots(owner: str, promised: dict[str, Any], now: dict[str, Any], agrees: Ag
             yield Break(f"{owner}{name}", "", "gone", BESIDE)
     for name in sorted(now.keys() - promised.keys()):
         table = name.rpartition(".")[0].removesuffix("[]")
-        is_needed = "default" not in now[name] and (not table or table in promised)  # a new table's fields are its own
-        if is_needed:
+        is_in_new_table = bool(table) and table not in promised  # old files have no such table, so they need no default
+        if "default" not in now[name] and not is_in_new_table:
             yield Break(f"{owner}{name}", "to work without it", "required", AS_BEFORE)
 
 
 def _slot(place: str, old: dict[str, Any], new: dict[str, Any], agrees: Agrees) -> Iterator[Break]:
+    """Yield the breaks in one slot's type, default, position, limits and environment variables."""
     if not agrees(old["type"], new["type"]):
         yield Break(place, old["type"], new["type"], WIDEN if agrees is _accepts else SAME)
     if "default" in old and "default" not in new:
@@ -114,8 +124,9 @@ def _slot(place: str, old: dict[str, Any], new: dict[str, Any], agrees: Agrees) 
     for limit, is_tighter in (("min", float.__gt__), ("max", float.__lt__)):
         if limit in new and (limit not in old or is_tighter(float(new[limit]), float(old[limit]))):
             yield Break(place, f"{limit} {old.get(limit, 'without limit')}", str(new[limit]), WIDEN)
-    for variable in (each for each in old.get("variables", ()) if each not in new.get("variables", ())):
-        yield Break(place, f"the variable {variable}", "gone", ALIAS)
+    for variable in old.get("variables", ()):
+        if variable not in new.get("variables", ()):
+            yield Break(place, f"the variable {variable}", "gone", ALIAS)
 
 
 def _is_alias(option: dict[str, Any]) -> bool:
@@ -139,22 +150,29 @@ def _command(place: str, promised: dict[str, Any], now: dict[str, Any] | None) -
 
 
 def _options(place: str, promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
-    """Compares options under every spelling that a user may type, whichever of them they are pinned by."""
-    spelled = {spelling: name for name, slot in now.items() for spelling in _spellings(name, slot)}
-    off = {spelling for slot in now.values() for spelling in slot.get("off", ())}
-    known: set[str] = set()
+    """Yield the breaks among a command's options, under every spelling that a user may type."""
+    name_by_spelling: dict[str, str] = {}
+    negations: set[str] = set()
+    for name, option in now.items():
+        name_by_spelling |= dict.fromkeys(_spellings(name, option), name)
+        negations.update(option.get("off", ()))
+
+    continued: set[str] = set()
     for name, old in promised.items():
         for spelling in _spellings(name, old):
-            if spelling in spelled:
-                known.add(spelled[spelling])
-                yield from _slot(f"{place} {spelling}", old, now[spelled[spelling]], _accepts)
+            if spelling in name_by_spelling:
+                current_name = name_by_spelling[spelling]
+                continued.add(current_name)
+                yield from _slot(f"{place} {spelling}", old, now[current_name], _accepts)
             else:
                 yield Break(f"{place} {spelling}", "", "gone", SPELLING)
-        for spelling in (each for each in old.get("off", ()) if each not in off):
-            yield Break(f"{place} {spelling}", "", "gone", SPELLING)
-    for name in sorted(now.keys() - known):
-        if "default" not in now[name]:
-            yield Break(f"{place} {name}", "to work without it", "required", AS_BEFORE)
+        for negation in old.get("off", ()):
+            if negation not in negations:
+                yield Break(f"{place} {negation}", "", "gone", SPELLING)
+
+    for new_name in sorted(now.keys() - continued):
+        if "default" not in now[new_name]:
+            yield Break(f"{place} {new_name}", "to work without it", "required", AS_BEFORE)
 
 
 def _spellings(name: str, option: dict[str, Any]) -> tuple[str, ...]:
@@ -162,6 +180,7 @@ def _spellings(name: str, option: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _printed(promised: dict[str, Any], now: dict[str, Any], failed: dict[str, str]) -> Iterator[Break]:
+    """Yield the breaks in what commands print. `failed` has the errors of commands that printed no JSON."""
     old = _by_command(promised)
     new = _by_command(now)
     for command, fields in old.items():
@@ -170,7 +189,8 @@ def _printed(promised: dict[str, Any], now: dict[str, Any], failed: dict[str, st
             yield Break(place, "a document", failed.get(command, "none"), "print it as before")
             continue
         for path, kinds in fields.items():
-            if (today := new[command].get(path)) is None:
+            today = new[command].get(path)
+            if today is None:
                 yield Break(f"{place}: {path}", kinds, "gone", BESIDE)
             elif not _is_read(set(kinds.split(" | ")), set(today.split(" | "))):
                 yield Break(f"{place}: {path}", kinds, today, SAME)
@@ -178,8 +198,8 @@ def _printed(promised: dict[str, Any], now: dict[str, Any], failed: dict[str, st
 
 def _is_read(promised: set[str], now: set[str]) -> bool:
     """Whether readers of the promised kinds can read today's. A field that was always null only has to exist."""
-    also = {"integer"} if "number" in promised else set[str]()
-    return now <= promised | also or (promised == {"null"} and "absent" not in now)
+    readable = promised | {"integer"} if "number" in promised else promised
+    return now <= readable or (promised == {"null"} and "absent" not in now)
 
 
 def _by_command(printed: dict[str, Any]) -> dict[str, Any]:

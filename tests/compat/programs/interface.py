@@ -17,39 +17,41 @@ _WRITTEN_IN = "/srv/run"
 
 
 def current_interface() -> dict[str, Any]:
-    """Collect the current interface. The result has `failed` if a command printed no JSON, and must then not be
-    pinned.
-    """
+    """Describe the current interface. If a command printed no JSON, the result has "failed" and must not be pinned."""
     with TemporaryDirectory(prefix="tapestry-programs-") as scratch:
         folder = stored.unpack(stored.FIRST, Path(scratch))
-        record = folder / "build" / "build.json"
-        record.write_text(record.read_text().replace(_WRITTEN_IN, str(folder)))
+        manifest = folder / "build" / "build.json"
+        manifest.write_text(manifest.read_text().replace(_WRITTEN_IN, str(folder)))
         with contextlib.chdir(folder):
-            fields, failed = record_printed_fields()
+            printed_fields, failed = record_printed_fields()
             codes = exit_codes()
-    return {
+
+    interface = {
         "names": public_names(),
         "events": events_of_a_run(),
         "files": files_of_a_member(),
         "commands": commands(),
         "exit_codes": codes,
-        "printed": _together(fields),
+        "printed": _merge_equal_entries(printed_fields),
         "printed_how": HOW,
-    } | ({"failed": failed} if failed else {})
+    }
+    if failed:
+        interface["failed"] = failed
+    return interface
 
 
 def as_text(document: Any, indent: str = "") -> str:
-    """JSON with one line for each item that holds no further objects or has a type."""
-    if not isinstance(document, dict) or "type" in document:
+    """Format a description as indented JSON, with each parameter, field or option on one line."""
+    if not isinstance(document, dict) or "type" in document or not document:
         return json.dumps(document, ensure_ascii=False)
-    inner = indent + "  "
-    lines = [f"{inner}{json.dumps(key)}: {as_text(value, inner)}" for key, value in document.items()]
-    return "{\n" + ",\n".join(lines) + f"\n{indent}}}" if lines else "{}"
+    inner_indent = indent + "  "
+    lines = [f"{inner_indent}{json.dumps(key)}: {as_text(value, inner_indent)}" for key, value in document.items()]
+    return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
 
 
-def _together(fields: dict[str, dict[str, str]]) -> dict[str, dict[str, str]]:
-    """Puts commands that print the same under one entry."""
-    same: dict[str, list[str]] = {}
-    for command in sorted(fields):
-        same.setdefault(json.dumps(fields[command]), []).append(command)
-    return {"; ".join(commands): json.loads(text) for text, commands in same.items()}
+def _merge_equal_entries(fields_by_command: dict[str, dict[str, str]]) -> dict[str, dict[str, str]]:
+    """Put commands that print the same fields under one key, with semicolons between their names."""
+    commands_by_fields: dict[str, list[str]] = {}
+    for command in sorted(fields_by_command):
+        commands_by_fields.setdefault(json.dumps(fields_by_command[command]), []).append(command)
+    return {"; ".join(names): json.loads(fields) for fields, names in commands_by_fields.items()}

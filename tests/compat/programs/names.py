@@ -1,4 +1,4 @@
-"""The library's names: `swarm.__all__`, and the classes that a program meets through them."""
+"""Describes the library's Python names: those in `swarm.__all__`, and the classes that a program meets through them."""
 
 import ast
 import inspect
@@ -14,95 +14,101 @@ from swarm.diloco.optimizer import SwarmOptimizer
 from tests.compat.programs.fields import default_as_json
 from tests.compat.programs.type_text import text_of
 
-_OURS = ("swarm", "peers")
-_GIVEN = ("Swarm", "SwarmOptimizer")
+_OWN_PACKAGES = ("swarm", "peers")
+_BUILT_BY_LIBRARY = ("Swarm", "SwarmOptimizer")
 """Classes that only the library instantiates, so their constructors are not pinned."""
 _HUGGING_FACE = ("TapestryCallback", "lora_config", "frozen_folder")
-_PROTOCOLS = ("__enter__", "__exit__")
+_PUBLIC_DUNDERS = ("__enter__", "__exit__")
 
 
 def public_names() -> dict[str, Any]:
-    found = {name: _described(getattr(swarm, name)) for name in swarm.__all__ if name not in _HUGGING_FACE}
-    found |= {"SwarmOptimizer": _described(SwarmOptimizer)} | _hugging_face_names()
-    return dict(sorted(found.items()))
+    """Describe every public function and class, by its name."""
+    descriptions = {name: _describe(getattr(swarm, name)) for name in swarm.__all__ if name not in _HUGGING_FACE}
+    descriptions["SwarmOptimizer"] = _describe(SwarmOptimizer)
+    descriptions |= _hugging_face_names()
+    return dict(sorted(descriptions.items()))
 
 
 def _hugging_face_names() -> dict[str, Any]:
-    """The names for Hugging Face's libraries, without the Trainer itself, which takes ten seconds to import."""
+    """Describe the names for Hugging Face's libraries, with a stand-in for transformers, which imports slowly."""
     names = ("TrainerCallback", "TrainerControl", "TrainerState", "TrainingArguments")
     transformers = ModuleType("transformers")
     vars(transformers).update({name: type(name, (), {}) for name in names})
     with mock.patch.dict(sys.modules, transformers=transformers):
         module = import_module("peers.hugging_face")
-        return {name: _described(getattr(module, name)) for name in _HUGGING_FACE if hasattr(module, name)}
+        return {name: _describe(getattr(module, name)) for name in _HUGGING_FACE if hasattr(module, name)}
 
 
-def _described(thing: Any) -> dict[str, Any]:
-    if not inspect.isclass(thing):
-        return _function(inspect.signature(thing))
-    above = [each.__name__ for each in thing.__mro__[1:] if each is not object]
-    return {"kind": "class", "bases": above, "members": dict(sorted(_members(thing).items()))}
+def _describe(function_or_class: Any) -> dict[str, Any]:
+    if not inspect.isclass(function_or_class):
+        return _describe_signature(inspect.signature(function_or_class))
+    bases = [base.__name__ for base in function_or_class.__mro__[1:] if base is not object]
+    return {"kind": "class", "bases": bases, "members": dict(sorted(_describe_members(function_or_class).items()))}
 
 
-def _members(owner: type) -> dict[str, Any]:
-    """The names that a program can use of a class and its objects."""
-    found: dict[str, Any] = {}
-    for each in reversed(owner.__mro__):
-        if each.__module__.partition(".")[0] not in _OURS:
+def _describe_members(owner: type) -> dict[str, Any]:
+    """Describe the attributes, properties and methods that a program can use, including those from our base classes."""
+    members: dict[str, Any] = {}
+    for defining_class in reversed(owner.__mro__):
+        if defining_class.__module__.partition(".")[0] not in _OWN_PACKAGES:
             continue
-        found |= _attributes(each)
-        for name, member in vars(each).items():
-            is_used = not name.startswith("_") or name in _PROTOCOLS
-            if not is_used and (name != "__init__" or owner.__name__ in _GIVEN):
+        members |= _describe_attributes(defining_class)
+        for name, member in vars(defining_class).items():
+            if not _is_public(name, owner):
                 continue
             if isinstance(member, property):
-                found[name] = {"kind": "value", "type": text_of(inspect.signature(member.fget).return_annotation)}
+                members[name] = {"kind": "value", "type": text_of(inspect.signature(member.fget).return_annotation)}
             elif inspect.isfunction(member):
                 signature = inspect.signature(member)
                 without_self = list(signature.parameters.values())[1:]
-                found[name] = _function(signature.replace(parameters=without_self))
-    return found
+                members[name] = _describe_signature(signature.replace(parameters=without_self))
+    return members
 
 
-def _attributes(owner: type) -> dict[str, Any]:
-    """Public attributes that a class's methods set on `self`, with their types where those are written."""
+def _is_public(member_name: str, owner: type) -> bool:
+    if member_name == "__init__":
+        return owner.__name__ not in _BUILT_BY_LIBRARY
+    return not member_name.startswith("_") or member_name in _PUBLIC_DUNDERS
+
+
+def _describe_attributes(owner: type) -> dict[str, Any]:
+    """Describe the public attributes that a class's methods set on `self`. One without an annotation has type Any."""
     types: dict[str, str] = {}
     for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(owner)))):
-        match node:
-            case ast.Assign(targets=targets):
-                types = dict.fromkeys(_own(targets), "Any") | types
-            case ast.AnnAssign(target=target, annotation=annotation):
-                types |= dict.fromkeys(_own([target]), text_of(ast.unparse(annotation)))
-            case _:
-                pass
+        if isinstance(node, ast.Assign):
+            for name in _assigned_attributes(node.targets):
+                types.setdefault(name, "Any")
+        elif isinstance(node, ast.AnnAssign):
+            for name in _assigned_attributes([node.target]):
+                types[name] = text_of(ast.unparse(node.annotation))
     return {name: {"kind": "value", "type": text} for name, text in types.items()}
 
 
-def _own(targets: list[ast.expr]) -> list[str]:
-    """Public names among `self.a, self.b = ...`."""
-    flat = [each for target in targets for each in (target.elts if isinstance(target, ast.Tuple) else [target])]
-    return [
-        each.attr
-        for each in flat
-        if isinstance(each, ast.Attribute) and ast.unparse(each.value) == "self" and not each.attr.startswith("_")
-    ]
+def _assigned_attributes(targets: list[ast.expr]) -> list[str]:
+    """Return the public names that an assignment such as `self.a, self.b = ...` sets."""
+    names = []
+    for target in targets:
+        elements = target.elts if isinstance(target, ast.Tuple) else [target]
+        for element in elements:
+            if isinstance(element, ast.Attribute) and ast.unparse(element.value) == "self":
+                names.append(element.attr)
+    return [name for name in names if not name.startswith("_")]
 
 
-def _function(signature: inspect.Signature) -> dict[str, Any]:
+def _describe_signature(signature: inspect.Signature) -> dict[str, Any]:
     parameters: dict[str, Any] = {}
     for position, parameter in enumerate(signature.parameters.values()):
         name = parameter.name
-        slot = {"type": text_of(parameter.annotation)}
-        match parameter.kind:
-            case inspect.Parameter.VAR_POSITIONAL:
-                name, slot["default"] = f"*{name}", []
-            case inspect.Parameter.VAR_KEYWORD:
-                name, slot["default"] = f"**{name}", {}
-            case inspect.Parameter.KEYWORD_ONLY:
-                pass
-            case _:
-                slot["position"] = position
+        description = {"type": text_of(parameter.annotation)}
+        if parameter.kind is inspect.Parameter.VAR_POSITIONAL:
+            name = f"*{name}"
+            description["default"] = []
+        elif parameter.kind is inspect.Parameter.VAR_KEYWORD:
+            name = f"**{name}"
+            description["default"] = {}
+        elif parameter.kind is not inspect.Parameter.KEYWORD_ONLY:
+            description["position"] = position
         if parameter.default is not inspect.Parameter.empty:
-            slot["default"] = default_as_json(parameter.default)
-        parameters[name] = slot
+            description["default"] = default_as_json(parameter.default)
+        parameters[name] = description
     return {"kind": "function", "parameters": parameters, "returns": text_of(signature.return_annotation)}

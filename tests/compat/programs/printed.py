@@ -1,6 +1,6 @@
 """Records what commands print with `--json`, and how they exit, in a folder with the first release's stored files.
 
-Nothing here takes longer than a moment. For that some commands do not do all of their work: `HOW` names them.
+To keep this quick, some commands run with stand-ins or not at all. `HOW` lists them.
 """
 
 import io
@@ -52,23 +52,28 @@ _MISTAKES = (
     ("peer", "--join", "nonsense"),
     ("doctor", "--join", "nonsense"),
 )
+"""Command lines whose exit codes are pinned. All but the first two are mistakes."""
 
 
 def record_printed_fields() -> tuple[dict[str, dict[str, str]], dict[str, str]]:
-    """Run the commands in the working folder. Return their JSON fields, and the errors of those that printed no
-    JSON.
+    """Run the commands in the current folder, and return their JSON fields and the errors of those that failed.
+
+    Both are keyed by a title, which is usually the command's name.
     """
-    typed = JsonRecorder()
+    record_json = JsonRecorder()
     keys = {file.stem: Identity.load(file).peer_id for file in Path("keys").glob("*.key")}
-    _charters(typed, keys)
-    _governance(typed, keys)
-    _evidence(typed)
-    _builds(typed)
-    _lineage(typed)
-    _exits(typed)
-    _machines(typed, keys)
-    found = {title: json_fields(documents) for title, documents in typed.documents.items()}
-    return found | {title: json_fields_of_type(annotation) for title, annotation in _results().items()}, typed.failed
+    _record_charters(record_json, keys)
+    _record_governance(record_json, keys)
+    _record_evidence(record_json)
+    _record_builds(record_json)
+    _record_lineage(record_json)
+    _record_exits(record_json)
+    _record_machines(record_json, keys)
+
+    fields = {title: json_fields(documents) for title, documents in record_json.documents.items()}
+    for title, result_type in _result_types().items():
+        fields[title] = json_fields_of_type(result_type)
+    return fields, record_json.failed
 
 
 def exit_codes() -> dict[str, int]:
@@ -76,102 +81,108 @@ def exit_codes() -> dict[str, int]:
     return {" ".join(argv): run(*argv, out=io.StringIO())[0] for argv in _MISTAKES}
 
 
-def _charters(typed: JsonRecorder, keys: dict[str, str]) -> None:
-    typed("keys new", "keys", "new", "new.key")
-    typed("keys show", "keys", "show", "new.key")
+def _record_charters(record_json: JsonRecorder, keys: dict[str, str]) -> None:
+    record_json("keys new", "keys", "new", "new.key")
+    record_json("keys show", "keys", "show", "new.key")
     people = ("--member", f"ada={keys['ada']}", "--founder", keys["ada"], "--genesis", keys["node1"])
     rules = ("--region", "eu=DE", "--min-contributors", 1, "--config", "model.json")
     import_module("rich.table")  # the patch unloads what is first imported under it, and two copies of rich clash
-    with mock.patch.dict(sys.modules, {"peers.models.model": _ReleasedModel()}):
-        typed("charter new", "charter", "new", "unsigned.toml", "--name", "new", *people, *rules)
-    typed("charter sign", "charter", "sign", "charter.toml", "--identity", "keys/founder.key")
-    typed("charter show", "charter", "show", "unsigned.toml")
-    typed("charter show", "charter", "show", "charter.toml")
-    typed("charter show --documents", "charter", "show", "charter.toml", "--documents", "state1/governance")
-    typed("charter verify", "charter", "verify", "charter.toml")
+    with mock.patch.dict(sys.modules, {"peers.models.initial_state": _ReleasedModel()}):
+        record_json("charter new", "charter", "new", "unsigned.toml", "--name", "new", *people, *rules)
+    record_json("charter sign", "charter", "sign", "charter.toml", "--identity", "keys/founder.key")
+    record_json("charter show", "charter", "show", "unsigned.toml")
+    record_json("charter show", "charter", "show", "charter.toml")
+    record_json("charter show --documents", "charter", "show", "charter.toml", "--documents", "state1/governance")
+    record_json("charter verify", "charter", "verify", "charter.toml")
 
 
-def _governance(typed: JsonRecorder, keys: dict[str, str]) -> None:
+def _record_governance(record_json: JsonRecorder, keys: dict[str, str]) -> None:
     change = ("--to", "charter.toml", "--reason", "none")
     member = ("--identity", "keys/bo.key")
-    typed("charter amend new", "charter", "amend", "new", "new-amendment.json", *_CHARTER, *change)
-    typed("charter amend sign", "charter", "amend", "sign", "new-amendment.json", *_CHARTER, *member)
-    typed("charter amend verify", "charter", "amend", "verify", "amendment.json", *_CHARTER)
+    record_json("charter amend new", "charter", "amend", "new", "new-amendment.json", *_CHARTER, *change)
+    record_json("charter amend sign", "charter", "amend", "sign", "new-amendment.json", *_CHARTER, *member)
+    record_json("charter amend verify", "charter", "amend", "verify", "amendment.json", *_CHARTER)
     voters = ("--peer", keys["node1"], "--witness", keys["boot"])
-    typed("charter restart new", "charter", "restart", "new", "restart.json", *_CHARTER, "--state", "state1", *voters)
+    record_json(
+        "charter restart new", "charter", "restart", "new", "restart.json", *_CHARTER, "--state", "state1", *voters
+    )
     for founder in ("keys/ada.key", "keys/bo.key"):
-        typed("charter restart sign", "charter", "restart", "sign", "restart.json", *_CHARTER, "--identity", founder)
-    typed("charter restart verify", "charter", "restart", "verify", "restart.json", *_CHARTER)
+        record_json(
+            "charter restart sign", "charter", "restart", "sign", "restart.json", *_CHARTER, "--identity", founder
+        )
+    record_json("charter restart verify", "charter", "restart", "verify", "restart.json", *_CHARTER)
     admitted = ("--peer", keys["spare"], "--jurisdiction", "JP")
-    typed("passport issue", "passport", "issue", "new.pass", *_CHARTER, *member, *admitted)
-    typed("passport verify", "passport", "verify", "new.pass", *_CHARTER)
+    record_json("passport issue", "passport", "issue", "new.pass", *_CHARTER, *member, *admitted)
+    record_json("passport verify", "passport", "verify", "new.pass", *_CHARTER)
     withdrawn = ("--peer", keys["spare"], "--reason", "none")
-    typed("passport revoke", "passport", "revoke", "new-revocation.json", *_CHARTER, *member, *withdrawn)
+    record_json("passport revoke", "passport", "revoke", "new-revocation.json", *_CHARTER, *member, *withdrawn)
 
 
-def _evidence(typed: JsonRecorder) -> None:
+def _record_evidence(record_json: JsonRecorder) -> None:
     lines = Path("state1/ledger.jsonl").read_text().splitlines(keepends=True)
     Path("damaged.jsonl").write_text("".join(lines[:2] + lines[3:]))
-    typed("audit verify", "audit", "verify", "state1", "--witness", "state2")
-    typed("audit verify", "audit", "verify", "damaged.jsonl")
-    typed("audit reconcile", "audit", "reconcile", "state1", "state2")
-    typed("audit export", "audit", "export", "state1", "--out", "export.json", "--artefacts", "artefacts.json")
-    typed("audit verify, of an export", "audit", "verify", "export.json")
-    typed("audit withdraw", "audit", "withdraw", "lines", "--state", "state1")
-    typed("audit canaries", "audit", "canaries", "--out", "canaries.json")
+    record_json("audit verify", "audit", "verify", "state1", "--witness", "state2")
+    record_json("audit verify", "audit", "verify", "damaged.jsonl")
+    record_json("audit reconcile", "audit", "reconcile", "state1", "state2")
+    record_json("audit export", "audit", "export", "state1", "--out", "export.json", "--artefacts", "artefacts.json")
+    record_json("audit verify, of an export", "audit", "verify", "export.json")
+    record_json("audit withdraw", "audit", "withdraw", "lines", "--state", "state1")
+    record_json("audit canaries", "audit", "canaries", "--out", "canaries.json")
 
 
-def _builds(typed: JsonRecorder) -> None:
+def _record_builds(record_json: JsonRecorder) -> None:
     from peers.tools.build.manifest import read_manifest
     from peers.tools.build.rebase import CheckResult
 
     record = read_manifest(Path("build"))
     with mock.patch("peers.tools.build.begin.begin_build", lambda *_: record):
-        typed("build new", "build", "new", "new-build", "--base", "state1", "--data", "data1")
-    typed("build run", "build", "run", "build", "--recipe", "recipe.toml", "--identity", "keys/node1.key")
-    typed("build show", "build", "show", "build")
+        record_json("build new", "build", "new", "new-build", "--base", "state1", "--data", "data1")
+    record_json("build run", "build", "run", "build", "--recipe", "recipe.toml", "--identity", "keys/node1.key")
+    record_json("build show", "build", "show", "build")
     with mock.patch("peers.tools.build.console.run_stage", lambda *_: SimpleNamespace(manifest=record, was_done=True)):
         for stage in ("cpt", "sft", "dpo"):
-            typed(f"build {stage}", "build", stage, "build", "--data", "lines")
+            record_json(f"build {stage}", "build", stage, "build", "--data", "lines")
     judged = CheckResult(record, record.stages[-1].evaluation, ("a reason",), "none")
     with mock.patch("peers.tools.build.rebase.evaluate_build", lambda *_: judged):
-        typed("build evaluate", "build", "evaluate", "build")
+        record_json("build evaluate", "build", "evaluate", "build")
     with mock.patch("peers.tools.build.rebase.rebase", lambda *_: judged):
-        typed("build rebase", "build", "rebase", "build", "--base", "state2", "--out", "rebased")
+        record_json("build rebase", "build", "rebase", "build", "--base", "state2", "--out", "rebased")
 
 
-def _lineage(typed: JsonRecorder) -> None:
+def _record_lineage(record_json: JsonRecorder) -> None:
     for model in ("state1", "build"):
-        typed("lineage verify", "lineage", "verify", model, "--state", "state1")
-        typed("lineage show", "lineage", "show", model)
-    typed("lineage export", "lineage", "export", "build", "--out", "new.md", "--format", "eu-summary")
-    typed("lineage sign", "lineage", "sign", "build", "--identity", "keys/node1.key")
+        record_json("lineage verify", "lineage", "verify", model, "--state", "state1")
+        record_json("lineage show", "lineage", "show", model)
+    record_json("lineage export", "lineage", "export", "build", "--out", "new.md", "--format", "eu-summary")
+    record_json("lineage sign", "lineage", "sign", "build", "--identity", "keys/node1.key")
 
 
-def _exits(typed: JsonRecorder) -> None:
+def _record_exits(record_json: JsonRecorder) -> None:
     run_id = signing.run_id(files.read(Path("charter.toml")).charter)
-    typed("exit write", "exit", "state1", "--out", "new.tapestry", "--identity", "keys/node1.key", "--build", "build")
-    typed("exit verify", "exit", "verify", "bundle.tapestry", "--run-id", run_id)
-    typed("exit restore", "exit", "restore", "bundle.tapestry", "--run-id", run_id, "--out", "restored")
+    record_json(
+        "exit write", "exit", "state1", "--out", "new.tapestry", "--identity", "keys/node1.key", "--build", "build"
+    )
+    record_json("exit verify", "exit", "verify", "bundle.tapestry", "--run-id", run_id)
+    record_json("exit restore", "exit", "restore", "bundle.tapestry", "--run-id", run_id, "--out", "restored")
 
 
-def _machines(typed: JsonRecorder, keys: dict[str, str]) -> None:
+def _record_machines(record_json: JsonRecorder, keys: dict[str, str]) -> None:
     """Run the commands that listen on ports. They use loopback only, and are stopped once they have printed."""
-    typed("doctor", "doctor", "--state", "state1", *_LISTEN)
-    typed("bench wan --list", "bench", "wan", "--list")
+    record_json("doctor", "doctor", "--state", "state1", *_LISTEN)
+    record_json("bench wan --list", "bench", "wan", "--list")
     own = ("--identity", "keys/boot.key", "--state", "boot")
-    typed("bootstrap", "bootstrap", *_CHARTER, *own, *_LISTEN, serves=True)
-    typed("dashboard", "dashboard", "--events", "state1/events.jsonl", "--port", 0, serves=True)
+    record_json("bootstrap", "bootstrap", *_CHARTER, *own, *_LISTEN, serves=True)
+    record_json("dashboard", "dashboard", "--events", "state1/events.jsonl", "--port", 0, serves=True)
     own = ("--identity", "keys/node1.key", "--passport", "keys/node1.pass", "--state", "state1")
     with mock.patch("peers.running.supervisor.Peer", _RecordedPeer):
-        typed("peer", "peer", "--join", _NOBODY + keys["boot"], "--data", "data1", *own)
+        record_json("peer", "peer", "--join", _NOBODY + keys["boot"], "--data", "data1", *own)
 
 
 class _ReleasedModel(ModuleType):
-    """A stand-in for `peers.models.model`, which gives the initial weights of the released charter."""
+    """A stand-in for `peers.models.initial_state`, which gives the initial weights of the released charter."""
 
     def __init__(self) -> None:
-        super().__init__("peers.models.model")
+        super().__init__("peers.models.initial_state")
         model = files.read(Path("charter.toml")).charter.model
         sizes = {name: getattr(model, name) for name in ("parameters", "schema_digest", "state_digest")}
         self.initial_state = lambda *_: SimpleNamespace(**sizes, base=None)
@@ -192,8 +203,8 @@ class _RecordedPeer:
             self._on_event(events.decode_line(line))
 
 
-def _results() -> dict[str, Any]:
-    """Types of the documents that take long to make."""
+def _result_types() -> dict[str, Any]:
+    """Return the types of the documents that slow commands print, so that those need not run."""
     from benchmarks.allreduce import run as allreduce
     from benchmarks.curves import report as curves
     from benchmarks.device import measure as device

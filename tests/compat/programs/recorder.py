@@ -12,29 +12,29 @@ from peers.cli.app import app
 
 
 class JsonRecorder:
-    """Documents that commands printed with `--json`, by a title for each."""
+    """Runs commands with `--json` when it is called, and keeps their documents under a title."""
 
     def __init__(self) -> None:
         self.documents: defaultdict[str, list[Any]] = defaultdict(list)
         self.failed: dict[str, str] = {}
-        """Commands that printed no document, with their messages."""
+        """The error messages of commands that printed no document, by title."""
 
-    def __call__(self, title: str, *words: object, serves: bool = False) -> None:
-        """Run `tapestry WORDS --json` and keep its output. A command that `serves` gets Ctrl+C once it has printed."""
-        out = _CtrlC() if serves else io.StringIO()
-        _, errors = run(*words, "--json", out=out)
+    def __call__(self, title: str, *arguments: object, serves: bool = False) -> None:
+        """Run `tapestry ARGUMENTS --json`. A command that `serves` until it is stopped gets Ctrl+C once it prints."""
+        out = _InterruptAfterLine() if serves else io.StringIO()
+        _, errors = run(*arguments, "--json", out=out)
         try:
             self.documents[title].append(json.loads(out.getvalue()))
         except ValueError:
             self.failed[title] = errors.strip()
 
 
-def run(*words: object, out: io.StringIO) -> tuple[int, str]:
-    """Exit code and stderr of `tapestry WORDS`; its output goes to `out`."""
+def run(*arguments: object, out: io.StringIO) -> tuple[int, str]:
+    """Run `tapestry ARGUMENTS` with its output in `out`, and return its exit code and its stderr."""
     errors = io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(errors), _own_signals():
         try:
-            app([str(word) for word in words])
+            app([str(argument) for argument in arguments])
         except SystemExit as end:
             return int(end.code or 0), errors.getvalue()
         except Exception as error:  # noqa: BLE001 - the command is broken, and the comparison says which one
@@ -42,7 +42,9 @@ def run(*words: object, out: io.StringIO) -> tuple[int, str]:
     return 0, errors.getvalue()
 
 
-class _CtrlC(io.StringIO):
+class _InterruptAfterLine(io.StringIO):
+    """An output that sends this process Ctrl+C as soon as a whole line has been flushed to it."""
+
     def flush(self) -> None:
         super().flush()
         if self.getvalue().endswith("\n"):

@@ -1,8 +1,9 @@
-"""Types as short texts: Python expressions whose literals and enumerations are their words; and which of two is wider.
+"""Writes types as short texts, and decides whether one such type accepts the values of another.
 
     str | None      'carry' | 'drop'      tuple[int, ...]      dict[str, table]      Callable[[Module], float]
 
-A struct is a `table` where its fields are pinned by themselves, and a class is its bare name: modules may move.
+Each text is a Python expression. Literal types and enumerations become the union of their values. A class appears
+without its module, because modules may move, and a struct whose fields are pinned separately appears as `table`.
 """
 
 import ast
@@ -16,7 +17,7 @@ import msgspec
 from swarm.events.base import Event
 
 _WIDER = {"float": {"int"}, "Any": {"*"}, "object": {"*"}}
-"""Types that accept the values of other types."""
+"""The other types whose values a type accepts. "*" stands for all."""
 
 
 def text_of(annotation: Any, *, tables: bool = False) -> str:
@@ -59,17 +60,30 @@ def is_struct(annotation: Any) -> bool:
 
 
 def accepts(wide: str, narrow: str) -> bool:
-    """Whether every value of the second type is one of the first."""
-    return all(any(_covers(one, other) for one in _parts(wide)) for other in _parts(narrow))
+    """Return whether every value of the type `narrow` is also a value of the type `wide`."""
+    for narrow_member in _union_members(narrow):
+        if not any(_covers(wide_member, narrow_member) for wide_member in _union_members(wide)):
+            return False
+    return True
 
 
 def can_read(promised: str, now: str) -> bool:
-    """Whether readers of the promised type can read the current one. New literals beside old ones count as readable."""
-    has_words = any(isinstance(part, ast.Constant) and isinstance(part.value, str) for part in _parts(promised))
-    return accepts(f"{promised} | str" if has_words and not accepts(now, "str") else promised, now)
+    """Return whether readers of the promised type can read the current one.
+
+    Readers of string literals must expect new ones, so those may be added, but may not be replaced by any `str`.
+    """
+    has_literals = any(_is_string_literal(member) for member in _union_members(promised))
+    if has_literals and not accepts(now, "str"):
+        return accepts(f"{promised} | str", now)
+    return accepts(promised, now)
+
+
+def _is_string_literal(member: ast.expr) -> bool:
+    return isinstance(member, ast.Constant) and isinstance(member.value, str)
 
 
 def _covers(wide: ast.expr, narrow: ast.expr) -> bool:
+    """Return whether `wide` accepts all values of `narrow`, for two types that are no unions."""
     if ast.dump(wide) == ast.dump(narrow):
         return True
     match wide, narrow:
@@ -90,26 +104,29 @@ def _covers(wide: ast.expr, narrow: ast.expr) -> bool:
 
 
 def _all_cover(wide: list[ast.expr], narrow: list[ast.expr]) -> bool:
-    return len(wide) == len(narrow) and all(
-        accepts(ast.unparse(one), ast.unparse(other)) for one, other in zip(wide, narrow, strict=True)
-    )
+    """Return whether two lists of type arguments are equally long, and each of `wide` accepts its counterpart."""
+    if len(wide) != len(narrow):
+        return False
+    pairs = zip(map(ast.unparse, wide), map(ast.unparse, narrow), strict=True)
+    return all(accepts(wide_text, narrow_text) for wide_text, narrow_text in pairs)
 
 
 def _elements(inside: ast.expr) -> list[ast.expr]:
+    """Return the type arguments between a pair of square brackets."""
     return inside.elts if isinstance(inside, ast.Tuple) else [inside]
 
 
-def _parts(text: str) -> list[ast.expr]:
-    """The members of a union; any other type is its own only part."""
-    found: list[ast.expr] = []
-    waiting = [ast.parse(text, mode="eval").body]
-    while waiting:
-        match waiting.pop():
+def _union_members(text: str) -> list[ast.expr]:
+    """Return the members of a union. Any other type is its own only member."""
+    members: list[ast.expr] = []
+    pending = [ast.parse(text, mode="eval").body]
+    while pending:
+        match pending.pop():
             case ast.BinOp(left=left, op=ast.BitOr(), right=right):
-                waiting += [left, right]
-            case part:
-                found.append(part)
-    return found
+                pending += [left, right]
+            case member:
+                members.append(member)
+    return members
 
 
 def _name(annotation: Any) -> str:
@@ -117,7 +134,7 @@ def _name(annotation: Any) -> str:
 
 
 def _bare(text: str) -> str:
-    """An annotation that was written as a string, without its modules."""
+    """Return an annotation that was written as a string, without the modules of its names."""
 
     class Bare(ast.NodeTransformer):
         def visit_Attribute(self, node: ast.Attribute) -> ast.Name:

@@ -47,16 +47,16 @@ TEXTS = {
     "data3": ("JP", "ja", "gyou {}: kawa wa hiroku machi wa furui {}."),
 }
 TRAINED, HELD_OUT = range(400), range(5000, 5060)
-"""Lines of a text."""
+"""The numbers of the lines in a training text and in a held-out text."""
 DATASET = """
 [[dataset]]
-name = "{0}"
-files = ["{0}.txt"]
+name = "{name}"
+files = ["{name}.txt"]
 label = "open"
-residency = "{1}"
+residency = "{country}"
 licence = "CC0-1.0"
-language = "{2}"
-uses = {3}
+language = "{language}"
+uses = {uses}
 """
 RECIPE = """version = 1
 [[stage]]
@@ -88,32 +88,33 @@ def main() -> None:
 
 
 def commit_at_work() -> str:
-    """The release's name: the commit whose commands write everything."""
+    """Return the current commit, which names the archive. Exit if the working tree differs from it."""
     if subprocess.run(["git", "diff", "--quiet", "HEAD"], cwd=RELEASES, check=False).returncode:
         raise SystemExit("the working tree differs from its commit: commit first, for the archive is named by it")
-    found = subprocess.run(
-        ["git", "rev-parse", "--short=7", "HEAD"], cwd=RELEASES, check=True, capture_output=True, text=True
-    )
-    return found.stdout.strip()
+    return subprocess.check_output(["git", "rev-parse", "--short=7", "HEAD"], cwd=RELEASES, text=True).strip()
 
 
-def run(*words: object) -> str:
-    """The output of a command that must succeed."""
-    done = run_as_process(*words, limit_s=LIMIT_S)
-    if done.returncode:
-        raise SystemExit(f"tapestry {' '.join(map(str, words[:2]))}: {done.stderr}")
-    return done.stdout
+def run(*arguments: object) -> str:
+    """Run `tapestry` and return its output. Exit if it fails."""
+    result = run_as_process(*arguments, limit_s=LIMIT_S)
+    if result.returncode:
+        raise SystemExit(f"tapestry {' '.join(map(str, arguments[:2]))}: {result.stderr}")
+    return result.stdout
 
 
 def write_credentials() -> None:
-    """Keys, charter, passports, labelled text, and two documents that come into force later."""
+    """Write the keys, charter, passports and labelled text, and an amendment and a revocation for later."""
     Path("keys").mkdir()
     ids = {name: run("keys", "new", f"keys/{name}.key").strip() for name in (*MEMBERS, "founder", *PEERS, WITNESS)}
     Path("model.json").write_bytes(msgspec.json.encode(MODEL))
     argv = ["--name", "release", "--config", "model.json", "--region", "eu=DE,FR", "--region", "asia=JP"]
-    argv += [word for name in MEMBERS for word in ("--member", f"{name}={ids[name]}")]
-    argv += [word for name in (*MEMBERS, "founder") for word in ("--founder", ids[name])]
-    argv += [word for name in ("node1", "node2", "node3") for word in ("--genesis", f"{PEERS[name][0]}={ids[name]}")]
+    for name in MEMBERS:
+        argv += ["--member", f"{name}={ids[name]}"]
+    for name in (*MEMBERS, "founder"):
+        argv += ["--founder", ids[name]]
+    for name in ("node1", "node2", "node3"):
+        member, _ = PEERS[name]
+        argv += ["--genesis", f"{member}={ids[name]}"]
     argv += ["--threshold", "2", "--witness", ids[WITNESS], "--min-contributors", "1", "--single-update-may-cross"]
     argv += ["--inner-steps", "6", "--batch-size", "4", "--sequence-length", "64", "--chunk-elements", "1024"]
     run("charter", "new", "charter.toml", *argv, "--valid-days", 36_000)
@@ -138,19 +139,19 @@ def write_credentials() -> None:
 
 
 def write_data(folder: Path) -> None:
-    """Write a training text and held-out texts. A build's quality check needs one in its language and one in
-    another.
-    """
+    """Write a training text and held-out texts. The build on data1 needs one in its language and one in another."""
     folder.mkdir()
-    place, language, line = TEXTS[folder.name]
-    policy = "version = 2\n" + DATASET.format("lines", place, language, '["shared-base", "sovereign-build"]')
-    held_out = {"held": (place, language, line)}
+    country, language, line = TEXTS[folder.name]
+    write_lines(folder / "lines.txt", line, TRAINED)
+    training_uses = '["shared-base", "sovereign-build"]'
+    policy = "version = 2\n" + DATASET.format(name="lines", country=country, language=language, uses=training_uses)
+
+    held_out = {"held": TEXTS[folder.name]}
     if folder.name == "data1":
         held_out["other"] = TEXTS["data2"]
-    write_lines(folder / "lines.txt", line, TRAINED)
-    for name, (place, language, line) in held_out.items():
+    for name, (country, language, line) in held_out.items():
         write_lines(folder / f"{name}.txt", line, HELD_OUT)
-        policy += DATASET.format(name, place, language, '["evaluation"]')
+        policy += DATASET.format(name=name, country=country, language=language, uses='["evaluation"]')
     (folder / "policy.toml").write_text(policy)
 
 
@@ -158,10 +159,10 @@ def write_lines(path: Path, line: str, numbers: range) -> None:
     path.write_text("".join(f"{line.format(number, number * 7 % 101)}\n" for number in numbers))
 
 
-def train(run_of: StoredRelease) -> None:
+def train(release: StoredRelease) -> None:
     """Train three peers for a few rounds. The amendment comes into force midway, and one peer is killed."""
-    bootstrap = Bootstrap(run_of, run_of.folder / WITNESS)
-    fleet = Fleet(run_of, bootstrap, run_of.folder)
+    bootstrap = Bootstrap(release, release.folder / WITNESS)
+    fleet = Fleet(release, bootstrap, release.folder)
     try:
         fleet.start("state1", "--archive")
         fleet.start_all()
@@ -170,10 +171,10 @@ def train(run_of: StoredRelease) -> None:
         for name in ("amendment.json", "revocation.json"):
             shutil.copy(name, archive.state / "governance")
         killed.wait_for(events.RulesInForce)
-        killed.wait_for_round(KEPT_ROUNDS + 2)  # peers that are no archives have forgotten means by then
+        killed.wait_for_round(KEPT_ROUNDS + 2)  # by then, peers without `--archive` have discarded the first results
         kill_in_a_round(killed)
         archive.wait_for_round(archive.round + 3)
-        # In this order nobody commits a round that the archive lacks: it votes with the witness alone, then not at all.
+        # Stopping them in this order ensures that nobody commits a round that the archive lacks.
         for process in (fleet["state2"], bootstrap.running, archive):
             assert process is not None
             assert process.end(signal.SIGINT) == 0
@@ -196,14 +197,14 @@ def kill_in_a_round(peer: Peer) -> None:
 
 
 def is_in_a_round(state: Path) -> bool:
-    """Whether its newest promise is of a round after its last record, and no file is half written."""
+    """Return whether a peer has made a promise for a round after its last record, and has no half-written file."""
     last = max(int(path.name) for path in (state / "records").glob("?????????"))
     is_whole = not any(state.rglob("*.new"))
     return is_whole and Acceptor(DiskStore(state, read_only=True)).state.round > last
 
 
 def take_home() -> None:
-    """Makes a signed Shared Base, a build on it and a bundle of both, and keeps the commands' reports on them."""
+    """Make a signed Shared Base, a build on it and a bundle of both, and keep the commands' reports on them."""
     key = ("--identity", "keys/node1.key")
     run("lineage", "sign", "--state", "state1", "--data", "data1", *key)
     Path("recipe.toml").write_text(RECIPE)
@@ -217,7 +218,7 @@ def take_home() -> None:
 
 
 def pack(folder: Path, archive: Path) -> None:
-    """Puts a folder into one file, which names no user of this machine."""
+    """Pack a folder into an archive that names no user of this machine."""
 
     def without_owner(info: tarfile.TarInfo) -> tarfile.TarInfo:
         return info.replace(uid=0, gid=0, uname="", gname="", deep=False)

@@ -35,7 +35,7 @@ SUFFIX = ".tar.xz"
 
 
 def unpack(commit: str, into: Path) -> Path:
-    """Unpacks the files of a release below `into`; gives the folder that holds them."""
+    """Unpack the files of a release below `into`, and return the folder that holds them."""
     with tarfile.open(RELEASES / f"{commit}{SUFFIX}") as archive:
         archive.extractall(into, filter="data")
     return into / "fixture"
@@ -54,20 +54,21 @@ class StoredRelease:
         """The peers that a fleet starts."""
 
     def of(self, state: str) -> PeerCredentials:
-        """The files with which the peer of a state folder is started."""
+        """Return the files with which the peer of a state folder is started."""
         keys = self.folder / "keys"
         name = PEERS[state]
         data = self.folder / state.replace("state", "data")
         return PeerCredentials(self.peers[state].peer_id, keys / f"{name}.key", keys / f"{name}.pass", data)
 
     def expected(self, what: str) -> dict[str, Any]:
-        """The document that a command of the release printed."""
+        """Return the report that the release has printed about its "charter" or in its "audit"."""
         return json.loads((self.folder / f"expected-{what}.json").read_text())
 
     def logged_events(self, state: str, kind: str) -> list[dict[str, Any]]:
         """Return the events of one kind that a peer of the release logged, in order, as plain JSON."""
         lines = (self.folder / state / "events.jsonl").read_text().splitlines()
-        return [event for event in (json.loads(line)["event"] for line in lines) if event["event"] == kind]
+        logged = [json.loads(line)["event"] for line in lines]
+        return [event for event in logged if event["event"] == kind]
 
     def rounds_attended(self, state: str) -> set[int]:
         """Return the committed rounds whose roster included the peer of this state folder."""
@@ -80,6 +81,6 @@ class StoredRelease:
         The witness writes no events, so the digests for the rounds of its records come from the peer of state1.
         """
         if state == WITNESS:
-            heard = len(list((self.folder / WITNESS / "records").iterdir()))
-            return {number: digest for number, digest in self.committed("state1").items() if number <= heard}
+            last_round = len(list((self.folder / WITNESS / "records").iterdir()))
+            return {number: digest for number, digest in self.committed("state1").items() if number <= last_round}
         return {event["round"]: event["state_digest"] for event in self.logged_events(state, "RoundCommitted")}

@@ -29,7 +29,7 @@ STEPS = ("--sequence-length", 32, "--batch-size", 2, "--inner-steps", 2)
 FOUND = ("found", "run", "--open", "--days", DAYS, "--round-seconds", 1, *STEPS)
 BOOTSTRAP = ["bootstrap", "--charter", CHARTER, "--json"]
 JOIN = ["join", INVITE, "--yes", "--jurisdiction", "DE"]
-PLACES = {"ada": "DE", "bo": "FR", "cy": "JP"}
+COUNTRIES = {"ada": "DE", "bo": "FR", "cy": "JP"}
 CONSORTIUM_ADDRESS = "/ip4/127.0.0.1/tcp/31410"
 """Invitations contain the server's port, so it is fixed. It lies below the range from which free ports are drawn."""
 
@@ -53,11 +53,12 @@ def main() -> None:
 
 
 def write_found() -> StoredRun:
+    """Write an open run with a corpus and two volunteers, passport_options founder changes the learning rate once."""
     run("corpus", "pack", write_labelled_text(Path("text"), "all"), "--out", "corpus", "--vocabulary", 300)
     Path("model.json").write_text(json.dumps(MODEL))
     run(*FOUND, "--name", "found", "--config", "model.json", "--corpus", "corpus")
     write_labelled_text(Path("ada-data"), "ada")
-    stored = with_commands(
+    stored = save_commands(
         {
             SERVER: [*BOOTSTRAP, "--corpus", "corpus"],
             "ada": [*JOIN, "--data", "ada-data"],
@@ -77,26 +78,28 @@ def write_found() -> StoredRun:
 
 
 def write_secure() -> StoredRun:
+    """Write a run of three members with secure sums, in which cy is killed right after a vote."""
     for folder in ("keys", "run"):
         Path(folder).mkdir()
     Path("model.json").write_text(json.dumps(MODEL))
     argv = ["--name", "secure", "--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
     ids: dict[str, str] = {}
-    for name, place in PLACES.items():
-        member, ids[name] = (run("keys", "new", f"keys/{key}.key").strip() for key in (f"{name}-member", name))
-        argv += ["--region", f"{place.lower()}={place}", "--member", f"{name}={member}"]
+    for name, country in COUNTRIES.items():
+        member = run("keys", "new", f"keys/{name}-member.key").strip()
+        ids[name] = run("keys", "new", f"keys/{name}.key").strip()
+        argv += ["--region", f"{country.lower()}={country}", "--member", f"{name}={member}"]
         argv += ["--genesis", f"{name}={ids[name]}"]
     run("charter", "new", CHARTER, *argv, *STEPS, "--valid-days", DAYS)
-    for name in PLACES:
+    for name in COUNTRIES:
         run("charter", "sign", CHARTER, "--identity", f"keys/{name}-member.key")
     commands = {SERVER: BOOTSTRAP}
-    for name, place in PLACES.items():
-        whose = ("--identity", f"keys/{name}-member.key", "--peer", ids[name], "--jurisdiction", place)
-        run("passport", "issue", f"keys/{name}.pass", "--charter", CHARTER, *whose)
+    for name, country in COUNTRIES.items():
+        passport_options = ("--identity", f"keys/{name}-member.key", "--peer", ids[name], "--jurisdiction", country)
+        run("passport", "issue", f"keys/{name}.pass", "--charter", CHARTER, *passport_options)
         write_member_data(name)
         own = ["--identity", f"keys/{name}.key", "--passport", f"keys/{name}.pass", "--data", f"{name}-data"]
         commands[name] = ["peer", "--join", INVITE, *own]
-    stored = with_commands(commands)
+    stored = save_commands(commands)
     with stored.running() as peers:
         peers["cy"].wait_for_round(3)
         kill_after_a_vote(peers["cy"])
@@ -105,9 +108,10 @@ def write_secure() -> StoredRun:
 
 
 def write_adapter() -> StoredRun:
+    """Write an open run in which one volunteer trains a LoRA adapter."""
     run(*FOUND, "--name", "adapter", "--adopt", write_llama_checkpoint(Path("model")), "--lora", 4)
     write_labelled_text(Path("ada-data"), "ada")
-    stored = with_commands({SERVER: BOOTSTRAP, "ada": [*JOIN, "--data", "ada-data"]})
+    stored = save_commands({SERVER: BOOTSTRAP, "ada": [*JOIN, "--data", "ada-data"]})
     with stored.running() as peers:
         peers["ada"].wait_for(events.FirstCounted)
         peers["ada"].wait_for_round(peers["ada"].round + 3)
@@ -116,25 +120,27 @@ def write_adapter() -> StoredRun:
 
 
 def write_consortium() -> StoredRun:
+    """Write a run of three members who join by invitation."""
     Path("model.json").write_text(json.dumps(MODEL))
-    members = [f"--member={name}={place}" for name, place in PLACES.items()]
+    members = [f"--member={name}={country}" for name, country in COUNTRIES.items()]
     run("found", "run", "--name", "consortium", "--config", "model.json", "--secure", "--days", DAYS, *members, *STEPS)
     commands = {SERVER: [*BOOTSTRAP, "--listen", CONSORTIUM_ADDRESS]}
     # The server prints the same invitations at every start, until all members have signed.
-    with with_commands(commands).running() as peers:
+    with save_commands(commands).running() as peers:
         invitations = wait_for_bootstrap(peers[SERVER])["invitations"]
         end(peers[SERVER])
     for name, invitation in invitations.items():
         commands[name] = ["join", invitation, "--yes", "--data", str(write_member_data(name))]
-    stored = with_commands(commands)
+    stored = save_commands(commands)
     with stored.running() as peers:
-        for name in PLACES:
+        for name in COUNTRIES:
             peers[name].wait_for_round(3)
         end(*reversed(peers.values()))
     return stored
 
 
 def write_gateway() -> StoredRun:
+    """Write an open run in which a cluster's job of one rank trains through a gateway."""
     Path("model.json").write_text(json.dumps(MODEL))
     run(*FOUND, "--name", "gateway", "--config", "model.json", "--peers", 1, "--tflops", 0.05, "--warmup-steps", 1)
     write_labelled_text(Path("text"), "ada")
@@ -146,7 +152,7 @@ def write_gateway() -> StoredRun:
     torchrun = ["-B", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "1"]
     job = ["cluster_job.py", "shared", "--config", "shared/model/config.json", "--text", "text"]
     Path(JOB).write_text(json.dumps([*torchrun, *job]))
-    stored = with_commands({SERVER: BOOTSTRAP, "ada": [*JOIN, "--cluster", "shared", "--data", "policy"]})
+    stored = save_commands({SERVER: BOOTSTRAP, "ada": [*JOIN, "--cluster", "shared", "--data", "policy"]})
     with stored.running() as peers:
         peers["ada"].wait_for(events.FirstCounted)
         peers["ada"].wait_for_round(peers["ada"].round + 3)
@@ -168,23 +174,24 @@ def write_member_data(name: str) -> Path:
     """Write a labelled text that resides in the member's country, and return its folder."""
     folder = write_labelled_text(Path(f"{name}-data"), name)
     policy = folder / "policy.toml"
-    policy.write_text(policy.read_text().replace('"DE"', f'"{PLACES[name]}"'))
+    policy.write_text(policy.read_text().replace('"DE"', f'"{COUNTRIES[name]}"'))
     return folder
 
 
-def with_commands(commands: dict[str, list[str]]) -> StoredRun:
-    """Stores the commands of the run in the working directory."""
+def save_commands(commands: dict[str, list[str]]) -> StoredRun:
+    """Save the command of each state folder for the run in the current folder, and return that run."""
     Path("commands.json").write_text(json.dumps(commands, indent=1))
     return StoredRun(Path.cwd())
 
 
 def end(*peers: Peer) -> None:
+    """Stop these peers with Ctrl+C, one after the other."""
     for peer in peers:
         assert peer.end(signal.SIGINT) == 0, peer.stderr
 
 
 def kill_after_a_vote(peer: Peer) -> None:
-    """Ends a peer by SIGKILL between its vote and the round's record. That is a few milliseconds, so it looks often."""
+    """Kill a peer between its vote and the round's record. That window lasts milliseconds, so this polls often."""
     node = peer.child("swarm.node")
     until_s = time.monotonic() + LIMIT_S
     while True:
@@ -204,16 +211,16 @@ def kill_after_a_vote(peer: Peer) -> None:
 
 
 def has_an_open_vote(state: Path) -> bool:
-    """Whether the acceptor file holds a value for a round that has no record here."""
+    """Return whether a peer has voted in a round for which it has no record yet."""
     voter = Acceptor(DiskStore(state, read_only=True)).state
     return voter.accepted is not None and not (state / "records" / f"{voter.round:09d}").exists()
 
 
 def write_reports(stored: StoredRun) -> None:
-    """Keeps what the release says about its own files, and one signed export."""
+    """Keep the release's reports about its own files, and one signed export."""
 
-    def report(*words: object) -> dict[str, Any]:
-        return json.loads(run(*words, "--json"))
+    def report(*arguments: object) -> dict[str, Any]:
+        return json.loads(run(*arguments, "--json"))
 
     expected = {"charter": report("charter", "verify", CHARTER), "audit": {}, "export": {}}
     for state in stored.peers:
