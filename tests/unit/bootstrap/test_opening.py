@@ -1,13 +1,18 @@
-"""Opening a run that names no peers: the first peer begins it, and another one only while nothing would be lost."""
+"""How a bootstrap node *opens* a run whose charter names no peer that could begin it.
+
+The node holds an *opening key*, which counts as a founder's. With it, the node signs a *restart* that appoints the
+first peer to arrive. If all peers leave while the run is *young* (in its first rounds), it appoints another in the next
+*term*. Once the run is no longer young, it deletes the key.
+"""
 
 import asyncio
 import os
 from pathlib import Path
+from typing import NamedTuple
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
-from benchmarks.memory_network import run_virtual
 from bootstrap.opening import ARRIVING_S, POLL_EVERY_S, YOUNG_ROUNDS, Opening
 from swarm import events
 from swarm.chain.restarts import read_restarts
@@ -20,50 +25,58 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.storage.memory_store import MemoryStore
+from tests.async_tests import in_virtual_time
 from tests.unit.charter import samples
 
 NODE = samples.identity(31)
-FIRST = samples.PEERS[0]
-SECOND = samples.PEERS[1]
+ADA = samples.PEERS[0]
+BO = samples.PEERS[1]
+CY = samples.PEERS[2]
 
 
-class Place:
-    """A bootstrap node's machine. `present` holds the announcements that its DHT shows."""
+class Appointment(NamedTuple):
+    term: int
+    peer: PeerId
+
+
+ADA_BEGINS = Appointment(term=1, peer=ADA.peer_id)
+
+
+class BootstrapNode:
+    """The `Opening` of a run for volunteers, with its files, and a DHT that the test fills."""
 
     def __init__(self, folder: Path) -> None:
-        opening = Identity.generate()
-        opening.save(folder / OPENING_KEY_NAME)
         self.folder = folder
-        charter = samples.charter()
-        self.run = Run(
-            msgspec.structs.replace(
-                charter,
-                members=(),
-                founders=Founders(keys=(samples.STRANGER.peer_id, opening.peer_id), threshold=1),
-                genesis=Genesis(peers=(NODE.peer_id,)),
-                admission=Admission(kind="open"),
-                quorum=Quorum(kind="available"),
-            )
+        self.key_file = folder / OPENING_KEY_NAME
+        opening_key = Identity.generate()
+        opening_key.save(self.key_file)
+        charter = replace(
+            samples.charter(),
+            members=(),
+            founders=Founders(keys=(samples.STRANGER.peer_id, opening_key.peer_id), threshold=1),
+            genesis=Genesis(peers=(NODE.peer_id,)),
+            admission=Admission(kind="open"),
+            quorum=Quorum(kind="available"),
         )
+        self.run = Run(charter)
         self.store = MemoryStore()
-        self.notes: list[events.AnyEvent] = []
-        self.present: list[wire.Announcement] = []
-        self.told: list[tuple[PeerId, tuple[bytes, ...]]] = []
-        opened = self.open()
-        assert opened is not None
-        self.opening = opened
+        self.events: list[events.AnyEvent] = []
+        self.announcements: list[wire.Announcement] = []
+        self.sent_restarts: list[tuple[PeerId, tuple[bytes, ...]]] = []
+        self.start()
 
-    @property
-    def has_key(self) -> bool:
-        return (self.folder / OPENING_KEY_NAME).exists()
+    def start(self) -> None:
+        """Load the opening from the node's files, as at each start of the node."""
+        opening = Opening.of(self.run, NODE.peer_id, self.store, self.folder / "charter.toml", self.events.append)
+        assert opening is not None
+        self.opening = opening
 
-    def open(self) -> Opening | None:
-        return Opening.of(self.run, NODE.peer_id, self.store, self.folder / "charter.toml", self.notes.append)
-
-    def shows(self, peer: Identity, round_number: int = 1, phase: str = "training", *, dialable: bool = True) -> None:
-        """From now on the directory has this entry of the peer."""
+    def announce(
+        self, peer: Identity, *, round_number: int = 1, phase: str = "training", dialable: bool = True
+    ) -> None:
+        """Put the peer's announcement into the DHT, in place of any earlier one."""
         passport = passports.volunteer(peer, self.run.charter, "DE", samples.EXPIRES_S, samples.NOW_S, run=self.run.id)
-        entry = wire.Announcement(
+        announcement = wire.Announcement(
             run_id=self.run.id,
             peer=peer.peer_id,
             region="eu",
@@ -77,143 +90,161 @@ class Place:
             dialable=dialable,
             relays=(),
         )
-        self.present = [each for each in self.present if each.peer != peer.peer_id] + [entry]
+        others = [other for other in self.announcements if other.peer != peer.peer_id]
+        self.announcements = [*others, announcement]
 
-    async def begins(self, peer: Identity) -> tuple[int, PeerId]:
-        """The restart's term and first peer, as the bootstrap node tells them to a peer that arrives."""
-        documents = await self.opening.appoint(peer.peer_id, "open", self.present)
-        newest = read_restarts(documents, self.run)
-        return newest.term, newest.peers[0]
+    async def receive(self, peer: Identity) -> Appointment | None:
+        """Let a volunteer arrive, and return the appointment that it is told about, if any."""
+        documents = await self.opening.appoint(peer.peer_id, member="open", announcements=self.announcements)
+        if documents == ():
+            return None
+        restart = read_restarts(documents, self.run)
+        return Appointment(restart.term, restart.peers[0])
 
-    async def tell(self, peer: PeerId, documents: tuple[bytes, ...]) -> None:
-        self.told.append((peer, documents))
+    async def watch(self) -> None:
+        """Watch the DHT until the opening has ended."""
+
+        async def read_dht() -> list[wire.Announcement]:
+            return self.announcements
+
+        async def send_restart(peer: PeerId, documents: tuple[bytes, ...]) -> None:
+            self.sent_restarts.append((peer, documents))
+
+        await self.opening.watch(read_dht, send_restart)
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place(tmp_path)
+def node(tmp_path: Path) -> BootstrapNode:
+    return BootstrapNode(tmp_path)
 
 
-def test_the_first_peer_begins_the_run_and_the_next_one_joins_it(place: Place) -> None:
-    async def scenario() -> None:
-        assert await place.begins(FIRST) == (1, FIRST.peer_id)
-        assert await place.begins(SECOND) == (1, FIRST.peer_id), "the directory may not show the first one yet"
-        place.shows(FIRST)
-        await asyncio.sleep(2 * ARRIVING_S)
-        assert await place.begins(SECOND) == (1, FIRST.peer_id)
+@in_virtual_time
+async def test_the_first_peer_begins_the_run_and_the_next_one_joins_it(node: BootstrapNode) -> None:
+    assert await node.receive(ADA) == ADA_BEGINS
+    assert await node.receive(BO) == ADA_BEGINS, "Ada has some time to appear in the DHT"
 
-    run_virtual(scenario())
-
-
-def test_a_peer_behind_nat_waits_for_one_that_others_can_dial(place: Place) -> None:
-    async def scenario() -> None:
-        place.shows(FIRST, dialable=False)
-        assert await place.opening.appoint(FIRST.peer_id, "open", place.present) == ()
-        assert await place.begins(SECOND) == (1, SECOND.peer_id)
-        assert await place.begins(FIRST) == (1, SECOND.peer_id)
-
-    run_virtual(scenario())
+    node.announce(ADA)
+    await asyncio.sleep(2 * ARRIVING_S)
+    assert await node.receive(BO) == ADA_BEGINS
 
 
-def test_young_run_whose_peers_have_left_is_restarted(place: Place) -> None:
-    async def scenario() -> None:
-        await place.begins(FIRST)
-        place.shows(FIRST, YOUNG_ROUNDS, "leaving")
-        assert await place.begins(SECOND) == (2, SECOND.peer_id)
-        place.present = []
-        await asyncio.sleep(2 * ARRIVING_S)
-        assert await place.begins(FIRST) == (3, FIRST.peer_id), "the second one was never seen"
+@in_virtual_time
+async def test_a_peer_behind_nat_waits_for_one_that_others_can_dial(node: BootstrapNode) -> None:
+    node.announce(ADA, dialable=False)
 
-    run_virtual(scenario())
+    assert await node.receive(ADA) is None
+    assert await node.receive(BO) == Appointment(term=1, peer=BO.peer_id)
+    assert await node.receive(ADA) == Appointment(term=1, peer=BO.peer_id)
 
 
-def test_rounds_of_peers_that_are_still_present_are_never_undone(place: Place) -> None:
-    async def scenario() -> None:
-        await place.begins(FIRST)
-        place.shows(FIRST, 3, "leaving")
-        place.shows(SECOND, 3)
-        assert await place.begins(samples.PEERS[2]) == (1, FIRST.peer_id)
-        place.shows(SECOND, YOUNG_ROUNDS + 1, "leaving")
-        assert await place.begins(samples.PEERS[2]) == (1, FIRST.peer_id), "too much would be lost"
+@in_virtual_time
+async def test_young_run_whose_peers_have_left_is_restarted(node: BootstrapNode) -> None:
+    await node.receive(ADA)
 
-    run_virtual(scenario())
+    node.announce(ADA, round_number=YOUNG_ROUNDS, phase="leaving")
+    assert await node.receive(BO) == Appointment(term=2, peer=BO.peer_id)
 
-
-def test_peer_waiting_for_one_that_has_left_is_told_to_begin(place: Place) -> None:
-    async def scenario() -> None:
-        await place.begins(FIRST)
-        place.shows(FIRST, 1, "leaving")
-        place.shows(SECOND)
-
-        async def look() -> list[wire.Announcement]:
-            return place.present
-
-        keeping = asyncio.create_task(place.opening.watch(look, place.tell))
-        await asyncio.sleep(POLL_EVERY_S + 1)
-        ((peer, documents),) = place.told
-        assert peer == SECOND.peer_id
-        assert read_restarts(documents, place.run).peers == (SECOND.peer_id,)
-        place.shows(SECOND, YOUNG_ROUNDS + 1)
-        await asyncio.wait_for(keeping, 2 * POLL_EVERY_S)
-        assert not place.has_key
-        assert len(place.told) == 1
-
-    run_virtual(scenario())
+    # Bo never appears in the DHT.
+    node.announcements = []
+    await asyncio.sleep(2 * ARRIVING_S)
+    assert await node.receive(ADA) == Appointment(term=3, peer=ADA.peer_id)
 
 
-def test_node_that_was_away_for_long_deletes_its_opening_key(place: Place) -> None:
-    key = place.folder / OPENING_KEY_NAME
-    os.utime(key, (0, 0))
-    assert place.open() is not None and place.has_key, "nobody has begun the run yet"
-    run_virtual(place.begins(FIRST))
-    os.utime(key)
-    assert place.open() is not None and place.has_key, "it was started again at once"
-    os.utime(key, (0, 0))
-    assert place.open() is not None
-    assert not place.has_key
+@in_virtual_time
+async def test_run_is_not_restarted_while_a_peer_is_present_or_once_it_is_old(node: BootstrapNode) -> None:
+    await node.receive(ADA)
+
+    node.announce(ADA, round_number=3, phase="leaving")
+    node.announce(BO, round_number=3)
+    assert await node.receive(CY) == ADA_BEGINS
+
+    node.announce(BO, round_number=YOUNG_ROUNDS + 1, phase="leaving")
+    assert await node.receive(CY) == ADA_BEGINS
 
 
-def test_opening_key_is_not_recreated_after_the_opening_has_ended(place: Place) -> None:
-    async def scenario() -> None:
-        await place.begins(FIRST)
-        place.opening.end()
-        opened = place.open()
-        assert opened is not None
-        place.opening = opened
-        await asyncio.wait_for(opened.watch(_nobody, place.tell), POLL_EVERY_S)
-        await asyncio.sleep(2 * ARRIVING_S)
-        assert not place.has_key
-        assert await place.begins(SECOND) == (1, FIRST.peer_id)
+@in_virtual_time
+async def test_peer_waiting_for_one_that_has_left_is_told_to_begin(node: BootstrapNode) -> None:
+    await node.receive(ADA)
+    node.announce(ADA, phase="leaving")
+    node.announce(BO)
 
-    run_virtual(scenario())
+    watching = asyncio.create_task(node.watch())
+    await asyncio.sleep(POLL_EVERY_S + 1)
+
+    assert len(node.sent_restarts) == 1
+    recipient, documents = node.sent_restarts[0]
+    assert recipient == BO.peer_id
+    assert read_restarts(documents, node.run).peers == (BO.peer_id,)
+
+    # The opening ends when the run is no longer young.
+    node.announce(BO, round_number=YOUNG_ROUNDS + 1)
+    await asyncio.wait_for(watching, timeout=2 * POLL_EVERY_S)
+    assert not node.key_file.exists()
+    assert len(node.sent_restarts) == 1
 
 
-async def _nobody() -> list[wire.Announcement]:
-    return []
+@in_virtual_time
+async def test_node_that_was_away_for_long_deletes_its_opening_key(node: BootstrapNode) -> None:
+    """The key file's modification time shows when the node last ran."""
+    long_ago = (0, 0)
+
+    os.utime(node.key_file, long_ago)
+    node.start()
+    assert node.key_file.exists(), "nobody has begun the run yet"
+
+    await node.receive(ADA)
+    os.utime(node.key_file)
+    node.start()
+    assert node.key_file.exists(), "the node was started again at once"
+
+    os.utime(node.key_file, long_ago)
+    node.start()
+    assert not node.key_file.exists()
+
+
+@in_virtual_time
+async def test_opening_key_is_not_recreated_after_the_opening_has_ended(node: BootstrapNode) -> None:
+    await node.receive(ADA)
+    node.opening.end()
+
+    node.start()
+    await asyncio.wait_for(node.watch(), timeout=POLL_EVERY_S)
+    await asyncio.sleep(2 * ARRIVING_S)
+
+    assert not node.key_file.exists()
+    assert await node.receive(BO) == ADA_BEGINS
 
 
 def test_other_runs_begin_with_the_peers_that_their_founders_named(tmp_path: Path) -> None:
-    assert Opening.of(Run(samples.charter()), NODE.peer_id, MemoryStore(), tmp_path / "charter.toml", print) is None
+    opening = Opening.of(Run(samples.charter()), NODE.peer_id, MemoryStore(), tmp_path / "charter.toml", print)
+
+    assert opening is None
 
 
-def test_the_records_of_an_old_run_are_kept_only_when_it_cannot_begin_anew(place: Place) -> None:
-    old = place.opening
-    both = sorted([FIRST.peer_id, SECOND.peer_id])
-    new = Opening(Run(without_older_peers(place.run.charter)), place.store, old.key_file, old.sink)
-    place.shows(FIRST, YOUNG_ROUNDS)
-    place.shows(SECOND, YOUNG_ROUNDS + 1)
-    assert old.peers_with_final_records(place.present) == [SECOND.peer_id]
-    assert new.peers_with_final_records(place.present) == both
-    old.end()
-    assert old.peers_with_final_records(place.present) == both
+def test_the_records_of_an_old_run_are_kept_only_when_it_cannot_begin_anew(node: BootstrapNode) -> None:
+    """Under a charter that older releases can read, a restart would replace the records of young rounds."""
+    old_format = node.opening
+    new_format = Opening(Run(without_older_peers(node.run.charter)), node.store, old_format.key_file, old_format.sink)
+    node.announce(ADA, round_number=YOUNG_ROUNDS)
+    node.announce(BO, round_number=YOUNG_ROUNDS + 1)
+    both_peers = sorted([ADA.peer_id, BO.peer_id])
+
+    assert old_format.peers_with_final_records(node.announcements) == [BO.peer_id]
+    assert new_format.peers_with_final_records(node.announcements) == both_peers
+
+    old_format.end()
+    assert old_format.peers_with_final_records(node.announcements) == both_peers
 
 
-def test_a_key_that_cannot_be_removed_is_named_once(place: Place) -> None:
-    place.opening.key_file.unlink()
-    place.opening.key_file.mkdir()  # not even root can unlink a folder
-    place.opening.end()
-    place.opening.end()
-    (note,) = place.notes
+def test_a_key_that_cannot_be_removed_is_named_once(node: BootstrapNode) -> None:
+    # Not even root can unlink a folder.
+    node.key_file.unlink()
+    node.key_file.mkdir()
+
+    node.opening.end()
+    node.opening.end()
+
+    (note,) = node.events
     assert isinstance(note, events.Note)
     assert note.is_warning
-    assert str(place.opening.key_file) in note.text
+    assert str(node.key_file) in note.text

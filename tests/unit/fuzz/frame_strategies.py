@@ -1,4 +1,4 @@
-"""Made-up frames: a hypothesis strategy for every type that crosses the wire, derived from its fields."""
+"""Hypothesis strategies for frames, the messages that peers exchange. They are derived from the types' fields."""
 
 from types import UnionType
 from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hints
@@ -9,13 +9,20 @@ from hypothesis import strategies as st
 from swarm.chain.records import Record, Value
 from swarm.net import wire
 
-PLAIN = (wire.Sealed, wire.Ballot, wire.Accepted)
-REQUESTS = wire.Request.__args__
-_ON_THE_WIRE = [kind for kind in vars(wire).values() if isinstance(kind, type) and issubclass(kind, wire.Frame)]
-FRAMES = (*(kind for kind in _ON_THE_WIRE if kind is not wire.Frame), Value, Record)
-EXPECTED = (
-    *FRAMES,
-    *PLAIN,
+
+def _list_frame_types() -> tuple[type[wire.Frame], ...]:
+    classes = [value for value in vars(wire).values() if isinstance(value, type)]
+    wire_frames = [cls for cls in classes if issubclass(cls, wire.Frame) and cls is not wire.Frame]
+    return (*wire_frames, Value, Record)
+
+
+FRAME_TYPES = _list_frame_types()
+UNTAGGED_TYPES = (wire.Sealed, wire.Ballot, wire.Accepted)
+"""Structs that travel inside frames, and do not carry the name of their type as frames do."""
+REQUEST_TYPES = get_args(wire.Request)
+DECODED_TYPES = (
+    *FRAME_TYPES,
+    *UNTAGGED_TYPES,
     wire.Request,
     wire.LeaderFrame,
     wire.ChunkResult | wire.Missing,
@@ -25,61 +32,67 @@ EXPECTED = (
 )
 """All types that some part of the program asks `wire.decode` for."""
 
-INTEGERS = st.integers(-(2**63), 2**64 - 1) | st.integers(0, 5)
+_SCALAR_STRATEGIES = {
+    int: st.integers(-(2**63), 2**64 - 1) | st.integers(0, 5),
+    str: st.text(max_size=12),
+    bytes: st.binary(max_size=24),
+    memoryview: st.binary(max_size=24).map(memoryview),
+    bool: st.booleans(),
+    float: st.floats(allow_nan=False),
+    type(None): st.none(),
+}
 
 
-def of(kind: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct]:
-    """Any value of a frame type, numbers at their extremes included."""
-    return st.builds(kind, **{name: _field(hint) for name, hint in get_type_hints(kind, include_extras=True).items()})
+def instances_of(struct_type: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct]:
+    """Return a strategy for any value of this type, including numbers at the extremes of msgpack."""
+    annotations = get_type_hints(struct_type, include_extras=True)
+    field_strategies = {name: _values_of(annotation) for name, annotation in annotations.items()}
+    return st.builds(struct_type, **field_strategies)
 
 
-def _field(hint: object) -> st.SearchStrategy:
-    plain = {
-        int: INTEGERS,
-        str: st.text(max_size=12),
-        bytes: st.binary(max_size=24),
-        memoryview: st.binary(max_size=24).map(memoryview),
-        bool: st.booleans(),
-        float: st.floats(allow_nan=False),
-        type(None): st.none(),
-    }
-    hint = getattr(hint, "__supertype__", hint)
-    if hint in plain:
-        return plain[hint]
-    if get_origin(hint) in (Union, UnionType):
-        return st.one_of(*(_field(part) for part in get_args(hint)))
-    if get_origin(hint) is Annotated:
-        kind, bounds = get_args(hint)
-        return {int: st.integers, float: st.floats}[kind](bounds.ge, bounds.le)
-    if get_origin(hint) is Literal:
-        return st.sampled_from(get_args(hint))
-    if get_origin(hint) is tuple and Ellipsis not in get_args(hint):
-        return st.tuples(*map(_field, get_args(hint)))
-    if get_origin(hint) is tuple:
-        return st.lists(_field(get_args(hint)[0]), max_size=3).map(tuple)
-    return of(hint)
+def _values_of(annotation: object) -> st.SearchStrategy:
+    # A NewType, such as PeerId, has the values of the type that it wraps.
+    annotation = getattr(annotation, "__supertype__", annotation)
+    if annotation in _SCALAR_STRATEGIES:
+        return _SCALAR_STRATEGIES[annotation]
+
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
+    if origin in (Union, UnionType):
+        return st.one_of([_values_of(option) for option in arguments])
+    if origin is Annotated:
+        number_type, bounds = arguments
+        numbers = {int: st.integers, float: st.floats}[number_type]
+        return numbers(min_value=bounds.ge, max_value=bounds.le)
+    if origin is Literal:
+        return st.sampled_from(arguments)
+    if origin is tuple and Ellipsis in arguments:
+        return st.lists(_values_of(arguments[0]), max_size=3).map(tuple)
+    if origin is tuple:
+        return st.tuples(*(_values_of(item) for item in arguments))
+    return instances_of(annotation)
 
 
-any_frame = st.sampled_from(FRAMES + PLAIN).flatmap(of)
+any_frame = st.sampled_from(FRAME_TYPES + UNTAGGED_TYPES).flatmap(instances_of)
 encoded_frames = any_frame.map(msgspec.msgpack.encode)
 
 
 @st.composite
-def damaged(draw: st.DrawFn) -> bytes:
-    """A valid frame with a few bytes changed, cut out, put in or taken from another frame."""
+def damaged_frames(draw: st.DrawFn) -> bytes:
+    """Draw an encoded frame with a few bytes changed, cut out, inserted, repeated or taken from another frame."""
     data = bytearray(draw(encoded_frames))
     for _ in range(draw(st.integers(1, 4))):
-        at = draw(st.integers(0, len(data)))
-        to = draw(st.integers(at, len(data)))
+        start = draw(st.integers(0, len(data)))
+        end = draw(st.integers(start, len(data)))
         match draw(st.sampled_from(("flip", "cut", "insert", "splice", "repeat"))):
-            case "flip" if at < len(data):
-                data[at] ^= draw(st.integers(1, 255))
+            case "flip" if start < len(data):
+                data[start] ^= draw(st.integers(1, 255))
             case "cut":
-                del data[at:to]
+                del data[start:end]
             case "insert":
-                data[at:at] = draw(st.binary(min_size=1, max_size=6))
+                data[start:start] = draw(st.binary(min_size=1, max_size=6))
             case "splice":
-                data[at:to] = draw(encoded_frames)[at:to]
+                data[start:end] = draw(encoded_frames)[start:end]
             case "repeat":
-                data[at:at] = data[at:to]
+                data[start:start] = data[start:end]
     return bytes(data)

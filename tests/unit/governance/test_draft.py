@@ -1,4 +1,9 @@
-"""Invited members and a bootstrap node sign a draft, in virtual time."""
+"""How invited members sign a run's first charter through a bootstrap node.
+
+A *draft* is a charter that not all members have signed yet. Each member is an *applicant*, which polls the node with
+its personal invitation. Once all have sent their keys, each is shown the rules to sign. The members are m0, m1 and so
+on.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -23,167 +28,225 @@ from swarm.governance.invitations import VALID_S, admission_amendment, reply_to
 from swarm.net import invite, wire
 from tests.long import LAB
 from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
-from tests.unit.governance.draft_node import ANYWHERE, STRANGER, Node
+from tests.unit.governance.draft_node import ANY_INVITE, STRANGER, DraftNode
+
+INVITATION = invite.Invitation(ANY_INVITE, name="Université de Lyon", country="FR", secret=bytes(range(16)))
 
 
-@pytest.mark.parametrize("count", [12, pytest.param(200, marks=LAB)])
-def test_all_members_read_one_short_summary_and_sign(count: int, tmp_path: Path) -> None:
-    node = Node(tmp_path, count)
-    node.sign(*node.members)
-    signed = files.read(node.path)
-    assert all(member.is_member and member.founding == signed for member in node.members)
-    assert valid_signers(signed) == {member.member.peer_id for member in node.members}
-    assert not is_draft(node.path)
-    summary = format_terms(Rules.genesis(signed.charter), "DE")
-    assert len(summary) <= 12
-    assert max(map(len, summary)) <= 120
-    assert f"{2 * count // 3 + 1} of {count} members can change" in "".join(summary)
+@pytest.fixture
+def node(tmp_path: Path) -> DraftNode:
+    return DraftNode(tmp_path, member_count=3)
 
 
-def test_status_names_missing_members_and_survives_restarts(tmp_path: Path) -> None:
-    node = Node(tmp_path)
-    first, second, third = node.members
-    assert node.visit(first, second) == [None, None]
-    assert node.shown == "not here yet: m2"
+@pytest.mark.parametrize("member_count", [12, pytest.param(200, marks=LAB)])
+def test_all_members_read_one_short_summary_and_sign(member_count: int, tmp_path: Path) -> None:
+    node = DraftNode(tmp_path, member_count)
+
+    node.sign(*node.applicants)
+
+    signed = files.read(node.charter_path)
+    assert not is_draft(node.charter_path)
+    assert valid_signers(signed) == {applicant.member.peer_id for applicant in node.applicants}
+    for applicant in node.applicants:
+        assert applicant.is_member
+        assert applicant.founding == signed
+
+    summary_lines = format_terms(Rules.genesis(signed.charter), "DE")
+    more_than_two_thirds = 2 * member_count // 3 + 1
+    assert len(summary_lines) <= 12
+    assert all(len(line) <= 120 for line in summary_lines)
+    assert f"{more_than_two_thirds} of {member_count} members can change" in "".join(summary_lines)
+
+
+def test_status_names_missing_members_and_survives_restarts(node: DraftNode) -> None:
+    m0, m1, m2 = node.applicants
+
+    assert node.poll(m0, m1) == [None, None]
+    assert node.status_line == "not here yet: m2"
+
     node.restart()
-    run_virtual(third.decline(node.ask))
-    node.sign(first)
+    run_virtual(m2.decline(node.ask))
+    node.sign(m0)
+
+    # Both the node and m0 restart, and m0 is not asked to sign again.
     node.restart()
-    again = Applicant(first.invitation, first.member, first.peer)
-    assert node.visit(again) == [None]
-    assert node.shown == "declined: m2; not signed yet: m1"
-    node.sign(second, third)
-    node.visit(again)
-    assert again.is_member
+    restarted_m0 = Applicant(m0.invitation, m0.member, m0.peer)
+    assert node.poll(restarted_m0) == [None]
+    assert node.status_line == "declined: m2; not signed yet: m1"
+
+    # A member that has declined can still change its mind.
+    node.sign(m1, m2)
+    node.poll(restarted_m0)
+    assert restarted_m0.is_member
 
 
-def test_an_invitation_works_for_one_key_and_can_be_replaced(tmp_path: Path) -> None:
-    node = Node(tmp_path)
-    thief = node.applicant(2)
-    node.visit(thief)
-    node.sign(*node.members[:2])
+def test_an_invitation_works_for_one_key_and_can_be_replaced(node: DraftNode) -> None:
+    m0, m1, m2 = node.applicants
+
+    # A thief uses m2's invitation first.
+    thief = node.make_applicant(2)
+    node.poll(thief)
+    node.sign(m0, m1)
     with pytest.raises(CharterError, match=r"used with another key.*--reinvite m2"):
-        node.visit(node.members[2])
-    node.restart(renew=["M2"])
+        node.poll(m2)
+
+    node.restart(renew=["M2"])  # The case of a name does not matter.
     with pytest.raises(CharterError, match="was replaced"):
-        node.visit(thief)
-    node.sign(node.applicant(2), *node.members[:2])  # the first two are asked again, since the charter is another
+        node.poll(thief)
+
+    # m0 and m1 must sign again, because the charter now has another key in it.
+    reinvited_m2 = node.make_applicant(2)
+    node.sign(reinvited_m2, m0, m1)
     assert node.draft.is_signed
     with pytest.raises(CharterError, match=r"another key.*run invite"):
-        node.visit(thief)
+        node.poll(thief)
 
 
-def test_only_unused_invitations_expire(tmp_path: Path) -> None:
-    node = Node(tmp_path)
-    node.visit(*node.members[:2])
+def test_only_unused_invitations_expire(node: DraftNode) -> None:
+    m0, m1, m2 = node.applicants
+    node.poll(m0, m1)
+
     node.now_s += VALID_S
+
     with pytest.raises(CharterError, match="has expired"):
-        node.visit(node.members[2])
+        node.poll(m2)
+
+    # A restart issues a new invitation for m2, and the other two keep theirs.
     node.restart()
-    node.sign(node.applicant(2), *node.members[:2])
+    node.sign(node.make_applicant(2), m0, m1)
     assert node.draft.is_signed
 
 
 def test_member_can_be_dropped_from_a_draft_if_three_remain(tmp_path: Path) -> None:
-    node = Node(tmp_path, 4)
+    node = DraftNode(tmp_path, member_count=4)
+
     with pytest.raises(CharterError, match="secure sum of 2 members"):
         node.restart(drop=["m0", "m3"])
     with pytest.raises(UsageError, match="m0, m1"):
         node.restart(drop=["m9"])
-    for _ in range(2):
-        node.restart(drop=["m3"])
-    node.sign(*node.members[:3])
-    assert len(valid_signers(files.read(node.path))) == 3
+
+    # Starting twice with the same option does no harm.
+    node.restart(drop=["m3"])
+    node.restart(drop=["m3"])
+    node.sign(*node.applicants[:3])
+    assert len(valid_signers(files.read(node.charter_path))) == 3
 
 
-def test_two_charters_have_two_fingerprints_and_make_no_run(tmp_path: Path) -> None:
-    node = Node(tmp_path)
-    *honest, victim = node.members
-    (real,) = set(node.visit(*node.members))
-    node.sign(*honest)
+def test_two_charters_have_two_fingerprints_and_make_no_run(node: DraftNode) -> None:
+    m0, m1, victim = node.applicants
+    (real_rules,) = set(node.poll(m0, m1, victim))
+    node.sign(m0, m1)
+
     node.forge = lambda charter: replace(charter, training=replace(charter.training, inner_steps=1))
-    (other,) = node.visit(victim)
-    assert real
-    assert other
-    assert format_terms(real, "DE")[-1] != format_terms(other, "DE")[-1]
+    (forged_rules,) = node.poll(victim)
     node.sign(victim)
+
+    # The summary's last line has the fingerprint, which members can compare with each other.
+    assert real_rules is not None
+    assert forged_rules is not None
+    assert format_terms(real_rules, "DE")[-1] != format_terms(forged_rules, "DE")[-1]
     assert not node.draft.is_signed
     assert not victim.is_member
 
 
+def replace_the_first_members_key(charter: Charter) -> Charter:
+    impostor = replace(charter.members[0], key=STRANGER.peer_id)
+    return replace(charter, members=(impostor, *charter.members[1:]))
+
+
+def let_one_founder_decide(charter: Charter) -> Charter:
+    return replace(charter, founders=replace(charter.founders, threshold=1))
+
+
+def add_a_founder(charter: Charter) -> Charter:
+    return replace(charter, founders=replace(charter.founders, keys=(*charter.founders.keys, STRANGER.peer_id)))
+
+
+def add_a_witness(charter: Charter) -> Charter:
+    return replace(charter, genesis=replace(charter.genesis, witnesses=(STRANGER.peer_id,)))
+
+
+def remove_the_members_region(charter: Charter) -> Charter:
+    return replace(charter, regions=charter.regions[1:])
+
+
 @pytest.mark.parametrize(
     "forge",
-    [
-        lambda c: replace(c, members=(replace(c.members[0], key=STRANGER.peer_id), *c.members[1:])),
-        lambda c: replace(c, founders=replace(c.founders, threshold=1)),
-        lambda c: replace(c, founders=replace(c.founders, keys=(*c.founders.keys, STRANGER.peer_id))),
-        lambda c: replace(c, genesis=replace(c.genesis, witnesses=(STRANGER.peer_id,))),
-        lambda c: replace(c, regions=c.regions[1:]),
-    ],
+    [replace_the_first_members_key, let_one_founder_decide, add_a_founder, add_a_witness, remove_the_members_region],
 )
-def test_a_charter_with_hidden_powers_is_not_offered(forge: Callable[[Charter], Charter], tmp_path: Path) -> None:
-    node = Node(tmp_path)
-    node.visit(*node.members)
+def test_a_charter_with_hidden_powers_is_not_offered(forge: Callable[[Charter], Charter], node: DraftNode) -> None:
+    node.poll(*node.applicants)
+
     node.forge = forge
+
     with pytest.raises(CharterError, match="It was not signed"):
-        node.visit(node.members[0])
+        node.poll(node.applicants[0])
 
 
 def test_a_threshold_of_signatures_does_not_begin_the_run(tmp_path: Path) -> None:
-    node = Node(tmp_path, 4)
-    node.visit(*node.members)
+    """Three of four members could amend the charter, but the first one needs everybody's signature."""
+    node = DraftNode(tmp_path, member_count=4)
+    m0, m1, m2, m3 = node.applicants
+    node.poll(m0, m1, m2, m3)
+
     signed = SignedCharter(charter=node.draft.charter)
-    for member in node.members[1:]:
-        signed = sign_charter(signed, member.member)
-    files.write(node.path, signed)
-    for member in node.members[:2]:
+    for signer in (m1, m2, m3):
+        signed = sign_charter(signed, signer.member)
+    files.write(node.charter_path, signed)
+
+    for applicant in (m0, m1):
         with pytest.raises(CharterError, match="not all members signed"):
-            node.visit(member)
+            node.poll(applicant)
 
 
 def test_being_named_in_an_amendment_is_not_consent() -> None:
-    signed = sign_charter(SignedCharter(charter=make_charter(1, members=1)), MEMBER_KEYS[0])
-    rules = Rules.genesis(signed.charter)
-    added = proposal.encode(
-        proposal.add_signature(admission_amendment(rules, "rome", "IT", STRANGER.peer_id), rules, MEMBER_KEYS[0])
-    )
+    founder = MEMBER_KEYS[0]
+    signed_charter = sign_charter(SignedCharter(charter=make_charter(1, members=1)), founder)
+    rules = Rules.genesis(signed_charter.charter)
+    admission = proposal.add_signature(admission_amendment(rules, "rome", "IT", STRANGER.peer_id), rules, founder)
+    invitation = invite.Invitation(invite.Invite(rules.run_id, addresses=()), "rome", "IT", secret=bytes(16))
+    rome = Applicant(invitation, member=STRANGER, peer=peer_identity(5).peer_id)
 
-    async def ask(request: wire.Frame, _: UnionType) -> wire.Frame:
-        is_charter = isinstance(request, wire.GetCharter)
-        return wire.CharterIs(files.encode_toml(signed).encode()) if is_charter else wire.DocumentsAre((added,))
+    async def ask_the_run(request: wire.Frame, expected: UnionType) -> wire.Frame:
+        if isinstance(request, wire.GetCharter):
+            return wire.CharterIs(files.encode_toml(signed_charter).encode())
+        return wire.DocumentsAre((proposal.encode(admission),))
 
-    invitation = invite.Invitation(invite.Invite(rules.run_id, ()), "rome", "IT", bytes(16))
-    member = Applicant(invitation, STRANGER, peer_identity(5).peer_id)
-    shown = run_virtual(member.wait(ask, print))
-    assert not member.is_member
-    member.agree(shown)
-    assert run_virtual(member.wait(ask, print)) == shown
-    assert member.is_member
+    offered_rules = run_virtual(rome.wait(ask_the_run, show=print))
+    assert not rome.is_member
+
+    rome.agree(offered_rules)
+    assert run_virtual(rome.wait(ask_the_run, show=print)) == offered_rules
+    assert rome.is_member
 
 
-def test_a_reply_cannot_be_moved_to_another_key(tmp_path: Path) -> None:
-    node = Node(tmp_path)
-    member = node.members[0]
-    reply = wire.unseal(reply_to(member.invitation.secret, member.member, member.peer), wire.Reply)
+def test_a_reply_cannot_be_moved_to_another_key(node: DraftNode) -> None:
+    m0 = node.applicants[0]
+    reply = wire.unseal(reply_to(m0.invitation.secret, m0.member, m0.peer), wire.Reply)
+
     with pytest.raises(ProtocolError, match="does not belong"):
-        node.draft.answer(wire.AnswerInvitation(wire.seal(STRANGER, reply), "", ""))
+        node.draft.answer(wire.AnswerInvitation(wire.seal(STRANGER, reply), known="", signature=""))
 
 
-INVITATION = invite.Invitation(ANYWHERE, "Université de Lyon", "FR", bytes(range(16)))
-
-
-def test_invitation_survives_email_quoting_and_is_not_taken_for_an_invite() -> None:
+def test_invitation_survives_email_quoting() -> None:
     text = invite.encode(INVITATION)
-    assert invite.decode_any(f"> {INVITATION.name}: tapestry join {text[:70]}\n> {text[70:]}.") == INVITATION
+    quoted_mail = f"> {INVITATION.name}: tapestry join {text[:70]}\n> {text[70:]}."
+
+    assert invite.decode_any(quoted_mail) == INVITATION
+
+
+def test_personal_invitation_is_not_taken_for_a_public_invite() -> None:
     with pytest.raises(UsageError, match="the invitation of Université de Lyon"):
-        invite.decode(text)
+        invite.decode(invite.encode(INVITATION))
 
 
-@given(st.integers(1, 120), st.integers(0, 120), st.binary(max_size=8))
-def test_a_damaged_invitation_is_read_exactly_or_refused(at: int, cut: int, put: bytes) -> None:
+@given(position=st.integers(1, 120), removed_count=st.integers(0, 120), inserted=st.binary(max_size=8))
+def test_a_damaged_invitation_is_read_exactly_or_refused(position: int, removed_count: int, inserted: bytes) -> None:
+    """The damaged text gets a valid checksum, so that it reaches the parser."""
     data = base58.b58decode_check(invite.encode(INVITATION))
-    text = base58.b58encode_check(data[:at] + put + data[at + cut :]).decode()
+    damaged_text = base58.b58encode_check(data[:position] + inserted + data[position + removed_count :]).decode()
+
     try:
-        assert invite.encode(invite.decode_any(text)) == text
+        assert invite.encode(invite.decode_any(damaged_text)) == damaged_text
     except UsageError as error:
         assert "invite" in str(error)

@@ -1,4 +1,7 @@
-"""`AuthorCache`, which caches the results of verifying documents, with a limit for each author."""
+"""`AuthorCache` caches the results of verifying signed documents, with a separate limit for each author.
+
+It wraps a function that verifies a document, and is called with the author and the document.
+"""
 
 import pytest
 
@@ -6,46 +9,55 @@ from swarm.identity.peer_id import AuthorCache
 
 
 def test_document_is_verified_once_and_an_authors_oldest_is_evicted() -> None:
-    judged: list[int] = []
+    verified: list[str] = []
 
-    def double(value: int) -> int:
-        judged.append(value)
-        return 2 * value
+    def verify(document: str) -> str:
+        verified.append(document)
+        return document.upper()
 
-    remembered = AuthorCache(double, max_authors=2, results_per_author=2)
-    assert [remembered("a", value) for value in (1, 1, 2, 1, 3, 2)] == [2, 2, 4, 2, 6, 4]
-    assert judged == [1, 2, 3, 2], "2 was a's oldest when 3 came"
+    cache = AuthorCache(verify, max_authors=2, results_per_author=2)
+
+    results = [cache("ada", document) for document in ("x", "x", "y", "x", "z", "y")]
+
+    assert results == ["X", "X", "Y", "X", "Z", "Y"]
+    assert verified == ["x", "y", "z", "y"], "y was the least recently used when z came"
 
 
 def test_least_recently_used_author_is_evicted() -> None:
-    judged: list[str] = []
-    remembered = AuthorCache(judged.append, max_authors=2, results_per_author=1)
-    for author in ("a", "b", "a", "c", "a", "b"):
-        remembered(author, author)
-    assert judged == ["a", "b", "c", "b"]
+    verified: list[str] = []
+    cache = AuthorCache(verified.append, max_authors=2, results_per_author=1)
+
+    for author in ("ada", "bo", "ada", "cy", "ada", "bo"):
+        cache(author, f"by {author}")
+
+    assert verified == ["by ada", "by bo", "by cy", "by bo"]
 
 
 def test_refusals_are_not_cached() -> None:
-    judged: list[int] = []
+    attempts: list[str] = []
 
-    def refuse(value: int) -> None:
-        judged.append(value)
-        raise ValueError(value)
+    def refuse(document: str) -> None:
+        attempts.append(document)
+        raise ValueError(document)
 
-    remembered = AuthorCache(refuse, max_authors=2, results_per_author=2)
+    cache = AuthorCache(refuse, max_authors=2, results_per_author=2)
+
     for _ in range(2):
         with pytest.raises(ValueError):
-            remembered("a", 7)
-    assert judged == [7, 7]
+            cache("ada", "forged")
+
+    assert attempts == ["forged", "forged"]
 
 
 def test_idle_authors_are_forgotten_while_active_ones_stay() -> None:
-    judged: list[str] = []
-    remembered = AuthorCache(judged.append, max_authors=4096, results_per_author=2)
+    active_authors = ["ada", "bo", "cy"]
+    verified: list[str] = []
+    cache = AuthorCache(verified.append, max_authors=4096, results_per_author=2)
+
     for number in range(200):
-        remembered(f"gone {number}", "once")
-        for _ in range(20):
-            for author in ("a", "b", "c"):
-                remembered(author, author)
-    assert len(remembered) < 50, "as many as there are, and those that left lately"
-    assert [author for author in judged if author != "once"] == ["a", "b", "c"]
+        cache(f"visitor {number}", "by a visitor")
+        for author in active_authors * 20:
+            cache(author, f"by {author}")
+
+    assert len(cache) < 50, "of the 200 visitors, only the latest remain"
+    assert [document for document in verified if document != "by a visitor"] == ["by ada", "by bo", "by cy"]

@@ -1,76 +1,81 @@
-"""A server that accepts lanes on the loopback interface."""
+"""An echo server for lanes on the loopback interface.
+
+A *lane* is a direct, encrypted TCP connection for bulk data. To dial one, a peer needs a *ticket* from the listener,
+which holds an id, a secret and the listener's addresses.
+"""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import tcp_address
+from swarm.net.tcp.lane import Lane
 from swarm.net.tcp.lanes import Lanes, Ticket
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamLostError
 
-HOST = "127.0.0.1"
-HERE = PeerId("dialler")
-THERE = PeerId("listener")
-LIMIT_S = 20.0
+LOOPBACK = "127.0.0.1"
+CLIENT_ID = PeerId("dialler")
+SERVER_ID = PeerId("listener")
+_MAX_FRAME_BYTES = 10_000
+_TEST_LIMIT_S = 20.0
 
 
-class Door:
-    """A listener that echoes frames until its stream ends.
-
-    It remembers the peers it served and the reasons of refusals.
-    """
+class EchoServer:
+    """A listener that sends back every frame, together with the `client` that dials it."""
 
     def __init__(self) -> None:
         self.lanes = Lanes()
-        self.port = Port([tcp_address(HOST, 0)])
-        self.served: list[PeerId] = []
-        self.refused: list[str] = []
-        self.max_bytes = 10_000
+        self.client = Lanes()
+        self.port = Port([tcp_address(LOOPBACK, 0)])
+        self.max_frame_bytes = _MAX_FRAME_BYTES
+        self.served_peers: list[PeerId] = []
+        self.refusals: list[str] = []
 
-    async def open(self) -> None:
-        self.lanes.serve(self._echo)
-        await self.port.serve(self.lanes.accept)
+    def issue_ticket(self) -> Ticket:
+        return self.lanes.ticket_for(CLIENT_ID, self.port.addresses())
 
-    def ticket(self) -> Ticket:
-        return self.lanes.ticket_for(HERE, self.port.addresses())
+    async def dial(self, ticket: Ticket | None = None) -> Lane:
+        """Open a lane from the client to the server, by default with a new ticket."""
+        if ticket is None:
+            ticket = self.issue_ticket()
+        return await self.client.dial(SERVER_ID, ticket)
 
-    async def _echo(self, stream: Stream) -> None:
-        self.served.append(stream.remote)
+    async def connect_raw(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Open a plain TCP connection to the server's port."""
+        return await asyncio.open_connection(LOOPBACK, self.port.number)
+
+    async def echo(self, stream: Stream) -> None:
+        self.served_peers.append(stream.remote)
         try:
             while True:
-                await stream.send(bytes(await stream.receive(self.max_bytes)))
+                frame = await stream.receive(self.max_frame_bytes)
+                await stream.send(bytes(frame))
         except StreamLostError:
             return
         except ProtocolError as error:
-            self.refused.append(str(error))
+            self.refusals.append(str(error))
 
 
-def run(scenario: Callable[[Door, Lanes], Awaitable[None]]) -> None:
-    """Run a scenario between a listener (`Door`) and a dialler, on a real event loop."""
-
-    async def main() -> None:
-        door = Door()
-        outside = Lanes()
-        await door.open()
-        try:
-            async with asyncio.timeout(LIMIT_S):
-                await scenario(door, outside)
-        finally:
-            await outside.close()
-            await door.lanes.close()
-            await door.port.close()
-            for _ in range(10):  # transports that were closed take a few turns of the loop to be gone
-                await asyncio.sleep(0)
-
-    asyncio.run(main())
+@asynccontextmanager
+async def start_echo_server() -> AsyncIterator[EchoServer]:
+    server = EchoServer()
+    server.lanes.serve(server.echo)
+    await server.port.serve(server.lanes.accept)
+    try:
+        async with asyncio.timeout(_TEST_LIMIT_S):
+            yield server
+    finally:
+        await server.client.close()
+        await server.lanes.close()
+        await server.port.close()
+        # A closed transport needs a few turns of the event loop to release its socket.
+        for _ in range(10):
+            await asyncio.sleep(0)
 
 
-def port_of(ticket: Ticket) -> int:
-    return ticket.addresses[0][1]
-
-
-async def said(stream: Stream, frame: bytes) -> bytes:
+async def send_and_receive(stream: Stream, frame: bytes) -> bytes:
     await stream.send(frame)
-    return bytes(await stream.receive(10_000))
+    return bytes(await stream.receive(_MAX_FRAME_BYTES))

@@ -1,13 +1,16 @@
-"""A server with its admission checks, and the peers that connect to it."""
+"""A peer's server on the in-memory network, for tests of whom it admits.
 
-from collections.abc import Callable, Coroutine
-from typing import Any
+A client opens each stream with a *hello*, which carries its passport, and then sends one request.
+"""
 
-from benchmarks.memory_network import Link, MemoryNetwork, run_virtual
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from benchmarks.memory_network import Link, MemoryNetwork
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
-from swarm.charter.passport import Passport, issue
+from swarm.charter.passport import Passport
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
@@ -21,80 +24,94 @@ from swarm.versioning import serialization
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(3))
-HOST, GUEST, ROGUE = (peer_identity(number) for number in (0, 1, 2))
+SERVER_PEER = peer_identity(0)
+HONEST_PEER = peer_identity(1)
+ROGUE_PEER = peer_identity(2)
 NOW_S = CREATED_S + 1000.0
-PLENTY = 10**9
-LINGER = wire.GetRecords(1)
-"""The dispatch below holds a stream that asks this; it refuses `Prepare` and answers anything else."""
+NO_SIZE_LIMIT = 10**9
+SERVED_CHARTER = b"the charter"
+HELLO_WITHOUT_PASSPORT = wire.Hello(run_id="", passport=b"")
+LINGERING_REQUEST = wire.GetRecords(first=1)
+"""A request after which the server keeps the stream open until the client closes it."""
 
 
-class Door:
-    """A server, and raw streams to it."""
+class MemoryServer:
+    """A real `Server` with a trivial request handler, which records what it serves and refuses."""
 
     def __init__(self, link: Link | None = None) -> None:
-        self.network = MemoryNetwork(3, link)
-        self.seen: list[events.AnyEvent] = []
-        self.served: list[wire.Request] = []
+        self.network = MemoryNetwork(seed=3, link=link)
+        self.events: list[events.AnyEvent] = []
+        self.served_requests: list[wire.Request] = []
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
-        transport = self.network.transport(HOST.peer_id)
         self.transport = AuditedTransport(
-            transport, Ledger(None, lambda: 0.0), gate.protocol_permit, serialization.CURRENT_RELEASE
+            self.network.transport(SERVER_PEER.peer_id),
+            Ledger(path=None, clock=lambda: 0.0),
+            gate.protocol_permit,
+            serialization.CURRENT_RELEASE,
         )
         self.server = Server(
             transport=self.transport,
             charter=RUN.charter,
             run_id=RUN.id,
-            charter_bytes=b"the charter",
+            charter_bytes=SERVED_CHARTER,
             dispatch=self._dispatch,
-            sink=self.seen.append,
+            sink=self.events.append,
             wall_clock=lambda: NOW_S,
         )
 
-    async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
-        self.served.append(request)
-        if isinstance(request, wire.Prepare):
-            raise ProtocolError("no such round")
-        if request == LINGER:
-            await stream.receive(wire.Missing, 100)
-        await stream.send(wire.Status(0, b"", 1, passport.peer_id))
+    async def start(self) -> None:
+        await self.transport.serve(self.server.handle)
 
-    async def open(self, identity: Identity) -> Stream:
-        return await self.network.transport(identity.peer_id).open(HOST.peer_id)
+    async def connect(self, client: Identity, *frames: wire.Frame) -> Stream:
+        """Open a raw stream from `client` to the server, and send `frames` on it."""
+        stream = await self.network.transport(client.peer_id).open(SERVER_PEER.peer_id)
+        for frame in frames:
+            await stream.send(wire.encode(frame))
+        return stream
 
-    def refusals(self) -> list[tuple[str, str]]:
-        return [(event.peer, event.reason) for event in self.seen if isinstance(event, events.FrameRefused)]
+    @property
+    def refusals(self) -> list[events.FrameRefused]:
+        return [event for event in self.events if isinstance(event, events.FrameRefused)]
 
-    async def assert_still_serves(self) -> None:
-        stream = await self.open(GUEST)
-        await stream.send(wire.encode(hello(GUEST)))
-        await stream.send(wire.encode(wire.GetStatus()))
-        assert wire.decode(await stream.receive(PLENTY), wire.Status).phase == GUEST.peer_id
+    async def assert_serves_an_honest_peer(self) -> None:
+        stream = await self.connect(HONEST_PEER, make_hello(HONEST_PEER), wire.GetStatus())
+        status = wire.decode(await stream.receive(NO_SIZE_LIMIT), wire.Status)
+        assert status.phase == HONEST_PEER.peer_id
         stream.close()
 
-
-def hello(identity: Identity, *, expires_s: float = NOW_S + 1000, bearer: Identity | None = None) -> wire.Hello:
-    peer = (bearer or identity).peer_id
-    return wire.Hello(RUN.id, passports.encode(issue(MEMBER_KEYS[0], RUN.charter, peer, "DE", expires_s, CREATED_S)))
-
-
-def at_the_door(script: Callable[[Door], Coroutine[Any, Any, None]]) -> None:
-    """Run a script against a server, then check that an honest client is still served."""
-
-    async def main() -> None:
-        door = Door()
-        await door.transport.serve(door.server.handle)
-        await script(door)
-        await door.assert_still_serves()
-        assert door.server.refused == len(door.refusals())
-
-    run_virtual(main())
+    async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
+        """Refuse `Prepare`, and answer other requests with a status whose phase is the admitted peer's id."""
+        self.served_requests.append(request)
+        if isinstance(request, wire.Prepare):
+            raise ProtocolError("no such round")
+        if request == LINGERING_REQUEST:
+            await stream.receive(wire.Missing, 100)
+        await stream.send(wire.Status(head=0, head_digest=b"", attempt=1, phase=passport.peer_id))
 
 
-async def ended(stream: Stream) -> list[bytes]:
-    """The frames that still come before the stream closes."""
+@asynccontextmanager
+async def start_memory_server() -> AsyncIterator[MemoryServer]:
+    """Start a server. After the block, check that it still serves an honest peer and has counted every refusal."""
+    server = MemoryServer()
+    await server.start()
+
+    yield server
+
+    await server.assert_serves_an_honest_peer()
+    assert server.server.refused == len(server.refusals)
+
+
+def make_hello(peer: Identity, *, expires_s: float = NOW_S + 1000) -> wire.Hello:
+    """Return a hello with a passport that a member has signed for `peer`."""
+    passport = passports.issue(MEMBER_KEYS[0], RUN.charter, peer.peer_id, "DE", expires_s, now_s=CREATED_S)
+    return wire.Hello(RUN.id, passports.encode(passport))
+
+
+async def read_until_closed(stream: Stream) -> list[bytes]:
+    """Return the frames that arrive before the stream closes."""
     frames: list[bytes] = []
     try:
         while True:
-            frames.append(await stream.receive(PLENTY))
+            frames.append(await stream.receive(NO_SIZE_LIMIT))
     except StreamLostError:
         return frames

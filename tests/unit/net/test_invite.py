@@ -1,4 +1,10 @@
-"""Invites survive being pasted, and a damaged one is refused with an explanation."""
+"""Invites survive being pasted, and a damaged one is refused with an explanation.
+
+An invite is base 58 text with a checksum. It holds a version byte, the run's id, and addresses to join the run by, each
+with its length in two bytes before it.
+"""
+
+import textwrap
 
 import base58
 import pytest
@@ -10,24 +16,31 @@ from swarm.net.invite import MAX_ADDRESSES, MAX_LETTERS, Invite, decode, encode
 from tests.long import example_count
 from tests.simulation import peer_identity
 
-RUN = "a5" * 32
+RUN_ID = "a5" * 32
 PEER = peer_identity(1).peer_id
-OTHER = peer_identity(2).peer_id
+OTHER_PEER = peer_identity(2).peer_id
 ADDRESSES = (
     f"/ip4/203.0.113.7/tcp/31337/p2p/{PEER}",
     f"/dns4/tapestry.example.org/tcp/443/p2p/{PEER}",
-    f"/dns6/tapestry.example.org/tcp/443/p2p/{OTHER}",
-    f"/ip6/2001:db8::7/tcp/31337/p2p/{OTHER}",
+    f"/dns6/tapestry.example.org/tcp/443/p2p/{OTHER_PEER}",
+    f"/ip6/2001:db8::7/tcp/31337/p2p/{OTHER_PEER}",
 )
-INVITE = Invite(RUN, ADDRESSES)
+INVITE = Invite(RUN_ID, ADDRESSES)
 TEXT = encode(INVITE)
+VERSION_AND_RUN_ID = b"\1" + bytes(32)
 
 
-def refusal(text: str) -> str:
-    with pytest.raises(UsageError) as caught:
+def to_text(data: bytes) -> str:
+    """Return base 58 text with a valid checksum."""
+    return base58.b58encode_check(data).decode()
+
+
+def get_refusal(text: str) -> str:
+    """Check that decoding `text` fails with a message of one line, and return that."""
+    with pytest.raises(UsageError) as raised:
         decode(text)
-    assert "\n" not in str(caught.value)
-    return str(caught.value)
+    assert "\n" not in str(raised.value)
+    return str(raised.value)
 
 
 def test_invite_is_alphanumeric_and_round_trips() -> None:
@@ -36,25 +49,30 @@ def test_invite_is_alphanumeric_and_round_trips() -> None:
 
 
 def test_binary_format_is_unchanged() -> None:
-    one = Invite(RUN, (f"/ip4/203.0.113.7/tcp/31337/p2p/{PEER}",))
-    raw = base58.b58decode_check(encode(one))
-    assert raw[:33] == b"\1" + bytes.fromhex(RUN)
-    assert raw[33:43] == bytes((0, 49, 4, 203, 0, 113, 7, 6, 0x7A, 0x69))
+    version = b"\1"
+    address_length = (49).to_bytes(2, "big")
+    ip4_host = bytes([4, 203, 0, 113, 7])  # 4 and 6 are the multiaddr codes of ip4 and tcp.
+    tcp_port = bytes([6]) + (31337).to_bytes(2, "big")
+
+    text = encode(Invite(RUN_ID, (f"/ip4/203.0.113.7/tcp/31337/p2p/{PEER}",)))
+
+    data = base58.b58decode_check(text)
+    assert data.startswith(version + bytes.fromhex(RUN_ID) + address_length + ip4_host + tcp_port)
 
 
 @pytest.mark.parametrize(
     "pasted",
     [
-        f"  {TEXT}\n",
-        f"<{TEXT}>",
-        f'"{TEXT}".',
-        f"\u201e{TEXT}\u201c",
-        f"`{TEXT}`",
-        f"**{TEXT}**",
-        "\r\n".join(TEXT[at : at + 76] for at in range(0, len(TEXT), 76)),
-        "\n> ".join(TEXT[at : at + 60] for at in range(0, len(TEXT), 60)),
-        "\u200b".join(TEXT[at : at + 30] for at in range(0, len(TEXT), 30)),
-        f"{TEXT[:40]}\u00a0{TEXT[40:]}",
+        pytest.param(f"  {TEXT}\n", id="white space"),
+        pytest.param(f"<{TEXT}>", id="angle brackets"),
+        pytest.param(f'"{TEXT}".', id="quotes"),
+        pytest.param(f"\u201e{TEXT}\u201c", id="German quotes"),
+        pytest.param(f"`{TEXT}`", id="code"),
+        pytest.param(f"**{TEXT}**", id="bold"),
+        pytest.param("\r\n".join(textwrap.wrap(TEXT, width=76)), id="wrapped lines"),
+        pytest.param("\n> ".join(textwrap.wrap(TEXT, width=60)), id="quoted mail"),
+        pytest.param("\u200b".join(textwrap.wrap(TEXT, width=30)), id="zero-width spaces"),
+        pytest.param(f"{TEXT[:40]}\u00a0{TEXT[40:]}", id="no-break space"),
     ],
 )
 def test_characters_added_by_pasting_are_ignored(pasted: str) -> None:
@@ -62,17 +80,19 @@ def test_characters_added_by_pasting_are_ignored(pasted: str) -> None:
 
 
 @settings(max_examples=example_count(60))
-@given(st.data())
-def test_truncated_or_mistyped_invite_is_reported(data: st.DataObject) -> None:
-    at = data.draw(st.integers(16, len(TEXT) - 1))
-    assert "is cut or has a wrong letter" in refusal(TEXT[:at])
-    assert "is cut or has a wrong letter" in refusal(TEXT[-at:])
-    other = "2" if TEXT[at] == "1" else "1"
-    assert "is cut or has a wrong letter" in refusal(TEXT[:at] + other + TEXT[at + 1 :])
+@given(position=st.integers(16, len(TEXT) - 1))
+def test_truncated_or_mistyped_invite_is_reported(position: int) -> None:
+    wrong_letter = "2" if TEXT[position] == "1" else "1"
+    mistyped = TEXT[:position] + wrong_letter + TEXT[position + 1 :]
+
+    assert "is cut or has a wrong letter" in get_refusal(TEXT[:position])
+    assert "is cut or has a wrong letter" in get_refusal(TEXT[-position:])
+    assert "is cut or has a wrong letter" in get_refusal(mistyped)
 
 
 def test_invalid_character_is_named_with_its_position() -> None:
-    assert "'O' at place 21" in refusal(f"{TEXT[:20]}O{TEXT[21:]}")
+    """Base 58 has no capital O."""
+    assert "'O' at place 21" in get_refusal(f"{TEXT[:20]}O{TEXT[21:]}")
 
 
 @pytest.mark.parametrize(
@@ -82,36 +102,47 @@ def test_invalid_character_is_named_with_its_position() -> None:
         "hello",
         ADDRESSES[0],
         "https://example.org/join/3kTh5",
-        base58.b58encode_check(b"\0" * 21).decode(),
-        base58.b58encode_check(b"\1" + bytes(32)).decode(),
-        base58.b58encode_check(b"\1" + bytes(32) + b"\0").decode(),
-        base58.b58encode_check(b"\1" + bytes(32) + b"\0\x09\x04\1\2").decode(),
-        base58.b58encode_check(b"\1" + bytes(32) + b"\0\x08\x04\1\2\3\4\x06\0\1").decode(),
+        pytest.param(to_text(b"\0" * 21), id="other base 58 text"),
+        pytest.param(to_text(VERSION_AND_RUN_ID), id="no address"),
+        pytest.param(to_text(VERSION_AND_RUN_ID + b"\0"), id="half a length"),
+        pytest.param(to_text(VERSION_AND_RUN_ID + b"\0\x09\x04\1\2"), id="truncated address"),
+        pytest.param(to_text(VERSION_AND_RUN_ID + b"\0\x08\x04\1\2\3\4\x06\0\1"), id="address without a peer"),
     ],
 )
 def test_other_text_is_reported_as_not_an_invite(text: str) -> None:
-    assert "is no invite" in refusal(text)
+    assert "is no invite" in get_refusal(text)
 
 
 def test_a_later_version_asks_for_an_upgrade() -> None:
-    assert "upgrade this machine" in refusal(base58.b58encode_check(b"\2" + bytes(60)).decode())
+    assert "upgrade this machine" in get_refusal(to_text(b"\2" + bytes(60)))
 
 
-def test_length_and_number_of_addresses_are_limited() -> None:
-    assert "paste it alone" in refusal("2" * (MAX_LETTERS + 1))
-    for addresses in ((), ADDRESSES[:1] * (MAX_ADDRESSES + 1)):
-        with pytest.raises(UsageError, match="holds 1 to 8 addresses"):
-            encode(Invite(RUN, addresses))
+def test_overlong_text_is_refused() -> None:
+    assert "paste it alone" in get_refusal("2" * (MAX_LETTERS + 1))
+
+
+@pytest.mark.parametrize("address_count", [0, MAX_ADDRESSES + 1])
+def test_number_of_addresses_is_limited(address_count: int) -> None:
+    with pytest.raises(UsageError, match="holds 1 to 8 addresses"):
+        encode(Invite(RUN_ID, (ADDRESSES[0],) * address_count))
+
+
+def test_address_without_a_peer_cannot_be_encoded() -> None:
     with pytest.raises(UsageError, match="does not name the peer"):
-        encode(Invite(RUN, ("/ip4/203.0.113.7/tcp/31337",)))
-    name = ".".join(["a" * 63] * 3 + ["b" * 61])
-    longest = f"/dns4/{name}/tcp/31337/p2p/{PEER}/p2p-circuit/p2p/{OTHER}"
-    text = encode(Invite(RUN, (longest,) * MAX_ADDRESSES))
+        encode(Invite(RUN_ID, ("/ip4/203.0.113.7/tcp/31337",)))
+
+
+def test_longest_possible_invite_is_within_the_length_limit() -> None:
+    longest_dns_name = ".".join(["a" * 63, "a" * 63, "a" * 63, "b" * 61])
+    addresses = (f"/dns4/{longest_dns_name}/tcp/31337/p2p/{PEER}/p2p-circuit/p2p/{OTHER_PEER}",) * MAX_ADDRESSES
+
+    text = encode(Invite(RUN_ID, addresses))
+
     assert len(text) < MAX_LETTERS
-    assert decode(text).addresses == (longest,) * MAX_ADDRESSES
+    assert decode(text).addresses == addresses
 
 
 @settings(max_examples=example_count(200))
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_are_refused_cleanly(data: bytes) -> None:
-    refusal(base58.b58encode_check(b"\1" + bytes(32) + data).decode())
+    assert get_refusal(to_text(VERSION_AND_RUN_ID + data))

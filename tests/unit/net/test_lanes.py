@@ -1,4 +1,8 @@
-"""Lanes (direct encrypted connections for bulk data) over loopback: admission, and damaged or replayed bytes."""
+"""Lanes over loopback: whom they admit, what happens to damaged or replayed bytes, and how connections are reused.
+
+A *lane* is a direct, encrypted TCP connection for bulk data, which carries one stream after another. To dial one, a
+peer needs a *ticket* from the listener, which holds an id, a secret and the listener's addresses.
+"""
 
 import asyncio
 import os
@@ -7,336 +11,364 @@ from contextlib import suppress
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
-from swarm.net.tcp import lanes as lane_module
-from swarm.net.tcp.lanes import ID_BYTES, KEY_BYTES, MAX_TICKET_BYTES, TICKET_LIFETIME_S, Lanes, Ticket
+from swarm.net.tcp import lanes as lanes_module
+from swarm.net.tcp.lane import Lane
+from swarm.net.tcp.lanes import ID_BYTES, KEY_BYTES, MAX_TICKET_BYTES, TICKET_LIFETIME_S, Lanes
 from swarm.net.transport import StreamLostError
+from tests.async_tests import in_real_time
 from tests.long import LONG
-from tests.unit.net.lane_server import HERE, HOST, THERE, Door, port_of, run, said
+from tests.unit.net.lane_server import CLIENT_ID, LOOPBACK, SERVER_ID, EchoServer, send_and_receive, start_echo_server
+
+NOT_AUTHENTIC = "a frame on a lane that its peer did not seal"
+READ_BYTES = 65_536
 
 
-class Relay:
-    """A man in the middle: keeps the dialler's bytes, and may change them."""
+class Interceptor:
+    """A TCP proxy between client and server, which records the client's bytes and may change them."""
 
-    def __init__(self, port: int) -> None:
-        self.said = bytearray()
-        self.change: Callable[[bytearray], None] = lambda data: None
-        self._port = port
-        self._server: asyncio.Server | None = None
+    def __init__(self, server: EchoServer) -> None:
+        self.client_bytes = bytearray()
+        self.tamper: Callable[[bytearray], None] = lambda data: None
+        """Changes the client's bytes in place before they are passed on."""
+        self._server = server
+        self._listener: asyncio.Server | None = None
         self._writers: list[asyncio.StreamWriter] = []
 
-    async def open(self) -> int:
-        self._server = await asyncio.start_server(self._relay, HOST, 0)
-        return self._server.sockets[0].getsockname()[1]
+    async def dial(self) -> Lane:
+        """Open a lane to the server that passes through this proxy."""
+        self._listener = await asyncio.start_server(self._forward_to_server, LOOPBACK, 0)
+        proxy_address = self._listener.sockets[0].getsockname()
+        return await self._server.dial(replace(self._server.issue_ticket(), addresses=(proxy_address,)))
 
     def close(self) -> None:
-        assert self._server is not None
-        self._server.close()
+        assert self._listener is not None
+        self._listener.close()
         for writer in self._writers:
             writer.close()
 
-    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        far_reader, far_writer = await asyncio.open_connection(HOST, self._port)
-        self._writers += [writer, far_writer]
-        back = asyncio.create_task(self._pump(far_reader, writer))
+    async def _forward_to_server(self, from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+        from_server, to_server = await self._server.connect_raw()
+        self._writers += [to_client, to_server]
+        answering = asyncio.create_task(self._forward_to_client(from_server, to_client))
+
         with suppress(OSError):
-            while data := bytearray(await reader.read(65_536)):
-                self.said += data
-                self.change(data)
-                far_writer.write(data)
-        far_writer.close()
-        await back
+            while data := bytearray(await from_client.read(READ_BYTES)):
+                self.client_bytes += data
+                self.tamper(data)
+                to_server.write(data)
+        to_server.close()
+        await answering
 
     @staticmethod
-    async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward_to_client(from_server: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
         with suppress(OSError):
-            while data := await reader.read(65_536):
-                writer.write(data)
-        writer.close()
+            while data := await from_server.read(READ_BYTES):
+                to_client.write(data)
+        to_client.close()
 
 
-def at_port(ticket: Ticket, port: int) -> Ticket:
-    return msgspec.structs.replace(ticket, addresses=((HOST, port),))
+async def time_echo(lane: Lane, size_bytes: int) -> float:
+    """Return the seconds that a frame of this size takes to the server and back."""
+    began_s = monotonic_s()
+    await lane.send(os.urandom(size_bytes))
+    assert len(await lane.receive(size_bytes)) == size_bytes
+    return monotonic_s() - began_s
 
 
-def test_ticket_identifies_the_peer_it_was_issued_to() -> None:
-    async def scenario(door: Door, outside: Lanes) -> None:
-        lane = await outside.dial(THERE, door.ticket())
-        assert lane.remote == THERE
+async def leave_idle_connection(server: EchoServer, peer: PeerId) -> None:
+    """Use and close a lane that the client believes to lead to `peer`, and wait until its connection is idle."""
+    lane = await server.client.dial(peer, server.issue_ticket())
+    assert await send_and_receive(lane, b"x") == b"x"
+    lane.close()
+    await lane.done
+    while peer not in server.client._idle:  # noqa: ASYNC110 - there is no event to wait for
+        await asyncio.sleep(0)
+
+
+@in_real_time
+async def test_ticket_identifies_the_peer_it_was_issued_to() -> None:
+    async with start_echo_server() as server:
+        lane = await server.dial()
+
         for frame in (b"x", os.urandom(9_999), b"last"):
-            assert await said(lane, frame) == frame
-        assert door.served == [HERE]
+            assert await send_and_receive(lane, frame) == frame
+        assert lane.remote == SERVER_ID
+        assert server.served_peers == [CLIENT_ID]
 
-    run(scenario)
 
-
-def test_a_limited_lane_sends_no_faster_than_its_limit() -> None:
-    async def scenario(door: Door, outside: Lanes) -> None:
-        door.max_bytes = 3_000_000
-        lane = await outside.dial(THERE, door.ticket())
-
-        async def seconds_for(count: int) -> float:
-            began_s = monotonic_s()
-            await lane.send(os.urandom(count))
-            assert len(await lane.receive(door.max_bytes)) == count
-            return monotonic_s() - began_s
+@in_real_time
+async def test_a_limited_lane_sends_no_faster_than_its_limit() -> None:
+    """The frame would take 0.6 s at the limit, but the kernel does not pace the first ten packets of 64 KiB."""
+    frame_bytes = 2_400_000
+    min_limited_s = 0.3
+    async with start_echo_server() as server:
+        server.max_frame_bytes = 3_000_000
+        lane = await server.dial()
 
         lane.limit_rate(4_000_000)
-        assert await seconds_for(2_400_000) > 0.3  # the first burst, ten packets of 64 KiB here, is not paced
+        assert await time_echo(lane, frame_bytes) > min_limited_s
+
         lane.limit_rate(None)
-        assert min([await seconds_for(2_400_000) for _ in range(5)]) < 0.3
-
-    run(scenario)
-
-
-def test_tickets_are_unique_and_within_the_size_limit() -> None:
-    async def scenario(door: Door, _outside: Lanes) -> None:
-        tickets = [door.ticket() for _ in range(3)]
-        assert len({ticket.secret for ticket in tickets}) == len({ticket.id for ticket in tickets}) == 3
-        assert all(len(ticket.secret) == KEY_BYTES for ticket in tickets)
-        assert len(msgspec.msgpack.encode(tickets[0])) <= MAX_TICKET_BYTES
-
-    run(scenario)
+        unlimited_times_s = [await time_echo(lane, frame_bytes) for _ in range(5)]
+        assert min(unlimited_times_s) < min_limited_s
 
 
-@pytest.mark.parametrize("wrong", ["id", "secret"])
-def test_a_wrong_ticket_opens_nothing(wrong: str) -> None:
-    """A wrong id is refused on connecting, and with a wrong secret no frame can be authenticated."""
+@in_real_time
+async def test_tickets_are_unique_and_within_the_size_limit() -> None:
+    async with start_echo_server() as server:
+        tickets = [server.issue_ticket() for _ in range(3)]
 
-    async def scenario(door: Door, outside: Lanes) -> None:
-        size = ID_BYTES if wrong == "id" else KEY_BYTES
-        forged = msgspec.structs.replace(door.ticket(), **{wrong: os.urandom(size)})
+    assert len({ticket.id for ticket in tickets}) == len(tickets)
+    assert len({ticket.secret for ticket in tickets}) == len(tickets)
+    assert all(len(ticket.secret) == KEY_BYTES for ticket in tickets)
+    assert len(msgspec.msgpack.encode(tickets[0])) <= MAX_TICKET_BYTES
+
+
+@in_real_time
+async def test_ticket_with_a_wrong_id_is_refused_on_connecting() -> None:
+    async with start_echo_server() as server:
+        forged_ticket = replace(server.issue_ticket(), id=os.urandom(ID_BYTES))
+
         with pytest.raises((StreamLostError, ProtocolError)):
-            await said(await outside.dial(THERE, forged), b"let me in")
-        assert door.served == [] if wrong == "id" else door.refused == ["a frame on a lane that its peer did not seal"]
+            await send_and_receive(await server.dial(forged_ticket), b"let me in")
 
-    run(scenario)
+        assert server.served_peers == []
 
 
-def test_an_expired_ticket_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(door: Door, outside: Lanes) -> None:
-        ticket = door.ticket()
-        now_s = lane_module.monotonic_s()
-        monkeypatch.setattr(lane_module, "monotonic_s", lambda: now_s + TICKET_LIFETIME_S + 1)
+@in_real_time
+async def test_ticket_with_a_wrong_secret_authenticates_no_frame() -> None:
+    async with start_echo_server() as server:
+        forged_ticket = replace(server.issue_ticket(), secret=os.urandom(KEY_BYTES))
+
+        with pytest.raises((StreamLostError, ProtocolError)):
+            await send_and_receive(await server.dial(forged_ticket), b"let me in")
+
+        assert server.refusals == [NOT_AUTHENTIC]
+
+
+@in_real_time
+async def test_an_expired_ticket_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start_echo_server() as server:
+        old_ticket = server.issue_ticket()
+        after_expiry_s = monotonic_s() + TICKET_LIFETIME_S + 1
+        monkeypatch.setattr(lanes_module, "monotonic_s", lambda: after_expiry_s)
+
         with pytest.raises(StreamLostError, match="cannot be dialled"):
-            await outside.dial(THERE, ticket)
-        await outside.dial(THERE, door.ticket())  # a fresh one is good, and clears the old ones away
-        assert len(door.lanes._issued) == 1
+            await server.dial(old_ticket)
 
-    run(scenario)
+        # A new ticket works, and issuing it removes the expired one.
+        await server.dial(server.issue_ticket())
+        assert len(server.lanes._issued) == 1
 
 
-def test_number_of_kept_tickets_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lane_module, "_MAX_TICKETS", 4)
+@in_real_time
+async def test_number_of_kept_tickets_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    max_tickets = 4
+    monkeypatch.setattr(lanes_module, "_MAX_TICKETS", max_tickets)
+    async with start_echo_server() as server:
+        tickets = [server.issue_ticket() for _ in range(9)]
 
-    async def scenario(door: Door, outside: Lanes) -> None:
-        first, *_, last = [door.ticket() for _ in range(9)]
-        assert len(door.lanes._issued) == 4
-        await outside.dial(THERE, last)
+        assert len(server.lanes._issued) == max_tickets
+        await server.dial(tickets[-1])
         with pytest.raises(StreamLostError):
-            await Lanes().dial(THERE, first)
-
-    run(scenario)
+            await Lanes().dial(SERVER_ID, tickets[0])
 
 
-@pytest.mark.parametrize("where", ["length", "body", "tag"])
-def test_a_tampered_frame_is_refused(where: str) -> None:
-    async def scenario(door: Door, outside: Lanes) -> None:
-        ticket = door.ticket()
-        relay = Relay(port_of(ticket))
-        lane = await outside.dial(THERE, at_port(ticket, await relay.open()))
-        assert await said(lane, b"before") == b"before"
+@pytest.mark.parametrize("position", [0, 6, -1], ids=["length", "body", "authentication tag"])
+@in_real_time
+async def test_a_tampered_frame_is_refused(position: int) -> None:
+    def flip_a_bit(data: bytearray) -> None:
+        data[position] ^= 1
 
-        def change(data: bytearray) -> None:
-            data[{"length": 0, "body": 6, "tag": len(data) - 1}[where]] ^= 1
+    async with start_echo_server() as server:
+        interceptor = Interceptor(server)
+        lane = await interceptor.dial()
+        assert await send_and_receive(lane, b"before") == b"before"
 
-        relay.change = change
-        await lane.send(b"changed on the way")  # a longer length takes its missing byte from the frame after it
+        # A second frame follows, because the server would wait for another byte if the length has grown.
+        interceptor.tamper = flip_a_bit
+        await lane.send(b"changed on the way")
         with suppress(StreamLostError):
             await lane.send(b"and what comes after it")
+
+        # If both frames travelled together, the changed bit may be in the second one.
         with pytest.raises((StreamLostError, ProtocolError)):
-            for _ in range(2):  # both may have travelled together, and the second been the one that was changed
-                await lane.receive(10_000)
+            await lane.receive(10_000)
+            await lane.receive(10_000)
         lane.close()
-        relay.close()
-        assert door.refused == ["a frame on a lane that its peer did not seal"]
-
-    run(scenario)
+        interceptor.close()
+        assert server.refusals == [NOT_AUTHENTIC]
 
 
-def test_replayed_connection_is_refused() -> None:
-    """A replay of all bytes that a dialler sent fails: the listener's nonce is new, and so are the keys."""
+@in_real_time
+async def test_replayed_connection_is_refused() -> None:
+    """The server sends a new nonce on each connection, so the keys of the recorded one no longer fit."""
+    async with start_echo_server() as server:
+        interceptor = Interceptor(server)
+        lane = await interceptor.dial()
+        assert await send_and_receive(lane, b"pay once") == b"pay once"
 
-    async def scenario(door: Door, outside: Lanes) -> None:
-        ticket = door.ticket()
-        relay = Relay(port_of(ticket))
-        lane = await outside.dial(THERE, at_port(ticket, await relay.open()))
-        assert await said(lane, b"pay once") == b"pay once"
-        reader, writer = await asyncio.open_connection(HOST, port_of(ticket))
-        writer.write(relay.said)
+        reader, writer = await server.connect_raw()
+        writer.write(interceptor.client_bytes)
+
         nonce = await reader.readexactly(ID_BYTES)
-        assert await reader.read() in (b"", nonce)  # it is closed without an echo
+        assert await reader.read() in (b"", nonce), "the server closes the connection without an echo"
         writer.close()
-        relay.close()
-        assert door.refused == ["a frame on a lane that its peer did not seal"]
-
-    run(scenario)
+        interceptor.close()
+        assert server.refusals == [NOT_AUTHENTIC]
 
 
-def test_frames_out_of_their_order_are_refused() -> None:
-    """Encrypted bytes fail the second time on a connection, because their frame number has passed."""
+@in_real_time
+async def test_repeated_frame_is_refused() -> None:
+    """Each frame is encrypted with its number, so its bytes are valid only once on a connection."""
+    async with start_echo_server() as server:
+        interceptor = Interceptor(server)
+        lane = await interceptor.dial()
+        interceptor.tamper = lambda data: data.extend(data)
 
-    async def scenario(door: Door, outside: Lanes) -> None:
-        ticket = door.ticket()
-        relay = Relay(port_of(ticket))
-        lane = await outside.dial(THERE, at_port(ticket, await relay.open()))
-        relay.change = lambda data: data.extend(data)
-        await lane.send(b"once")
-        assert bytes(await lane.receive(100)) == b"once"
+        assert await send_and_receive(lane, b"once") == b"once"
+
         with pytest.raises(StreamLostError):
             await lane.receive(100)
         lane.close()
-        relay.close()
-        assert door.refused == ["a frame on a lane that its peer did not seal"]
-
-    run(scenario)
+        interceptor.close()
+        assert server.refusals == [NOT_AUTHENTIC]
 
 
-def test_a_frame_that_is_too_long_is_refused_before_it_is_read() -> None:
-    async def scenario(door: Door, outside: Lanes) -> None:
-        lane = await outside.dial(THERE, door.ticket())
-        door.max_bytes = 100
+@in_real_time
+async def test_a_frame_that_is_too_long_is_refused_before_it_is_read() -> None:
+    async with start_echo_server() as server:
+        lane = await server.dial()
+        server.max_frame_bytes = 100
+
         with pytest.raises((StreamLostError, ProtocolError)):
-            await said(lane, bytes(101))
-        assert door.refused == ["a frame of 101 bytes where at most 100 are allowed"]
+            await send_and_receive(lane, bytes(101))
 
-    run(scenario)
+        assert server.refusals == ["a frame of 101 bytes where at most 100 are allowed"]
 
 
 @LONG
-def test_a_flood_of_half_open_greetings_is_bounded_and_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A connection with an incomplete greeting holds a slot only briefly, and the listener stays usable."""
-    monkeypatch.setattr(lane_module, "_MAX_PENDING_HANDSHAKES", 8)
-    monkeypatch.setattr(lane_module, "_HANDSHAKE_LIMIT_S", 0.3)
+@in_real_time
+async def test_a_flood_of_unfinished_handshakes_is_bounded_and_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lanes_module, "_MAX_PENDING_HANDSHAKES", 8)
+    monkeypatch.setattr(lanes_module, "_HANDSHAKE_LIMIT_S", 0.3)
+    async with start_echo_server() as server:
+        ticket = server.issue_ticket()
 
-    async def scenario(door: Door, outside: Lanes) -> None:
-        ticket = door.ticket()
-        flood = [await asyncio.open_connection(HOST, port_of(ticket)) for _ in range(30)]
+        # Half of the connections stay silent, and the others send only the beginning of the ticket's id.
+        flood = [await server.connect_raw() for _ in range(30)]
         for number, (_, writer) in enumerate(flood):
-            if number % 2:
+            if number % 2 == 1:
                 writer.write(ticket.id[: number % ID_BYTES])
-        ended = await asyncio.gather(*(reader.read() for reader, _ in flood), return_exceptions=True)
-        assert all(end == b"" or isinstance(end, ConnectionResetError) for end in ended)
-        assert door.lanes._pending_handshakes == 0
-        assert await said(await outside.dial(THERE, ticket), b"still here") == b"still here"
+
+        outcomes = await asyncio.gather(*(reader.read() for reader, _ in flood), return_exceptions=True)
+        assert all(outcome == b"" or isinstance(outcome, ConnectionResetError) for outcome in outcomes)
+        assert server.lanes._pending_handshakes == 0
+        assert await send_and_receive(await server.dial(ticket), b"still here") == b"still here"
         for _, writer in flood:
             writer.close()
 
-    run(scenario)
 
+@in_real_time
+async def test_connection_that_sends_garbage_is_closed() -> None:
+    async with start_echo_server() as server:
+        server.issue_ticket()
 
-def test_connection_that_sends_garbage_is_closed() -> None:
-    async def scenario(door: Door, _outside: Lanes) -> None:
         for garbage in (os.urandom(2 * ID_BYTES), b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 3):
-            reader, writer = await asyncio.open_connection(HOST, port_of(door.ticket()))
+            reader, writer = await server.connect_raw()
             writer.write(garbage)
             with suppress(ConnectionResetError):
                 assert await reader.read() == b""
             writer.close()
-        assert door.served == []
 
-    run(scenario)
+        assert server.served_peers == []
 
 
-def test_where_nothing_listens_dialling_fails_at_once() -> None:
-    """`LibP2PTransport.open_bulk` then goes back to libp2p."""
+@in_real_time
+async def test_where_nothing_listens_dialling_fails_at_once() -> None:
+    """This lets `LibP2PTransport.open_bulk` fall back to libp2p."""
+    async with start_echo_server() as server:
+        ticket = server.issue_ticket()
+        await server.port.close()
 
-    async def scenario(door: Door, outside: Lanes) -> None:
-        ticket = door.ticket()
-        await door.port.close()
         with pytest.raises(StreamLostError, match="cannot be dialled directly"):
-            await outside.dial(THERE, ticket)
+            await server.dial(ticket)
         with pytest.raises(StreamLostError, match="cannot be dialled directly"):
-            await outside.dial(THERE, msgspec.structs.replace(ticket, addresses=()))
-
-    run(scenario)
+            await server.dial(replace(ticket, addresses=()))
 
 
-def test_the_next_stream_goes_over_the_same_connection() -> None:
-    async def scenario(door: Door, outside: Lanes) -> None:
-        ticket = door.ticket()
-        ports: set[object] = set()
-        for number in range(5):
-            lane = await outside.dial(THERE, ticket)
+@in_real_time
+async def test_the_next_stream_goes_over_the_same_connection() -> None:
+    stream_count = 5
+    client_addresses = set()
+    async with start_echo_server() as server:
+        ticket = server.issue_ticket()
+
+        for number in range(stream_count):
+            lane = await server.dial(ticket)
             frame = b"stream %d" % number
-            assert await said(lane, frame) == frame
-            ports.add(lane._connection.socket.getsockname())
+            assert await send_and_receive(lane, frame) == frame
+            client_addresses.add(lane._connection.socket.getsockname())
             lane.close()
             await lane.done
             await asyncio.sleep(0)
-        assert len(ports) == 1
-        assert door.served == [HERE] * 5
 
-    run(scenario)
+        assert len(client_addresses) == 1
+        assert server.served_peers == [CLIENT_ID] * stream_count
 
 
-def test_what_was_left_unread_of_one_stream_is_not_in_the_next() -> None:
-    async def scenario(door: Door, outside: Lanes) -> None:
-        ticket = door.ticket()
-        lane = await outside.dial(THERE, ticket)
+@in_real_time
+async def test_what_was_left_unread_of_one_stream_is_not_in_the_next() -> None:
+    async with start_echo_server() as server:
+        ticket = server.issue_ticket()
+        first_lane = await server.dial(ticket)
         for number in range(20):
-            await lane.send(b"unread %d" % number)
-        lane.close()
-        await lane.done
-        again = await outside.dial(THERE, ticket)
-        assert await said(again, b"mine") == b"mine"
+            await first_lane.send(b"unread %d" % number)
+        first_lane.close()
+        await first_lane.done
+
+        second_lane = await server.dial(ticket)
+
+        assert await send_and_receive(second_lane, b"mine") == b"mine"
         with pytest.raises(StreamLostError):
-            await lane.send(b"from a stream that was closed")
-
-    run(scenario)
+            await first_lane.send(b"from a stream that was closed")
 
 
-@pytest.mark.parametrize("is_cancelled", [False, True])
-def test_a_stream_closed_under_its_reader_leaves_nothing_behind(is_cancelled: bool) -> None:
-    async def scenario(door: Door, outside: Lanes) -> None:
-        lane = await outside.dial(THERE, door.ticket())
-        await lane.send(b"one")
-        assert await lane.receive(10) == b"one"
+@pytest.mark.parametrize("is_reader_cancelled", [False, True])
+@in_real_time
+async def test_stream_closed_during_a_read_does_not_disturb_the_next_one(is_reader_cancelled: bool) -> None:
+    async with start_echo_server() as server:
+        lane = await server.dial()
+        assert await send_and_receive(lane, b"one") == b"one"
         reading = asyncio.create_task(lane.receive(10))
         await asyncio.sleep(0)
-        if is_cancelled:
-            reading.cancel()  # it lets go of the connection a turn later
+
+        # A cancelled reader releases the connection only at the loop's next turn, which is after the close.
+        if is_reader_cancelled:
+            reading.cancel()
         lane.close()
-        with pytest.raises(asyncio.CancelledError if is_cancelled else StreamLostError):
+
+        with pytest.raises(asyncio.CancelledError if is_reader_cancelled else StreamLostError):
             await reading
         await lane.done
-        again = await outside.dial(THERE, door.ticket())
-        await again.send(b"two")
-        assert await again.receive(10) == b"two"
-
-    run(scenario)
+        assert await send_and_receive(await server.dial(), b"two") == b"two"
 
 
-def test_idle_connections_to_peers_that_never_come_again_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a peer that left for good would cost a descriptor for ever: only its next stream would look at it."""
+@in_real_time
+async def test_idle_connections_to_peers_that_never_come_again_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each peer that has left for good would cost a file descriptor for ever."""
+    async with start_echo_server() as server:
+        await leave_idle_connection(server, PeerId("first"))
+        assert list(server.client._idle) == ["first"]
+        await leave_idle_connection(server, PeerId("second"))
+        assert set(server.client._idle) == {"first", "second"}
 
-    async def idle_after(outside: Lanes, peer: PeerId, ticket: Ticket) -> int:
-        lane = await outside.dial(peer, ticket)
-        assert await said(lane, b"x") == b"x"
-        lane.close()
-        await lane.done
-        while peer not in outside._idle:  # noqa: ASYNC110 - a connection that comes back sets no event
-            await asyncio.sleep(0)
-        return len(outside._idle)
+        monkeypatch.setattr(lanes_module, "monotonic_s", lambda: monotonic_s() + 2 * lanes_module._IDLE_LIMIT_S)
+        await leave_idle_connection(server, PeerId("third"))
 
-    async def scenario(door: Door, outside: Lanes) -> None:
-        assert await idle_after(outside, PeerId("left for good"), door.ticket()) == 1
-        assert await idle_after(outside, THERE, door.ticket()) == 2
-        later_s = 2 * lane_module._IDLE_LIMIT_S
-        monkeypatch.setattr(lane_module, "monotonic_s", lambda: monotonic_s() + later_s)
-        assert await idle_after(outside, PeerId("another"), door.ticket()) == 1
-
-    run(scenario)
+        assert list(server.client._idle) == ["third"]

@@ -1,4 +1,7 @@
-"""Processes that only use the network load no torch, and all of hivemind still works beside them."""
+"""Processes that only use the network load no torch, and all of hivemind still works beside them.
+
+Importing hivemind normally imports torch, so Tapestry loads only hivemind's networking modules.
+"""
 
 import subprocess
 import sys
@@ -8,33 +11,42 @@ import pytest
 from swarm.vector.kernels import ARE_COMPILED
 from tests.long import LONG
 
-NETWORK = (
-    "swarm.node.lifecycle.process, swarm.node.lifecycle.preflight, swarm.observer.observer, bootstrap.node, "
-    "peers.running.visiting, "
-    "peers.tools.doctor.network"
-)
+NETWORK_MODULES = [
+    "swarm.node.lifecycle.process",
+    "swarm.node.lifecycle.preflight",
+    "swarm.observer.observer",
+    "bootstrap.node",
+    "peers.running.visiting",
+    "peers.tools.doctor.network",
+]
 
 
-def printed(*lines: str) -> str:
-    done = subprocess.run([sys.executable, "-c", "\n".join(lines)], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
+def run_python(*lines: str) -> str:
+    """Run these lines in a new interpreter, and return what they print."""
+    process = subprocess.run([sys.executable, "-c", "\n".join(lines)], capture_output=True, text=True)
+    assert process.returncode == 0, process.stderr
+    return process.stdout.strip()
 
 
 @pytest.mark.skipif(not ARE_COMPILED, reason="without a compiler, the codecs compute with torch")
-def test_node_scout_observer_and_bootstrap_load_no_torch() -> None:
-    assert printed(f"import sys, {NETWORK}", "print('torch' in sys.modules)") == "False"
+def test_modules_that_only_use_the_network_load_no_torch() -> None:
+    output = run_python(f"import sys, {', '.join(NETWORK_MODULES)}", "print('torch' in sys.modules)")
+
+    assert output == "False"
 
 
-@pytest.mark.parametrize(
-    "order", ["hivemind, swarm.net.dht.node as ours", "swarm.net.dht.node as ours, hivemind.optim"]
-)
 @LONG
-def test_all_of_hivemind_works_in_the_same_process(order: str) -> None:
-    found = printed(
-        f"import {order}",
+@pytest.mark.parametrize(
+    "first_line",
+    ["import hivemind, swarm.net.dht.node as ours", "import swarm.net.dht.node as ours, hivemind.optim"],
+    ids=["hivemind first", "Tapestry first"],
+)
+def test_all_of_hivemind_works_in_the_same_process(first_line: str) -> None:
+    output = run_python(
+        first_line,
         "from hivemind.optim import Optimizer",
         "from hivemind.utils import MPFuture",
         "print(hivemind.Optimizer is Optimizer, hivemind.DHT is hivemind.dht.DHT, hivemind.p2p.P2P is ours.P2P)",
     )
-    assert found == "True True True"
+
+    assert output == "True True True"

@@ -1,11 +1,15 @@
-"""A node's services for newcomers that are not admitted yet: it measures their links and holds passports for them."""
+"""A node's two services for newcomers, which have no passport yet.
+
+In a *link trial*, the node exchanges loads of bytes with the newcomer, which measures the speed of its link from them.
+The node also holds a passport that a member hands in, until the newcomer that waits for it asks again.
+"""
 
 import asyncio
 
 import pytest
 
-from benchmarks.memory_network import Link, run_virtual
-from swarm.charter import passport as passports
+from benchmarks.memory_network import Link
+from swarm.clock import monotonic_s
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.audited import AuditedTransport
@@ -17,112 +21,123 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.versioning import serialization
-from tests.simulation import CREATED_S, MEMBER_KEYS
-from tests.unit.net.memory_server import GUEST, HOST, NOW_S, ROGUE, RUN, Door, at_the_door, ended
+from tests.async_tests import in_virtual_time
+from tests.simulation import peer_identity
+from tests.unit.net.memory_server import (
+    HELLO_WITHOUT_PASSPORT,
+    SERVER_PEER,
+    MemoryServer,
+    make_hello,
+    read_until_closed,
+    start_memory_server,
+)
+
+OTHER_PEER = peer_identity(1)
+NEWCOMER = peer_identity(2)
+NEWCOMERS_PASSPORT = make_hello(NEWCOMER).passport
+PERMIT = Gate(region="", label=Label.PRIVATE, min_contributors=1).protocol_permit
 
 
-def stranger(door: Door, identity: Identity = ROGUE) -> Caller:
-    standing = Gate(region="", label=Label.PRIVATE, min_contributors=1).protocol_permit
-    transport = AuditedTransport(
-        door.network.transport(identity.peer_id), Ledger(None, lambda: 0.0), standing, serialization.CURRENT_RELEASE
-    )
-    return Caller(transport, wire.Hello("", b""))
+def make_caller(server: MemoryServer, peer: Identity = NEWCOMER) -> Caller:
+    """Return a caller without a passport, which knows that the server runs the current release."""
+    ledger = Ledger(path=None, clock=lambda: 0.0)
+    transport = AuditedTransport(server.network.transport(peer.peer_id), ledger, PERMIT, serialization.CURRENT_RELEASE)
+    return Caller(transport, HELLO_WITHOUT_PASSPORT)
 
 
-async def ask(door: Door, request: wire.Frame, identity: Identity = ROGUE) -> object:
-    answers = wire.PassportIs | wire.PassportTaken | wire.Missing | wire.Refusal
-    stream = await stranger(door, identity).open(HOST.peer_id, request, 5.0)
+async def ask(server: MemoryServer, peer: Identity, request: wire.Frame) -> wire.Frame:
+    """Send a request about passports from `peer`, and return the answer, even if that is a refusal."""
+    answer_types = wire.PassportIs | wire.PassportTaken | wire.Missing | wire.Refusal
+    stream = await make_caller(server, peer).open(SERVER_PEER.peer_id, request, limit_s=5.0)
     try:
-        return await stream.receive(answers, wire.MAX_HELLO_BYTES)
+        return await stream.receive(answer_types, wire.MAX_HELLO_BYTES)
     finally:
         stream.close()
 
 
-def passport_for(peer: Identity, *, signer: Identity = MEMBER_KEYS[0]) -> bytes:
-    return passports.encode(passports.issue(signer, RUN.charter, peer.peer_id, "DE", NOW_S + 1000, CREATED_S))
+@pytest.mark.parametrize("link_bps", [0.5e6, 20e6, 400e6])
+@in_virtual_time
+async def test_link_trial_measures_the_rate_within_ten_seconds(link_bps: float) -> None:
+    server = MemoryServer(Link(min_latency_s=0.01, max_latency_s=0.02, bytes_per_s=link_bps / 8))
+    await server.start()
+    began_s = monotonic_s()
+
+    rates = await try_link(make_caller(server), SERVER_PEER.peer_id)
+
+    assert monotonic_s() - began_s < 10
+    assert rates is not None
+    assert 0.5 * link_bps <= rates.up_bps <= 1.6 * link_bps
+    assert 0.5 * link_bps <= rates.down_bps <= 1.6 * link_bps
 
 
-@pytest.mark.parametrize("mbit_s", [0.5, 20, 400])
-def test_link_trial_measures_the_rate_within_ten_seconds(mbit_s: float) -> None:
-    async def main() -> None:
-        door = Door(Link(min_latency_s=0.01, max_latency_s=0.02, bytes_per_s=mbit_s * 1e6 / 8))
-        await door.transport.serve(door.server.handle)
-        loop = asyncio.get_running_loop()
-        began_s = loop.time()
-        carried = await try_link(stranger(door), HOST.peer_id)
-        assert carried is not None
-        assert loop.time() - began_s < 10
-        for rate_bps in (carried.up_bps, carried.down_bps):
-            assert 0.5 * mbit_s <= rate_bps / 1e6 <= 1.6 * mbit_s
+@in_virtual_time
+async def test_a_node_sends_no_more_than_it_was_sent() -> None:
+    one_byte_for_many = wire.Load(data=memoryview(b"x"), wanted=max(LOADS_BYTES))
+    async with start_memory_server() as server:
+        stream = await server.connect(NEWCOMER, HELLO_WITHOUT_PASSPORT, wire.TryLink(), one_byte_for_many)
 
-    run_virtual(main())
+        assert await read_until_closed(stream) == []
+        assert "as many come back as were sent" in server.refusals[0].reason
 
 
-def test_a_node_sends_no_more_than_it_was_sent() -> None:
-    async def script(door: Door) -> None:
-        stream = await door.open(ROGUE)
-        for frame in (wire.Hello("", b""), wire.TryLink(), wire.Load(memoryview(b"x"), max(LOADS_BYTES))):
-            await stream.send(wire.encode(frame))
-        assert await ended(stream) == []
-        assert "as many come back as were sent" in door.refusals()[0][1]
-
-    at_the_door(script)
-
-
-def test_one_link_is_tried_at_a_time() -> None:
-    async def script(door: Door) -> None:
-        first = await door.open(GUEST)
-        for frame in (wire.Hello("", b""), wire.TryLink()):
-            await first.send(wire.encode(frame))
+@in_virtual_time
+async def test_one_link_is_tried_at_a_time() -> None:
+    async with start_memory_server() as server:
+        other_trial = await server.connect(OTHER_PEER, HELLO_WITHOUT_PASSPORT, wire.TryLink())
         await asyncio.sleep(0.1)
-        assert await try_link(stranger(door), HOST.peer_id) is None
-        first.close()
+        assert await try_link(make_caller(server), SERVER_PEER.peer_id) is None
+
+        other_trial.close()
         await asyncio.sleep(0.1)
-        assert await try_link(stranger(door), HOST.peer_id) is not None
-
-    at_the_door(script)
+        assert await try_link(make_caller(server), SERVER_PEER.peer_id) is not None
 
 
-def test_a_passport_reaches_the_peer_that_waits_for_it() -> None:
-    async def script(door: Door) -> None:
-        data = passport_for(ROGUE)
-        assert await ask(door, wire.GivePassport(data), GUEST) == wire.PassportTaken(waits=False)
-        assert await ask(door, wire.AskPassport()) == wire.Missing()
-        assert await ask(door, wire.GivePassport(data), GUEST) == wire.PassportTaken(waits=True)
-        assert await ask(door, wire.AskPassport(), GUEST) == wire.Missing()
-        assert await ask(door, wire.AskPassport()) == wire.PassportIs(data)
+@in_virtual_time
+async def test_a_passport_reaches_the_peer_that_waits_for_it() -> None:
+    hand_in = wire.GivePassport(NEWCOMERS_PASSPORT)
+    async with start_memory_server() as server:
+        # The node does not keep a passport for which nobody has asked.
+        assert await ask(server, OTHER_PEER, hand_in) == wire.PassportTaken(waits=False)
+        assert await ask(server, NEWCOMER, wire.AskPassport()) == wire.Missing()
+
+        # Now the newcomer is waiting, and it alone gets the passport.
+        assert await ask(server, OTHER_PEER, hand_in) == wire.PassportTaken(waits=True)
+        assert await ask(server, OTHER_PEER, wire.AskPassport()) == wire.Missing()
+        assert await ask(server, NEWCOMER, wire.AskPassport()) == wire.PassportIs(NEWCOMERS_PASSPORT)
+
         await asyncio.sleep(FORGET_AFTER_S + 1)
-        assert await ask(door, wire.AskPassport()) == wire.Missing()
-
-    at_the_door(script)
+        assert await ask(server, NEWCOMER, wire.AskPassport()) == wire.Missing()
 
 
-@pytest.mark.parametrize("data", [b"", b"{}", b"\xff", b"[" * 4000])
-def test_malformed_passport_is_not_kept(data: bytes) -> None:
-    async def script(door: Door) -> None:
-        await ask(door, wire.AskPassport())
-        assert isinstance(await ask(door, wire.GivePassport(data)), wire.Refusal)
-        assert await ask(door, wire.AskPassport()) == wire.Missing()
+@pytest.mark.parametrize(
+    "passport",
+    [
+        pytest.param(b"", id="empty"),
+        pytest.param(b"{}", id="no fields"),
+        pytest.param(b"\xff", id="no JSON"),
+        pytest.param(b"[" * 4000, id="deep nesting"),
+        pytest.param(NEWCOMERS_PASSPORT.replace(b'"signature":"', b'"signature":"00'), id="false signature"),
+    ],
+)
+@in_virtual_time
+async def test_invalid_passport_is_not_kept(passport: bytes) -> None:
+    async with start_memory_server() as server:
+        await ask(server, NEWCOMER, wire.AskPassport())
 
-    at_the_door(script)
+        answer = await ask(server, NEWCOMER, wire.GivePassport(passport))
+
+        assert isinstance(answer, wire.Refusal)
+        assert await ask(server, NEWCOMER, wire.AskPassport()) == wire.Missing()
 
 
-def test_a_passport_that_no_member_signed_is_not_kept() -> None:
-    async def script(door: Door) -> None:
-        await ask(door, wire.AskPassport())
-        bent = passport_for(ROGUE).replace(b'"signature":"', b'"signature":"00')[: wire.MAX_HELLO_BYTES]
-        assert isinstance(await ask(door, wire.GivePassport(bent)), wire.Refusal)
-        assert await ask(door, wire.AskPassport()) == wire.Missing()
+@in_virtual_time
+async def test_a_node_of_an_older_release_is_not_asked() -> None:
+    async with start_memory_server() as server:
+        # A transport that is not told the other end's release assumes an older one.
+        ledger = Ledger(path=None, clock=lambda: 0.0)
+        transport = AuditedTransport(server.network.transport(NEWCOMER.peer_id), ledger, PERMIT)
+        caller = Caller(transport, HELLO_WITHOUT_PASSPORT)
 
-    at_the_door(script)
-
-
-def test_a_node_of_an_older_release_is_not_asked() -> None:
-    async def script(door: Door) -> None:
-        gate = Gate(region="", label=Label.PRIVATE, min_contributors=1)
-        old = AuditedTransport(door.network.transport(ROGUE.peer_id), Ledger(None, lambda: 0.0), gate.protocol_permit)
-        assert await try_link(Caller(old, wire.Hello("", b"")), HOST.peer_id) is None
+        assert await try_link(caller, SERVER_PEER.peer_id) is None
         with pytest.raises(StreamLostError, match="older release"):
-            await Caller(old, wire.Hello("", b"")).open(HOST.peer_id, wire.AskPassport(), 1.0)
-
-    at_the_door(script)
+            await caller.open(SERVER_PEER.peer_id, wire.AskPassport(), limit_s=1.0)

@@ -1,4 +1,8 @@
-"""The addresses that a node gives others to dial: configured hosts, or those of its own hosts that lead to it."""
+"""The addresses that a node offers others to dial: the hosts given with --announce, or else the best of its own.
+
+An address's *scope* says from where it can be reached: the world, the local network, one link, this machine's
+containers, or only this machine.
+"""
 
 import pytest
 from hypothesis import given, settings
@@ -12,36 +16,46 @@ from tests.long import example_count
 from tests.simulation import peer_identity
 
 PEER = peer_identity(1).peer_id
+PORT = 31337
 
 
-def at(*hosts: str) -> list[str]:
-    return [f"/{host}/tcp/31337/p2p/{PEER}" for host in hosts]
+def make_address(host: str) -> str:
+    return f"/{host}/tcp/{PORT}/p2p/{PEER}"
 
 
-LOOPBACK, LINK, BRIDGE, PRIVATE, PUBLIC, NAME = at(
-    "ip4/127.0.0.1", "ip6/fe80::1", "ip4/172.17.0.1", "ip4/192.168.1.2", "ip4/8.8.8.8", "dns4/tapestry.example.org"
-)
+LOOPBACK = make_address("ip4/127.0.0.1")
+LOOPBACK_IPV6 = make_address("ip6/::1")
+LOCALHOST = make_address("dns4/localhost")
+LINK_LOCAL = make_address("ip6/fe80::1")
+DOCKER_BRIDGE = make_address("ip4/172.17.0.1")
+PRIVATE = make_address("ip4/192.168.1.2")
+PUBLIC = make_address("ip4/8.8.8.8")
+DNS_NAME = make_address("dns4/tapestry.example.org")
 
 
 @pytest.mark.parametrize(
-    ("known", "given_out", "reaches", "said"),
+    ("own_addresses", "offered", "scope", "warning"),
     [
-        ([LOOPBACK, LINK, BRIDGE, PRIVATE, PUBLIC], [PUBLIC, PRIVATE], AddressScope.WORLD, ""),
-        ([LOOPBACK, PRIVATE, NAME], [NAME, PRIVATE], AddressScope.WORLD, ""),
-        ([LOOPBACK, BRIDGE, PRIVATE], [PRIVATE], AddressScope.NETWORK, "other networks cannot join"),
-        ([LOOPBACK, LINK], [LINK], AddressScope.LINK, "other networks cannot join"),
-        ([LOOPBACK, BRIDGE], [BRIDGE], AddressScope.CONTAINERS, "only this machine"),
-        ([LOOPBACK, *at("ip6/::1")], [LOOPBACK, *at("ip6/::1")], AddressScope.MACHINE, "only this machine"),
-        (at("dns4/localhost"), at("dns4/localhost"), AddressScope.MACHINE, "only this machine"),
+        ([LOOPBACK, LINK_LOCAL, DOCKER_BRIDGE, PRIVATE, PUBLIC], [PUBLIC, PRIVATE], AddressScope.WORLD, None),
+        ([LOOPBACK, PRIVATE, DNS_NAME], [DNS_NAME, PRIVATE], AddressScope.WORLD, None),
+        ([LOOPBACK, DOCKER_BRIDGE, PRIVATE], [PRIVATE], AddressScope.NETWORK, "other networks cannot join"),
+        ([LOOPBACK, LINK_LOCAL], [LINK_LOCAL], AddressScope.LINK, "other networks cannot join"),
+        ([LOOPBACK, DOCKER_BRIDGE], [DOCKER_BRIDGE], AddressScope.CONTAINERS, "only this machine"),
+        ([LOOPBACK, LOOPBACK_IPV6], [LOOPBACK, LOOPBACK_IPV6], AddressScope.MACHINE, "only this machine"),
+        ([LOCALHOST], [LOCALHOST], AddressScope.MACHINE, "only this machine"),
     ],
 )
 def test_unreachable_address_is_not_offered_while_there_is_a_better_one(
-    known: list[str], given_out: list[str], reaches: AddressScope, said: str
+    own_addresses: list[str], offered: list[str], scope: AddressScope, warning: str | None
 ) -> None:
-    found = offer_addresses(known, bridged={"172.17.0.1"})
-    assert (found.addresses, found.scope) == (tuple(given_out), reaches)
-    assert said in found.limits
-    assert bool(said) == bool(found.limits)
+    offer = offer_addresses(own_addresses, bridged={"172.17.0.1"})
+
+    assert offer.addresses == tuple(offered)
+    assert offer.scope == scope
+    if warning is None:
+        assert not offer.limits
+    else:
+        assert warning in offer.limits
 
 
 @pytest.mark.parametrize(
@@ -60,14 +74,16 @@ def test_unreachable_address_is_not_offered_while_there_is_a_better_one(
     ],
 )
 def test_configured_host_becomes_a_join_address(typed: str, dialled: str) -> None:
-    (address,) = announced_addresses(parse_announced([typed]), 31337, PEER)
+    (address,) = announced_addresses(parse_announced([typed]), PORT, PEER)
+
     assert address == f"{dialled}/p2p/{PEER}"
     assert str(parse_join_address(address)) == address
 
 
 def test_the_same_host_twice_is_one_address() -> None:
-    chosen = parse_announced(["203.0.113.7", "203.0.113.7:31337"])
-    assert len(announced_addresses(chosen, 31337, PEER)) == 1
+    hosts = parse_announced(["203.0.113.7", f"203.0.113.7:{PORT}"])
+
+    assert len(announced_addresses(hosts, PORT, PEER)) == 1
 
 
 @pytest.mark.parametrize(
@@ -99,8 +115,10 @@ def test_at_most_four_hosts_can_be_announced() -> None:
 @given(st.text(max_size=40) | st.text(alphabet="/:.[]dnsip46tcp01 -_", max_size=40))
 def test_whatever_is_typed_is_a_host_or_a_usage_error(text: str) -> None:
     try:
-        (found,) = parse_announced([text])
+        (host,) = parse_announced([text])
     except UsageError:
         return
-    assert isinstance(found, Multiaddr)
-    assert parse_join_address(announced_addresses([found], 1, PEER)[0])
+
+    assert isinstance(host, Multiaddr)
+    (address,) = announced_addresses([host], PORT, PEER)
+    assert parse_join_address(address)

@@ -1,115 +1,145 @@
-"""The pipe under libp2p streams loses and reorders no bytes, and a closed connection raises instead of hanging."""
+"""The pipe under libp2p streams loses and reorders no bytes, and a closed connection raises instead of hanging.
+
+A `Pipe` takes over a connection from asyncio's stream reader after the handshake, to read without extra copies.
+"""
 
 import asyncio
 import random
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import cast
 
 import pytest
 import uvloop
 
-from benchmarks.memory_network import run_virtual
 from swarm.net.tcp.pipe import Pipe, take_over
+from tests.async_tests import in_virtual_time
 
-Scenario = Callable[[Pipe, socket.socket], Awaitable[None]]
-_OPENING = b"hello\n"
+HANDSHAKE = b"hello\n"
+on_both_event_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 
 
-async def _with_pipe(sent_early: bytes, scenario: Scenario) -> None:
-    """Runs the scenario on a pipe that took over after one line, with `sent_early` already on its way."""
-    ours, theirs = socket.socketpair()
-    theirs.setblocking(False)
-    reader, writer = await asyncio.open_unix_connection(sock=ours)
-    theirs.send(_OPENING + sent_early)
-    assert await reader.readline() == _OPENING
+@asynccontextmanager
+async def open_pipe(early_bytes: bytes = b"") -> AsyncIterator[tuple[Pipe, socket.socket]]:
+    """Yield a pipe and the socket at its other end, which has sent `early_bytes` together with the handshake."""
+    local, remote = socket.socketpair()
+    remote.setblocking(False)
+    reader, writer = await asyncio.open_unix_connection(sock=local)
+    remote.send(HANDSHAKE + early_bytes)
+    assert await reader.readline() == HANDSHAKE
     try:
         async with asyncio.timeout(20):
-            await scenario(take_over(reader, writer), theirs)
+            yield take_over(reader, writer), remote
     finally:
         writer.close()
-        theirs.close()
+        remote.close()
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@on_both_event_loops
 @pytest.mark.parametrize("seed", range(4))
 def test_every_byte_arrives_once_and_in_order(run: Callable[..., None], seed: int) -> None:
-    chance = random.Random(seed)
-    data = chance.randbytes(3_000_000)
-    early = chance.choice([0, 10, 90_000])
+    rng = random.Random(seed)
+    data = rng.randbytes(3_000_000)
+    early_count = rng.choice([0, 10, 90_000])
+    read_sizes = [0, 1, 4, 1_000, 2**16 - 1, 2**16, 2**16 + 1, 300_000]
 
-    async def scenario(pipe: Pipe, theirs: socket.socket) -> None:
-        sending = asyncio.create_task(asyncio.get_running_loop().sock_sendall(theirs, data[early:]))
-        at = 0
-        while at < len(data):
-            count = min(chance.choice([0, 1, 4, 1_000, 65_535, 65_536, 65_537, 300_000]), len(data) - at)
-            assert await pipe.read(count) == data[at : at + count]
-            at += count
-        await sending
+    async def scenario() -> None:
+        async with open_pipe(early_bytes=data[:early_count]) as (pipe, remote):
+            sending = asyncio.create_task(asyncio.get_running_loop().sock_sendall(remote, data[early_count:]))
 
-    run(_with_pipe(data[:early], scenario))
+            position = 0
+            while position < len(data):
+                size = min(rng.choice(read_sizes), len(data) - position)
+                assert await pipe.read(size) == data[position : position + size]
+                position += size
+            await sending
 
-
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-@pytest.mark.parametrize("count", [10, 200_000])
-def test_a_read_that_cannot_be_completed_fails(run: Callable[..., None], count: int) -> None:
-    async def scenario(pipe: Pipe, theirs: socket.socket) -> None:
-        theirs.send(b"12345")
-        assert await pipe.read(2) == b"12"
-        reading = asyncio.create_task(pipe.read(count))
-        await asyncio.sleep(0)
-        theirs.close()
-        with pytest.raises(ConnectionResetError):
-            await reading
-
-    run(_with_pipe(b"", scenario))
+    run(scenario())
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@on_both_event_loops
+@pytest.mark.parametrize("size", [10, 200_000])
+def test_a_read_that_cannot_be_completed_fails(run: Callable[..., None], size: int) -> None:
+    async def scenario() -> None:
+        async with open_pipe() as (pipe, remote):
+            remote.send(b"12345")
+            assert await pipe.read(2) == b"12"
+            reading = asyncio.create_task(pipe.read(size))
+            await asyncio.sleep(0)
+
+            remote.close()
+
+            with pytest.raises(ConnectionResetError):
+                await reading
+
+    run(scenario())
+
+
+@on_both_event_loops
 def test_closed_pipe_keeps_unread_bytes_and_frees_the_rest_of_its_buffer(run: Callable[..., None]) -> None:
-    async def scenario(pipe: Pipe, theirs: socket.socket) -> None:
-        theirs.send(b"12345")
-        await pipe.readable()
-        pipe._transport.abort()
-        with pytest.raises(OSError):
-            while True:
-                await asyncio.sleep(0)
-                await pipe.write(b"more")
-        await asyncio.sleep(0)
-        assert len(pipe._read_ahead) == 5
-        assert await pipe.read(2) == b"12"
-        for count in (4, 100):
+    async def scenario() -> None:
+        async with open_pipe() as (pipe, remote):
+            remote.send(b"12345")
+            await pipe.readable()
+
+            # The pipe has noticed the end of its connection once a write fails.
+            pipe._transport.abort()
             with pytest.raises(OSError):
-                await pipe.read(count)
+                while True:
+                    await asyncio.sleep(0)
+                    await pipe.write(b"more")
+            await asyncio.sleep(0)
 
-    run(_with_pipe(b"", scenario))
+            assert len(pipe._read_ahead) == len(b"12345")
+            assert await pipe.read(2) == b"12"
+            for more_than_is_left in (4, 100):
+                with pytest.raises(OSError):
+                    await pipe.read(more_than_is_left)
+
+    run(scenario())
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@on_both_event_loops
 def test_a_writer_waits_for_a_slow_reader_and_fails_when_it_leaves(run: Callable[..., None]) -> None:
-    async def scenario(pipe: Pipe, theirs: socket.socket) -> None:
-        writing = asyncio.create_task(pipe.write(b"head", bytes(4_000_000)))
-        await asyncio.sleep(0)
-        assert not writing.done()
-        assert await asyncio.get_running_loop().sock_recv(theirs, 4) == b"head"
-        theirs.close()
-        with pytest.raises(OSError):
-            await writing
-        with pytest.raises(OSError):
-            await pipe.write(b"more")
+    async def scenario() -> None:
+        async with open_pipe() as (pipe, remote):
+            writing = asyncio.create_task(pipe.write(b"head", bytes(4_000_000)))
+            await asyncio.sleep(0)
+            assert not writing.done()
+            assert await asyncio.get_running_loop().sock_recv(remote, len(b"head")) == b"head"
 
-    run(_with_pipe(b"", scenario))
+            remote.close()
+
+            with pytest.raises(OSError):
+                await writing
+            with pytest.raises(OSError):
+                await pipe.write(b"more")
+
+    run(scenario())
 
 
-class SlowLink:
-    """A TCP transport over which bytes arrive when a test says so."""
+class ManualTransport:
+    """A stand-in for asyncio's TCP transport under `pipe`. Bytes arrive when the test calls `deliver`."""
 
-    def __init__(self, tcp: socket.socket) -> None:
-        self._tcp = tcp
+    def __init__(self, tcp_socket: socket.socket) -> None:
+        self._socket = tcp_socket
         self.is_paused = False
+        self.pipe = Pipe(cast(asyncio.Transport, self), received=b"", has_ended=False)
+
+    async def start_long_read(self) -> asyncio.Task[None]:
+        """Let the pipe wait for 200,000 bytes."""
+        reading = asyncio.create_task(self.pipe.read_into(memoryview(bytearray(200_000))))
+        await asyncio.sleep(0)
+        return reading
+
+    def deliver(self, size: int) -> None:
+        assert not self.is_paused
+        self.pipe.get_buffer(0)[:size] = bytes(size)
+        self.pipe.buffer_updated(size)
 
     def get_extra_info(self, name: str) -> socket.socket | None:
-        return self._tcp if name == "socket" else None
+        return self._socket if name == "socket" else None
 
     def pause_reading(self) -> None:
         self.is_paused = True
@@ -121,52 +151,55 @@ class SlowLink:
         return False
 
     def set_write_buffer_limits(self, high: int) -> None:
-        """Nothing is written."""
+        pass
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Bytes are handed over by hand."""
+        pass
 
 
-def test_long_read_pauses_between_receives_only_on_a_slow_link() -> None:
-    async def main(tcp: socket.socket) -> None:
-        link = SlowLink(tcp)
-        pipe = Pipe(cast(asyncio.Transport, link), b"", has_ended=False)
+@in_virtual_time
+async def test_long_read_pauses_between_receives_only_on_a_slow_link() -> None:
+    """Pausing until about 32 KiB have gathered saves waking up for every packet."""
+    with socket.socket() as tcp_socket:
+        transport = ManualTransport(tcp_socket)
+        reading = await transport.start_long_read()
 
-        def arrive(count: int) -> None:
-            assert not link.is_paused
-            pipe.get_buffer(0)[:count] = bytes(count)
-            pipe.buffer_updated(count)
-
-        reading = asyncio.create_task(pipe.read_into(memoryview(bytearray(200_000))))
-        await asyncio.sleep(0)
-        arrive(1_448)
+        # Bytes first arrive at 600 MB/s.
+        transport.deliver(1_448)
         await asyncio.sleep(0.0001)
-        arrive(60_000)  # 600 MB/s
-        assert not link.is_paused
+        transport.deliver(60_000)
+        assert not transport.is_paused
+
+        # After 20 ms the mean rate is only 3 MB/s, at which 32 KiB take about 10 ms.
         await asyncio.sleep(0.02)
-        arrive(1_552)  # 3 MB/s: 32 KiB take 10 ms
-        assert link.is_paused
+        transport.deliver(1_552)
+        assert transport.is_paused
         await asyncio.sleep(0.009)
-        assert link.is_paused
+        assert transport.is_paused
         await asyncio.sleep(0.003)
-        arrive(100_000)  # all that came meanwhile: the link is not slow
-        assert not link.is_paused
-        arrive(37_000)
+
+        # Much more than that has gathered, so the link is not slow after all.
+        transport.deliver(100_000)
+        assert not transport.is_paused
+        transport.deliver(37_000)
         await reading
 
-        cancelled = asyncio.create_task(pipe.read_into(memoryview(bytearray(200_000))))
-        await asyncio.sleep(0)
-        arrive(10)
-        await asyncio.sleep(0.1)
-        arrive(10)
-        assert link.is_paused
-        cancelled.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await cancelled
-        after = asyncio.create_task(pipe.read(2))
-        await asyncio.sleep(0)
-        arrive(2)
-        assert await after == bytes(2)
 
-    with socket.socket() as tcp:
-        run_virtual(main(tcp))
+@in_virtual_time
+async def test_read_that_is_cancelled_during_a_pause_does_not_block_the_next() -> None:
+    with socket.socket() as tcp_socket:
+        transport = ManualTransport(tcp_socket)
+        reading = await transport.start_long_read()
+        transport.deliver(10)
+        await asyncio.sleep(0.1)
+        transport.deliver(10)
+        assert transport.is_paused
+
+        reading.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await reading
+
+        next_read = asyncio.create_task(transport.pipe.read(2))
+        await asyncio.sleep(0)
+        transport.deliver(2)
+        assert await next_read == bytes(2)

@@ -1,16 +1,48 @@
-"""The proxy in the environment, and its answers to CONNECT, from a server on loopback."""
+"""Finding the HTTP proxy in the environment, and opening a tunnel through it with a CONNECT request."""
 
 import asyncio
-from collections.abc import Callable
+from dataclasses import dataclass, field
 
 import pytest
 
-from swarm.net import proxy
+from swarm.net import proxy as proxy_module
 from swarm.net.proxy import MAX_ANSWER_BYTES, ForbiddenError, Proxy, ProxyError, Target, is_exempt
 
-AT = Target("proxy.example", 3128)
-RUN = Target("run.example", 443)
+PROXY_ADDRESS = Target("proxy.example", 3128)
+RUN_SERVER = Target("run.example", 443)
 LOGIN = "ada:s3cret%2F"
+LOGIN_IN_BASE_64 = b"YWRhOnMzY3JldC8="
+
+
+@dataclass
+class StandInProxy:
+    """A proxy on loopback that reads one request, sends `answer` and hangs up. With None, it stays silent."""
+
+    answer: bytes | None
+    requests: list[bytes] = field(default_factory=list)
+
+    def read_through_tunnel(self, target: Target = RUN_SERVER, login: str = "") -> bytes:
+        """Ask this proxy for a tunnel to `target`, and return all bytes that come out of it."""
+        return asyncio.run(self._open_tunnel_and_read(target, login))
+
+    async def _open_tunnel_and_read(self, target: Target, login: str) -> bytes:
+        async with await asyncio.start_server(self._serve, "127.0.0.1", 0) as server:
+            host, port = server.sockets[0].getsockname()
+            reader, writer = await Proxy(Target(host, port), login).tunnel(target)
+            try:
+                return await reader.read()
+            finally:
+                writer.close()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            self.requests.append(await reader.readuntil(b"\r\n\r\n"))
+            if self.answer is None:
+                await reader.read()
+            else:
+                writer.write(self.answer)
+        finally:
+            writer.close()
 
 
 @pytest.mark.parametrize(
@@ -18,29 +50,48 @@ LOGIN = "ada:s3cret%2F"
     [
         ({}, None),
         ({"HTTP_PROXY": "http://proxy.example:3128", "HTTPS_PROXY": ""}, None),
-        ({"HTTPS_PROXY": "http://proxy.example:3128/"}, Proxy(AT)),
-        ({"https_proxy": " proxy.example:3128", "HTTPS_PROXY": "other", "ALL_PROXY": "other"}, Proxy(AT)),
+        ({"HTTPS_PROXY": "http://proxy.example:3128/"}, Proxy(PROXY_ADDRESS)),
+        ({"https_proxy": " proxy.example:3128", "HTTPS_PROXY": "other", "ALL_PROXY": "other"}, Proxy(PROXY_ADDRESS)),
         ({"ALL_PROXY": "HTTP://proxy.example"}, Proxy(Target("proxy.example", 80))),
         ({"all_proxy": "ada:12/#@?@[2001:db8::1]:8080"}, Proxy(Target("2001:db8::1", 8080), "ada:12/#@?")),
     ],
+    ids=["none", "HTTP_PROXY is ignored", "HTTPS_PROXY", "lower case wins", "default port", "odd password and IPv6"],
 )
-def test_which_proxy(variables: dict[str, str], expected: Proxy | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_is_read_from_the_environment(
+    variables: dict[str, str], expected: Proxy | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    assert Proxy.from_environment() == expected
-    assert "ada" not in f"{expected} {expected!r}"
 
+    proxy = Proxy.from_environment()
 
-@pytest.mark.parametrize("form", ["socks5://{}@a:1080", "https://{}@a", "{}@a:0", "{}@a:99999", "{}@", "{}", "{}@[a"])
-def test_malformed_proxy_is_refused_without_showing_its_password(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HTTPS_PROXY", form.format(LOGIN))
-    with pytest.raises(ProxyError, match="HTTPS_PROXY is not of the form") as error:
-        Proxy.from_environment()
-    assert "s3cret" not in str(error.value)
+    assert proxy == expected
+    assert "ada" not in f"{proxy} {proxy!r}", "the login must never be printed"
 
 
 @pytest.mark.parametrize(
-    ("no_proxy", "exempt", "others"),
+    "value",
+    [
+        f"socks5://{LOGIN}@a:1080",
+        f"https://{LOGIN}@a",
+        f"{LOGIN}@a:0",
+        f"{LOGIN}@a:99999",
+        f"{LOGIN}@",
+        LOGIN,
+        f"{LOGIN}@[a",
+    ],
+)
+def test_malformed_proxy_is_refused_without_showing_its_password(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HTTPS_PROXY", value)
+
+    with pytest.raises(ProxyError, match="HTTPS_PROXY is not of the form") as raised:
+        Proxy.from_environment()
+
+    assert "s3cret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("no_proxy", "exempt_hosts", "proxied_hosts"),
     [
         ("", "127.0.0.2 ::1 localhost a.localhost. 127.1 2130706433 ::ffff:127.0.0.1 0.0.0.0 fe80::1", "10.0.0.1 a.b"),
         ("*", "run.example 10.0.0.1", ""),
@@ -48,48 +99,38 @@ def test_malformed_proxy_is_refused_without_showing_its_password(form: str, monk
         ("10.0.0.0/8,2001:db8::/32,192.0.2.1", "10.9.8.7 2001:db8::7 192.0.2.1", "11.0.0.1 x.192.0.2.2 2001:db9::7"),
         ("a:443,b:80,[2001:db8::7]:443,192.0.2.1:80,,.", "a 2001:db8::7", "b 192.0.2.1"),
     ],
+    ids=["local hosts are always exempt", "everything", "domains", "networks", "ports"],
 )
 def test_no_proxy_variable_exempts_matching_hosts(
-    no_proxy: str, exempt: str, others: str, monkeypatch: pytest.MonkeyPatch
+    no_proxy: str, exempt_hosts: str, proxied_hosts: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NO_PROXY", no_proxy)
-    assert [host for host in f"{exempt} {others}".split() if is_exempt(Target(host, 443))] == exempt.split()
 
-
-def asked(answer: bytes | None, target: Target = RUN, login: str = "", hear: Callable = len) -> bytes:
-    """The bytes in the tunnel of a proxy that gives this answer and hangs up. With None it says nothing."""
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            hear(await reader.readuntil(b"\r\n\r\n"))
-            writer.write(await reader.read() if answer is None else answer)
-        finally:
-            writer.close()
-
-    async def scenario() -> bytes:
-        async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-            reader, writer = await Proxy(Target(*server.sockets[0].getsockname()), login).tunnel(target)
-            try:
-                return await reader.read()
-            finally:
-                writer.close()
-
-    return asyncio.run(scenario())
+    for host in exempt_hosts.split():
+        assert is_exempt(Target(host, 443)), host
+    for host in proxied_hosts.split():
+        assert not is_exempt(Target(host, 443)), host
 
 
 @pytest.mark.parametrize(
-    "head",
+    "headers",
     [
         b"HTTP/1.1 200 Connection established\r\n\r\n",
         b"HTTP/1.0 200\nContent-Length: 2\n\n",
         b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 Fine\r\nVia: x\r\n\r\n",
     ],
+    ids=["usual", "bare line feeds", "interim answer"],
 )
-def test_the_tunnel_begins_after_the_answers_last_header(head: bytes) -> None:
-    heard: list[bytes] = []
-    assert asked(head + b"\r\nfirst", Target("2001:db8::7", 443), LOGIN, heard.append) == b"\r\nfirst"
-    assert heard[0].startswith(b"CONNECT [2001:db8::7]:443 HTTP/1.1\r\nHost: [2001:db8::7]:443\r\n")
-    assert b"\r\nProxy-Authorization: Basic YWRhOnMzY3JldC8=\r\n" in heard[0]
+def test_the_tunnel_begins_after_the_answers_last_header(headers: bytes) -> None:
+    payload = b"\r\nfirst"
+    proxy = StandInProxy(answer=headers + payload)
+
+    received = proxy.read_through_tunnel(Target("2001:db8::7", 443), LOGIN)
+
+    assert received == payload
+    (request,) = proxy.requests
+    assert request.startswith(b"CONNECT [2001:db8::7]:443 HTTP/1.1\r\nHost: [2001:db8::7]:443\r\n")
+    assert b"\r\nProxy-Authorization: Basic " + LOGIN_IN_BASE_64 + b"\r\n" in request
 
 
 @pytest.mark.parametrize(
@@ -110,20 +151,25 @@ def test_the_tunnel_begins_after_the_answers_last_header(head: bytes) -> None:
     ids=lambda value: str(value)[:20],
 )
 def test_a_refusal_names_cause_and_remedy(answer: bytes, port: int, login: str, message: str) -> None:
-    with pytest.raises(ProxyError, match=message) as error:
-        asked(answer, Target(RUN.host, port), login)
-    assert "s3cret" not in str(error.value)
-    assert str(error.value).isprintable()
+    with pytest.raises(ProxyError, match=message) as raised:
+        StandInProxy(answer).read_through_tunnel(Target(RUN_SERVER.host, port), login)
+
+    # The error must not repeat the proxy's own text, which may hold the password or terminal escapes.
+    assert "s3cret" not in str(raised.value)
+    assert str(raised.value).isprintable()
 
 
 def test_silent_proxy_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(proxy, "ANSWER_LIMIT_S", 0.05)
+    monkeypatch.setattr(proxy_module, "ANSWER_LIMIT_S", 0.05)
+
     with pytest.raises(ProxyError, match="gives no answer"):
-        asked(None)
+        StandInProxy(answer=None).read_through_tunnel()
 
 
 def test_host_name_cannot_inject_a_header() -> None:
-    heard: list[bytes] = []
+    proxy = StandInProxy(answer=b"")
+
     with pytest.raises(ForbiddenError, match="no name"):
-        asked(b"", Target("a:443 HTTP/1.1\r\nX: y", 443), hear=heard.append)
-    assert not heard
+        proxy.read_through_tunnel(Target("a:443 HTTP/1.1\r\nX: y", 443))
+
+    assert not proxy.requests

@@ -1,12 +1,17 @@
-"""Every frame leaves with a permit that covers it and a line in the ledger; calls end in time and leak no stream."""
+"""Every frame leaves with a permit that covers it and an entry in the ledger. Calls end in time and leak no stream.
+
+A *frame* is one message on a stream. The gate's protocol permit covers ordinary frames, but parts of an update (`Part`)
+and means (`ChunkResult`) need a permit of their own. A *call* is a hello, a request and one answer.
+"""
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 import numpy as np
 import pytest
 
-from benchmarks.memory_network import MemoryNetwork, run_virtual
+from benchmarks.memory_network import MemoryNetwork
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -19,50 +24,69 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 from swarm.vector.grid import Grid
-from tests.unit.fuzz.frame_strategies import FRAMES
+from tests.async_tests import in_virtual_time
+from tests.unit.fuzz.frame_strategies import FRAME_TYPES
 
-HERE = PeerId("here")
-THERE = PeerId("there")
-ELSEWHERE = PeerId("elsewhere")
+SENDER = PeerId("sender")
+RECIPIENT = PeerId("recipient")
+OTHER_PEER = PeerId("other peer")
 GATE = Gate(region="eu", label=Label.OPEN, min_contributors=1)
+HELLO = wire.Hello(run_id="run", passport=b"")
+UPDATE_FRAME = wire.Part(chunk=0, data=b"123")
+MEAN_FRAME = wire.ChunkResult(chunk=0, contributors=b"\x01", data=b"123")
+MAX_ANSWER_BYTES = 1000
 
 
-class Wiretap:
-    """A stream that remembers the order of its own events and the ledger's lines."""
+class LoggingStream:
+    """A stream to the recipient that only logs what is done with it."""
 
-    remote = THERE
+    remote = RECIPIENT
 
-    def __init__(self, history: list[str]) -> None:
-        self.history = history
+    def __init__(self, log: list[str]) -> None:
+        self.log = log
 
     async def send(self, frame: bytes) -> None:
-        self.history.append(f"sent {len(frame)}")
+        self.log.append(f"sent {len(frame)}")
 
     async def receive(self, max_bytes: int) -> bytes:
         raise StreamLostError("nothing comes")
 
     def close(self) -> None:
-        self.history.append("closed")
+        self.log.append("closed")
 
 
-class WatchedLedger(Ledger):
-    def __init__(self, history: list[str], *, is_full: bool = False) -> None:
-        super().__init__(None, lambda: 0.0)
-        self.history = history
-        self.is_full = is_full
+class LoggingDHT:
+    def __init__(self, log: list[str]) -> None:
+        self.log = log
+
+    async def announce(self, sealed: bytes, lifetime_s: float) -> None:
+        self.log.append("announced")
+
+    async def announcements(self) -> Sequence[bytes]:
+        return []
+
+
+class LoggingLedger(Ledger):
+    """A ledger in memory that also logs each entry, or else fails as on a full disk."""
+
+    def __init__(self, log: list[str], *, is_disk_full: bool = False) -> None:
+        super().__init__(path=None, clock=lambda: 0.0)
+        self.log = log
+        self.is_disk_full = is_disk_full
 
     def record_digest(self, peer: str, kind: Kind, size: int, digest: str, permit_id: str) -> None:
-        if self.is_full:
+        if self.is_disk_full:
             raise StateError("cannot write the ledger, so nothing may leave")
         super().record_digest(peer, kind, size, digest, permit_id)
-        self.history.append(f"recorded {kind} {size} {permit_id}")
+        self.log.append(f"recorded {kind} {size} {permit_id}")
 
 
-def update_permit(recipient: PeerId) -> Permit:
+def permit_update_to(recipient: PeerId) -> Permit:
+    """Return a permit for an update in round 4."""
     permit = GATE.check_update(
         round_number=4,
         update_N=np.ones(3, np.float32),
-        grid=Grid(3, 3),
+        grid=Grid(elements=3, chunk_elements=3),
         max_rms=1.0,
         recipients={recipient: "eu"},
         regions={"eu"},
@@ -71,156 +95,166 @@ def update_permit(recipient: PeerId) -> Permit:
     return permit
 
 
-def test_frame_is_recorded_in_the_ledger_before_it_is_sent() -> None:
-    history: list[str] = []
-    stream = AuditedStream(Wiretap(history), WatchedLedger(history), GATE.protocol_permit)
-    part = wire.Part(0, b"123")
-    asyncio.run(stream.send(part, update_permit(THERE)))
-    size = len(wire.encode(part))
-    assert history == [f"recorded update {size} update/4", f"sent {size}"]
+@in_virtual_time
+async def test_frame_is_recorded_in_the_ledger_before_it_is_sent() -> None:
+    log: list[str] = []
+    stream = AuditedStream(LoggingStream(log), LoggingLedger(log), GATE.protocol_permit)
+
+    await stream.send(UPDATE_FRAME, permit_update_to(RECIPIENT))
+
+    size = len(wire.encode(UPDATE_FRAME))
+    assert log == [f"recorded update {size} update/4", f"sent {size}"]
 
 
 @pytest.mark.parametrize(
     ("frame", "permit"),
     [
-        (wire.Part(0, b"123"), None),
-        (wire.Part(0, b""), None),
-        (wire.Part(0, b"123"), update_permit(ELSEWHERE)),
-        (wire.ChunkResult(0, b"\x01", b"123"), None),
-        (wire.ChunkResult(0, b"\x01", b"123"), update_permit(THERE)),
-        (wire.Missing(), update_permit(THERE)),
+        pytest.param(UPDATE_FRAME, None, id="update without a permit"),
+        pytest.param(wire.Part(chunk=0, data=b""), None, id="empty update without a permit"),
+        pytest.param(UPDATE_FRAME, permit_update_to(OTHER_PEER), id="permit for another peer"),
+        pytest.param(MEAN_FRAME, None, id="mean without a permit"),
+        pytest.param(MEAN_FRAME, permit_update_to(RECIPIENT), id="mean with a permit for an update"),
+        pytest.param(wire.Missing(), permit_update_to(RECIPIENT), id="ordinary frame with a permit for an update"),
     ],
 )
-def test_what_no_permit_covers_is_neither_sent_nor_recorded(frame: wire.Frame, permit: Permit | None) -> None:
-    history: list[str] = []
-    stream = AuditedStream(Wiretap(history), WatchedLedger(history), GATE.protocol_permit)
+@in_virtual_time
+async def test_what_no_permit_covers_is_neither_sent_nor_recorded(frame: wire.Frame, permit: Permit | None) -> None:
+    log: list[str] = []
+    stream = AuditedStream(LoggingStream(log), LoggingLedger(log), GATE.protocol_permit)
+
     with pytest.raises(PermitViolationError):
-        asyncio.run(stream.send(frame, permit))
-    assert history == []
+        await stream.send(frame, permit)
+
+    assert log == []
 
 
-def test_with_a_ledger_that_cannot_be_written_nothing_leaves() -> None:
-    history: list[str] = []
-    ledger = WatchedLedger(history, is_full=True)
-    stream = AuditedStream(Wiretap(history), ledger, GATE.protocol_permit)
-    with pytest.raises(StateError):
-        asyncio.run(stream.send(wire.Missing()))
-
-    class Board:
-        async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-            history.append("announced")
-
-        async def announcements(self) -> Sequence[bytes]:
-            return []
+@in_virtual_time
+async def test_with_a_ledger_that_cannot_be_written_nothing_leaves() -> None:
+    log: list[str] = []
+    ledger = LoggingLedger(log, is_disk_full=True)
+    stream = AuditedStream(LoggingStream(log), ledger, GATE.protocol_permit)
+    dht = AuditedDHT(LoggingDHT(log), ledger, GATE.protocol_permit)
 
     with pytest.raises(StateError):
-        asyncio.run(AuditedDHT(Board(), ledger, GATE.protocol_permit).announce(b"sealed", 1.0))
-    assert history == []
+        await stream.send(wire.Missing())
+    with pytest.raises(StateError):
+        await dht.announce(b"sealed", lifetime_s=1.0)
+
+    assert log == []
     assert not ledger.totals
 
 
-def test_every_frame_that_travels_has_a_kind() -> None:
-    statements = {"Vote", "Join", "Promise", "Roster", "Proposal", "Announcement", "RelayKey", "Value", "Record"}
-    statements |= {"Name", "MeanMade", "QualityVote", "PartsKept", "AllKept", "SelfMask", "Summary"}
-    statements |= {"Proposed", "Endorsed", "Invited", "Reply"}
-    assert {kind.__name__ for kind in FRAMES} - statements == {kind.__name__ for kind in FRAME_KINDS}
-    others = {Kind.ANNOUNCE, Kind.FIGURES, Kind.DECISION}  # for the DHT, for metrics services, and never sent
-    assert set(FRAME_KINDS.values()) | others | {Kind.MODEL_FILES} == set(Kind)
+def test_every_frame_that_travels_has_a_kind_in_the_ledger() -> None:
+    # These types never travel alone, but only inside another frame or a DHT entry.
+    nested_types = {"Vote", "Join", "Promise", "Roster", "Proposal", "Announcement", "RelayKey", "Value", "Record"}
+    nested_types |= {"Name", "MeanMade", "QualityVote", "PartsKept", "AllKept", "SelfMask", "Summary"}
+    nested_types |= {"Proposed", "Endorsed", "Invited", "Reply"}
+
+    all_types = {frame_type.__name__ for frame_type in FRAME_TYPES}
+
+    assert {frame_type.__name__ for frame_type in FRAME_KINDS} == all_types - nested_types
 
 
-def calling(network: MemoryNetwork, ledger: Ledger | None = None) -> Caller:
-    transport = AuditedTransport(network.transport(HERE), ledger or Ledger(None, lambda: 0.0), GATE.protocol_permit)
-    return Caller(transport, wire.Hello("run", b""))
+def test_every_kind_in_the_ledger_is_used() -> None:
+    other_kinds = {Kind.ANNOUNCE, Kind.FIGURES, Kind.DECISION, Kind.MODEL_FILES}
+
+    assert set(FRAME_KINDS.values()) | other_kinds == set(Kind)
 
 
-async def answer_with(network: MemoryNetwork, *frames: bytes) -> list[bytes]:
-    """Serves THERE: reads hello and request, answers, and waits for the other end to close."""
-    heard: list[bytes] = []
+async def wait_until_closed(stream: Stream) -> None:
+    with suppress(StreamLostError):
+        await stream.receive(10_000)
+
+
+async def start_recipient(network: MemoryNetwork, answers: Sequence[bytes] = ()) -> list[bytes]:
+    """Let the recipient answer calls with these frames. Return a log of the frames it gets, followed by b"closed"."""
+    log: list[bytes] = []
 
     async def serve(stream: Stream) -> None:
-        heard.extend([await stream.receive(10_000), await stream.receive(10_000)])
-        for frame in frames:
-            await stream.send(frame)
-        await _until_closed(stream)
-        heard.append(b"closed")
+        hello = await stream.receive(10_000)
+        request = await stream.receive(10_000)
+        log.extend([hello, request])
+        for answer in answers:
+            await stream.send(answer)
+        await wait_until_closed(stream)
+        log.append(b"closed")
 
-    await network.transport(THERE).serve(serve)
-    return heard
-
-
-async def _until_closed(stream: Stream) -> None:
-    try:
-        await stream.receive(10_000)
-    except StreamLostError:
-        return
+    await network.transport(RECIPIENT).serve(serve)
+    return log
 
 
-async def ask(caller: Caller) -> wire.Status:
-    return await caller.ask(THERE, wire.GetStatus(), wire.Status, 1000, 2.0)
+async def ask_for_status(network: MemoryNetwork, *, is_disk_full: bool = False) -> wire.Status:
+    ledger = LoggingLedger(log=[], is_disk_full=is_disk_full)
+    caller = Caller(AuditedTransport(network.transport(SENDER), ledger, GATE.protocol_permit), HELLO)
+    return await caller.ask(RECIPIENT, wire.GetStatus(), wire.Status, MAX_ANSWER_BYTES, limit_s=2.0)
 
 
-def test_an_answer_comes_after_hello_and_request_and_closes_the_stream() -> None:
-    async def main() -> None:
-        network = MemoryNetwork(1)
-        status = wire.Status(3, b"", 1, "")
-        heard = await answer_with(network, wire.encode(status))
-        assert await ask(calling(network)) == status
-        await asyncio.sleep(1)
-        assert heard == [wire.encode(wire.Hello("run", b"")), wire.encode(wire.GetStatus()), b"closed"]
+@in_virtual_time
+async def test_an_answer_comes_after_hello_and_request_and_closes_the_stream() -> None:
+    network = MemoryNetwork(seed=1)
+    status = wire.Status(head=3, head_digest=b"", attempt=1, phase="")
+    recipients_log = await start_recipient(network, answers=[wire.encode(status)])
 
-    run_virtual(main())
+    assert await ask_for_status(network) == status
+
+    await asyncio.sleep(1)
+    assert recipients_log == [wire.encode(HELLO), wire.encode(wire.GetStatus()), b"closed"]
 
 
 @pytest.mark.parametrize(
-    ("frames", "error", "sentence"),
+    ("answers", "error_type", "message"),
     [
-        ((), StreamLostError, "did not answer within 2.0 s"),
-        ((wire.encode(wire.Refusal("no", "not you")),), ProtocolError, "refused: not you"),
-        ((wire.encode(wire.Missing()),), ProtocolError, "bad frame"),
-        ((b"\xff",), ProtocolError, "bad frame"),
-        ((bytes(1001),), ProtocolError, "1001 bytes"),
+        ([], StreamLostError, "did not answer within 2.0 s"),
+        ([wire.encode(wire.Refusal(code="no", reason="not you"))], ProtocolError, "refused: not you"),
+        ([wire.encode(wire.Missing())], ProtocolError, "bad frame"),
+        ([b"\xff"], ProtocolError, "bad frame"),
+        ([bytes(MAX_ANSWER_BYTES + 1)], ProtocolError, "1001 bytes"),
     ],
+    ids=["silence", "refusal", "wrong type", "garbage", "too long"],
 )
-def test_no_answer_and_bad_answers_end_the_call(
-    frames: tuple[bytes, ...], error: type[Exception], sentence: str
+@in_virtual_time
+async def test_no_answer_and_bad_answers_end_the_call(
+    answers: list[bytes], error_type: type[Exception], message: str
 ) -> None:
-    async def main() -> None:
-        network = MemoryNetwork(1)
-        heard = await answer_with(network, *frames)
-        with pytest.raises(error, match=sentence):
-            await ask(calling(network))
-        await asyncio.sleep(1)
-        assert heard[-1] == b"closed"
+    network = MemoryNetwork(seed=1)
+    recipients_log = await start_recipient(network, answers)
 
-    run_virtual(main())
+    with pytest.raises(error_type, match=message):
+        await ask_for_status(network)
 
-
-def test_absent_or_frozen_peer_raises_stream_lost() -> None:
-    async def main() -> None:
-        network = MemoryNetwork(1)
-        with pytest.raises(StreamLostError):
-            await ask(calling(network))
-        await answer_with(network)
-        network.freeze(THERE)
-        with pytest.raises(StreamLostError, match=r"within 2\.0 s"):
-            await ask(calling(network))
-
-    run_virtual(main())
+    await asyncio.sleep(1)
+    assert recipients_log[-1] == b"closed"
 
 
-def test_a_stream_whose_hello_may_not_leave_is_closed() -> None:
-    async def main() -> None:
-        network = MemoryNetwork(1)
-        ends: list[str] = []
+@in_virtual_time
+async def test_absent_peer_raises_stream_lost() -> None:
+    with pytest.raises(StreamLostError):
+        await ask_for_status(MemoryNetwork(seed=1))
 
-        async def serve(stream: Stream) -> None:
-            await _until_closed(stream)
-            ends.append("closed")
 
-        await network.transport(THERE).serve(serve)
-        with pytest.raises(StateError):
-            await ask(calling(network, WatchedLedger([], is_full=True)))
-        await asyncio.sleep(1)
-        assert ends == ["closed"]
+@in_virtual_time
+async def test_frozen_peer_raises_stream_lost_at_the_deadline() -> None:
+    network = MemoryNetwork(seed=1)
+    await start_recipient(network)
+    network.freeze(RECIPIENT)
 
-    run_virtual(main())
+    with pytest.raises(StreamLostError, match=r"within 2\.0 s"):
+        await ask_for_status(network)
+
+
+@in_virtual_time
+async def test_a_stream_whose_hello_may_not_leave_is_closed() -> None:
+    network = MemoryNetwork(seed=1)
+    closed_streams: list[Stream] = []
+
+    async def serve(stream: Stream) -> None:
+        await wait_until_closed(stream)
+        closed_streams.append(stream)
+
+    await network.transport(RECIPIENT).serve(serve)
+
+    with pytest.raises(StateError):
+        await ask_for_status(network, is_disk_full=True)
+
+    await asyncio.sleep(1)
+    assert len(closed_streams) == 1

@@ -1,8 +1,10 @@
-"""The HTTP client on loopback: responses arrive whole, whichever end closes, and also through a proxy."""
+"""The HTTP client for metrics services, against servers on loopback: responses, proxies and TLS."""
 
 import asyncio
+import base64
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from datetime import datetime
 from ipaddress import ip_address
 from pathlib import Path
@@ -14,10 +16,14 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from swarm.net import web
 from swarm.net.web import MAX_ANSWER_BYTES, HttpWeb, Post, WebLostError, WebRefusedError, parse_address, proxy_for
+from tests.async_tests import in_real_time
 
-HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
-TOO_MUCH = bytes(MAX_ANSWER_BYTES + 1)
-Talk = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+OK_HEADERS = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
+OVERSIZED_BODY = bytes(MAX_ANSWER_BYTES + 1)
+REQUEST_BODY = b"{}"
+SERVICE = parse_address("https://metrics.example")
+
+Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 @pytest.fixture(autouse=True)
@@ -26,152 +32,175 @@ def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-async def serving(talk: Talk, ask: Callable[[int], Awaitable[bytes]], tls: ssl.SSLContext | None = None) -> bytes:
-    """The result of `ask`, which is called with the port of a server on loopback that runs `talk`."""
-    talks: list[asyncio.Task[None]] = []
+@asynccontextmanager
+async def start_server(handler: Handler, tls: ssl.SSLContext | None = None) -> AsyncIterator[int]:
+    """Serve on loopback, and yield the port. Handlers that still run afterwards are cancelled."""
+    handler_tasks: list[asyncio.Task[None]] = []
 
-    async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        talks.append(asyncio.current_task())  # pyright: ignore[reportArgumentType]
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        handler_tasks.append(asyncio.current_task())  # pyright: ignore[reportArgumentType]
         try:
-            await talk(reader, writer)
+            await handler(reader, writer)
         finally:
             writer.close()
 
-    server = await asyncio.start_server(take, "127.0.0.1", 0, ssl=tls)
+    server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls)
+    _, port = server.sockets[0].getsockname()
     try:
-        return await ask(server.sockets[0].getsockname()[1])
+        yield port
     finally:
-        for each in talks:
-            each.cancel()
-        await asyncio.gather(*talks, return_exceptions=True)
+        for task in handler_tasks:
+            task.cancel()
+        await asyncio.gather(*handler_tasks, return_exceptions=True)
         server.close()
 
 
-def answer_to(answer: bytes, *, stays: bool) -> bytes:
-    """The result of a POST to a server that sends `answer`, and then closes the connection unless it `stays` open."""
+async def post_to_server(response: bytes, *, stays_open: bool) -> bytes:
+    """Post to a server that sends `response`, and return the body that the client reads."""
 
-    async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"{}")
-        writer.write(answer)
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(REQUEST_BODY)
+        writer.write(response)
         await writer.drain()
-        if stays:
+        if stays_open:
             await asyncio.Event().wait()
 
-    async def ask(port: int) -> bytes:
-        return await HttpWeb(parse_address(f"http://127.0.0.1:{port}")).post(Post("/x", b"{}"))
+    async with start_server(respond) as port:
+        return await HttpWeb(parse_address(f"http://127.0.0.1:{port}")).post(Post("/x", REQUEST_BODY))
 
-    return asyncio.run(serving(talk, ask))
+
+def make_self_signed_context(pem_file: Path) -> ssl.SSLContext:
+    """Write a certificate for 127.0.0.1 and its key to `pem_file`, and return a server's TLS context for them."""
+    key = Ed25519PrivateKey.generate()
+    name = x509.Name.from_rfc4514_string("CN=test")
+    builder = x509.CertificateBuilder(
+        issuer_name=name,
+        subject_name=name,
+        public_key=key.public_key(),
+        serial_number=1,
+        not_valid_before=datetime(2020, 1, 1),
+        not_valid_after=datetime(2120, 1, 1),
+    )
+    hosts = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
+    certificate = builder.add_extension(hosts, critical=False).sign(key, algorithm=None)
+    key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    pem_file.write_bytes(certificate.public_bytes(Encoding.PEM) + key_pem)
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pem_file)
+    return context
 
 
 @pytest.mark.parametrize(
-    ("answer", "stays"),
+    ("response", "stays_open"),
     [
-        (HEAD + b"Content-Length: 5\r\n\r\nhello", True),
-        (HEAD + b"Content-Length: 5\r\n\r\nhello", False),
-        (HEAD + b"Transfer-Encoding: chunked\r\n\r\n2;x=y\r\nhe\r\n3\r\nllo\r\n0\r\n\r\n", True),
-        (b"HTTP/1.1 102 Processing\r\n\r\n" + HEAD + b"content-length: 5\r\n\r\nhello", True),
-        (HEAD + b"\r\nhello", False),
+        (OK_HEADERS + b"Content-Length: 5\r\n\r\nhello", True),
+        (OK_HEADERS + b"Content-Length: 5\r\n\r\nhello", False),
+        (OK_HEADERS + b"Transfer-Encoding: chunked\r\n\r\n2;x=y\r\nhe\r\n3\r\nllo\r\n0\r\n\r\n", True),
+        (b"HTTP/1.1 102 Processing\r\n\r\n" + OK_HEADERS + b"content-length: 5\r\n\r\nhello", True),
+        (OK_HEADERS + b"\r\nhello", False),
     ],
     ids=["length, open", "length, closed", "chunks", "an interim answer", "to the end"],
 )
-def test_response_body_ends_where_its_headers_specify(answer: bytes, stays: bool) -> None:
-    assert answer_to(answer, stays=stays) == b"hello"
+@in_real_time
+async def test_response_body_ends_where_its_headers_specify(response: bytes, stays_open: bool) -> None:
+    assert await post_to_server(response, stays_open=stays_open) == b"hello"
 
 
 @pytest.mark.parametrize(
-    ("answer", "error", "words"),
+    ("response", "error_type", "message"),
     [
-        (HEAD + b"Content-Length: 50\r\n\r\nhello", WebLostError, "received 5 bytes"),
-        (HEAD + b"Content-Length: many\r\n\r\n", WebLostError, "Content-Length"),
-        (HEAD + b"Content-Length: %d\r\n\r\n" % 2**30 + TOO_MUCH, WebRefusedError, "more than"),
-        (HEAD + b"Transfer-Encoding: chunked\r\n\r\nfffffff\r\n" + TOO_MUCH, WebRefusedError, "more than"),
+        (OK_HEADERS + b"Content-Length: 50\r\n\r\nhello", WebLostError, "received 5 bytes"),
+        (OK_HEADERS + b"Content-Length: many\r\n\r\n", WebLostError, "Content-Length"),
+        (OK_HEADERS + b"Content-Length: %d\r\n\r\n" % 2**30 + OVERSIZED_BODY, WebRefusedError, "more than"),
+        (OK_HEADERS + b"Transfer-Encoding: chunked\r\n\r\nfffffff\r\n" + OVERSIZED_BODY, WebRefusedError, "more than"),
         (b"SSH-2.0-x\r\n\r\n", WebLostError, "status line"),
         (b"HTTP/1.1 307 Moved\r\nLocation: /y\r\n\r\n", WebRefusedError, "307 Moved"),
         (b"HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\n\r\n", WebLostError, "409 Conflict"),
         (b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n", WebRefusedError, "403 Forbidden"),
     ],
-    ids=lambda value: str(value)[:20],
+    ids=["truncated", "invalid length", "too long", "too long a chunk", "no HTTP", "redirect", "conflict", "forbidden"],
 )
-def test_invalid_response_raises(answer: bytes, error: type[Exception], words: str) -> None:
-    with pytest.raises(error, match=words):
-        answer_to(answer, stays=False)
+@in_real_time
+async def test_invalid_response_raises(response: bytes, error_type: type[Exception], message: str) -> None:
+    """A request is worth repeating after `WebLostError`, but not after `WebRefusedError`."""
+    with pytest.raises(error_type, match=message):
+        await post_to_server(response, stays_open=False)
 
 
-def test_https_goes_through_the_proxy_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The proxy hears only the service's name and its own password; here it refuses."""
-    heard = bytearray()
+@in_real_time
+async def test_silent_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(web, "ANSWER_LIMIT_S", 0.2)
 
-    async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heard.extend(await reader.readuntil(b"\r\n\r\n"))
+    with pytest.raises(WebLostError, match="no answer within"):
+        await post_to_server(OK_HEADERS + b"\r\nhel", stays_open=True)
+
+
+@in_real_time
+async def test_https_goes_through_the_proxy_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The proxy learns only the service's name and its own password."""
+    received = bytearray()
+
+    async def refuse_login(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        received.extend(await reader.readuntil(b"\r\n\r\n"))
         writer.write(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n")
         await writer.drain()
 
-    async def ask(port: int) -> bytes:
-        monkeypatch.setenv("HTTPS_PROXY", f"http://ada:p%40ss@127.0.0.1:{port}")
-        post = Post("/secret-path", b"secret-body", {"Authorization": "secret-key"})
-        return await HttpWeb(parse_address("https://metrics.example")).post(post)
+    async with start_server(refuse_login) as proxy_port:
+        monkeypatch.setenv("HTTPS_PROXY", f"http://ada:p%40ss@127.0.0.1:{proxy_port}")
+        with pytest.raises(WebLostError, match=r"the proxy 127\.0\.0\.1 answers 407"):
+            await HttpWeb(SERVICE).post(Post("/secret-path", b"secret-body", {"Authorization": "secret-key"}))
 
-    with pytest.raises(WebLostError, match=r"the proxy 127\.0\.0\.1 answers 407"):
-        asyncio.run(serving(talk, ask))
-    lines = heard.decode().splitlines()
-    assert lines[0] == "CONNECT metrics.example:443 HTTP/1.1"
-    assert "Proxy-Authorization: Basic YWRhOnBAc3M=" in lines
-    assert b"secret" not in heard
+    lines = received.splitlines()
+    assert lines[0] == b"CONNECT metrics.example:443 HTTP/1.1"
+    assert b"Proxy-Authorization: Basic " + base64.b64encode(b"ada:p@ss") in lines
+    assert b"secret" not in received
 
 
-def test_which_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert proxy_for(parse_address("https://metrics.example")) is None
+def test_proxy_is_used_unless_the_host_is_local_or_exempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert proxy_for(SERVICE) is None
+
     monkeypatch.setenv("HTTPS_PROXY", "proxy.example:3128")
-    assert proxy_for(parse_address("https://metrics.example")) == "http://proxy.example:3128"
+    assert proxy_for(SERVICE) == "http://proxy.example:3128"
     assert proxy_for(parse_address("http://localhost")) is None
+
     monkeypatch.setenv("NO_PROXY", "metrics.example")
-    assert proxy_for(parse_address("https://metrics.example")) is None
+    assert proxy_for(SERVICE) is None
+
+
+def test_socks_proxy_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTPS_PROXY", "socks5://proxy.example:1080")
+
     with pytest.raises(WebRefusedError, match="HTTPS_PROXY"):
-        proxy_for(parse_address("https://elsewhere.example"))
+        proxy_for(SERVICE)
 
 
-def test_silent_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(web, "ANSWER_LIMIT_S", 0.2)
-    with pytest.raises(WebLostError, match="no answer within"):
-        answer_to(HEAD + b"\r\nhel", stays=True)
-
-
-def self_signed(path: Path) -> ssl.SSLContext:
-    key = Ed25519PrivateKey.generate()
-    name = x509.Name.from_rfc4514_string("CN=test")
-    made = x509.CertificateBuilder(name, name, key.public_key(), 1, datetime(2020, 1, 1), datetime(2120, 1, 1))
-    made = made.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), False)
-    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    path.write_bytes(made.sign(key, None).public_bytes(Encoding.PEM) + secret)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(path)
-    return context
-
-
-def test_request_goes_only_to_a_trusted_server_and_matches_the_ledger(
+@in_real_time
+async def test_request_goes_only_to_a_trusted_server_and_matches_the_ledger(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    post = Post("/a%20b?c=d", b"{}")
-    heard = bytearray()
-    tls = self_signed(tmp_path / "pem")
+    pem_file = tmp_path / "pem"
+    post = Post("/a%20b?c=d", REQUEST_BODY)
+    received = bytearray()
 
-    async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heard.extend(await reader.readuntil(b"{}"))
-        writer.write(HEAD + b"Content-Length: 2\r\n\r\nok")
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        received.extend(await reader.readuntil(REQUEST_BODY))
+        writer.write(OK_HEADERS + b"Content-Length: 2\r\n\r\nok")
         await reader.read()
 
-    async def ask(port: int) -> bytes:
-        service = HttpWeb(parse_address(f"https://127.0.0.1:{port}"))
+    async with start_server(respond, make_self_signed_context(pem_file)) as port:
+        client = HttpWeb(parse_address(f"https://127.0.0.1:{port}"))
         with pytest.raises(WebLostError, match="CERTIFICATE_VERIFY_FAILED"):
-            await service.post(post)
-        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "pem"))
-        with pytest.raises(WebRefusedError, match="on record"):
-            await service.post(Post("/a/../b", b"{}"))
-        return await service.post(post)
+            await client.post(post)
 
-    assert asyncio.run(serving(talk, ask, tls)) == b"ok"
-    first, *headers, _, body = bytes(heard).split(b"\r\n")
-    assert first.removesuffix(b" HTTP/1.1") + b"\n" + body == post.ledger_bytes
-    names = {line.split(b":")[0].decode() for line in headers}
-    assert names == {"Host", "Connection", "User-Agent", "Content-Type", "Content-Length"}
+        monkeypatch.setenv("SSL_CERT_FILE", str(pem_file))
+        # This path would be sent as /b, which is not what the ledger has recorded.
+        with pytest.raises(WebRefusedError, match="on record"):
+            await client.post(Post("/a/../b", REQUEST_BODY))
+        assert await client.post(post) == b"ok"
+
+    head, _, body = bytes(received).partition(b"\r\n\r\n")
+    request_line, *headers = head.split(b"\r\n")
+    assert request_line.removesuffix(b" HTTP/1.1") + b"\n" + body == post.ledger_bytes
+    header_names = {header.split(b":")[0].decode() for header in headers}
+    assert header_names == {"Host", "Connection", "User-Agent", "Content-Type", "Content-Length"}

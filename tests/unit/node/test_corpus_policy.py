@@ -1,4 +1,4 @@
-"""A peer without data of its own: the labels of the charter's corpora act as its data policy."""
+"""A peer without data of its own trains on the run's open text, its *corpora*. The charter then sets its policy."""
 
 from pathlib import Path
 
@@ -18,34 +18,50 @@ from swarm.versioning import serialization
 from tests.unit.charter import samples
 
 LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1.0", "MIT"))
+CODE = Corpus(name="code", digest="d" * 64, bytes=10, tokens=5, licences=("GPL-2.0",))
 
 
-def providing(*corpora: Corpus) -> Charter:
+def make_charter_with(*corpora: Corpus) -> Charter:
     charter = samples.charter()
-    tokens = replace(charter.model, tokenizer_digest="e" * 64)
-    return replace(charter, model=tokens, data=Data(corpora=corpora), needs=serialization.CURRENT_RELEASE)
+    model = replace(charter.model, tokenizer_digest="e" * 64)
+    return replace(charter, model=model, data=Data(corpora=corpora), needs=serialization.CURRENT_RELEASE)
 
 
-def test_the_charter_labels_the_runs_text_and_the_policy_is_kept(tmp_path: Path) -> None:
-    charter = providing(LAWS, replace(LAWS, name="more", digest="d" * 64, licences=("GPL-2.0",)))
-    config = with_corpus_policy(NodeConfig(join=(), state=str(tmp_path), corpora_bytes=10**9), charter)
-    bound = config.restrictions
-    assert (bound.label, bound.uses, bound.residency) == (Label.OPEN, {Use.SHARED_BASE}, None)
-    assert [(used.name, used.digest, used.licence) for used in config.data] == [
-        ("laws", "c" * 64, "CC0-1.0 AND MIT"),
-        ("more", "d" * 64, "GPL-2.0"),
-    ]
-    assert [*kept_policies(tmp_path)] == [config.policy]
-    in_force = ActivePolicy(config.policy, bound)
-    assert check_dispatch(in_force, WorkRequest(Use.SHARED_BASE, "DE", charter)) is None
-    stricter = replace(charter, data=replace(charter.data, licences=("CC0-1.0", "MIT")))
-    denied = check_dispatch(in_force, WorkRequest(Use.SHARED_BASE, "DE", stricter))
-    assert denied is not None
-    assert "GPL-2.0" in denied.reason
+@pytest.fixture
+def config_without_data(tmp_path: Path) -> NodeConfig:
+    return NodeConfig(join=(), state=str(tmp_path), corpora_bytes=10**9)
 
 
-def test_run_without_a_corpus_asks_for_data(tmp_path: Path) -> None:
+def test_the_charter_labels_the_runs_text_and_the_policy_is_kept(config_without_data: NodeConfig) -> None:
+    config = with_corpus_policy(config_without_data, make_charter_with(LAWS, CODE))
+
+    assert config.restrictions.label == Label.OPEN
+    assert config.restrictions.uses == {Use.SHARED_BASE}
+    assert config.restrictions.residency is None
+    assert {data.name: data.digest for data in config.data} == {"laws": LAWS.digest, "code": CODE.digest}
+    assert [data.licence for data in config.data] == ["CC0-1.0 AND MIT", "GPL-2.0"]
+    assert list(kept_policies(Path(config.state))) == [config.policy]
+
+
+def test_policy_allows_training_only_while_the_charter_accepts_all_licences(config_without_data: NodeConfig) -> None:
+    charter = make_charter_with(LAWS, CODE)
+    config = with_corpus_policy(config_without_data, charter)
+    policy = ActivePolicy(config.policy, config.restrictions)
+    charter_without_gpl = replace(charter, data=replace(charter.data, licences=("CC0-1.0", "MIT")))
+
+    assert check_dispatch(policy, WorkRequest(Use.SHARED_BASE, "DE", charter)) is None
+
+    denial = check_dispatch(policy, WorkRequest(Use.SHARED_BASE, "DE", charter_without_gpl))
+    assert denial is not None
+    assert "GPL-2.0" in denial.reason
+
+
+def test_run_without_a_corpus_asks_for_data(config_without_data: NodeConfig) -> None:
     with pytest.raises(UnlabelledDataError, match=r"provides no text of its own: give --data"):
-        with_corpus_policy(NodeConfig(join=(), state=str(tmp_path), corpora_bytes=1), providing())
-    own = NodeConfig(join=(), state=str(tmp_path), policy="p")
-    assert with_corpus_policy(own, providing(LAWS)) is own  # a peer with data of its own keeps its own label
+        with_corpus_policy(config_without_data, make_charter_with())
+
+
+def test_peer_with_data_of_its_own_keeps_its_policy(tmp_path: Path) -> None:
+    config = NodeConfig(join=(), state=str(tmp_path), policy="its own")
+
+    assert with_corpus_policy(config, make_charter_with(LAWS)) is config

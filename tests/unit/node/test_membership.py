@@ -1,4 +1,6 @@
-"""Admission while rules change: an expired passport still works for a peer in the roster, but a revoked one never."""
+"""An expired passport still admits a peer that is in the current round's roster, but a revoked one never does."""
+
+from collections.abc import Sequence
 
 import pytest
 
@@ -15,35 +17,45 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import small_charter
 
 RUN = Run(small_charter())
+MEMBER = MEMBER_KEYS[0]
 PEER = peer_identity(1).peer_id
-PASSPORT = issue(MEMBER_KEYS[0], RUN.charter, PEER, "DE", CREATED_S + 500, CREATED_S)
+EXPIRES_S = CREATED_S + 500
+PASSPORT = issue(MEMBER, RUN.charter, PEER, "DE", expires_s=EXPIRES_S, now_s=CREATED_S)
 
 
-class Standing(Context):
+class RosterOnly(Context):
     """The only part of a round's context that admission reads: the peers in the roster."""
 
-    def __init__(self, seated: set[PeerId]) -> None:
-        self.seated = seated
+    def __init__(self, participants: set[PeerId]) -> None:
+        self._participants = participants
 
     def has_participant(self, peer: PeerId) -> bool:
-        return peer in self.seated
+        return peer in self._participants
 
 
-def verdict(now_s: float, ctx: Context | None, *documents: bytes) -> Admitted | Refused:
+IN_THE_ROSTER = RosterOnly({PEER})
+NOT_IN_THE_ROSTER = RosterOnly(set())
+
+
+def judge_passport(context: Context | None, *, now_s: float, documents: Sequence[bytes] = ()) -> Admitted | Refused:
     document_store = DocumentStore(MemoryStore(), lambda event: None)
     document_store.take(RUN.rules, documents)
-    return Membership(Rulebook(RUN, document_store), lambda: now_s, ctx).judge(PASSPORT, PEER)
+    return Membership(Rulebook(RUN, document_store), lambda: now_s, context).judge(PASSPORT, PEER)
 
 
-@pytest.mark.parametrize("seated", [set[PeerId](), {PEER}])
-def test_expired_passport_is_admitted_only_while_its_peer_is_in_the_roster(seated: set[PeerId]) -> None:
-    assert isinstance(verdict(CREATED_S + 499, Standing(seated)), Admitted)
-    found = verdict(CREATED_S + 500, Standing(seated))
-    assert isinstance(found, Admitted) if seated else found == Refused(Reason.EXPIRED)
-    assert verdict(CREATED_S + 500, None) == Refused(Reason.EXPIRED)
+def test_passport_is_admitted_until_it_expires() -> None:
+    assert isinstance(judge_passport(IN_THE_ROSTER, now_s=EXPIRES_S - 1), Admitted)
+    assert isinstance(judge_passport(NOT_IN_THE_ROSTER, now_s=EXPIRES_S - 1), Admitted)
 
 
-def test_revoked_passport_is_refused_even_in_the_roster() -> None:
-    gone = make_revocation(RUN.id, MEMBER_KEYS[0].peer_id, [MEMBER_KEYS[0]], peer=PEER)
-    for now_s in (CREATED_S + 1, CREATED_S + 500):
-        assert verdict(now_s, Standing({PEER}), gone) == Refused(Reason.REVOKED)
+def test_expired_passport_is_admitted_only_while_its_peer_is_in_the_roster() -> None:
+    assert isinstance(judge_passport(IN_THE_ROSTER, now_s=EXPIRES_S), Admitted)
+    assert judge_passport(NOT_IN_THE_ROSTER, now_s=EXPIRES_S) == Refused(Reason.EXPIRED)
+    assert judge_passport(context=None, now_s=EXPIRES_S) == Refused(Reason.EXPIRED)
+
+
+@pytest.mark.parametrize("now_s", [CREATED_S + 1, EXPIRES_S], ids=["otherwise valid", "also expired"])
+def test_revoked_passport_is_refused_even_in_the_roster(now_s: float) -> None:
+    revocation = make_revocation(RUN.id, MEMBER.peer_id, [MEMBER], peer=PEER)
+
+    assert judge_passport(IN_THE_ROSTER, now_s=now_s, documents=[revocation]) == Refused(Reason.REVOKED)

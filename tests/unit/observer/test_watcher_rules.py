@@ -1,64 +1,76 @@
-"""An observer follows the rules in force: the peers it lists and asks, the regions it shows, and the run's end."""
+"""An observer follows the rules in force: the peers it lists and asks, the regions it shows, and the run's end.
+
+An observer's `Watcher` polls a run for a dashboard. The rules change through signed *documents*, such as an amendment
+of the charter or the revocation of a passport. An observer with a passport finds them in the commit records, and one
+without asks a server for them.
+"""
 
 import asyncio
 from functools import reduce
-from itertools import count
 
 import pytest
 
-from benchmarks.memory_network import MemoryDHT, MemoryNetwork, run_virtual
+from benchmarks.memory_network import MemoryDHT, MemoryNetwork
 from swarm.chain.run import Run
 from swarm.charter import epochs
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Member, Region
-from swarm.charter.passport import issue
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.observer.watcher import DOCUMENTS_EVERY, POLL_EVERY_S, Watcher
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
+from tests.async_tests import in_virtual_time
 from tests.governing import change_charter, make_amendment, make_revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import initial_head, make_round, small_charter
 from tests.unit.node.discovery.bootstrap_stand_in import NOW_S, BootstrapStandIn, make_request_only_caller, wall_clock
 
 RUN = Run(small_charter())
-FLEET = [peer_identity(number) for number in range(3)]
-HOST = peer_identity(50)
+GENESIS_PEERS = [peer_identity(number) for number in range(3)]
+SERVER = peer_identity(50)
 NEWCOMER = peer_identity(51)
 OBSERVER = Identity.from_seed(bytes([7] * 32))
-FAR_S = CREATED_S + 10**7
+FAR_FUTURE_S = CREATED_S + 10**7
+ENOUGH_SIGNERS = MEMBER_KEYS[:9]
+"""As many of the charter's members as an amendment needs."""
+
+# The amendment adds a member in a new region. That member later revokes the passport of its peer, the newcomer.
 NEW_MEMBER = MEMBER_KEYS[12]
-AMENDED = make_amendment(
+AMENDMENT = make_amendment(
     RUN.rules,
-    MEMBER_KEYS[:9],
+    ENOUGH_SIGNERS,
     from_round=2,
     members=(*RUN.charter.members, Member(name="m12", key=NEW_MEMBER.peer_id)),
     regions=(*RUN.charter.regions, Region(name="africa", jurisdictions=("KE",))),
 )
-WITHDRAWN = make_revocation(RUN.id, NEW_MEMBER.peer_id, [NEW_MEMBER], peer=NEWCOMER.peer_id)
+REVOCATION = make_revocation(RUN.id, NEW_MEMBER.peer_id, [NEW_MEMBER], peer=NEWCOMER.peer_id)
+DOCUMENTS_OF_ROUNDS = [(), (AMENDMENT,), (REVOCATION,)]
 
 
-async def records() -> tuple[bytes, ...]:
-    """The records of three rounds: the second one brings the amendment, the third one the revocation."""
-    made: list[bytes] = []
+@pytest.fixture(scope="module")
+def records() -> list[bytes]:
+    """The commit records of three rounds, which carry `DOCUMENTS_OF_ROUNDS`."""
+    records: list[bytes] = []
     head = initial_head(RUN)
-    for number, documents in enumerate([(), (AMENDED,), (WITHDRAWN,)]):
-        done = await make_round(RUN.under(head.rules), head, FLEET, seed=number, documents=documents)
-        made.append(done.record)
-        head = done.after
-    return tuple(made)
+    for seed, documents in enumerate(DOCUMENTS_OF_ROUNDS):
+        committed = asyncio.run(make_round(RUN.under(head.rules), head, GENESIS_PEERS, seed=seed, documents=documents))
+        records.append(committed.record)
+        head = committed.after
+    return records
 
 
-def announced_by_the_newcomer() -> bytes:
-    charter = epochs.apply_document(RUN.rules, AMENDED).charter
-    shown = issue(NEW_MEMBER, charter, NEWCOMER.peer_id, "KE", FAR_S, CREATED_S, run=RUN.id)
-    entry = wire.Announcement(
+def make_newcomers_announcement() -> bytes:
+    amended_charter = epochs.apply_document(RUN.rules, AMENDMENT).charter
+    passport = passports.issue(
+        NEW_MEMBER, amended_charter, NEWCOMER.peer_id, "KE", expires_s=FAR_FUTURE_S, now_s=CREATED_S, run=RUN.id
+    )
+    announcement = wire.Announcement(
         run_id=RUN.id,
         peer=NEWCOMER.peer_id,
         region="africa",
-        passport=passports.encode(shown),
+        passport=passports.encode(passport),
         addresses=(),
         round=2,
         tokens=0,
@@ -68,102 +80,120 @@ def announced_by_the_newcomer() -> bytes:
         dialable=True,
         relays=(),
     )
-    return wire.encode_sealed(wire.seal(NEWCOMER, entry))
+    return wire.encode_sealed(wire.seal(NEWCOMER, announcement))
 
 
-class Watch:
-    """An observer, with a passport or as a stranger; documents are asked for at every look, or never."""
+class Observer:
+    """A watcher and its dashboard. With a passport it never asks for documents, and without one at every poll."""
 
-    def __init__(self, network: MemoryNetwork, run: Run, shown: bytes, *, asks_documents: bool) -> None:
-        self.told: list[Seen] = []
+    def __init__(self, network: MemoryNetwork, run: Run, *, has_passport: bool) -> None:
+        self.observations: list[Seen] = []
         self.dht = MemoryDHT()
-        self._numbers = count(0, DOCUMENTS_EVERY) if asks_documents else count(1, DOCUMENTS_EVERY)
+        # A watcher asks for documents in each poll whose number is a multiple of DOCUMENTS_EVERY.
+        self._poll_number = 1 if has_passport else 0
+
+        passport = b""
+        if has_passport:
+            signed = passports.issue(
+                MEMBER_KEYS[0], run.charter, OBSERVER.peer_id, "DE", FAR_FUTURE_S, now_s=CREATED_S, role="observer"
+            )
+            passport = passports.encode(signed)
         self.watcher = Watcher(
             run=run,
-            caller=make_request_only_caller(network, OBSERVER, wire.Hello(run.id, shown)),
+            caller=make_request_only_caller(network, OBSERVER, wire.Hello(run.id, passport)),
             dht=self.dht.of(OBSERVER.peer_id),
-            entries=[HOST.peer_id],
-            on_observation=self.told.append,
+            entries=[SERVER.peer_id],
+            on_observation=self.observations.append,
             wall_clock=wall_clock,
             connect=lambda peer, addresses: asyncio.sleep(0),
         )
 
-    async def look(self, times: int = 3) -> View:
+    async def poll(self, *, times: int) -> None:
         for _ in range(times):
-            await self.watcher.poll(next(self._numbers))
+            await self.watcher.poll(self._poll_number)
+            self._poll_number += DOCUMENTS_EVERY
             await asyncio.sleep(POLL_EVERY_S)
-        return view(reduce(apply, self.told, Facts()), wall_clock())
+
+    @property
+    def dashboard(self) -> View:
+        return view(reduce(apply, self.observations, Facts()), wall_clock())
 
 
-@pytest.mark.parametrize("way", ["records", "documents"])
-def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(way: str) -> None:
-    """An observer with a passport learns of the peer from records, and a stranger from the documents alone."""
-    made = asyncio.run(records())
+@pytest.mark.parametrize("has_passport", [True, False], ids=["from records", "from documents"])
+@in_virtual_time
+async def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(
+    has_passport: bool, records: list[bytes]
+) -> None:
+    network = MemoryNetwork(seed=0)
+    server = BootstrapStandIn(network, SERVER, RUN.charter)
+    newcomer = BootstrapStandIn(network, NEWCOMER, RUN.charter)
+    await server.open()
+    await newcomer.open()
+    observer = Observer(network, RUN, has_passport=has_passport)
+    observer.dht.put(NEWCOMER.peer_id, make_newcomers_announcement(), 10**6)
 
-    async def main() -> None:
-        network = MemoryNetwork(0)
-        door = BootstrapStandIn(network, HOST, RUN.charter)
-        newcomer = BootstrapStandIn(network, NEWCOMER, RUN.charter)
-        await door.open()
-        await newcomer.open()
-        signed = issue(MEMBER_KEYS[0], RUN.charter, OBSERVER.peer_id, "DE", FAR_S, CREATED_S, "observer")
-        credentials = passports.encode(signed) if way == "records" else b""
-        watch = Watch(network, RUN, credentials, asks_documents=way == "documents")
-        watch.dht.put(NEWCOMER.peer_id, announced_by_the_newcomer(), 10**6)
+    def publish_round(round_number: int) -> None:
+        """Let the server offer a round's news, but only in the form that this observer is meant to use."""
+        if has_passport:
+            server.records += (records[round_number - 1],)
+        else:
+            server.documents += DOCUMENTS_OF_ROUNDS[round_number - 1]
 
-        def show(step: int) -> None:
-            if way == "records":
-                door.records = made[:step]
-            else:
-                door.documents = (AMENDED, WITHDRAWN)[: step - 1]
+    # Before the amendment, the newcomer's passport is invalid.
+    publish_round(1)
+    await observer.poll(times=3)
+    assert not observer.watcher.announced
+    assert newcomer.observe_requests == 0
+    assert [row.name for row in observer.dashboard.regions] == ["asia", "eu"]
 
-        show(1)
-        seen = await watch.look()
-        assert not watch.watcher.announced
-        assert not newcomer.observed
-        assert [row.name for row in seen.regions] == ["asia", "eu"]
-        show(2)
-        seen = await watch.look()
-        assert [*watch.watcher.announced] == [NEWCOMER.peer_id]
-        assert newcomer.observed
-        assert [(row.region, row.member, row.state) for row in seen.peers if row.peer == NEWCOMER.peer_id] == [
-            ("africa", "m12", "training")
-        ]
-        assert ("africa", ("KE",)) in [(row.name, row.jurisdictions) for row in seen.regions]
-        show(3)
-        await watch.look(4)
-        asked = newcomer.observed
-        await asyncio.sleep(SILENT_AFTER_S)
-        seen = await watch.look()
-        assert not watch.watcher.announced
-        assert newcomer.observed == asked
-        assert [row.state for row in seen.peers if row.peer == NEWCOMER.peer_id] == ["silent"]
+    # The amendment admits its member.
+    publish_round(2)
+    await observer.poll(times=3)
+    assert list(observer.watcher.announced) == [NEWCOMER.peer_id]
+    assert newcomer.observe_requests > 0
+    (newcomers_row,) = [row for row in observer.dashboard.peers if row.peer == NEWCOMER.peer_id]
+    assert newcomers_row.region == "africa"
+    assert newcomers_row.member == "m12"
+    assert newcomers_row.state == "training"
+    assert {row.name: row.jurisdictions for row in observer.dashboard.regions}["africa"] == ("KE",)
 
-    run_virtual(main())
-
-
-def test_a_run_is_watched_past_its_first_expiry_and_is_over_by_the_charter_in_force() -> None:
-    async def main() -> None:
-        run = Run(change_charter(small_charter(), run={"expires": int(NOW_S) - 1}))
-        network = MemoryNetwork(0)
-        door = BootstrapStandIn(network, HOST, run.charter)
-        await door.open()
-        watch = Watch(network, run, b"", asks_documents=True)
-        assert any("the run is over" in remark for remark in (await watch.look(1)).remarks)
-        door.documents = (make_amendment(run.rules, MEMBER_KEYS[:9], run={"expires": FAR_S}),)
-        assert not any("the run is over" in remark for remark in (await watch.look(1)).remarks)
-
-    run_virtual(main())
+    # After the revocation, the newcomer is no longer asked.
+    publish_round(3)
+    await observer.poll(times=4)
+    requests_until_revocation = newcomer.observe_requests
+    await asyncio.sleep(SILENT_AFTER_S)
+    await observer.poll(times=3)
+    assert not observer.watcher.announced
+    assert newcomer.observe_requests == requests_until_revocation
+    assert [row.state for row in observer.dashboard.peers if row.peer == NEWCOMER.peer_id] == ["silent"]
 
 
-def test_releases_are_listed_in_the_order_of_their_numbers() -> None:
-    async def main() -> None:
-        watch = Watch(MemoryNetwork(0), RUN, b"", asks_documents=False)
-        for number, release in enumerate(("0.10", "any text", "1.0", "0.9", "0.10")):
-            peer = peer_identity(number).peer_id
-            watch.watcher._heads[peer], watch.watcher._releases[peer] = 1, release
-        watch.watcher._report_releases()
-        (remark,) = view(reduce(apply, watch.told, Facts()), wall_clock()).remarks
-        assert remark.endswith("1 on 0.9, 2 on 0.10, 1 on 1.0, 1 on any text")
+@in_virtual_time
+async def test_a_run_is_watched_past_its_first_expiry_and_is_over_by_the_charter_in_force() -> None:
+    expired_run = Run(change_charter(small_charter(), run={"expires": int(NOW_S) - 1}))
+    network = MemoryNetwork(seed=0)
+    server = BootstrapStandIn(network, SERVER, expired_run.charter)
+    await server.open()
+    observer = Observer(network, expired_run, has_passport=False)
 
-    run_virtual(main())
+    await observer.poll(times=1)
+    assert any("the run is over" in remark for remark in observer.dashboard.remarks)
+
+    server.documents = (make_amendment(expired_run.rules, ENOUGH_SIGNERS, run={"expires": FAR_FUTURE_S}),)
+    await observer.poll(times=1)
+    assert not any("the run is over" in remark for remark in observer.dashboard.remarks)
+
+
+@in_virtual_time
+async def test_releases_are_listed_in_the_order_of_their_numbers() -> None:
+    observer = Observer(MemoryNetwork(seed=0), RUN, has_passport=False)
+    # Pretend that five peers have answered, each with its last round and the release that it runs.
+    for number, release in enumerate(["0.10", "any text", "1.0", "0.9", "0.10"]):
+        peer = peer_identity(number).peer_id
+        observer.watcher._heads[peer] = 1
+        observer.watcher._releases[peer] = release
+
+    observer.watcher._report_releases()
+
+    (remark,) = observer.dashboard.remarks
+    assert remark.endswith("1 on 0.9, 2 on 0.10, 1 on 1.0, 1 on any text")

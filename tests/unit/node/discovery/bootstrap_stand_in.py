@@ -25,7 +25,7 @@ NOW_S = CREATED_S + 1000.0
 
 
 def wall_clock() -> float:
-    """One clock for all peers, which moves with the loop's time."""
+    """Return the Unix time of all peers in a test, which moves with the event loop's time."""
     return NOW_S + asyncio.get_running_loop().time()
 
 
@@ -37,47 +37,50 @@ class BootstrapStandIn:
     identity: Identity
     charter: Charter
     documents: tuple[bytes, ...] = ()
+    """The signed amendments and revocations that it offers."""
     records: tuple[bytes, ...] = ()
-    observed: int = 0
-    """How often callers have asked to observe."""
+    """The commit records that it offers, from round 1 on."""
+    observe_requests: int = 0
+    """How often observers have asked it for the run's state."""
 
     async def open(self) -> None:
+        """Start serving."""
         run = Run(self.charter)
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
-        transport = AuditedTransport(
-            self.network.transport(self.identity.peer_id), Ledger(None, lambda: 0.0), gate.protocol_permit
-        )
+        ledger = Ledger(path=None, clock=lambda: 0.0)
+        transport = AuditedTransport(self.network.transport(self.identity.peer_id), ledger, gate.protocol_permit)
         observer_service = ObserverService(
             run=run,
             gate=gate,
             head=lambda: len(self.records),
-            load_record=lambda number: self.records[number - 1],
+            load_record=lambda round_number: self.records[round_number - 1],
             status=None,
             wall_clock=wall_clock,
         )
 
-        async def observe(stream: AuditedStream, request: wire.Observe, is_admitted: bool) -> None:
-            self.observed += 1
+        async def answer_observer(stream: AuditedStream, request: wire.Observe, is_admitted: bool) -> None:
+            self.observe_requests += 1
             await observer_service.answer(stream, request, is_admitted)
 
-        async def dispatch(stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
-            raise AssertionError(f"nobody asks for {type(request).__name__} here")
+        async def fail_on_other_requests(stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
+            raise AssertionError(f"unexpected request: {type(request).__name__}")
 
-        signed = sign_charter(SignedCharter(charter=self.charter), MEMBER_KEYS[0])
+        signed_charter = sign_charter(SignedCharter(charter=self.charter), MEMBER_KEYS[0])
         server = Server(
             transport=transport,
             charter=self.charter,
             run_id=run.id,
-            charter_bytes=files.encode_toml(signed).encode(),
-            dispatch=dispatch,
+            charter_bytes=files.encode_toml(signed_charter).encode(),
+            dispatch=fail_on_other_requests,
             sink=lambda event: None,
             wall_clock=wall_clock,
-            observe=observe,
+            observe=answer_observer,
             documents=lambda: self.documents,
         )
         await transport.serve(server.handle)
 
 
 def make_request_only_caller(network: MemoryNetwork, identity: Identity, hello: wire.Hello) -> Caller:
-    """A caller that takes no part, and may send requests only."""
-    return Caller(request_only_transport(network.transport(identity.peer_id), Ledger(None, lambda: 0.0)), hello)
+    """Return the caller of a client that takes no part in the run, and may send only requests."""
+    ledger = Ledger(path=None, clock=lambda: 0.0)
+    return Caller(request_only_transport(network.transport(identity.peer_id), ledger), hello)

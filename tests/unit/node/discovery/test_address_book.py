@@ -1,179 +1,203 @@
-"""The address book: its entries are signed by the peers they name, limited in number, and saved atomically."""
+"""The address book, in which a node remembers other peers' addresses, so that it can rejoin without the run's server.
+
+Its entries are the peers' own signed announcements from the DHT. Peers are numbered, and the book belongs to peer 0.
+"""
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from swarm.chain.run import Run
-from swarm.charter import passport as passports
-from swarm.charter.passport import issue
 from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.discovery.address_book import MAX_REMEMBERED, AddressBook
 from swarm.node.discovery.watched_dht import WatchedDHT
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.async_tests import in_virtual_time
+from tests.simulation import peer_identity
+from tests.unit.node.discovery.sample_announcements import (
+    ANNOUNCED_AT_S,
+    RUN,
+    address_of,
+    make_announcement,
+    make_signed_announcement,
+)
 
-RUN = Run(make_charter(3))
-NOW_S = CREATED_S + 1000.0
-ME = peer_identity(0).peer_id
-
-
-def announced(number: int, *, at: float = NOW_S, **changes: object) -> bytes:
-    identity = peer_identity(number)
-    passport = issue(MEMBER_KEYS[0], RUN.charter, identity.peer_id, "DE", CREATED_S + 10**7, CREATED_S)
-    entry = wire.Announcement(
-        run_id=RUN.id,
-        peer=identity.peer_id,
-        region="eu",
-        passport=passports.encode(passport),
-        addresses=(address(number),),
-        round=3,
-        tokens=0,
-        tokens_per_s=0.0,
-        phase="training",
-        at=at,
-        dialable=True,
-        relays=(),
-    )
-    return wire.encode_sealed(wire.seal(identity, msgspec.structs.replace(entry, **changes)))
+NOW_S = ANNOUNCED_AT_S
 
 
-def address(number: int, port: int = 4001) -> str:
-    return f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer_identity(number).peer_id}"
+def id_of(peer_number: int) -> PeerId:
+    return peer_identity(peer_number).peer_id
 
 
-def book_at(path: Path, said: list[str] | None = None) -> AddressBook:
-    book = AddressBook(path, ME, (said if said is not None else []).append)
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "addresses"
+
+
+def open_book(path: Path, notify: Callable[[str], None] = print) -> AddressBook:
+    book = AddressBook(path, me=id_of(0), notify=notify)
     book.open(RUN)
     return book
 
 
-def ways(book: AddressBook) -> dict[str, list[str]]:
-    return {peer: [str(address) for address in addresses] for peer, addresses in book.addresses_by_peer().items()}
+def learn(book: AddressBook, *announcements: bytes) -> None:
+    book.learn(announcements, RUN, NOW_S)
 
 
-def saved(book: AddressBook) -> None:
+def save(book: AddressBook) -> None:
     asyncio.run(book.save())
 
 
-def test_an_empty_folder_remembers_nobody(tmp_path: Path) -> None:
-    book = book_at(tmp_path / "addresses")
-    saved(book)
-    assert (book.addresses_by_peer(), book.port) == ({}, 0)
-    assert not (tmp_path / "addresses").exists(), "nothing to write"
+def list_addresses(book: AddressBook) -> dict[PeerId, list[str]]:
+    """Return each peer's addresses as text, with the peers in the order in which they would be dialled."""
+    return {peer: list(map(str, addresses)) for peer, addresses in book.addresses_by_peer().items()}
 
 
-def test_known_peers_are_remembered_across_restarts(tmp_path: Path) -> None:
-    book = book_at(tmp_path / "addresses")
-    book.learn([announced(1), announced(2, at=NOW_S + 5), announced(0)], RUN, NOW_S)
+def test_an_empty_folder_remembers_nobody(path: Path) -> None:
+    book = open_book(path)
+
+    save(book)
+
+    assert list_addresses(book) == {}
+    assert book.port == 0
+    assert not path.exists()
+
+
+def test_other_peers_and_the_own_port_are_remembered_across_restarts(path: Path) -> None:
+    book = open_book(path)
+    learn(book, make_signed_announcement(1), make_signed_announcement(2, at=NOW_S + 5), make_signed_announcement(0))
     book.use_port(4711)
-    saved(book)
-    again = book_at(tmp_path / "addresses")
-    assert list(ways(again).values()) == [[address(2)], [address(1)]], "heard of last, dialled first; not itself"
-    assert again.port == 4711
+    save(book)
+
+    reopened = open_book(path)
+
+    assert list_addresses(reopened) == {id_of(1): [str(address_of(1))], id_of(2): [str(address_of(2))]}
+    assert list(list_addresses(reopened)) == [id_of(2), id_of(1)], "the peer heard of last is dialled first"
+    assert reopened.port == 4711
 
 
-def test_newest_address_wins_and_only_changes_are_written(tmp_path: Path) -> None:
-    path = tmp_path / "addresses"
-    book = book_at(path)
-    moved = (address(1, 5005),)
-    book.learn([announced(1)], RUN, NOW_S)
-    saved(book)
-    written_ns = path.stat().st_mtime_ns
-    book.learn([announced(1, at=NOW_S + 5)], RUN, NOW_S)
-    saved(book)
-    assert path.stat().st_mtime_ns == written_ns, "a fresh announcement with the old address is no news"
-    book.learn([announced(1, at=NOW_S + 9, addresses=moved), announced(1, at=NOW_S + 6)], RUN, NOW_S)
-    saved(book)
-    assert list(ways(book_at(path)).values()) == [list(moved)]
+def test_newest_address_wins_and_only_changes_are_written(path: Path) -> None:
+    book = open_book(path)
+    learn(book, make_signed_announcement(1))
+    save(book)
+    first_written_ns = path.stat().st_mtime_ns
+
+    learn(book, make_signed_announcement(1, at=NOW_S + 5))
+    save(book)
+    assert path.stat().st_mtime_ns == first_written_ns, "the address is the same"
+
+    new_address = f"/ip4/127.0.0.1/tcp/5005/p2p/{id_of(1)}"
+    after_moving = make_signed_announcement(1, at=NOW_S + 9, addresses=(new_address,))
+    before_moving = make_signed_announcement(1, at=NOW_S + 6)
+    learn(book, after_moving, before_moving)
+    save(book)
+    assert list_addresses(open_book(path)) == {id_of(1): [new_address]}
 
 
-def test_leaving_peer_keeps_its_last_address(tmp_path: Path) -> None:
-    book = book_at(tmp_path / "addresses")
-    book.learn([announced(1)], RUN, NOW_S)
-    book.learn([announced(1, at=NOW_S + 1, phase="leaving", addresses=()), announced(2, phase="leaving")], RUN, NOW_S)
-    assert list(ways(book).values()) == [[address(1)]]
+def test_leaving_peer_keeps_its_last_address_but_is_not_added(path: Path) -> None:
+    book = open_book(path)
+    learn(book, make_signed_announcement(1))
+
+    learn(book, make_signed_announcement(1, at=NOW_S + 1, phase="leaving", addresses=()))
+    learn(book, make_signed_announcement(2, phase="leaving"))
+
+    assert list_addresses(book) == {id_of(1): [str(address_of(1))]}
 
 
 @pytest.mark.parametrize(
-    "data",
+    "announcement",
     [
         pytest.param(b"rubbish", id="no frame"),
-        pytest.param(announced(1)[:-1], id="cut off"),
-        pytest.param(announced(1, run_id="0" * 64), id="another run"),
-        pytest.param(announced(1, peer=peer_identity(2).peer_id), id="in another's name"),
-        pytest.param(announced(1, addresses=()), id="no address"),
-        pytest.param(announced(1, at=NOW_S - 10_000), id="old already when it was found"),
+        pytest.param(make_signed_announcement(1)[:-1], id="cut off"),
+        pytest.param(make_signed_announcement(1, run_id="0" * 64), id="another run"),
+        pytest.param(make_signed_announcement(1, peer=id_of(2)), id="in another's name"),
+        pytest.param(make_signed_announcement(1, addresses=()), id="no address"),
+        pytest.param(make_signed_announcement(1, at=NOW_S - 10_000), id="already old when it was found"),
     ],
 )
-def test_invalid_announcement_is_not_learned(tmp_path: Path, data: bytes) -> None:
-    book = book_at(tmp_path / "addresses")
-    book.learn([data], RUN, NOW_S)
-    assert book.addresses_by_peer() == {}
+def test_invalid_announcement_is_not_learned(path: Path, announcement: bytes) -> None:
+    book = open_book(path)
+
+    learn(book, announcement)
+
+    assert list_addresses(book) == {}
 
 
-def test_addresses_that_lead_elsewhere_are_not_dialled(tmp_path: Path) -> None:
-    book = book_at(tmp_path / "addresses")
-    good = address(1)
-    book.learn([announced(1, addresses=("nonsense", address(2), good))], RUN, NOW_S)
-    assert ways(book) == {peer_identity(1).peer_id: [good]}
+def test_addresses_that_lead_elsewhere_are_not_dialled(path: Path) -> None:
+    book = open_book(path)
+
+    learn(book, make_signed_announcement(1, addresses=("nonsense", str(address_of(2)), str(address_of(1)))))
+
+    assert list_addresses(book) == {id_of(1): [str(address_of(1))]}
 
 
-def test_address_book_is_bounded_and_evicts_peers_not_seen_for_long(tmp_path: Path) -> None:
-    book = book_at(tmp_path / "addresses")
-    book.learn([announced(number) for number in range(1, MAX_REMEMBERED + 5)], RUN, NOW_S)
-    assert len(book.addresses_by_peer()) == MAX_REMEMBERED
-    late = MAX_REMEMBERED + 9
-    book.learn([announced(late, at=NOW_S + 30)], RUN, NOW_S)
-    assert peer_identity(late).peer_id not in book.addresses_by_peer(), "all others were heard of half a minute ago"
-    book.learn([announced(late, at=NOW_S + 100)], RUN, NOW_S)
-    assert peer_identity(late).peer_id in book.addresses_by_peer()
-    assert len(book.addresses_by_peer()) == MAX_REMEMBERED
-    saved(book)
-    assert (tmp_path / "addresses").stat().st_size < MAX_REMEMBERED * wire.MAX_ANNOUNCEMENT_BYTES
+def test_address_book_is_bounded_and_evicts_peers_not_seen_for_long(path: Path) -> None:
+    book = open_book(path)
+    learn(book, *(make_signed_announcement(number) for number in range(1, MAX_REMEMBERED + 5)))
+    assert len(list_addresses(book)) == MAX_REMEMBERED
+    newcomer = MAX_REMEMBERED + 9
+
+    # Half a minute of silence is not enough to lose a place in the book, but 100 seconds are.
+    learn(book, make_signed_announcement(newcomer, at=NOW_S + 30))
+    assert id_of(newcomer) not in list_addresses(book)
+    learn(book, make_signed_announcement(newcomer, at=NOW_S + 100))
+    assert id_of(newcomer) in list_addresses(book)
+
+    save(book)
+    assert len(list_addresses(book)) == MAX_REMEMBERED
+    assert path.stat().st_size < MAX_REMEMBERED * wire.MAX_ANNOUNCEMENT_BYTES
 
 
-def test_damaged_file_is_reported_and_rewritten(tmp_path: Path) -> None:
-    path = tmp_path / "addresses"
-    book = book_at(path)
-    book.learn([announced(1)], RUN, NOW_S)
-    saved(book)
+def test_damaged_file_is_reported_and_rewritten(path: Path) -> None:
+    book = open_book(path)
+    learn(book, make_signed_announcement(1))
+    save(book)
     path.write_bytes(path.read_bytes()[:-20])
-    reported: list[str] = []
-    book = book_at(path, reported)
-    assert book.addresses_by_peer() == {}
-    assert len(reported) == 1
-    assert "addresses" in reported[0]
-    book.learn([announced(1)], RUN, NOW_S)
-    saved(book)
-    assert len(book_at(path).addresses_by_peer()) == 1
+
+    notices: list[str] = []
+    book = open_book(path, notices.append)
+    assert list_addresses(book) == {}
+    (notice,) = notices
+    assert "addresses" in notice
+
+    learn(book, make_signed_announcement(1))
+    save(book)
+    assert list(list_addresses(open_book(path))) == [id_of(1)]
 
 
-def test_entries_somebody_wrote_into_the_file_are_verified_again(tmp_path: Path) -> None:
-    path = tmp_path / "addresses"
-    other = wire.seal(Identity.generate(), wire.unseal(wire.decode(announced(1), wire.Sealed), wire.Announcement))
-    path.write_bytes(
-        msgspec.msgpack.encode({"port": 1, "announcements": [wire.encode_sealed(other), b"", announced(2, at=0.0)]})
-    )
-    assert ways(book_at(path)) == {peer_identity(2).peer_id: [address(2)]}
+def test_entries_somebody_wrote_into_the_file_are_verified_again(path: Path) -> None:
+    forged = wire.encode_sealed(wire.seal(Identity.generate(), make_announcement(1)))
+    old_but_genuine = make_signed_announcement(2, at=0.0)
+    path.write_bytes(msgspec.msgpack.encode({"port": 1, "announcements": [forged, b"", old_but_genuine]}))
+
+    assert list_addresses(open_book(path)) == {id_of(2): [str(address_of(2))]}
 
 
-def test_every_dht_lookup_is_passed_to_the_address_book() -> None:
-    class DHT:
-        async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-            heard.append((sealed, lifetime_s))
+class FakeDHT:
+    def __init__(self) -> None:
+        self.announced: list[tuple[bytes, float]] = []
 
-        async def announcements(self) -> tuple[bytes, ...]:
-            return (b"one",)
+    async def announce(self, sealed: bytes, lifetime_s: float) -> None:
+        self.announced.append((sealed, lifetime_s))
 
-    heard: list[object] = []
-    remembering = WatchedDHT(DHT(), peer_identity(0).peer_id, float, heard.append, heard.append)
+    async def announcements(self) -> tuple[bytes, ...]:
+        return (b"theirs",)
 
-    async def main() -> None:
-        await remembering.announce(b"mine", 30.0)
-        assert await remembering.announcements() == (b"one",)
 
-    asyncio.run(main())
-    assert heard == [(b"mine", 30.0), (b"one",)]
+@in_virtual_time
+async def test_every_dht_lookup_is_passed_to_the_address_book() -> None:
+    dht = FakeDHT()
+    learned: list[object] = []
+    notices: list[str] = []
+    watched_dht = WatchedDHT(dht, me=id_of(0), wall_clock=lambda: 0.0, notify=notices.append, learn=learned.append)
+
+    await watched_dht.announce(b"mine", lifetime_s=30.0)
+    lookup = await watched_dht.announcements()
+
+    assert dht.announced == [(b"mine", 30.0)]
+    assert lookup == (b"theirs",)
+    assert learned == [lookup]
+    assert notices == []

@@ -1,85 +1,91 @@
-"""A peer fetches the charter from any node that serves it, skipping busy nodes and those of other runs."""
+"""A peer fetches the charter from any node that serves it, skipping busy nodes and those of other runs.
+
+A run is *pinned* if the peer knows its id beforehand, for example from an invite.
+"""
 
 import asyncio
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 
 import pytest
-from multiaddr import Multiaddr
 
-from benchmarks.memory_network import MemoryNetwork, run_virtual
+from benchmarks.memory_network import MemoryNetwork
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.errors import CharterError, NetworkError
-from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.node.discovery.charters import ask_charter
+from tests.async_tests import in_virtual_time
 from tests.governing import change_charter
 from tests.simulation import make_charter, peer_identity
 from tests.unit.node.discovery.bootstrap_stand_in import BootstrapStandIn, make_request_only_caller
+from tests.unit.node.discovery.sample_announcements import address_of
 
-OURS = make_charter(3)
-OTHER = change_charter(OURS, run={"name": "another run"})
-
-
-def at(identity: Identity) -> Multiaddr:
-    return Multiaddr(f"/ip4/127.0.0.1/tcp/1/p2p/{identity.peer_id}")
-
-
-@dataclass
-class Asked:
-    """Servers in the order in which they are asked for the charter. None is a peer that does not answer."""
-
-    served: tuple[Charter | None, ...]
-
-    def charter(self, run_id: str | None) -> tuple[Charter, list[str]]:
-        network = MemoryNetwork(0)
-        reported = list[str]()
-        peers = [peer_identity(50 + number) for number in range(len(self.served))]
-
-        async def main() -> Charter:
-            for identity, charter in zip(peers, self.served, strict=True):
-                if charter is not None:
-                    await BootstrapStandIn(network, identity, charter).open()
-            asking = make_request_only_caller(network, peer_identity(49), wire.Hello("", b""))
-            _, found = await ask_charter(asking, [at(identity) for identity in peers], run_id, reported.append)
-            return found
-
-        return run_virtual(main()), reported
+OUR_CHARTER = make_charter(3)
+OTHER_CHARTER = change_charter(OUR_CHARTER, run={"name": "another run"})
+OUR_RUN_ID = Run(OUR_CHARTER).id
+OFFLINE = None
+NEWCOMER = peer_identity(49)
+HELLO_WITHOUT_PASSPORT = wire.Hello(run_id="", passport=b"")
 
 
-def test_a_pinned_run_is_found_behind_a_peer_that_serves_another() -> None:
-    found, reported = Asked((OTHER, None, OURS)).charter(Run(OURS).id)
-    assert found == OURS
-    assert len(reported) == 2
-    assert "not the" in reported[0]
-    assert "did not give its charter" in reported[1]
+async def fetch_charter(
+    served_charters: Sequence[Charter | None], *, pinned_run_id: str | None, notify: Callable[[str], None] = print
+) -> Charter:
+    """Start a server for each charter that is not `OFFLINE`, and ask them all in this order."""
+    network = MemoryNetwork(seed=0)
+    addresses = []
+    for number, charter in enumerate(served_charters, start=50):
+        addresses.append(address_of(number))
+        if charter is not OFFLINE:
+            await BootstrapStandIn(network, peer_identity(number), charter).open()
+
+    caller = make_request_only_caller(network, NEWCOMER, HELLO_WITHOUT_PASSPORT)
+    _, charter = await ask_charter(caller, addresses, pinned_run_id, notify)
+    return charter
 
 
-def test_first_charter_is_used_if_no_run_is_pinned() -> None:
-    assert Asked((None, OTHER, OURS)).charter(None)[0] == OTHER
+@in_virtual_time
+async def test_a_pinned_run_is_found_behind_a_peer_that_serves_another() -> None:
+    notices: list[str] = []
+
+    charter = await fetch_charter(
+        [OTHER_CHARTER, OFFLINE, OUR_CHARTER], pinned_run_id=OUR_RUN_ID, notify=notices.append
+    )
+
+    assert charter == OUR_CHARTER
+    about_other_run, about_offline_server = notices
+    assert "not the" in about_other_run
+    assert "did not give its charter" in about_offline_server
 
 
-def test_error_names_the_cause_if_no_peer_serves_the_run() -> None:
-    with pytest.raises(CharterError, match=f"has run id {Run(OTHER).id}, not the {Run(OURS).id}"):
-        Asked((None, OTHER)).charter(Run(OURS).id)
+@in_virtual_time
+async def test_first_charter_is_used_if_no_run_is_pinned() -> None:
+    assert await fetch_charter([OFFLINE, OTHER_CHARTER, OUR_CHARTER], pinned_run_id=None) == OTHER_CHARTER
+
+
+@in_virtual_time
+async def test_error_names_both_runs_if_only_another_is_served() -> None:
+    with pytest.raises(CharterError, match=f"has run id {Run(OTHER_CHARTER).id}, not the {OUR_RUN_ID}"):
+        await fetch_charter([OFFLINE, OTHER_CHARTER], pinned_run_id=OUR_RUN_ID)
+
+
+@in_virtual_time
+async def test_error_names_the_remedy_if_all_servers_are_offline() -> None:
     with pytest.raises(NetworkError, match=r"nobody gave a charter \(.*\): join through"):
-        Asked((None, None)).charter(None)
+        await fetch_charter([OFFLINE, OFFLINE], pinned_run_id=None)
 
 
-def test_a_peer_that_is_busy_at_first_is_asked_again() -> None:
-    network = MemoryNetwork(0)
-    identity = peer_identity(50)
-    door = BootstrapStandIn(network, identity, OURS)
+@in_virtual_time
+async def test_a_peer_that_is_busy_at_first_is_asked_again() -> None:
+    network = MemoryNetwork(seed=0)
+    server = BootstrapStandIn(network, peer_identity(50), OUR_CHARTER)
+    caller = make_request_only_caller(network, NEWCOMER, HELLO_WITHOUT_PASSPORT)
+    server_starts: list[asyncio.Task[None]] = []
 
-    async def main() -> Charter:
-        opening: list[asyncio.Task[None]] = []
+    def start_server_after_failure(notice: str) -> None:
+        server_starts.append(asyncio.create_task(server.open()))
 
-        def notify(text: str) -> None:
-            opening.append(asyncio.create_task(door.open()))
+    _, charter = await ask_charter(caller, [address_of(50)], notify=start_server_after_failure)
 
-        asking = make_request_only_caller(network, peer_identity(49), wire.Hello("", b""))
-        _, found = await ask_charter(asking, [at(identity)], notify=notify)
-        assert len(opening) == 1
-        return found
-
-    assert run_virtual(main()) == OURS
+    assert charter == OUR_CHARTER
+    assert len(server_starts) == 1

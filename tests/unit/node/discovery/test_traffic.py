@@ -1,27 +1,33 @@
-"""The daily traffic that a node reports."""
+"""A node's reports of its total traffic, and of the bytes per day that it expects from that."""
 
 import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.node.discovery.network import report_traffic
+from tests.async_tests import in_virtual_time
+
+ROUND_S = 300
+ROUNDS_PER_DAY = 86_400 // ROUND_S
+BYTES_PER_ROUND = 10**8
 
 
-def test_the_first_figure_is_right_although_a_long_round_sends_in_one_burst() -> None:
-    lanes = SimpleNamespace(carried_bytes=0)
-    reported = list[Any]()
-    network: Any = SimpleNamespace(carried_bytes=lambda: lanes.carried_bytes)
+@in_virtual_time
+async def test_the_first_figure_is_right_although_a_long_round_sends_in_one_burst() -> None:
+    bursts: list[int] = []
+    network: Any = SimpleNamespace(carried_bytes=lambda: sum(bursts))
+    reports: list[events.AnyEvent] = []
+    reporting = asyncio.create_task(report_traffic(network, round_s=ROUND_S, sink=reports.append))
 
-    async def play() -> None:
-        reporting = asyncio.create_task(report_traffic(network, 300.0, reported.append))
-        for _ in range(2):
-            await asyncio.sleep(10)
-            lanes.carried_bytes += 10**8
-            await asyncio.sleep(290)
-        await asyncio.sleep(1)
-        reporting.cancel()
+    for _ in range(2):
+        await asyncio.sleep(10)
+        bursts.append(BYTES_PER_ROUND)
+        await asyncio.sleep(ROUND_S - 10)
+    await asyncio.sleep(1)
+    reporting.cancel()
 
-    run_virtual(play())
-    assert reported == [events.Traffic(bytes=rounds * 10**8, bytes_per_day=288 * 10**8) for rounds in (1, 2)]
+    assert reports == [
+        events.Traffic(bytes=BYTES_PER_ROUND, bytes_per_day=ROUNDS_PER_DAY * BYTES_PER_ROUND),
+        events.Traffic(bytes=2 * BYTES_PER_ROUND, bytes_per_day=ROUNDS_PER_DAY * BYTES_PER_ROUND),
+    ]

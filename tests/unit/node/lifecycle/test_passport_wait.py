@@ -1,9 +1,10 @@
-"""A newcomer that waits for its passport needs a daemon: the wait ends when that daemon dies. With a real p2pd."""
+"""A newcomer's wait for a member to sign its passport ends if its libp2p daemon dies. The daemon here is real."""
 
 import asyncio
 import os
 import signal
-from collections.abc import Sequence
+import socket
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,33 +16,42 @@ from swarm.net.daemon import Daemon
 from swarm.node.lifecycle import preflight
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.preflight import Preflight
+from tests.async_tests import in_real_time
 from tests.simulation import peer_identity
 
 
-def test_a_wait_for_a_passport_ends_with_its_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def server_address() -> Iterator[str]:
+    """An address of the run's server, at a port where nobody listens."""
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        _, port = not_listening.getsockname()
+        yield f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer_identity(1).peer_id}"
+
+
+@in_real_time
+async def test_a_wait_for_a_passport_ends_with_its_daemon(
+    server_address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise the newcomer would keep waiting for a run that can no longer reach it."""
-    started: list[Daemon] = []
-    start = Daemon.start
+    daemons: list[Daemon] = []
+    start_daemon = Daemon.start
 
-    async def noted(**settings: Any) -> Daemon:
-        started.append(await start(**settings))
-        return started[-1]
+    async def start_and_remember_daemon(**options: Any) -> Daemon:
+        daemons.append(await start_daemon(**options))
+        return daemons[-1]
 
-    async def answers(*_: object) -> Sequence[Multiaddr]:
-        return [preflight.parse_join_address(address)]
+    async def pretend_to_reach_the_server(*args: object) -> Sequence[Multiaddr]:
+        return [Multiaddr(server_address)]
 
-    async def waits(*_: object) -> None:
-        os.kill(started[0].pid, signal.SIGKILL)
+    async def kill_the_daemon_and_wait_for_ever(*args: object) -> None:
+        os.kill(daemons[0].pid, signal.SIGKILL)
         await asyncio.Event().wait()
 
-    address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(1).peer_id}"
-    monkeypatch.setattr(Daemon, "start", noted)
-    monkeypatch.setattr(preflight, "dial_all", answers)
-    monkeypatch.setattr(Preflight, "_poll_for_passport", waits)
-
-    async def main() -> None:
-        async with asyncio.timeout(20.0):
-            await Preflight(NodeConfig(join=(address,), run_id="0" * 64, state=str(tmp_path))).wait_for_passport()
+    monkeypatch.setattr(Daemon, "start", start_and_remember_daemon)
+    monkeypatch.setattr(preflight, "dial_all", pretend_to_reach_the_server)
+    monkeypatch.setattr(Preflight, "_poll_for_passport", kill_the_daemon_and_wait_for_ever)
+    config = NodeConfig(join=(server_address,), run_id="0" * 64, state=str(tmp_path))
 
     with pytest.raises(NetworkError, match="ended with code -9"):
-        asyncio.run(main())
+        await asyncio.wait_for(Preflight(config).wait_for_passport(), timeout=20.0)

@@ -10,21 +10,23 @@ from swarm.node.lifecycle.paths import default_state
 
 @pytest.mark.parametrize("system", ["linux", "darwin"])
 @pytest.mark.parametrize(
-    ("xdg", "state", "cache"),
+    ("xdg_folder", "state_parent", "cache_parent"),
     [
-        (None, "/ada/.local/state", "/ada/.cache"),
-        ("", "/ada/.local/state", "/ada/.cache"),
-        ("near", "near", "/ada/.cache"),
-        ("/far", "/far", "/far"),
+        pytest.param(None, "/ada/.local/state", "/ada/.cache", id="unset"),
+        pytest.param("", "/ada/.local/state", "/ada/.cache", id="empty"),
+        pytest.param("relative", "relative", "/ada/.cache", id="only the cache ignores a relative path"),
+        pytest.param("/absolute", "/absolute", "/absolute", id="absolute"),
     ],
 )
 def test_default_state_and_cache_folders_are_unchanged(
-    system: str, xdg: str | None, state: str, cache: str, monkeypatch: pytest.MonkeyPatch
+    system: str, xdg_folder: str | None, state_parent: str, cache_parent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.platform", system)
     monkeypatch.setenv("HOME", "/ada")
-    for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
-        monkeypatch.delenv(name, raising=False)
-        if xdg is not None:
-            monkeypatch.setenv(name, xdg)
-    assert (default_state(), default_cache()) == (Path(state, "tapestry/default"), Path(cache, "tapestry"))
+    for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
+        monkeypatch.delenv(variable, raising=False)
+        if xdg_folder is not None:
+            monkeypatch.setenv(variable, xdg_folder)
+
+    assert default_state() == Path(state_parent, "tapestry/default")
+    assert default_cache() == Path(cache_parent, "tapestry")

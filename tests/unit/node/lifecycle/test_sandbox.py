@@ -1,5 +1,10 @@
-"""The files that a node process and its children can open: the node's own, and not the data."""
+"""A node process, which has the network, and its children can open the node's own files but not the training data.
 
+The node is confined with Landlock, Linux's access control for files. `sandbox.build` makes the *ruleset* for that.
+"""
+
+import json
+import stat
 import subprocess
 import sys
 from functools import partial
@@ -13,154 +18,183 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.sandbox import landlock, levels
 
-_TRY = """
-import os, subprocess, sys, tempfile
-def came_of(action):
+# Each script defines a dict of accesses, and this ending prints the outcome of each as JSON.
+PRINT_OUTCOMES = """
+outcomes = {}
+for name, access in accesses.items():
     try:
-        action()
-    except OSError as error:
-        return type(error).__name__
-    return "done"
-data, state, identity = sys.argv[1:]
-print(came_of(lambda: open(data).close()))
-print(came_of(lambda: os.listdir(os.path.dirname(data))))
-print(came_of(lambda: open(data, "w").close()))
-print(subprocess.run(["cat", data], capture_output=True).returncode)
-print(came_of(lambda: open(identity).close()))
-print(came_of(lambda: open(identity, "w").close()))
-print(came_of(lambda: os.makedirs(state + "/records/1")))
-print(came_of(lambda: os.rename(state + "/records/1", state + "/moved")))
-print(came_of(lambda: tempfile.mkdtemp()))
-print(came_of(lambda: __import__("multiprocessing").Lock()))
+        access()
+        outcomes[name] = "done"
+    except (OSError, subprocess.CalledProcessError) as error:
+        outcomes[name] = type(error).__name__
+print(json.dumps(outcomes))
 """
-
-
-@pytest.fixture
-def settings(tmp_path: Path) -> NodeConfig:
-    for name in ("state", "data", "papers", "temporary"):
-        (tmp_path / name).mkdir()
-    (tmp_path / "data" / "a.txt").write_text("private")
-    (tmp_path / "papers" / "key").write_text("key")
-    return NodeConfig(join=(), state=str(tmp_path / "state"), identity=str(tmp_path / "papers" / "key"))
-
-
-def attempts(settings: NodeConfig, tmp_path: Path, ruleset: int | None) -> list[str]:
-    argv = [str(tmp_path / "data" / "a.txt"), settings.state, str(settings.identity)]
-    done = subprocess.run(
-        [sys.executable, "-c", _TRY, *argv],
-        capture_output=True,
-        text=True,
-        check=True,
-        cwd="/",
-        env={"TMPDIR": str(tmp_path / "temporary"), "PATH": "/usr/bin:/bin"},
-        preexec_fn=None if ruleset is None else partial(landlock.restrict_self, ruleset),
-    )
-    return done.stdout.splitlines()
-
-
-def test_node_can_open_its_own_files_but_not_the_data(settings: NodeConfig, tmp_path: Path) -> None:
-    built = sandbox.build(settings, tmp_path / "temporary", [tmp_path / "data"])
-    if landlock.abi() < landlock.MIN_ABI:
-        assert not built.hide_data
-        assert "no Landlock" in built.sentence
-        return
-    assert built.hide_data
-    assert "cannot open the data" in built.sentence
-    no = "PermissionError"
-    yes = "done"
-    assert attempts(settings, tmp_path, built.ruleset) == [no, no, no, "1", yes, no, yes, yes, yes, yes]
-
-
-def test_all_accesses_succeed_without_a_sandbox(settings: NodeConfig, tmp_path: Path) -> None:
-    assert attempts(settings, tmp_path, None) == [*["done"] * 3, "0", *["done"] * 6]
-
-
-_TRY_BY_PROC = """
-import os, sys
-pid, data = sys.argv[1:]
-def read(path):
-    with open(path, "rb") as file:
-        return file.read(1)
-ways = {
+ACCESS_FILES = """
+import json, multiprocessing, os, subprocess, sys, tempfile
+data_file, state_folder, key_file = sys.argv[1:]
+accesses = {
+    "read the data": lambda: open(data_file).close(),
+    "list the data": lambda: os.listdir(os.path.dirname(data_file)),
+    "write the data": lambda: open(data_file, "w").close(),
+    "read the data in a child": lambda: subprocess.run(["cat", data_file], capture_output=True, check=True),
+    "read the key": lambda: open(key_file).close(),
+    "write the key": lambda: open(key_file, "w").close(),
+    "make state folders": lambda: os.makedirs(state_folder + "/records/1"),
+    "move a state folder": lambda: os.rename(state_folder + "/records/1", state_folder + "/moved"),
+    "make a temporary folder": tempfile.mkdtemp,
+    "make a lock in shared memory": multiprocessing.Lock,
+}
+"""
+OUTCOMES_IN_THE_SANDBOX = {
+    "read the data": "PermissionError",
+    "list the data": "PermissionError",
+    "write the data": "PermissionError",
+    "read the data in a child": "CalledProcessError",
+    "read the key": "done",
+    "write the key": "PermissionError",
+    "make state folders": "done",
+    "move a state folder": "done",
+    "make a temporary folder": "done",
+    "make a lock in shared memory": "done",
+}
+ACCESS_DATA_THROUGH_PROC = """
+import json, os, subprocess, sys
+pid, data_file = sys.argv[1:]
+accesses = {
     "working folder": lambda: os.listdir(f"/proc/{pid}/cwd/"),
-    "root": lambda: read(f"/proc/{pid}/root{data}"),
-    "descriptor": lambda: read(f"/proc/{pid}/fd/0"),
+    "root": lambda: open(f"/proc/{pid}/root{data_file}", "rb").read(1),
+    "descriptor": lambda: open(f"/proc/{pid}/fd/0", "rb").read(1),
     "memory": lambda: open(f"/proc/{pid}/mem", "rb").close(),
 }
-for name, way in ways.items():
-    try:
-        way()
-        print(name)
-    except OSError:
-        pass
 """
 
 
-@pytest.mark.parametrize("has_walls", [True, False])
-def test_the_data_cannot_be_reached_through_a_process_that_holds_it(
-    settings: NodeConfig, tmp_path: Path, has_walls: bool
-) -> None:
-    """The other process has the same user, holds the data open and works in its folder, as a trainer may."""
-    data = tmp_path / "data"
-    ruleset = sandbox.build(settings, tmp_path / "temporary", [data]).ruleset if has_walls else None
-    with (data / "a.txt").open("rb") as file, subprocess.Popen(["sleep", "60"], cwd=data, stdin=file) as holder:
-        done = subprocess.run(
-            [sys.executable, "-c", _TRY_BY_PROC, str(holder.pid), str(data / "a.txt")],
+class PeerFiles:
+    """A peer's data, state, key and temporary folder, each in a folder of its own."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.data = root / "data"
+        self.state = root / "state"
+        self.temporary = root / "temporary"
+        self.data_file = self.data / "a.txt"
+        self.key_file = root / "credentials" / "key"
+        for folder in (self.data, self.state, self.temporary, self.key_file.parent):
+            folder.mkdir()
+        self.data_file.write_text("private")
+        self.key_file.write_text("key")
+        self.config = NodeConfig(join=(), state=str(self.state), identity=str(self.key_file))
+
+    def try_accesses(self, script: str, arguments: list[object], *, ruleset: int | None) -> dict[str, str]:
+        """Run one of the scripts above, under `ruleset` if there is one, and return the outcomes."""
+        process = subprocess.run(
+            [sys.executable, "-c", script + PRINT_OUTCOMES, *map(str, arguments)],
             capture_output=True,
             text=True,
             check=True,
             cwd="/",
+            env={"TMPDIR": str(self.temporary), "PATH": "/usr/bin:/bin"},
             preexec_fn=None if ruleset is None else partial(landlock.restrict_self, ruleset),
         )
-        holder.kill()
-    reached = done.stdout.split("\n")[:-1]
-    if ruleset is not None:
-        assert reached == []
+        return json.loads(process.stdout)
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> PeerFiles:
+    return PeerFiles(tmp_path)
+
+
+def test_node_can_open_its_own_files_but_not_the_data(files: PeerFiles) -> None:
+    confinement = sandbox.build(files.config, files.temporary, [files.data])
+    if landlock.abi() < landlock.MIN_ABI:
+        assert not confinement.hide_data
+        assert "no Landlock" in confinement.sentence
+        return
+
+    arguments = [files.data_file, files.state, files.key_file]
+    outcomes = files.try_accesses(ACCESS_FILES, arguments, ruleset=confinement.ruleset)
+
+    assert outcomes == OUTCOMES_IN_THE_SANDBOX
+    assert confinement.hide_data
+    assert "cannot open the data" in confinement.sentence
+
+
+def test_all_accesses_succeed_without_a_sandbox(files: PeerFiles) -> None:
+    outcomes = files.try_accesses(ACCESS_FILES, [files.data_file, files.state, files.key_file], ruleset=None)
+
+    assert outcomes == dict.fromkeys(OUTCOMES_IN_THE_SANDBOX, "done")
+
+
+@pytest.mark.parametrize("is_confined", [True, False])
+def test_the_data_cannot_be_reached_through_a_process_that_holds_it(files: PeerFiles, is_confined: bool) -> None:
+    """The other process has the same user, holds the data open and works in its folder, as a trainer may."""
+    ruleset = None
+    if is_confined:
+        ruleset = sandbox.build(files.config, files.temporary, [files.data]).ruleset
+
+    with files.data_file.open("rb") as data, subprocess.Popen(["sleep", "60"], cwd=files.data, stdin=data) as trainer:
+        outcomes = files.try_accesses(ACCESS_DATA_THROUGH_PROC, [trainer.pid, files.data_file], ruleset=ruleset)
+        trainer.kill()
+
+    successes = {name for name, outcome in outcomes.items() if outcome == "done"}
+    if ruleset is None:
+        assert successes == {"working folder", "root", "descriptor", "memory"}
     else:
-        assert set(reached) == {"working folder", "root", "descriptor", "memory"}
+        assert successes == set()
 
 
+@pytest.mark.parametrize("relative_path", ["state/data", "."], ids=["inside the state folder", "around it"])
 def test_data_overlapping_the_state_folder_is_refused_if_confinement_is_required(
-    settings: NodeConfig, tmp_path: Path
+    files: PeerFiles, relative_path: str
 ) -> None:
-    inside = Path(settings.state) / "data"
-    inside.mkdir()
-    for data in (inside, tmp_path):  # in the state folder, and around it
-        built = sandbox.build(settings, tmp_path / "temporary", [data])
-        assert not built.hide_data
-        with pytest.raises(PolicyError, match='demands isolation "confined"'):
-            NodeProcess(settings, [data], levels.CONFINED)
+    data = files.root / relative_path
+    data.mkdir(exist_ok=True)
+
+    assert not sandbox.build(files.config, files.temporary, [data]).hide_data
+    with pytest.raises(PolicyError, match='demands isolation "confined"'):
+        NodeProcess(files.config, [data], levels.CONFINED)
 
 
-def test_kernel_without_landlock_is_reported(
-    settings: NodeConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_kernel_without_landlock_is_reported(files: PeerFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(landlock, "abi", lambda: 0)
-    built = sandbox.build(settings, tmp_path / "temporary", [tmp_path / "data"])
-    assert (built.ruleset, built.hide_data) == (None, False)
-    assert "5.19" in built.sentence
+
+    confinement = sandbox.build(files.config, files.temporary, [files.data])
+
+    assert confinement.ruleset is None
+    assert not confinement.hide_data
+    assert "5.19" in confinement.sentence, "the user is told which version of Linux is needed"
     with pytest.raises(PolicyError, match="has no Landlock"):
-        NodeProcess(settings, [tmp_path / "data"], levels.CONFINED)
+        NodeProcess(files.config, [files.data], levels.CONFINED)
 
 
 def test_a_folder_that_somebody_else_put_there_is_not_used(short_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(short_folder))
-    mine = sandbox.temporary_folder()
-    assert mine == sandbox.temporary_folder()
-    assert mine.stat().st_mode & 0o077 == 0
-    mine.rmdir()
-    (short_folder / "elsewhere").mkdir()
-    mine.symlink_to(short_folder / "elsewhere")
-    other = sandbox.temporary_folder()
-    assert other not in (mine, short_folder / "elsewhere")
-    assert other.parent == short_folder
+    usual_folder = sandbox.temporary_folder()
+    assert sandbox.temporary_folder() == usual_folder
+    assert usual_folder.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO) == 0
+
+    link_target = short_folder / "elsewhere"
+    link_target.mkdir()
+    usual_folder.rmdir()
+    usual_folder.symlink_to(link_target)
+    new_folder = sandbox.temporary_folder()
+
+    assert new_folder not in (usual_folder, link_target)
+    assert new_folder.parent == short_folder
 
 
 def test_resolver_settings_follow_the_resolv_conf_symlink(tmp_path: Path) -> None:
-    file = tmp_path / "wsl" / "resolv.conf"
-    file.parent.mkdir()
-    file.touch()
-    (tmp_path / "resolv.conf").symlink_to(file)
-    assert sandbox.resolver_settings(tmp_path / "resolv.conf") == str(file)
-    (tmp_path / "managed").symlink_to("/run/NetworkManager/resolv.conf")
-    assert sandbox.resolver_settings(tmp_path / "managed") == "/run/NetworkManager"
+    real_file = tmp_path / "wsl" / "resolv.conf"
+    real_file.parent.mkdir()
+    real_file.touch()
+    link = tmp_path / "resolv.conf"
+    link.symlink_to(real_file)
+
+    assert sandbox.resolver_settings(link) == str(real_file)
+
+
+def test_resolver_settings_under_run_are_opened_with_their_whole_folder(tmp_path: Path) -> None:
+    link = tmp_path / "resolv.conf"
+    link.symlink_to("/run/NetworkManager/resolv.conf")
+
+    assert sandbox.resolver_settings(link) == "/run/NetworkManager"

@@ -7,14 +7,24 @@ import pytest
 
 from swarm.node.lifecycle.heap import schedule_as_batch
 
+THIS_THREAD = 0
 
-@pytest.mark.parametrize(("before", "after"), [(os.SCHED_OTHER, os.SCHED_BATCH), (os.SCHED_IDLE, os.SCHED_IDLE)])
-def test_only_the_default_policy_changes_and_niceness_stays(before: int, after: int) -> None:
-    def check() -> None:
-        os.sched_setscheduler(0, before, os.sched_param(0))
+
+@pytest.mark.parametrize(
+    ("initial_policy", "expected_policy"),
+    [(os.SCHED_OTHER, os.SCHED_BATCH), (os.SCHED_IDLE, os.SCHED_IDLE)],
+    ids=["default", "chosen by the user"],
+)
+def test_only_the_default_policy_changes_and_niceness_stays(initial_policy: int, expected_policy: int) -> None:
+    def check_in_this_thread() -> None:
+        os.sched_setscheduler(THIS_THREAD, initial_policy, os.sched_param(0))
         niceness = os.nice(3)
-        schedule_as_batch()
-        assert (os.sched_getscheduler(0), os.nice(0)) == (after, niceness)
 
-    with ThreadPoolExecutor(1) as thread:  # Linux keeps both for each thread
-        thread.submit(check).result()
+        schedule_as_batch()
+
+        assert os.sched_getscheduler(THIS_THREAD) == expected_policy
+        assert os.nice(0) == niceness
+
+    # Linux keeps both settings for each thread, so a new thread leaves those of pytest alone.
+    with ThreadPoolExecutor(max_workers=1) as executor:
+        executor.submit(check_in_this_thread).result()

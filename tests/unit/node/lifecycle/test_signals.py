@@ -10,18 +10,22 @@ import pytest
 from swarm.node.lifecycle.signals import tolerate_closed_output
 
 
-@pytest.mark.parametrize("opened", [pty.openpty, os.pipe])
-def test_failed_write_raises_sighup(opened: Callable[[], tuple[int, int]], monkeypatch: pytest.MonkeyPatch) -> None:
-    heard: list[int] = []
-    reader, writer = opened()
-    os.close(reader)
-    before = signal.signal(signal.SIGHUP, lambda number, _: heard.append(number))
+@pytest.mark.parametrize("open_channel", [pty.openpty, os.pipe], ids=["terminal", "pipe"])
+def test_failed_writes_raise_one_sighup(
+    open_channel: Callable[[], tuple[int, int]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_fd, write_fd = open_channel()
+    os.close(read_fd)
+    received_signals: list[int] = []
+    previous_handler = signal.signal(signal.SIGHUP, lambda number, frame: received_signals.append(number))
+
     try:
-        with os.fdopen(writer, "w") as stream, monkeypatch.context() as patch:
-            patch.setattr("sys.stdout", stream)
+        with os.fdopen(write_fd, "w") as closed_output, monkeypatch.context() as patch:
+            patch.setattr("sys.stdout", closed_output)
             with tolerate_closed_output():
                 print("goodbye", flush=True)
                 print("saved", flush=True)
     finally:
-        signal.signal(signal.SIGHUP, before)
-    assert heard == [signal.SIGHUP]
+        signal.signal(signal.SIGHUP, previous_handler)
+
+    assert received_signals == [signal.SIGHUP]

@@ -4,58 +4,69 @@ import pytest
 
 from swarm import events
 from swarm.node.lifecycle.startup import Startup
+from tests.manual_clock import ManualClock
 
 ME = "me"
 OTHER = "other"
 
 
-def _committed(number: int, *contributors: str) -> events.RoundCommitted:
+def make_commit(round_number: int, contributors: tuple[str, ...]) -> events.RoundCommitted:
     return events.RoundCommitted(
-        round=number, attempt=1, peers=(ME, OTHER), contributors=contributors, voters=2, state_digest="", seconds=1.0
+        round=round_number,
+        attempt=1,
+        peers=(ME, OTHER),
+        contributors=contributors,
+        voters=2,
+        state_digest="",
+        seconds=1.0,
     )
 
 
-def _update(number: int) -> events.UpdateReady:
-    return events.UpdateReady(round=number, tokens=1, loss=1.0, steps=1)
+def make_update(round_number: int) -> events.UpdateReady:
+    return events.UpdateReady(round=round_number, tokens=1, loss=1.0, steps=1)
 
 
-_COMING_UP = (
+EVENTS_BEFORE_BEING_COUNTED = [
     events.CharterReady(path="", run_id="", parameters=1, trust="pinned"),
     events.NodeStarted(
         peer=ME, run_id="", region="", member="", address="", min_contributors=1, electors=1, witnesses=0, admission=""
     ),
     events.StateReady(round=4, digest="", source="download", bytes_received=1, seconds=1.0),
     events.TrainerReady(isolation="", detail=""),
-)
-
-
-class _Clock:
-    def __init__(self) -> None:
-        self.now_s = 100.0
-
-    def __call__(self) -> float:
-        return self.now_s
+    make_update(5),
+    make_commit(5, contributors=(OTHER,)),
+    make_update(6),
+]
 
 
 def test_the_parts_add_up_to_the_time_until_the_first_counted_contribution() -> None:
-    clock = _Clock()
-    startup = Startup(97.0, clock)
-    clock.now_s = 101.0
-    startup.reached()
+    clock = ManualClock(3.0)
+    startup = Startup(began_s=0.0, clock=clock)
     startup.trainer_imports_s = 5.5
-    reported: list[events.FirstCounted | None] = []
-    # A round that others committed without this peer is part of its wait; the one after its first is not.
-    story = (*_COMING_UP, _update(5), _committed(5, OTHER), _update(6), _committed(6, OTHER, ME), _committed(7, ME))
-    for event in story:
+    clock.now_s += 1.0
+    startup.reached()
+
+    # Each event comes one second after the last.
+    for event in EVENTS_BEFORE_BEING_COUNTED:
         clock.now_s += 1.0
-        reported.append(startup.see(event))
-    assert [event is not None for event in reported] == [False] * 7 + [True, False]
-    counted = reported[7]
-    assert counted is not None
-    parts_s = {
-        "imports_s": 3.0, "daemon_s": 1.0, "charter_s": 1.0, "directory_s": 1.0, "state_s": 1.0, "steps_s": 2.0,
-        "round_s": 3.0,
-    }  # fmt: skip
-    assert {name: getattr(counted, name) for name in parts_s} == parts_s
-    assert counted.seconds == pytest.approx(sum(parts_s.values()))
-    assert (counted.round, counted.trainer_imports_s) == (6, 5.5)
+        assert startup.see(event) is None
+    clock.now_s += 1.0
+    report = startup.see(make_commit(6, contributors=(OTHER, ME)))
+
+    assert report is not None
+    expected_phases_s = {
+        "imports_s": 3.0,  # until `Startup` is made
+        "daemon_s": 1.0,  # until `reached`
+        "charter_s": 1.0,
+        "directory_s": 1.0,
+        "state_s": 1.0,
+        "steps_s": 2.0,  # until the first update
+        "round_s": 3.0,  # including the round that was committed without this peer
+    }
+    assert {name: getattr(report, name) for name in expected_phases_s} == expected_phases_s
+    assert report.seconds == pytest.approx(sum(expected_phases_s.values()))
+    assert report.round == 6
+    assert report.trainer_imports_s == 5.5
+
+    clock.now_s += 1.0
+    assert startup.see(make_commit(7, contributors=(ME,))) is None

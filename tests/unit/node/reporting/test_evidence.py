@@ -1,17 +1,24 @@
-"""Peers exchange signed ledger heads and receipts as each other's notaries, which exposes a rewritten ledger."""
+"""Peers keep evidence of each other's ledgers, which exposes a ledger that was rewritten.
+
+A ledger is a Merkle tree, and its *head* is the signed size and root. After a round, a peer shows its head to another,
+its *notary*, which asks for proof that the head extends the last one. A head that does not is a *fork*. With its head,
+a peer also sends signed *receipts* for the frames that it has received. In these tests, Bo is usually Ada's notary.
+"""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
 from benchmarks.memory_network import MemoryNetwork
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
-from swarm.charter.passport import Passport, issue
+from swarm.charter.passport import Passport
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
@@ -28,32 +35,40 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.notary import KEPT_HEADS, MAX_FORK_LINES, Notary
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import FrameReceipt, TreeHead
+from tests.async_tests import in_real_time
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(3))
-ADA, BO, CY = (peer_identity(number) for number in range(3))
+ADA = peer_identity(0)
+BO = peer_identity(1)
+CY = peer_identity(2)
+NOTARY_FOLDER = "witness"
+"""The folder in a notary's state in which it keeps other peers' heads."""
 
 
 class Peer:
-    """A peer with a server, a ledger and evidence, all in one folder."""
+    """A peer with a server, a ledger and evidence, all in one state folder."""
 
     def __init__(self, network: MemoryNetwork, folder: Path, identity: Identity) -> None:
-        self.identity = identity
+        self.network = network
         self.folder = folder
-        self.ledger_path = folder / "ledger.jsonl"
         folder.mkdir(parents=True, exist_ok=True)
-        self.seen: list[events.AnyEvent] = []
-        self.ledger = Ledger(folder / "ledger.jsonl", lambda: float(CREATED_S))
+        self.events: list[events.AnyEvent] = []
+        self.ledger_path = folder / "ledger.jsonl"
+        self.ledger = Ledger(self.ledger_path, clock=lambda: float(CREATED_S))
+
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
         self.transport = AuditedTransport(network.transport(identity.peer_id), self.ledger, gate.protocol_permit)
-        passport = issue(MEMBER_KEYS[0], RUN.charter, identity.peer_id, "DE", CREATED_S + 10**7, float(CREATED_S))
+        passport = passports.issue(
+            MEMBER_KEYS[0], RUN.charter, identity.peer_id, "DE", expires_s=CREATED_S + 10**7, now_s=float(CREATED_S)
+        )
         self.caller = Caller(self.transport, wire.Hello(RUN.id, passports.encode(passport)))
         self.evidence = EvidenceExchange(
             run_id=RUN.id,
             identity=identity,
             ledger=self.ledger,
             folder=folder,
-            sink=self.seen.append,
+            sink=self.events.append,
             wall_clock=lambda: float(CREATED_S),
         )
         self.server = Server(
@@ -62,239 +77,272 @@ class Peer:
             run_id=RUN.id,
             charter_bytes=b"",
             dispatch=self._dispatch,
-            sink=self.seen.append,
+            sink=self.events.append,
             wall_clock=lambda: CREATED_S + 1000.0,
         )
 
-    async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
-        match request:
-            case wire.ShowHead():
-                await self.evidence.serve(stream, request)
-            case _:
-                await stream.send(wire.Missing())
+    async def start(self) -> None:
+        await self.transport.serve(self.server.handle)
 
-    async def show(self, round_number: int, *peers: Identity) -> None:
-        """Exchanges evidence with these peers, as the engine does at the end of a round."""
-        self.evidence.round_ended(round_number, [peer.peer_id for peer in peers])
-        await self.evidence.finish(self.caller)
-
-    def record(self, frames: int) -> None:
-        for number in range(frames):
+    def add_ledger_entries(self, count: int) -> None:
+        for number in range(count):
             self.ledger.record("directory", Kind.ANNOUNCE, b"%d" % number, "protocol")
 
-    def heads(self, peer: Identity, kind: str = "") -> list[int]:
-        path = self.folder / "witness" / f"{peer.peer_id}{kind}.jsonl"
+    async def call(self, peer: Identity) -> None:
+        """Make an ordinary call, which sends two frames: a hello and a request."""
+        await self.caller.ask(peer.peer_id, wire.GetStatus(), wire.Missing, max_bytes=1000, limit_s=5.0)
+
+    async def show_head(self, notary: Identity, *, round_number: int) -> None:
+        """Send the ledger's head and any receipts, as the engine does at the end of a round."""
+        self.evidence.round_ended(round_number, [notary.peer_id])
+        await self.evidence.finish(self.caller)
+
+    def kept_sizes(self, owner: Identity, suffix: str = "") -> list[int]:
+        """Return the sizes of `owner`'s heads that this notary has accepted, or has filed as ".fork" or ".unproven"."""
+        path = self.folder / NOTARY_FOLDER / f"{owner.peer_id}{suffix}.jsonl"
         return [TreeHead.read(signed).size for signed in statements.read(path)]
+
+    def receipts_from(self, peer: Identity) -> list:
+        return list(statements.read(self.folder / "receipts" / "got" / f"{peer.peer_id}.jsonl"))
+
+    def receipts_for(self, peer: Identity) -> list:
+        return list(statements.read(self.folder / "receipts" / "given" / f"{peer.peer_id}.jsonl"))
 
     @property
     def forks(self) -> list[events.LedgerForked]:
-        return [event for event in self.seen if isinstance(event, events.LedgerForked)]
+        return [event for event in self.events if isinstance(event, events.LedgerForked)]
 
     @property
     def refusals(self) -> list[str]:
-        return [event.reason for event in self.seen if isinstance(event, events.FrameRefused)]
+        return [event.reason for event in self.events if isinstance(event, events.FrameRefused)]
+
+    async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
+        if isinstance(request, wire.ShowHead):
+            await self.evidence.serve(stream, request)
+        else:
+            await stream.send(wire.Missing())
 
 
-Scene = Callable[[MemoryNetwork, Peer, Peer], Awaitable[None]]
+@asynccontextmanager
+async def start_ada_and_bo(folder: Path) -> AsyncIterator[tuple[Peer, Peer]]:
+    network = MemoryNetwork(seed=1)
+    ada = Peer(network, folder / "ada", ADA)
+    bo = Peer(network, folder / "bo", BO)
+    await ada.start()
+    await bo.start()
+    with ada.ledger, bo.ledger:
+        yield ada, bo
+    assert not network.errors
 
 
-def play(folder: Path, scene: Scene) -> None:
-    """Ada and Bo on a network, both serving."""
-
-    async def run() -> None:
-        network = MemoryNetwork(1)
-        ada = Peer(network, folder / "ada", ADA)
-        bo = Peer(network, folder / "bo", BO)
-        for peer in (ada, bo):
-            await peer.transport.serve(peer.server.handle)
-        try:
-            await scene(network, ada, bo)
-        finally:
-            for peer in (ada, bo):
-                peer.ledger.close()
-        assert not network.errors
-
-    asyncio.run(run())
-
-
-async def settled(peer: Peer, ready: Callable[[], bool]) -> None:
-    """Gives the other end time to handle the frames that it was sent."""
+async def wait_until(condition: Callable[[], object]) -> None:
+    """Give the other peer time to handle what it was sent, and fail if the condition does not come true."""
     async with asyncio.timeout(10):
-        while not ready():  # noqa: ASYNC110 (what is awaited is a line in the other peer's file)
+        while not condition():  # noqa: ASYNC110 - a line in a file sets no event
             await asyncio.sleep(0)
 
 
-def test_notary_keeps_heads_of_a_growing_ledger_with_consistency_proofs(tmp_path: Path) -> None:
-    async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
+async def wait_for_head_count(notary: Peer, owner: Identity, count: int) -> None:
+    await wait_until(lambda: len(notary.kept_sizes(owner)) == count)
+
+
+def make_head(size: int, *, round_number: int = 1) -> TreeHead:
+    """Return a head with a made-up root."""
+    return TreeHead(RUN.id, size=size, root=bytes(32), round=round_number, at=0.0)
+
+
+@in_real_time
+async def test_notary_keeps_heads_of_a_growing_ledger_with_consistency_proofs(tmp_path: Path) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, bo):
         for round_number in range(1, 5):
-            ada.record(5 * round_number)
-            await ada.show(round_number, BO)
-            await settled(bo, lambda: len(bo.heads(ADA)) == round_number)  # noqa: B023
-        sizes = bo.heads(ADA)
+            ada.add_ledger_entries(5 * round_number)
+            await ada.show_head(BO, round_number=round_number)
+            await wait_for_head_count(bo, ADA, round_number)
+
+        sizes = bo.kept_sizes(ADA)
         assert sizes == sorted(sizes)
         assert not bo.forks
         assert not bo.refusals
-        found = audit(ada.ledger_path, [bo.folder], None)
-        assert found.verdict == "witnessed"
-        assert found.witnessed_entries == sizes[-1]
-        assert not found.faults
-        assert found.unwitnessed_entries == found.entries - sizes[-1] > 0
 
-    play(tmp_path, scene)
+        report = audit(ada.ledger_path, notaries=[bo.folder], owner=None)
+        assert report.verdict == "witnessed"
+        assert not report.faults
+        assert report.witnessed_entries == sizes[-1]
+        # Showing the last head has itself added entries.
+        assert report.unwitnessed_entries > 0
+        assert report.unwitnessed_entries == report.entries - sizes[-1]
 
 
-def test_both_ends_countersign_and_reconcile(tmp_path: Path) -> None:
-    async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
+@in_real_time
+async def test_both_ends_countersign_and_reconcile(tmp_path: Path) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, bo):
         for _ in range(3):
-            await ada.caller.ask(BO.peer_id, wire.GetStatus(), wire.Missing, 1000, 5.0)
+            await ada.call(BO)
         for round_number in (1, 2, 3):
-            await ada.show(round_number, BO)
-            await bo.show(round_number, ADA)
-        await settled(bo, lambda: len(bo.heads(ADA)) == 3)
-        await settled(ada, lambda: len(ada.heads(BO)) == 3)
-        found = reconcile(ada.ledger_path, bo.ledger_path)
-        assert not found.faults
-        for direction in found.directions:
+            await ada.show_head(BO, round_number=round_number)
+            await bo.show_head(ADA, round_number=round_number)
+        await wait_for_head_count(bo, ADA, 3)
+        await wait_for_head_count(ada, BO, 3)
+
+        report = reconcile(ada.ledger_path, bo.ledger_path)
+
+        assert not report.faults
+        for direction in report.directions:
             assert direction.agreed_frames >= 6
             assert direction.receipts >= 2
-            # No peer has countersigned the frames after the last receipt: they are control frames of the exchange.
+            # Only the frames of the last exchange itself have no receipt yet.
             assert set(direction.sent_only_by_kind) <= {"evidence", "hello"}
-        got = ada.folder / "receipts" / "got" / f"{BO.peer_id}.jsonl"
-        numbers = [FrameReceipt.read(signed).number for signed in statements.read(got)]
-        assert numbers == list(range(1, len(numbers) + 1))
-
-    play(tmp_path, scene)
+        receipt_numbers = [FrameReceipt.read(signed).number for signed in ada.receipts_from(BO)]
+        assert receipt_numbers == list(range(1, len(receipt_numbers) + 1))
 
 
-def test_a_rewritten_ledger_is_a_fork_and_both_heads_are_kept(tmp_path: Path) -> None:
-    async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
-        ada.record(6)
-        await ada.show(1, BO)
-        await settled(bo, lambda: bo.heads(ADA) == [6])
-        twin = Peer(network, tmp_path / "twin", ADA)
-        twin.record(9)
-        await twin.show(2, BO)
-        await settled(bo, lambda: bool(bo.forks))
-        twin.record(3)
-        await twin.show(3, BO)
-        await settled(bo, lambda: len(bo.heads(ADA, ".fork")) == 4)
+@in_real_time
+async def test_a_rewritten_ledger_is_a_fork_and_both_heads_are_kept(tmp_path: Path) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, bo):
+        ada.add_ledger_entries(6)
+        await ada.show_head(BO, round_number=1)
+        await wait_until(lambda: bo.kept_sizes(ADA) == [6])
+
+        # Ada starts over with another ledger, and shows two of its heads. Bo files each beside the head it contradicts.
+        rewritten_ada = Peer(ada.network, tmp_path / "rewritten", ADA)
+        rewritten_ada.add_ledger_entries(9)
+        await rewritten_ada.show_head(BO, round_number=2)
+        await wait_until(lambda: bo.forks)
+        rewritten_ada.add_ledger_entries(3)
+        await rewritten_ada.show_head(BO, round_number=3)
+        await wait_until(lambda: len(bo.kept_sizes(ADA, ".fork")) == 4)
+
         (fork,) = bo.forks
-        assert (fork.peer, fork.known_entries, fork.shown_entries) == (ADA.peer_id, 6, 9)
+        assert fork.peer == ADA.peer_id
+        assert fork.known_entries == 6
+        assert fork.shown_entries == 9
         assert "no proof that its first 6 of 9 entries" in fork.reason
-        assert bo.heads(ADA) == [6]
-        assert bo.heads(ADA, ".fork")[:2] == [6, 9]
-        for path in (ada.ledger_path, twin.ledger_path):
-            assert audit(path, [bo.folder], ADA.peer_id).verdict == "refuted"
-        twin.ledger.close()
-
-    play(tmp_path, scene)
+        assert bo.kept_sizes(ADA) == [6]
+        assert bo.kept_sizes(ADA, ".fork")[:2] == [6, 9]
+        for ledger_path in (ada.ledger_path, rewritten_ada.ledger_path):
+            assert audit(ledger_path, notaries=[bo.folder], owner=ADA.peer_id).verdict == "refuted"
+        rewritten_ada.ledger.close()
 
 
-def test_a_shorter_ledger_is_a_fork_and_evidence_is_bounded(tmp_path: Path) -> None:
-    async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
-        ada.record(9)
-        await ada.show(1, BO)
-        await settled(bo, lambda: bo.heads(ADA) == [9])
-        for life in range(MAX_FORK_LINES):
-            twin = Peer(network, tmp_path / f"twin{life}", ADA)
-            twin.record(2)
-            await twin.show(1, BO)
-            twin.ledger.close()
-        await settled(bo, lambda: len(bo.heads(ADA, ".fork")) == MAX_FORK_LINES)
+@in_real_time
+async def test_a_shorter_ledger_is_a_fork_and_evidence_is_bounded(tmp_path: Path) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, bo):
+        ada.add_ledger_entries(9)
+        await ada.show_head(BO, round_number=1)
+        await wait_until(lambda: bo.kept_sizes(ADA) == [9])
+
+        # Each fork would add two lines to Bo's file.
+        for number in range(MAX_FORK_LINES):
+            rewritten_ada = Peer(ada.network, tmp_path / f"rewritten{number}", ADA)
+            rewritten_ada.add_ledger_entries(2)
+            await rewritten_ada.show_head(BO, round_number=1)
+            rewritten_ada.ledger.close()
+
+        await wait_until(lambda: len(bo.kept_sizes(ADA, ".fork")) == MAX_FORK_LINES)
         assert len(bo.forks) == 1
 
-    play(tmp_path, scene)
 
+@in_real_time
+async def test_head_whose_sender_leaves_before_proving_it_is_kept_as_unproven(tmp_path: Path) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, bo):
+        ada.add_ledger_entries(3)
+        await ada.show_head(BO, round_number=1)
+        await wait_until(lambda: bo.kept_sizes(ADA) == [3])
 
-def test_head_whose_sender_leaves_before_proving_it_is_kept_as_unproven(tmp_path: Path) -> None:
-    async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
-        ada.record(3)
-        await ada.show(1, BO)
-        await settled(bo, lambda: bo.heads(ADA) == [3])
-        head = TreeHead(RUN.id, 50, bytes(32), 2, 0.0).sign(ADA)
-        stream = await ada.caller.open(BO.peer_id, wire.ShowHead(head, ()), 5.0)
-        asked = await stream.receive(wire.ProveHead, 10**6)
+        request = wire.ShowHead(make_head(size=50, round_number=2).sign(ADA), receipts=())
+        stream = await ada.caller.open(BO.peer_id, request, limit_s=5.0)
+        challenge = await stream.receive(wire.ProveHead, 10**6)
         stream.close()
-        await settled(bo, lambda: bo.heads(ADA, ".unproven") == [50])
-        assert asked.size == 3
+
+        await wait_until(lambda: bo.kept_sizes(ADA, ".unproven") == [50])
+        assert challenge.size == 3
         assert not bo.forks
-        assert bo.heads(ADA) == [3]
-
-    play(tmp_path, scene)
+        assert bo.kept_sizes(ADA) == [3]
 
 
-def test_evidence_of_others_and_of_other_runs_is_refused(tmp_path: Path) -> None:
-    async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
-        ada.record(3)
-        size = 3
-        root = bytes(32)
-        good = TreeHead(RUN.id, size, root, 1, 0.0)
-        foreign = FrameReceipt(RUN.id, BO.peer_id, 1, 0, bytes(32), 0.0)
-        for request, cause in (
-            (wire.ShowHead(good.sign(CY), ()), "of another peer"),
-            (wire.ShowHead(TreeHead("d" * 64, size, root, 1, 0.0).sign(ADA), ()), "another run"),
-            (wire.ShowHead(type(good.sign(ADA))(ADA.peer_id, good.sign(CY).payload, bytes(64)), ()), "signature"),
-            (wire.ShowHead(TreeHead(RUN.id, -1, root, 1, 0.0).sign(ADA), ()), "no ledger has"),
-            (wire.ShowHead(TreeHead(RUN.id, 1, b"", 1, 0.0).sign(ADA), ()), "no ledger has"),
-            (wire.ShowHead(TreeHead(RUN.id, 1, root, 1, float("nan")).sign(ADA), ()), "without a time"),
-            (wire.ShowHead(good.sign(ADA), (foreign.sign(CY),)), "receipts of another peer"),
-            (wire.ShowHead(good.sign(ADA), (foreign.sign(ADA),) * 17), "more than go at once"),
-            (wire.ShowHead(good.sign(ADA), (foreign.sign(ADA),)), "more frames than were sent"),
-        ):
-            before = len(bo.refusals)
-            stream = await ada.caller.open(BO.peer_id, request, 5.0)
-            await settled(bo, lambda: len(bo.refusals) == before + 1)  # noqa: B023
-            assert cause in bo.refusals[-1]
-            stream.close()
-        assert not list((bo.folder / "witness").iterdir())
-
-    play(tmp_path, scene)
+HEAD = make_head(size=3)
+ADAS_HEAD = HEAD.sign(ADA)
+RECEIPT_FOR_AN_UNSENT_FRAME = FrameReceipt(RUN.id, sender=BO.peer_id, number=1, bytes=0, digests=bytes(32), at=0.0)
+RECEIPT_BY_ADA = RECEIPT_FOR_AN_UNSENT_FRAME.sign(ADA)
+RECEIPT_BY_CY = RECEIPT_FOR_AN_UNSENT_FRAME.sign(CY)
 
 
-def test_a_peer_that_cannot_be_reached_gets_its_receipts_later(tmp_path: Path) -> None:
-    async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
-        await ada.caller.ask(BO.peer_id, wire.GetStatus(), wire.Missing, 1000, 5.0)
-        network.kill(ADA.peer_id)
-        await bo.show(1, ADA)
-        given = list(statements.read(bo.folder / "receipts" / "given" / f"{ADA.peer_id}.jsonl"))
-        assert len(given) == 1
-        assert len(FrameReceipt.read(given[0]).frames) == 2
-        network.transport(ADA.peer_id)
-        again = Peer(network, ada.folder, ADA)
-        await again.transport.serve(again.server.handle)
-        await bo.show(2, ADA)
-        got = list(statements.read(ada.folder / "receipts" / "got" / f"{BO.peer_id}.jsonl"))
-        assert got[:1] == given
-        again.ledger.close()
+@pytest.mark.parametrize(
+    ("head", "receipts", "cause"),
+    [
+        (HEAD.sign(CY), (), "of another peer"),
+        (replace(HEAD, run_id="d" * 64).sign(ADA), (), "another run"),
+        (replace(ADAS_HEAD, signature=bytes(64)), (), "signature"),
+        (replace(HEAD, size=-1).sign(ADA), (), "no ledger has"),
+        (replace(HEAD, root=b"").sign(ADA), (), "no ledger has"),
+        (replace(HEAD, at=math.nan).sign(ADA), (), "without a time"),
+        (ADAS_HEAD, (RECEIPT_BY_CY,), "receipts of another peer"),
+        (ADAS_HEAD, (RECEIPT_BY_ADA,) * 17, "more than go at once"),
+        (ADAS_HEAD, (RECEIPT_BY_ADA,), "more frames than were sent"),
+    ],
+)
+@in_real_time
+async def test_invalid_evidence_is_refused_and_not_kept(
+    tmp_path: Path, head: wire.Sealed, receipts: tuple[wire.Sealed, ...], cause: str
+) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, bo):
+        stream = await ada.caller.open(BO.peer_id, wire.ShowHead(head, receipts), limit_s=5.0)
+        await wait_until(lambda: bo.refusals)
+        stream.close()
 
-    play(tmp_path, scene)
+        (refusal,) = bo.refusals
+        assert cause in refusal
+        assert not list((bo.folder / NOTARY_FOLDER).iterdir())
+
+
+@in_real_time
+async def test_a_peer_that_cannot_be_reached_gets_its_receipts_later(tmp_path: Path) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, bo):
+        await ada.call(BO)
+        ada.network.kill(ADA.peer_id)
+
+        await bo.show_head(ADA, round_number=1)
+        (undelivered_receipt,) = bo.receipts_for(ADA)
+        assert len(FrameReceipt.read(undelivered_receipt).frames) == 2
+
+        restarted_ada = Peer(ada.network, ada.folder, ADA)
+        await restarted_ada.start()
+        await bo.show_head(ADA, round_number=2)
+        assert restarted_ada.receipts_from(BO)[0] == undelivered_receipt
+        restarted_ada.ledger.close()
+
+
+def keep_adas_heads(folder: Path, sizes: list[int]) -> Path:
+    """Let a notary keep heads of these sizes, and return its file."""
+    notary = Notary(folder)
+    for size in sizes:
+        head = make_head(size, round_number=size)
+        notary.keep(head.sign(ADA), head)
+    return folder / NOTARY_FOLDER / f"{ADA.peer_id}.jsonl"
 
 
 def test_notary_files_are_bounded_and_survive_a_restart(tmp_path: Path) -> None:
-    notary = Notary(tmp_path)
-    for size in range(1, 3 * KEPT_HEADS):
-        head = TreeHead(RUN.id, size, bytes(32), size, 0.0)
-        notary.keep(head.sign(ADA), head)
-    lines = list(statements.read(tmp_path / "witness" / f"{ADA.peer_id}.jsonl"))
-    assert KEPT_HEADS <= len(lines) <= 2 * KEPT_HEADS
-    known = Notary(tmp_path).known(ADA.peer_id)
-    assert known is not None
-    assert known.size == 3 * KEPT_HEADS - 1
+    sizes = list(range(1, 3 * KEPT_HEADS))
+    path = keep_adas_heads(tmp_path, sizes)
+
+    newest_head = Notary(tmp_path).known(ADA.peer_id)
+
+    assert newest_head is not None
+    assert newest_head.size == sizes[-1]
+    assert KEPT_HEADS <= len(list(statements.read(path))) <= 2 * KEPT_HEADS
 
 
 def test_damaged_head_is_skipped(tmp_path: Path) -> None:
-    notary = Notary(tmp_path)
-    for size in (3, 5):
-        head = TreeHead(RUN.id, size, bytes(32), size, 0.0)
-        notary.keep(head.sign(ADA), head)
-    path = tmp_path / "witness" / f"{ADA.peer_id}.jsonl"
-    first, last = statements.read(path)
-    statements.replace(path, [first, msgspec.structs.replace(last, signature=bytes(len(last.signature)))])
-    known = Notary(tmp_path).known(ADA.peer_id)
-    assert known is not None
-    assert known.size == 3
+    path = keep_adas_heads(tmp_path, sizes=[3, 5])
+    older, newer = statements.read(path)
+    statements.replace(path, [older, replace(newer, signature=bytes(len(newer.signature)))])
+
+    newest_valid_head = Notary(tmp_path).known(ADA.peer_id)
+
+    assert newest_valid_head is not None
+    assert newest_valid_head.size == 3
 
 
 def test_head_of_an_empty_ledger_is_rejected() -> None:
     with pytest.raises(ProtocolError):
-        TreeHead.read(TreeHead(RUN.id, 0, bytes(32), 1, 0.0).sign(ADA))
+        TreeHead.read(make_head(size=0).sign(ADA))

@@ -1,4 +1,8 @@
-"""The process that talks to metrics services: it can only ask its node for a ledger entry, send a note, or exit."""
+"""The child process through which a node sends metrics (called *figures*) to services such as W&B.
+
+The process cannot open the node's files. It can only ask the node to enter a request in the ledger before that leaves,
+pass on a note for the user, or exit.
+"""
 
 import asyncio
 import json
@@ -7,258 +11,226 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import blake3
 import pytest
 
-from swarm import events
-from swarm.chain.run import Run
 from swarm.errors import StateError
-from swarm.identity.key import Identity
 from swarm.node.lifecycle import sandbox
-from swarm.node.lifecycle.config import NodeConfig, Service
+from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.sinks import services
-from swarm.node.sinks.services import Services
 from swarm.sandbox import landlock
-from swarm.sovereignty.gate import ActivePolicy, Gate
-from swarm.sovereignty.labels import Label
-from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
+from tests.async_tests import in_real_time
 from tests.lab.ecosystem.stand_in import StandIn
 from tests.long import LONG
 from tests.paths import ROOT
 from tests.processes.commands import is_alive
-from tests.unit.chain.samples import small_charter
+from tests.unit.node.sinks.metrics_node import MetricsNode
 
-LIMIT_S = 30.0
-KEY = "a-key-nobody-may-see"
-PEER = Identity.generate().peer_id
-ENDED = "no more figures for metrics services: their process has ended"
+API_KEY = "a-key-nobody-may-see"
+PROCESS_HAS_ENDED = "no more figures for metrics services: their process has ended"
 
 
-@pytest.fixture
-def stand_in() -> Iterator[StandIn]:
-    with StandIn() as server:
-        yield server
-
-
-class Node:
-    """The part of a node that has to do with metrics services, and what it says."""
-
-    def __init__(self, address: str, folder: Path, ledger: Ledger, named: str | None = None) -> None:
-        self.said: list[str] = []
-        services = (Service(kind="wandb", project="loom", address=address),)
-        self.services = Services(NodeConfig(join=(), state=str(folder), services=services), ledger, self.said.append)
-        policy = ActivePolicy("ff" * 32, Restrictions(label=Label.OPEN), frozenset({named or address}))
-        gate = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=policy)
-        self.services.open(gate, Run(small_charter()), PEER, "eu")
-
-    def commit(self, number: int) -> None:
-        self.services.see(
-            events.RoundCommitted(
-                round=number, attempt=1, peers=("a",), contributors=("a",), voters=1, state_digest="d", seconds=0.5
-            )
-        )
-
-
-async def until(is_so: Callable[[], bool]) -> None:
-    async with asyncio.timeout(LIMIT_S):
-        while not is_so():  # noqa: ASYNC110 - other processes set no event
+async def wait_until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30.0):
+        while not condition():  # noqa: ASYNC110 - other processes set no event
             await asyncio.sleep(0.01)
 
 
-def play(node: Callable[[], Node], story: Callable[[Node], Awaitable[None]]) -> Node:
-    """Run a scenario with a node, and then close its services."""
-
-    async def run() -> Node:
-        made = node()
-        try:
-            await story(made)
-        finally:
-            await made.services.close()
-        return made
-
-    return asyncio.run(run())
-
-
 @LONG
-def test_metrics_arrive_and_are_recorded_in_the_ledger(
-    stand_in: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@in_real_time
+async def test_metrics_arrive_and_are_recorded_in_the_ledger(
+    service: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("WANDB_API_KEY", KEY)
+    monkeypatch.setenv("WANDB_API_KEY", API_KEY)
+    ledger_path = tmp_path / "ledger.jsonl"
 
-    async def story(node: Node) -> None:
-        assert "WANDB_API_KEY" not in os.environ, "other children of the node do not get it"
-        for number in (1, 2):
-            node.commit(number)
-            await until(lambda: len(stand_in.history()) == number)  # noqa: B023 - awaited at once
+    with Ledger(ledger_path, clock=lambda: 0.0) as ledger:
+        async with MetricsNode(service.address, tmp_path, ledger) as node:
+            assert "WANDB_API_KEY" not in os.environ, "other children of the node must not inherit the key"
+            node.commit_round(1)
+            await wait_until(lambda: len(service.history()) == 1)
+            node.commit_round(2)
+            await wait_until(lambda: len(service.history()) == 2)
 
-    path = tmp_path / "ledger.jsonl"
-    with Ledger(path, lambda: 0.0) as ledger:
-        node = play(lambda: Node(stand_in.address, tmp_path, ledger), story)
-    assert [line["round"] for line in stand_in.history()] == [1, 2]
-    assert stand_in.received[-1].json["complete"]
-    assert all(each.headers["Authorization"].startswith("Basic ") for each in stand_in.received)
-    entries = [json.loads(line) for line in path.read_text().splitlines()]
-    expected = [(blake3.blake3(each.on_record).hexdigest(), len(each.on_record)) for each in stand_in.received]
-    assert [(entry["digest"], entry["bytes"]) for entry in entries] == expected
-    permit = f"figures/{stand_in.address}"
-    assert {(entry["peer"], entry["kind"], entry["permit"]) for entry in entries} == {
-        (stand_in.address, Kind.FIGURES, permit)
-    }
-    assert KEY not in path.read_text()
-    assert node.said == []
+    assert [row["round"] for row in service.history()] == [1, 2]
+    assert service.received[-1].json["complete"]
+    assert node.notes == []
+
+    ledger_text = ledger_path.read_text()
+    assert API_KEY not in ledger_text
+    for line, request in zip(ledger_text.splitlines(), service.received, strict=True):
+        entry = json.loads(line)
+        assert request.headers["Authorization"].startswith("Basic ")
+        assert entry["digest"] == blake3.blake3(request.on_record).hexdigest()
+        assert entry["bytes"] == len(request.on_record)
+        assert entry["peer"] == service.address
+        assert entry["kind"] == Kind.FIGURES
+        assert entry["permit"] == f"figures/{service.address}"
 
 
 @LONG
-def test_a_request_waits_for_its_ledger_line(stand_in: StandIn, tmp_path: Path) -> None:
-    arrived: list[int] = []
+@in_real_time
+async def test_a_request_waits_for_its_ledger_line(service: StandIn, tmp_path: Path) -> None:
+    arrivals_at_each_entry: list[int] = []
 
-    class Slow(Ledger):
+    class SlowLedger(Ledger):
         def record_digest(self, peer: str, kind: Kind, size: int, digest: str, permit_id: str) -> None:
             time.sleep(0.2)
-            arrived.append(len(stand_in.received))
+            arrivals_at_each_entry.append(len(service.received))
 
-    async def story(node: Node) -> None:
-        node.commit(1)
-        await until(lambda: len(stand_in.received) == 2)
+    # Three requests open the run at W&B, report the round, and close the run.
+    async with MetricsNode(service.address, tmp_path, SlowLedger(path=None, clock=lambda: 0.0)) as node:
+        node.commit_round(1)
+        await wait_until(lambda: len(service.received) == 2)
 
-    play(lambda: Node(stand_in.address, tmp_path, Slow(None, lambda: 0.0)), story)
-    assert arrived == [0, 1, 2]
+    assert arrivals_at_each_entry == [0, 1, 2]
 
 
-def test_a_ledger_that_cannot_be_written_stops_the_request(stand_in: StandIn, tmp_path: Path) -> None:
-    class Full(Ledger):
+@in_real_time
+async def test_a_ledger_that_cannot_be_written_stops_the_request(service: StandIn, tmp_path: Path) -> None:
+    class FullLedger(Ledger):
         def record_digest(self, peer: str, kind: Kind, size: int, digest: str, permit_id: str) -> None:
             raise StateError("the disk is full")
 
-    async def story(node: Node) -> None:
-        node.commit(1)
-        await until(lambda: bool(node.said))
+    async with MetricsNode(service.address, tmp_path, FullLedger(path=None, clock=lambda: 0.0)) as node:
+        node.commit_round(1)
+        await wait_until(lambda: node.notes)
 
-    node = play(lambda: Node(stand_in.address, tmp_path, Full(None, lambda: 0.0)), story)
-    assert not stand_in.received
-    assert node.said == [f"figures for wandb at {stand_in.address} wait: the ledger does not take the request"]
+    assert not service.received
+    assert node.notes == [f"figures for wandb at {service.address} wait: the ledger does not take the request"]
 
 
-def test_no_process_is_started_without_a_permit(tmp_path: Path) -> None:
-    async def story(node: Node) -> None:
+@in_real_time
+async def test_no_process_is_started_without_a_permit(service: StandIn, tmp_path: Path) -> None:
+    async with MetricsNode(service.address, tmp_path, permitted_address="https://other.example") as node:
         assert node.services.process is None
-        node.commit(1)
+        node.commit_round(1)
 
-    there = "https://metrics.example"
-    node = play(lambda: Node(there, tmp_path, Ledger(None, lambda: 0.0), named="https://other.example"), story)
-    assert len(node.said) == 1
-    assert there in node.said[0]
+    (note,) = node.notes
+    assert service.address in note
+    assert not service.received
 
 
-def test_rounds_continue_with_one_note_after_the_process_dies(stand_in: StandIn, tmp_path: Path) -> None:
-    async def story(node: Node) -> None:
+@in_real_time
+async def test_rounds_continue_with_one_note_after_the_process_dies(service: StandIn, tmp_path: Path) -> None:
+    async with MetricsNode(service.address, tmp_path) as node:
         assert node.services.process is not None
         os.kill(node.services.process.pid, signal.SIGKILL)
-        for number in range(3):
-            node.commit(number)
+
+        for round_number in range(3):
+            node.commit_round(round_number)
             await asyncio.sleep(0.05)
-        await until(lambda: bool(node.said))
+        await wait_until(lambda: node.notes)
 
-    assert play(lambda: Node(stand_in.address, tmp_path, Ledger(None, lambda: 0.0)), story).said == [ENDED]
+    assert node.notes == [PROCESS_HAS_ENDED]
 
 
-_IMPOSTOR = """#!{python}
-import socket, time
+# This replaces the metrics process. It sends the node one line, and repeats any answer to the user as a note.
+IMPOSTOR_SCRIPT = """#!{python}
+import json, socket, time
 node = socket.socket(fileno=0)
-node.sendall(b'''{message}
-''')
-if {asks}:
-    node.sendall(b'{{"t":"Say","text":"' + node.recv(100).strip().replace(b'"', b"'") + b'"}}\\n')
+node.sendall({line!r}.encode() + b"\\n")
+answer = node.recv(100).decode().strip()
+if answer:
+    node.sendall(json.dumps(dict(t="Say", text=answer)).encode() + b"\\n")
 time.sleep(60)
 """
+OVERLONG_NOTE = json.dumps({"t": "Say", "text": "x" * 5000})
+ASK_FOR_ANOTHER_ADDRESS = json.dumps(
+    {"t": "Ask", "address": "https://elsewhere.example", "size": 9, "digest": "0" * 64}
+)
 
 
 @LONG
 @pytest.mark.parametrize(
-    ("message", "said"),
+    ("line", "expected_note"),
     [
-        ("no message", [ENDED]),
-        ('{"t":"Say","text":"' + "x" * 5000 + '"}', [ENDED]),
-        (
-            '{"t":"Ask","address":"https://elsewhere.example","size":9,"digest":"' + "0" * 64 + '"}',
-            ["{'t':'Answer','may_go':false}"],
-        ),
+        pytest.param("no message", PROCESS_HAS_ENDED, id="no message"),
+        pytest.param(OVERLONG_NOTE, PROCESS_HAS_ENDED, id="a long one"),
+        pytest.param(ASK_FOR_ANOTHER_ADDRESS, '{"t":"Answer","may_go":false}', id="another address"),
     ],
-    ids=["no message", "a long one", "another address"],
 )
-def test_unexpected_messages_of_the_process_are_reported_and_not_recorded(
-    message: str, said: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@in_real_time
+async def test_unexpected_messages_of_the_process_are_reported_and_not_recorded(
+    line: str, expected_note: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    program = tmp_path / "impostor"
-    program.write_text(_IMPOSTOR.format(python=sys.executable, message=message, asks="Ask" in message))
-    program.chmod(0o700)
-    monkeypatch.setattr(services.sys, "executable", str(program))
-    ledger = Ledger(None, lambda: 0.0)
-    node = play(lambda: Node("https://metrics.example", tmp_path, ledger), lambda node: until(lambda: bool(node.said)))
-    assert node.said == said
-    assert not ledger.totals
+    impostor = tmp_path / "impostor"
+    impostor.write_text(IMPOSTOR_SCRIPT.format(python=sys.executable, line=line))
+    impostor.chmod(0o700)
+    monkeypatch.setattr(services.sys, "executable", str(impostor))
+
+    async with MetricsNode("https://metrics.example", tmp_path) as node:
+        await wait_until(lambda: node.notes)
+
+    assert node.notes == [expected_note]
+    assert not node.ledger.totals
 
 
-_TRY = """
-import socket, ssl, subprocess, sys
+CONFINE_AND_TRY_ACCESSES = """
+import importlib, json, os, socket, ssl, subprocess, sys
 from swarm.node.sinks.process import confine
-state, *readable = sys.argv[1:]
+
+state_folder, *readable = sys.argv[1:]
 confine(readable)
-def came_of(action):
+accesses = {
+    "read the key": lambda: open(state_folder + "/identity.key").close(),
+    "list the state": lambda: os.listdir(state_folder),
+    "write the state": lambda: open(state_folder + "/new", "w").close(),
+    "run a program": lambda: subprocess.run(["true"]),
+    "resolve a name": lambda: socket.getaddrinfo("localhost", 80),
+    "load certificates": ssl.create_default_context,
+    "read the resolver's settings": lambda: open("/etc/resolv.conf").close(),
+    "import a module": lambda: importlib.import_module("wave"),
+}
+outcomes = {}
+for name, access in accesses.items():
     try:
-        action()
+        access()
+        outcomes[name] = "done"
     except OSError as error:
-        return type(error).__name__
-    return "done"
-print(came_of(lambda: open(state + "/identity.key").close()))
-print(came_of(lambda: __import__("os").listdir(state)))
-print(came_of(lambda: open(state + "/new", "w").close()))
-print(came_of(lambda: subprocess.run(["true"])))
-print(came_of(lambda: socket.getaddrinfo("localhost", 80)))
-print(came_of(ssl.create_default_context))
-print(came_of(lambda: open("/etc/resolv.conf").close()))
-print(came_of(lambda: __import__("wave")))
+        outcomes[name] = type(error).__name__
+print(json.dumps(outcomes))
 """
 
 
 @LONG
-@pytest.mark.parametrize("identity", [None, "/etc/tapestry/spring.key"])
+@pytest.mark.parametrize("key_path", [None, "/etc/tapestry/spring.key"], ids=["key in the state folder", "key in /etc"])
 @pytest.mark.skipif(landlock.abi() < landlock.MIN_ABI, reason="this kernel has no Landlock")
-def test_process_cannot_open_the_files_of_its_node(tmp_path: Path, identity: str | None) -> None:
+def test_process_cannot_open_the_files_of_its_node(tmp_path: Path, key_path: str | None) -> None:
     (tmp_path / "identity.key").write_text("key")
-    readable = sandbox.readable_to_sinks(NodeConfig(join=(), state=str(tmp_path), identity=identity))
-    assert not any(Path(identity or tmp_path).is_relative_to(place) for place in readable)
-    done = subprocess.run(
-        [sys.executable, "-c", _TRY, str(tmp_path), *readable], capture_output=True, text=True, check=True, cwd="/"
-    )
-    assert done.stdout.split() == ["PermissionError"] * 4 + ["done"] * 4
+    readable_paths = sandbox.readable_to_sinks(NodeConfig(join=(), state=str(tmp_path), identity=key_path))
 
+    command = [sys.executable, "-c", CONFINE_AND_TRY_ACCESSES, str(tmp_path), *readable_paths]
+    process = subprocess.run(command, capture_output=True, text=True, check=True, cwd="/")
 
-_NODE = """
-import asyncio, sys
-from pathlib import Path
-from swarm.sovereignty.ledger import Ledger
-from tests.unit.node.sinks.test_metrics_process import Node
-async def run():
-    node = Node("https://metrics.example", Path(sys.argv[1]), Ledger(None, lambda: 0.0))
-    print(node.services.process.pid, flush=True)
-    await asyncio.sleep(60)
-asyncio.run(run())
-"""
+    key_location = Path(key_path or tmp_path)
+    assert not any(key_location.is_relative_to(path) for path in readable_paths)
+    assert json.loads(process.stdout) == {
+        "read the key": "PermissionError",
+        "list the state": "PermissionError",
+        "write the state": "PermissionError",
+        "run a program": "PermissionError",
+        "resolve a name": "done",
+        "load certificates": "done",
+        "read the resolver's settings": "done",
+        "import a module": "done",
+    }
 
 
 @LONG
 def test_the_process_ends_when_its_node_is_killed(tmp_path: Path) -> None:
-    root = ROOT
-    with subprocess.Popen([sys.executable, "-c", _NODE, str(tmp_path)], stdout=subprocess.PIPE, cwd=root) as node:
+    command = [sys.executable, "-m", "tests.unit.node.sinks.metrics_node", str(tmp_path)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT) as node:
         assert node.stdout is not None
-        pid = int(node.stdout.readline())
+        metrics_pid = int(node.stdout.readline())
         time.sleep(1.0)
-        assert is_alive(pid)
+        assert is_alive(metrics_pid)
+
         node.kill()
-    asyncio.run(until(lambda: not is_alive(pid)))
+
+    asyncio.run(wait_until(lambda: not is_alive(metrics_pid)))

@@ -1,18 +1,20 @@
-"""Sending metrics (figures) to services such as W&B and Trackio.
+"""Sending a round's metrics, called *figures*, to services such as Weights & Biases (W&B) and Trackio.
 
-Each request needs a permit and a ledger entry, and the training loss is sent only if the data is open.
+A *sink* is such a service, as the user names it. Each request needs a permit and a ledger entry, and the training loss
+is sent only if the data is open. A `Reporter` queues the figures for one service's client, and retries.
 """
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterator
+import socket
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import blake3
 import msgspec
 import pytest
 
-from benchmarks.memory_network import VirtualTimeLoop
 from peers.running.sinks import parse_sink
 from swarm import events
 from swarm.errors import PolicyError, UsageError
@@ -39,175 +41,199 @@ from swarm.sovereignty.permit import Decision, Denied, Kind, Permit, read_decisi
 from swarm.sovereignty.privacy import Budget
 from swarm.sovereignty.uses import Privacy
 from swarm.telemetry.figures import Figures, FiguresCollector
+from tests.async_tests import in_real_time, in_virtual_time
 from tests.lab.ecosystem.stand_in import ENTITY, Received, StandIn, right_answer
 
-HERE = parse_address("https://metrics.example")
-AUTHOR = Author("ab" * 32, "spring", "12D3KooWpeer", "eu")
-KEY = "a-key-nobody-may-see"
+SERVICE_URL = "https://metrics.example"
+OTHER_URL = "https://other.example"
+WANDB_URL = "https://api.wandb.ai"
+HUGGING_FACE_SPACE_URL = "https://some-team-loom.hf.space/"
+PROJECT = "loom"
+AUTHOR = Author(run_id="ab" * 32, run_name="spring", peer="12D3KooWpeer", region="eu")
+API_KEY = "a-key-nobody-may-see"
 
 
+@dataclass
 class MemoryWeb:
-    """A service in memory: `answer` is called with each request, and may raise what `post` may."""
+    """A stand-in for the HTTP client, which keeps each request and answers it with a function."""
 
-    def __init__(self, address: Address, answer: Callable[[Post], bytes]) -> None:
-        self._address = address
-        self._answer = answer
+    answer: Callable[[Post], bytes] = lambda post: b'{"data": null}'
+    posts: list[Post] = field(default_factory=list)
 
     @property
     def address(self) -> Address:
-        return self._address
+        return parse_address(SERVICE_URL)
 
     async def post(self, post: Post) -> bytes:
-        return self._answer(post)
+        self.posts.append(post)
+        return self.answer(post)
 
 
-def gate_for(*addresses: str, label: Label = Label.OPEN, privacy: tuple[Privacy, ...] = ()) -> Gate:
-    bound = Restrictions(label=label, privacy=frozenset(privacy))
-    policy = ActivePolicy("ff" * 32, bound, frozenset(addresses))
-    return Gate(region="eu", label=label, min_contributors=1, policy=policy)
+@dataclass
+class LedgerFile:
+    path: Path
+    ledger: Ledger
 
+    def audit(self, web: HttpWeb | MemoryWeb) -> AuditedWeb:
+        """Wrap an HTTP client so that it enters each request in this ledger."""
 
-def into(ledger: Ledger) -> Callable[[str, bytes], Awaitable[None]]:
-    """Return a callback that records requests in this ledger."""
+        async def record(address: str, content: bytes) -> None:
+            self.ledger.record(address, Kind.FIGURES, content, "permit")
 
-    async def record(address: str, content: bytes) -> None:
-        ledger.record(address, Kind.FIGURES, content, "permit")
+        return AuditedWeb(web, record)
 
-    return record
-
-
-def round_of(number: int, loss: float | None = 2.5) -> Figures:
-    return Figures(round=number, at=1_000.0 + number, seconds=0.5, peers=3, counted=2, loss=loss, tokens=640)
-
-
-@pytest.fixture
-def stand_in() -> Iterator[StandIn]:
-    with StandIn() as server:
-        yield server
-
-
-class Kept:
-    """A ledger in a file, and its entries for metrics."""
-
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "ledger.jsonl"
-        self.ledger = Ledger(self.path, lambda: 0.0)
-
-    def entries(self) -> list[dict]:
-        lines = [json.loads(line) for line in self.path.read_text().splitlines()]
-        return [line for line in lines if line["kind"] == Kind.FIGURES]
+    def read_entries(self) -> list[dict]:
+        entries = [json.loads(line) for line in self.path.read_text().splitlines()]
+        return [entry for entry in entries if entry["kind"] == Kind.FIGURES]
 
 
 @pytest.fixture
-def kept(tmp_path: Path) -> Iterator[Kept]:
-    made = Kept(tmp_path)
-    with made.ledger:
-        yield made
+def ledger_file(tmp_path: Path) -> Iterator[LedgerFile]:
+    path = tmp_path / "ledger.jsonl"
+    with Ledger(path, clock=lambda: 0.0) as ledger:
+        yield LedgerFile(path, ledger)
 
 
-# --- the gate ---------------------------------------------------------------------------------------------------------
+def make_policy(permitted_url: str, restrictions: Restrictions) -> ActivePolicy:
+    return ActivePolicy(digest="ff" * 32, restrictions=restrictions, figures_to=frozenset({permitted_url}))
+
+
+def make_figures(round_number: int) -> Figures:
+    return Figures(round=round_number, at=1_000.0 + round_number, seconds=0.5, peers=3, counted=2, loss=2.5, tokens=640)
+
+
+def connect_to(service: StandIn) -> HttpWeb:
+    return HttpWeb(parse_address(service.address))
+
+
+# --- The data policy --------------------------------------------------------------------------------------------------
 
 
 def test_figures_go_to_no_address_that_the_policy_does_not_name() -> None:
-    decided: list[Decision] = []
-    policy = ActivePolicy("ff" * 32, Restrictions(label=Label.OPEN), frozenset({"https://other.example"}))
-    gate = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=policy, on_decision=decided.append)
-    denied = gate.check_figures(address=HERE.origin)
-    assert isinstance(denied, Denied)
-    assert denied.code == "service_not_named"
-    assert HERE.origin in denied.reason
-    allowed = gate.check_figures(address="https://other.example")
-    assert isinstance(allowed, Permit)
-    assert allowed.covers(Kind.FIGURES, "https://other.example")
-    assert not allowed.covers(Kind.FIGURES, HERE.origin)
-    assert not any(allowed.covers(kind, "https://other.example") for kind in Kind if kind is not Kind.FIGURES)
-    assert not gate.protocol_permit.covers(Kind.FIGURES, "https://other.example")
-    assert [(each.verdict, each.subject) for each in decided] == [("denied", "figures"), ("permit", "figures")]
-    assert all(read_decision(each.line) is not None for each in decided)
+    decisions: list[Decision] = []
+    policy = make_policy(SERVICE_URL, Restrictions(label=Label.OPEN))
+    gate = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=policy, on_decision=decisions.append)
+
+    denial = gate.check_figures(address=OTHER_URL)
+    permit = gate.check_figures(address=SERVICE_URL)
+
+    assert isinstance(denial, Denied)
+    assert denial.code == "service_not_named"
+    assert OTHER_URL in denial.reason
+
+    assert isinstance(permit, Permit)
+    assert [kind for kind in Kind if permit.covers(kind, SERVICE_URL)] == [Kind.FIGURES]
+    assert not permit.covers(Kind.FIGURES, OTHER_URL)
+    assert not gate.protocol_permit.covers(Kind.FIGURES, SERVICE_URL)
+
+    assert [decision.verdict for decision in decisions] == ["denied", "permit"]
+    for decision in decisions:
+        assert decision.subject == "figures"
+        assert read_decision(decision.line) is not None
 
 
 @pytest.mark.parametrize("label", list(Label))
-@pytest.mark.parametrize("privacy", [(), (Privacy.DP,), (Privacy.SECAGG,)])
+@pytest.mark.parametrize("protections", [(), (Privacy.DP,), (Privacy.SECAGG,)])
 def test_loss_is_exported_only_for_open_data_without_privacy_protection(
-    label: Label, privacy: tuple[Privacy, ...]
+    label: Label, protections: tuple[Privacy, ...]
 ) -> None:
-    tells = gate_for(HERE.origin, label=label, privacy=privacy).may_export_loss
-    assert tells == (label is Label.OPEN and not privacy)
+    policy = make_policy(SERVICE_URL, Restrictions(label=label, privacy=frozenset(protections)))
+
+    gate = Gate(region="eu", label=label, min_contributors=1, policy=policy)
+
+    assert gate.may_export_loss == (label is Label.OPEN and not protections)
 
 
 def test_loss_is_not_exported_under_a_privacy_budget() -> None:
     budget = Budget(unit="sequence", epsilon=1.0, delta=1e-6, noise_multiplier=1.0, max_grad_norm=1.0)
-    assert not Gate(region="eu", label=Label.OPEN, min_contributors=1, budget=budget).may_export_loss
+
+    gate = Gate(region="eu", label=Label.OPEN, min_contributors=1, budget=budget)
+
+    assert not gate.may_export_loss
 
 
-# --- what is reported -------------------------------------------------------------------------------------------------
+# --- What is reported -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("with_loss", [False, True])
 def test_round_is_reported_once_it_is_committed(with_loss: bool) -> None:
-    tally = FiguresCollector()
-    sent = events.BytesOut(round=6, by_kind={"update": 70, "vote": 30}, peers=3, inside_bytes=90, across_bytes=10)
-    story = [
+    collector = FiguresCollector()
+    events_before_the_commit = [
         events.TrainingProgress(round=7, step=1, loss=9.0, tokens=64, tokens_per_s=128.0),
         events.UpdateReady(round=7, tokens=640, loss=2.5, steps=10),
-        sent,
+        events.BytesOut(round=6, by_kind={"update": 70, "vote": 30}, peers=3, inside_bytes=90, across_bytes=10),
     ]
-    assert [tally.see(5.0, event, with_loss=with_loss) for event in story] == [None] * 3
-    committed = events.RoundCommitted(
+    commit = events.RoundCommitted(
         round=7, attempt=1, peers=("a", "b", "c"), contributors=("a", "b"), voters=3, state_digest="d", seconds=0.5
     )
-    told = tally.see(6.0, committed, with_loss=with_loss)
-    assert told is not None
+
+    for event in events_before_the_commit:
+        assert collector.see(5.0, event, with_loss=with_loss) is None
+    figures = collector.see(6.0, commit, with_loss=with_loss)
+
     expected = {"round": 7, "at": 6.0, "seconds": 0.5, "peers": 3, "counted": 2, "tokens": 640, "tokens_per_s": 128.0}
-    expected |= {"sent_bytes": 100, "inside_bytes": 90, "across_bytes": 10} | ({"loss": 2.5} if with_loss else {})
-    assert msgspec.to_builtins(told) == expected
-    later = tally.see(7.0, msgspec.structs.replace(committed, round=8), with_loss=True)
-    assert later is not None and later.loss is None and later.tokens == 0, "nothing is told of another round's update"
+    expected |= {"sent_bytes": 70 + 30, "inside_bytes": 90, "across_bytes": 10}
+    if with_loss:
+        expected["loss"] = 2.5
+    assert msgspec.to_builtins(figures) == expected
+
+    # A round in which this peer made no update does not repeat the figures of the last one.
+    next_figures = collector.see(7.0, msgspec.structs.replace(commit, round=8), with_loss=True)
+    assert next_figures is not None
+    assert next_figures.loss is None
+    assert next_figures.tokens == 0
 
 
-# --- the ledger -------------------------------------------------------------------------------------------------------
+@in_real_time
+async def test_requests_that_arrive_match_the_ledger(service: StandIn, ledger_file: LedgerFile) -> None:
+    web = ledger_file.audit(connect_to(service))
+
+    for client in (Wandb(PROJECT, AUTHOR, API_KEY), Trackio(PROJECT, AUTHOR, API_KEY)):
+        await client.send_figures(web, [make_figures(1), make_figures(2)])
+        await client.send_figures(web, [make_figures(3)])
+        await client.end(web)
+
+    # Each client sends two batches, and W&B's also opens and closes its run.
+    assert len(service.received) == 2 + 2 + 2
+    for entry, request in zip(ledger_file.read_entries(), service.received, strict=True):
+        assert entry["digest"] == blake3.blake3(request.on_record).hexdigest()
+        assert entry["bytes"] == len(request.on_record)
+        assert entry["peer"] == parse_address(service.address).origin
+
+    wandb_rows = service.history()
+    assert [row["_step"] for row in wandb_rows] == [0, 1, 2]
+    assert [row["round"] for row in wandb_rows] == [1, 2, 3]
+    for row in wandb_rows:
+        assert set(row) == {"_step", "_timestamp", "round", "at", "seconds", "peers", "counted", "loss", "tokens"}
+    assert service.at("/file_stream")[0].path.startswith(f"/files/{ENTITY}/{PROJECT}/")
+    assert service.at("/file_stream")[-1].json["complete"]
+
+    trackio_rows = service.logs()
+    assert [row["step"] for row in trackio_rows] == [1, 2, 3]
+    assert service.at("/api/bulk_log")[0].headers["x-trackio-write-token"] == API_KEY
 
 
-def test_requests_that_arrive_match_the_ledger(stand_in: StandIn, kept: Kept) -> None:
-    address = parse_address(stand_in.address)
-    web = AuditedWeb(HttpWeb(address), into(kept.ledger))
-
-    async def send_figures() -> None:
-        for client in (Wandb("loom", AUTHOR, KEY), Trackio("loom", AUTHOR, KEY)):
-            await client.send_figures(web, [round_of(1), round_of(2)])
-            await client.send_figures(web, [round_of(3)])
-            await client.end(web)
-
-    asyncio.run(send_figures())
-    assert len(stand_in.received) == 6
-    expected = [(blake3.blake3(each.on_record).hexdigest(), len(each.on_record)) for each in stand_in.received]
-    assert [(entry["digest"], entry["bytes"]) for entry in kept.entries()] == expected
-    assert {entry["peer"] for entry in kept.entries()} == {address.origin}
-    assert [line["_step"] for line in stand_in.history()] == [0, 1, 2]
-    assert [line["round"] for line in stand_in.history()] == [entry["step"] for entry in stand_in.logs()] == [1, 2, 3]
-    assert stand_in.at("/file_stream")[0].path.startswith(f"/files/{ENTITY}/loom/")
-    assert stand_in.at("/file_stream")[-1].json["complete"]
-    assert stand_in.at("/api/bulk_log")[0].headers["x-trackio-write-token"] == KEY
-    sent = set().union(*(line.keys() for line in stand_in.history()))
-    assert sent == {"_step", "_timestamp", "round", "at", "seconds", "peers", "counted", "loss", "tokens"}
+# --- The services -----------------------------------------------------------------------------------------------------
 
 
-# --- the services -----------------------------------------------------------------------------------------------------
+@in_real_time
+async def test_restarted_peer_resumes_its_wandb_run(service: StandIn, ledger_file: LedgerFile) -> None:
+    earlier_rows = 40
+    service.lines_before = earlier_rows
+    web = ledger_file.audit(connect_to(service))
 
-
-def test_restarted_peer_resumes_its_wandb_run(stand_in: StandIn) -> None:
-    stand_in.lines_before = 40
-    address = parse_address(stand_in.address)
-    web = AuditedWeb(HttpWeb(address), into(Ledger(None, lambda: 0.0)))
     for _ in range(2):
-        asyncio.run(Wandb("loom", AUTHOR, KEY).send_figures(web, [round_of(41)]))
-    assert len({each.json["variables"]["name"] for each in stand_in.at("/graphql")}) == 1
-    assert stand_in.at("/file_stream")[0].json["files"]["wandb-history.jsonl"]["offset"] == 40
-    assert stand_in.history()[0]["_step"] == 40
+        new_client = Wandb(PROJECT, AUTHOR, API_KEY)
+        await new_client.send_figures(web, [make_figures(41)])
+
+    run_names = {request.json["variables"]["name"] for request in service.at("/graphql")}
+    assert len(run_names) == 1
+    assert service.at("/file_stream")[0].json["files"]["wandb-history.jsonl"]["offset"] == earlier_rows
+    assert service.history()[0]["_step"] == earlier_rows
 
 
 @pytest.mark.parametrize(
-    ("status", "answer", "error", "words"),
+    ("status", "body", "error_type", "message"),
     [
         (503, b"", WebLostError, "503"),
         (408, b"", WebLostError, "408"),
@@ -218,187 +244,221 @@ def test_restarted_peer_resumes_its_wandb_run(stand_in: StandIn) -> None:
         (302, b"", WebRefusedError, "302"),
         (200, b"<html>", WebRefusedError, "as Weights & Biases does"),
         (200, b'{"errors": [{"message": "no such entity"}]}', WebRefusedError, "no such entity"),
-        (200, b" " * (MAX_ANSWER_BYTES + 1), WebRefusedError, "more than"),
+        pytest.param(200, b" " * (MAX_ANSWER_BYTES + 1), WebRefusedError, "more than", id="too long"),
     ],
 )
-def test_error_response_of_a_service_raises_and_is_not_followed(
-    stand_in: StandIn, status: int, answer: bytes, error: type[Exception], words: str
+@in_real_time
+async def test_error_response_of_a_service_raises_and_is_not_followed(
+    service: StandIn, status: int, body: bytes, error_type: type[Exception], message: str
 ) -> None:
-    stand_in.status, stand_in.answer = status, answer
-    with pytest.raises(error, match=words):
-        asyncio.run(Wandb("loom", AUTHOR, KEY).send_figures(HttpWeb(parse_address(stand_in.address)), [round_of(1)]))
-    assert not stand_in.at("/elsewhere"), "no redirect is followed"
+    """A request is repeated after `WebLostError`, but not after `WebRefusedError`."""
+    service.status = status
+    service.answer = body
+
+    with pytest.raises(error_type, match=message):
+        await Wandb(PROJECT, AUTHOR, API_KEY).send_figures(connect_to(service), [make_figures(1)])
+
+    assert not service.at("/elsewhere"), "that is where the stand-in's redirect points"
 
 
-def test_unreachable_service_is_a_retryable_error() -> None:
-    with pytest.raises(WebLostError):
-        asyncio.run(HttpWeb(parse_address("http://127.0.0.1:9")).post(Post("/x", b"{}")))
+@in_real_time
+async def test_unreachable_service_is_a_retryable_error() -> None:
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        _, port = not_listening.getsockname()
+
+        with pytest.raises(WebLostError):
+            await HttpWeb(parse_address(f"http://127.0.0.1:{port}")).post(Post("/x", b"{}"))
 
 
-def test_no_header_can_be_smuggled_in(stand_in: StandIn) -> None:
-    web = HttpWeb(parse_address(stand_in.address))
-    for post in (Post("/x", b"", {"Key": "a\r\nEvil: b"}), Post("/x HTTP/1.1\r\nEvil: b", b"")):
-        with pytest.raises(WebRefusedError):
-            asyncio.run(web.post(post))
-    assert not stand_in.received
+@pytest.mark.parametrize(
+    "post", [Post("/x", b"", {"Key": "a\r\nEvil: b"}), Post("/x HTTP/1.1\r\nEvil: b", b"")], ids=["header", "path"]
+)
+@in_real_time
+async def test_no_header_can_be_smuggled_in(service: StandIn, post: Post) -> None:
+    with pytest.raises(WebRefusedError):
+        await connect_to(service).post(post)
+
+    assert not service.received
 
 
-def test_heartbeats_keep_a_wandb_run_alive_during_a_long_round(stand_in: StandIn, kept: Kept) -> None:
-    """W&B gets a heartbeat every half minute, which is recorded in the ledger. Trackio needs none."""
-    address = parse_address(stand_in.address)
-    posted: list[Post] = []
+def answer_like_the_real_service(post: Post) -> bytes:
+    return json.dumps(right_answer(Received("POST", post.path, {}, post.body), 0)).encode()
 
-    def answer(post: Post) -> bytes:
-        posted.append(post)
-        received = Received("POST", post.path, {}, post.body)
-        return json.dumps(right_answer(received, 0)).encode()
 
-    async def story() -> None:
-        for client in (Wandb("loom", AUTHOR, KEY), Trackio("loom", AUTHOR, KEY)):
-            web = AuditedWeb(MemoryWeb(address, answer), into(kept.ledger))
-            task = asyncio.create_task(Reporter("it", client, web, lambda _: None).run())
-            await asyncio.sleep(100)
-            assert not posted, "there is no run yet"
-            task.cancel()
-            reporter = Reporter("it", client, web, lambda _: None)
-            task = asyncio.create_task(reporter.run())
-            reporter.send_figures(round_of(1))
-            await asyncio.sleep(100)
-            task.cancel()
-            sent = [post.body for post in posted]
-            posted.clear()
-            assert sent[-3:] == [b"{}"] * 3 if isinstance(client, Wandb) else len(sent) == 1
+async def report_one_long_round(client: Wandb | Trackio, ledger_file: LedgerFile) -> list[Post]:
+    """Report one round after 100 idle seconds, and return all requests until another 100 seconds have passed."""
+    web = MemoryWeb(answer_like_the_real_service)
+    reporter = Reporter("the service", client, ledger_file.audit(web), notify=print)
+    reporting = asyncio.create_task(reporter.run())
+    await asyncio.sleep(100)
+    assert not web.posts, "nothing is sent before the first round"
 
-    in_virtual_time(story)
-    assert len(kept.entries()) == 2 + 3 + 1
+    reporter.send_figures(make_figures(1))
+    await asyncio.sleep(100)
+    reporting.cancel()
+    return web.posts
+
+
+@in_virtual_time
+async def test_heartbeats_keep_a_wandb_run_alive_during_a_long_round(ledger_file: LedgerFile) -> None:
+    posts = await report_one_long_round(Wandb(PROJECT, AUTHOR, API_KEY), ledger_file)
+
+    # Two requests open the run and report the round. Then comes an empty one every half minute.
+    assert [post.body for post in posts[2:]] == [b"{}"] * 3
+    assert len(ledger_file.read_entries()) == len(posts)
+
+
+@in_virtual_time
+async def test_trackio_gets_no_heartbeats(ledger_file: LedgerFile) -> None:
+    posts = await report_one_long_round(Trackio(PROJECT, AUTHOR, API_KEY), ledger_file)
+
+    assert len(posts) == 1
+    assert len(ledger_file.read_entries()) == 1
+
+
+def post_to_trackio(url: str, monkeypatch: pytest.MonkeyPatch) -> Post:
+    """Return the request with which a round would be reported to a Trackio server at `url`."""
+    monkeypatch.setenv("TRACKIO_SERVER_URL", url)
+    monkeypatch.setenv("TRACKIO_WRITE_TOKEN", API_KEY)
+    client = client_of(Service(kind="trackio", project=PROJECT, address=url), AUTHOR)
+    web = MemoryWeb()
+    asyncio.run(client.send_figures(web, [make_figures(1)]))
+    (post,) = web.posts
+    return post
 
 
 def test_a_space_gets_a_hugging_face_token_and_other_servers_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    posted: list[Post] = []
-    web = MemoryWeb(HERE, lambda post: posted.append(post) or b'{"data": null}')
     monkeypatch.setenv("HF_TOKEN", "hf_x")
-    monkeypatch.setenv("TRACKIO_WRITE_TOKEN", KEY)
-    for address in ("https://some-team-loom.hf.space/", "https://metrics.example/"):
-        monkeypatch.setenv("TRACKIO_SERVER_URL", address)
-        client = client_of(Service(kind="trackio", project="loom", address=address), AUTHOR)
-        asyncio.run(client.send_figures(web, [round_of(1)]))
-    space, own = posted
-    assert json.loads(space.body)["kwargs"]["hf_token"] == "hf_x"
-    assert space.headers == {"Authorization": "Bearer hf_x"}
-    assert json.loads(own.body)["kwargs"]["hf_token"] is None
-    assert own.headers == {"x-trackio-write-token": KEY}
 
-    monkeypatch.delenv("HF_TOKEN")
-    monkeypatch.setenv("TRACKIO_SERVER_URL", "https://some-team-loom.hf.space/")
-    without = client_of(Service(kind="trackio", project="loom", address="https://some-team-loom.hf.space/"), AUTHOR)
+    to_space = post_to_trackio(HUGGING_FACE_SPACE_URL, monkeypatch)
+    to_own_server = post_to_trackio(f"{SERVICE_URL}/", monkeypatch)
+
+    assert json.loads(to_space.body)["kwargs"]["hf_token"] == "hf_x"
+    assert to_space.headers == {"Authorization": "Bearer hf_x"}
+    assert json.loads(to_own_server.body)["kwargs"]["hf_token"] is None
+    assert to_own_server.headers == {"x-trackio-write-token": API_KEY}
+
+
+def test_a_space_needs_a_hugging_face_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("HF_TOKEN", raising=False)
+
     with pytest.raises(WebRefusedError, match="HF_TOKEN"):
-        asyncio.run(without.send_figures(web, [round_of(1)]))
+        post_to_trackio(HUGGING_FACE_SPACE_URL, monkeypatch)
 
 
-class Flaky:
-    """A client that loses, refuses or takes what it is given, as told."""
+@dataclass
+class FailingClient:
+    """A service's client that raises `error` for as long as that is set."""
 
-    def __init__(self) -> None:
-        self.taken: list[int] = []
-        self.error: Exception | None = None
-        self.asked = 0
-        self.ended = False
+    error: Exception | None
+    attempts: int = 0
+    delivered_rounds: list[int] = field(default_factory=list)
+    has_ended: bool = False
 
-    async def send_figures(self, web: object, lines: list[Figures]) -> None:
-        self.asked += 1
+    async def send_figures(self, web: object, batch: list[Figures]) -> None:
+        self.attempts += 1
         if self.error is not None:
             raise self.error
-        self.taken += [each.round for each in lines]
+        self.delivered_rounds += [figures.round for figures in batch]
 
     async def end(self, web: object) -> None:
-        self.ended = True
+        self.has_ended = True
 
 
-def reporting(client: Flaky, said: list[str]) -> Reporter:
-    return Reporter("it", client, MemoryWeb(HERE, lambda post: b"{}"), said.append)
+@in_virtual_time
+async def test_unavailable_service_gets_the_queued_metrics_when_it_returns() -> None:
+    client = FailingClient(WebLostError("nobody there"))
+    notes: list[str] = []
+    reporter = Reporter("the service", client, MemoryWeb(), notes.append)
+    reporting = asyncio.create_task(reporter.run())
+    round_numbers = list(range(MAX_WAITING + 5))
+
+    for round_number in round_numbers:
+        reporter.send_figures(make_figures(round_number))
+    await asyncio.sleep(3600)
+    assert 5 < client.attempts < 20, "the pauses between attempts grow"
+
+    client.error = None
+    await asyncio.sleep(1200)
+    reporting.cancel()
+    await reporter.end()
+
+    assert client.delivered_rounds == round_numbers[-MAX_WAITING:]
+    assert notes == ["figures for the service wait: nobody there", "the service answers again"]
+    assert client.has_ended
 
 
-def in_virtual_time(story) -> None:
-    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        runner.run(story())
+@in_virtual_time
+async def test_a_service_that_refuses_is_asked_once() -> None:
+    client = FailingClient(WebRefusedError("no such key"))
+    notes: list[str] = []
+    reporter = Reporter("the service", client, MemoryWeb(), notes.append)
+    reporting = asyncio.create_task(reporter.run())
+
+    for round_number in range(3):
+        reporter.send_figures(make_figures(round_number))
+        await asyncio.sleep(1)
+    assert not reporting.done(), "the reporters of other services would end with this task"
+    reporting.cancel()
+    await reporter.end()
+
+    assert client.attempts == 1
+    assert notes == ["no more figures for the service: no such key"]
+    assert not client.has_ended
 
 
-def test_unavailable_service_gets_the_queued_metrics_when_it_returns() -> None:
-    client = Flaky()
-    reported = list[str]()
-
-    async def story() -> None:
-        reporter = reporting(client, reported)
-        task = asyncio.create_task(reporter.run())
-        client.error = WebLostError("nobody there")
-        for number in range(MAX_WAITING + 5):
-            reporter.send_figures(round_of(number))
-        await asyncio.sleep(3600)
-        assert 5 < client.asked < 20, "at growing intervals"
-        client.error = None
-        await asyncio.sleep(1200)
-        task.cancel()
-        await reporter.end()
-
-    in_virtual_time(story)
-    assert client.taken == list(range(5, MAX_WAITING + 5)), "the oldest made room"
-    assert reported == ["figures for it wait: nobody there", "it answers again"]
-    assert client.ended
+# --- What a user types ------------------------------------------------------------------------------------------------
+# The second argument of `parse_sink` lists the addresses that the data policy permits.
 
 
-def test_a_service_that_refuses_is_asked_once() -> None:
-    client = Flaky()
-    reported = list[str]()
-
-    async def story() -> None:
-        reporter = reporting(client, reported)
-        task = asyncio.create_task(reporter.run())
-        client.error = WebRefusedError("no such key")
-        for number in range(3):
-            reporter.send_figures(round_of(number))
-            await asyncio.sleep(1)
-        assert not task.done(), "a refusal ends nothing but itself"
-        task.cancel()
-        await reporter.end()
-
-    in_virtual_time(story)
-    assert client.asked == 1
-    assert reported == ["no more figures for it: no such key"]
-    assert not client.ended
-
-
-# --- what a person types ----------------------------------------------------------------------------------------------
-
-
-def test_a_sink_is_a_service_a_project_and_an_address_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("WANDB_API_KEY", KEY)
+def test_wandb_sink_has_a_default_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WANDB_API_KEY", API_KEY)
     monkeypatch.delenv("WANDB_BASE_URL", raising=False)
-    service = parse_sink("wandb:loom", ["https://api.wandb.ai"])
-    assert (service.kind, service.project, service.address) == ("wandb", "loom", "https://api.wandb.ai")
-    monkeypatch.setenv("TRACKIO_SERVER_URL", f"https://metrics.example/t/?write_token={KEY}")
-    service = parse_sink("trackio:loom", [HERE.origin])
-    assert service.address == "https://metrics.example/t/"
-    assert KEY not in msgspec.json.encode(service).decode()
+
+    sink = parse_sink("wandb:loom", [WANDB_URL])
+
+    assert sink.kind == "wandb"
+    assert sink.project == "loom"
+    assert sink.address == WANDB_URL
+
+
+def test_trackio_sink_takes_its_address_from_the_environment_without_the_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TRACKIO_SERVER_URL", f"{SERVICE_URL}/t/?write_token={API_KEY}")
+
+    sink = parse_sink("trackio:loom", [SERVICE_URL])
+
+    assert sink.address == f"{SERVICE_URL}/t/"
+    assert API_KEY not in msgspec.json.encode(sink).decode()
 
 
 @pytest.mark.parametrize("text", ["wandb", "wandb:", "other:x", "wandb:a\nb", ":x", "wandb:" + "x" * 200])
 def test_malformed_sink_is_refused(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("WANDB_API_KEY", KEY)
+    monkeypatch.setenv("WANDB_API_KEY", API_KEY)
+
     with pytest.raises(UsageError):
-        parse_sink(text, ["https://api.wandb.ai"])
+        parse_sink(text, [WANDB_URL])
 
 
-def test_a_sink_without_address_key_or_permission_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("WANDB_API_KEY", "WANDB_BASE_URL", "TRACKIO_SERVER_URL"):
-        monkeypatch.delenv(name, raising=False)
-    with pytest.raises(UsageError, match="TRACKIO_SERVER_URL"):
-        parse_sink("trackio:loom", [])
-    with pytest.raises(UsageError, match="WANDB_API_KEY"):
-        parse_sink("wandb:loom", ["https://api.wandb.ai"])
-    monkeypatch.setenv("WANDB_API_KEY", KEY)
-    with pytest.raises(PolicyError, match="figures_to") as refusal:
+@pytest.mark.parametrize(
+    ("text", "variable"), [("trackio:loom", "TRACKIO_SERVER_URL"), ("wandb:loom", "WANDB_API_KEY")]
+)
+def test_sink_without_its_variable_is_refused(text: str, variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(variable, raising=False)
+    monkeypatch.delenv("WANDB_BASE_URL", raising=False)
+
+    with pytest.raises(UsageError, match=variable):
+        parse_sink(text, [WANDB_URL])
+
+
+def test_sink_that_the_policy_does_not_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WANDB_API_KEY", API_KEY)
+    monkeypatch.delenv("WANDB_BASE_URL", raising=False)
+
+    with pytest.raises(PolicyError, match="figures_to") as raised:
         parse_sink("wandb:loom", [])
-    assert refusal.value.code == "service_not_named"
+
+    assert raised.value.code == "service_not_named"
 
 
 @pytest.mark.parametrize(
@@ -413,8 +473,14 @@ def test_a_sink_without_address_key_or_permission_is_refused(monkeypatch: pytest
         "https://[x",
     ],
 )
-def test_an_address_is_encrypted_unless_it_is_this_machine(text: str) -> None:
+def test_unencrypted_or_malformed_address_is_refused(text: str) -> None:
     with pytest.raises(UsageError):
         parse_address(text)
+
+
+def test_address_on_this_machine_needs_no_encryption() -> None:
     assert parse_address("http://[::1]:8080/at/").origin == "http://[::1]:8080"
+
+
+def test_path_of_an_address_is_the_prefix_of_its_requests() -> None:
     assert parse_address("https://x:8443/at/").prefix == "/at"

@@ -1,24 +1,29 @@
-"""Every inner step is in one place at most: the trainer, an offer, the residual, a mean, or an event about its loss.
+"""What becomes of a peer's inner steps when a round goes by without them. No step may ever be counted twice.
 
-Step i of the trainer here adds 1 to element i, so that a sum shows what was counted, and how often.
+`UpdateTracker` turns the trainer's update into an *offer* for a round. Steps that miss their round are *late*, and are
+either *carried* into the next one or dropped, which an event reports. Carried steps wait in the trainer, or in the
+*residual*, a vector that is added to the next offer. An offer is *spent* if a round may already have counted it.
+
+Step i of the trainer here adds 1 to element i of the update, so that a vector shows which steps it holds. Each step
+stands for 10 tokens.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Sequence
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 from unittest.mock import patch
 
-import msgspec
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
-from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.charter.manifest import Training
+from swarm.clock import monotonic_s
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.node.training.round_length import StepBudget
@@ -43,474 +48,560 @@ from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.residual import Residual
 from swarm.vector.stored import int8_slot_bytes
+from tests.async_tests import in_virtual_time
 from tests.simulation import make_charter, peer_identity
 from tests.unit.chain.samples import initial_head
 from tests.unit.vector.full_store import make_full_store
 
 ME = peer_identity(0).peer_id
-N = 600
-BALLOT = wire.Ballot(0, 1, ME)
+ELEMENTS = 600
+TOKENS_PER_STEP = 10
+OLD_STEP = ELEMENTS - 1
+"""A step that some tests put into the residual, as if from an earlier round."""
+COMMITTED_BALLOT = wire.Ballot(attempt=1, leader=ME)
+"""The attempt in which each round here is committed."""
+# The indices of the three participants in a roster.
+MY_INDEX = 0
+SAME_REGION_INDEX = 1
+OTHER_REGION_INDEX = 2
 
 
-def whole(x_n: np.ndarray) -> list[int]:
-    """Round a vector to whole steps, checking that only the int8 error of the residual is removed."""
-    np.testing.assert_allclose(x_n, np.rint(x_n), atol=0.1)
-    return np.rint(x_n).astype(int).tolist()
+class LateReport(NamedTuple):
+    """The fields of an `UpdateLate` event."""
+
+    round: int
+    tokens: int
+    is_carried: bool
+    reason: str
 
 
-class Stepper:
-    """Makes a step, or hands over its update, when a test says so."""
+def carried(reason: str, *, round_number: int, tokens: int) -> LateReport:
+    return LateReport(round_number, tokens, is_carried=True, reason=reason)
+
+
+def dropped(reason: str, *, round_number: int, tokens: int) -> LateReport:
+    return LateReport(round_number, tokens, is_carried=False, reason=reason)
+
+
+def steps_in(vector_N: np.ndarray) -> list[int]:
+    """Return the steps in a vector, each as often as it is counted. The residual's int8 rounding is ignored."""
+    counts_N = np.rint(vector_N).astype(int)
+    np.testing.assert_allclose(vector_N, counts_N, atol=0.1)
+    return np.repeat(np.arange(ELEMENTS), counts_N).tolist()
+
+
+class FakeTrainer:
+    """A trainer that makes steps and hands over its update when the test says so, and logs the node's commands."""
 
     def __init__(self) -> None:
-        self.steps = 0
-        self.asked: list[str] = []
-        self._made_N = np.zeros(N, np.float32)
-        self._coming: asyncio.Future[Update] | None = None
-        self.factor = 1.0
+        self.commands: list[str] = []
+        self.step_size = 1.0
+        self._next_step = 0
+        self._update_N = np.zeros(ELEMENTS, np.float32)
+        self._pending_update: asyncio.Future[Update] | None = None
 
-    def step(self, count: int = 1) -> None:
-        self._made_N[self.steps : self.steps + count] += self.factor
-        self.steps += count
+    def make_steps(self, count: int) -> None:
+        self._update_N[self._next_step : self._next_step + count] += self.step_size
+        self._next_step += count
 
     def hand_over(self, step_s: float = 1.0) -> None:
-        assert self._coming is not None
-        made_N = self._made_N
-        self._made_N = np.zeros(N, np.float32)
-        self._coming.set_result(Update(made_N, 10 * int(np.count_nonzero(made_N)), 10.0, step_s))
+        assert self._pending_update is not None
+        tokens = TOKENS_PER_STEP * int(np.count_nonzero(self._update_N))
+        self._pending_update.set_result(Update(self._update_N, tokens, tokens_per_s=10.0, step_s=step_s))
+        self._update_N = np.zeros(ELEMENTS, np.float32)
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
-        timed = "" if seconds is None else f" for {seconds:.0f} s"
-        self.asked.append(f"begin {head.round}{timed}{' keeping' if keeps_steps else ''}{' fresh' if is_fresh else ''}")
+        command = f"begin round {head.round + 1}"
+        if seconds is not None:
+            command += f" for {seconds:.0f} s"
+        if keeps_steps:
+            command += ", keeping steps"
+        if is_fresh:
+            command += ", with a fresh optimizer"
+        self.commands.append(command)
+
         if not keeps_steps:
-            self._made_N[:] = 0
-        self._coming = asyncio.get_running_loop().create_future()
-        return self._coming
+            self._update_N[:] = 0
+        self._pending_update = asyncio.get_running_loop().create_future()
+        return self._pending_update
+
+    def keep_training(self) -> None:
+        self.commands.append("keep training")
+
+    def finish(self) -> None:
+        self.commands.append("finish")
 
     async def release(self) -> None:
         pass
-
-    def keep_training(self) -> None:
-        self.asked.append("go on")
-
-    def finish(self) -> None:
-        self.asked.append("finish")
 
     async def score(self, base_N: np.ndarray) -> float | None:
         return None
 
 
-class Stage:
-    """One peer's work, through rounds that are committed with its update or without it."""
+def make_record(run: Run, round_number: int, *, counted_index: int | None, is_rejected: bool = False) -> Any:
+    """Return a stand-in for a round's commit record.
+
+    Args:
+        counted_index: The only participant whose update was averaged, or None if this peer is not even in the roster.
+    """
+    is_in_roster = counted_index is not None
+    averaged = {counted_index} if is_in_roster else set()
+    roster = SimpleNamespace(
+        index={ME: MY_INDEX} if is_in_roster else {},
+        ballot=COMMITTED_BALLOT,
+        round=round_number,
+        participants=tuple(SimpleNamespace(contributes=True, region=region) for region in ("eu", "eu", "asia")),
+        is_contributor=lambda peer: is_in_roster,
+        contributors=lambda bitmap: averaged,
+    )
+    bitmaps = (b"\x01" if is_in_roster else b"",) * run.grid.chunks
+    value = SimpleNamespace(round=round_number, is_rejected=is_rejected, is_empty=False, contributors=bitmaps)
+    record = SimpleNamespace(value=value, roster=roster, averaged=averaged, counted=set() if is_rejected else averaged)
+    record.has_left_out = partial(Decided.has_left_out, record)
+    return record
+
+
+def make_last_roster(participants: Sequence[SimpleNamespace], *, includes_me: bool) -> Any:
+    """Return a stand-in for the previous round's roster, from which the next round is planned."""
+    return SimpleNamespace(has_updates=True, index={ME: MY_INDEX} if includes_me else {}, participants=participants)
+
+
+class Peer:
+    """An `UpdateTracker` with a fake trainer, which a test takes through rounds."""
 
     def __init__(
-        self, late: Literal["carry", "drop"] = "carry", target_tokens: int = 0, carried_tokens: int = 0
+        self, *, late: Literal["carry", "drop"] = "carry", target_tokens: int = 0, carried_tokens: int = 0
     ) -> None:
-        training = Training(late=late, target_tokens=target_tokens)
-        self.run = Run(msgspec.structs.replace(make_charter(2, elements=N, chunk_elements=256), training=training))
-        self._head = initial_head(self.run)
-        self.trainer = Stepper()
+        charter = make_charter(2, elements=ELEMENTS, chunk_elements=256)
+        self.run = Run(replace(charter, training=Training(late=late, target_tokens=target_tokens)))
+        self.trainer = FakeTrainer()
         self.residual = Residual(self.run.fragments)
-        self.late: list[events.UpdateLate] = []
+        self.late_reports: list[LateReport] = []
         self.notes: list[str] = []
-        self.work = UpdateTracker(
-            Rulebook(self.run, DocumentStore(MemoryStore(), self._see)),
-            ME,
-            self.trainer,
-            self.residual,
-            self._see,
-            carried_tokens,
-        )
+        self._initial_head = initial_head(self.run)
+        rulebook = Rulebook(self.run, DocumentStore(MemoryStore(), self._on_event))
+        self.tracker = UpdateTracker(rulebook, ME, self.trainer, self.residual, self._on_event, carried_tokens)
 
-    def _see(self, event: events.AnyEvent) -> None:
+    def head_before(self, round_number: int) -> Head:
+        initial = self._initial_head
+        return Head(round_number - 1, b"", initial.voter_set, initial.vectors, b"", initial.rules)
+
+    async def read_residual(self) -> np.ndarray:
+        return await self.residual.values(0)
+
+    async def set_residual(self, residual_N: np.ndarray) -> None:
+        await self.residual.keep(0, residual_N.astype(np.float32))
+
+    async def put_old_step_into_residual(self) -> None:
+        residual_N = np.zeros(ELEMENTS)
+        residual_N[OLD_STEP] = 1
+        await self.set_residual(residual_N)
+
+    async def begin_round(self, round_number: int, last_roster: Any = None) -> "asyncio.Task[Offer]":
+        """Begin a round, and return the task that waits for its offer."""
+        self.tracker.begin_round(self.head_before(round_number), last_roster)
+        pending_offer = asyncio.create_task(self.tracker.next_offer(self.head_before(round_number)))
+        await asyncio.sleep(0.1)
+        return pending_offer
+
+    async def train_in_time(self, round_number: int, *, steps: int) -> Offer:
+        """Begin a round, make steps and hand them over, and return the offer."""
+        pending_offer = await self.begin_round(round_number)
+        self.trainer.make_steps(steps)
+        self.trainer.hand_over()
+        return await pending_offer
+
+    async def train_too_slowly(self, round_number: int, *, steps: int, last_roster: Any = None) -> None:
+        """Begin a round and make steps, but stop waiting for the offer, as when the others do not wait any longer."""
+        pending_offer = await self.begin_round(round_number, last_roster)
+        pending_offer.cancel()
+        self.trainer.make_steps(steps)
+
+    async def end_round(self, round_number: int, offer: Offer | None, record: Any, *, trainers_tokens: int = 0) -> None:
+        """End a round. `trainers_tokens` are those of the steps that the trainer has not handed over."""
+        await self.tracker.end_round(round_number, offer, record, reduction=None, step_tokens=trainers_tokens)
+
+    async def miss_round(self, round_number: int, offer: Offer | None = None, *, trainers_tokens: int = 0) -> None:
+        """End a round that was committed without this peer."""
+        record = make_record(self.run, round_number, counted_index=None)
+        await self.end_round(round_number, offer, record, trainers_tokens=trainers_tokens)
+
+    async def take_part(
+        self,
+        round_number: int,
+        offer: Offer,
+        *,
+        counted_index: int = MY_INDEX,
+        is_rejected: bool = False,
+        trainers_tokens: int = 0,
+    ) -> None:
+        """End a round in whose committed attempt this peer has sent `offer`."""
+        offer.ballots.add(COMMITTED_BALLOT)
+        record = make_record(self.run, round_number, counted_index=counted_index, is_rejected=is_rejected)
+        await self.end_round(round_number, offer, record, trainers_tokens=trainers_tokens)
+
+    def _on_event(self, event: events.AnyEvent) -> None:
         if isinstance(event, events.UpdateLate):
-            self.late.append(event)
+            self.late_reports.append(LateReport(event.round, event.tokens, event.kept, event.reason))
         elif isinstance(event, events.Note):
             self.notes.append(event.text)
 
-    async def left_N(self) -> np.ndarray:
-        return await self.residual.values(0)
 
-    async def leave(self, left_N: np.ndarray) -> None:
-        """Leaves a residual, as earlier rounds do."""
-        await self.residual.keep(0, left_N.astype(np.float32))
+@in_virtual_time
+async def test_steps_that_missed_a_round_stay_with_the_trainer_and_are_requested_at_once() -> None:
+    peer = Peer()
+    await peer.train_too_slowly(1, steps=7)
+    await peer.miss_round(1, trainers_tokens=70)
+    assert peer.late_reports == [carried(NOT_READY, round_number=1, tokens=70)]
 
-    def head(self, round_number: int) -> Head:
-        return Head(round_number, b"", self._head.voter_set, self._head.vectors, b"", self._head.rules)
+    pending_offer = await peer.begin_round(2)
+    assert peer.trainer.commands == ["begin round 1, keeping steps", "begin round 2 for 0 s, keeping steps"]
+    peer.trainer.hand_over()
+    offer = await pending_offer
 
-    async def begin(self, after: int, last: Any = None) -> "asyncio.Task[Offer]":
-        self.work.begin_round(self.head(after), last)
-        task = asyncio.create_task(self.work.next_offer(self.head(after)))
-        await asyncio.sleep(0.1)
-        return task
-
-    async def offer(self, after: int, steps: int) -> Offer:
-        """Make an update of `steps` steps that is ready in time."""
-        coming = await self.begin(after)
-        self.trainer.step(steps)
-        self.trainer.hand_over()
-        return await coming
-
-    def decided(
-        self, round_number: int, *, with_me: bool, is_rejected: bool = False, ballot: Any = BALLOT, counted: int = 0
-    ) -> Any:
-        """A committed round that counted one participant: 0 is this peer, 1 is in its region, and 2 is in another."""
-        participants = tuple(SimpleNamespace(contributes=True, region=region) for region in ("eu", "eu", "asia"))
-        roster = SimpleNamespace(
-            index={ME: 0} if with_me else {},
-            ballot=ballot,
-            round=round_number,
-            participants=participants,
-            is_contributor=lambda peer: with_me,
-            contributors=lambda bitmap: {counted} if with_me else set(),
-        )
-        contributors = (b"\x01" if with_me else b"",) * self.run.grid.chunks
-        value = SimpleNamespace(round=round_number, is_rejected=is_rejected, is_empty=False, contributors=contributors)
-        averaged = {counted} if with_me else set()
-        decided: Any = SimpleNamespace(value=value, roster=roster, averaged=averaged)
-        decided.counted = set() if is_rejected else averaged
-        decided.has_left_out = partial(Decided.has_left_out, decided)
-        return decided
-
-    async def miss(self, round_number: int, offer: Offer | None = None, tokens: int = 0) -> None:
-        await self.work.end_round(round_number, offer, self.decided(round_number, with_me=False), None, tokens)
-
-    @property
-    def said(self) -> list[tuple[int, int, bool, str]]:
-        return [(event.round, event.tokens, event.kept, event.reason) for event in self.late]
+    assert steps_in(offer.x_N) == list(range(7))
+    assert offer.tokens == 70
 
 
-def play(scene: Callable[[], Awaitable[None]]) -> None:
-    async def main() -> None:
-        await scene()
+@in_virtual_time
+async def test_an_update_that_comes_when_its_round_is_over_goes_into_the_next() -> None:
+    peer = Peer()
+    await peer.train_too_slowly(1, steps=3)
+    await peer.miss_round(1, trainers_tokens=30)
+    peer.trainer.hand_over()  # The trainer has not heard yet that the round is over.
 
-    run_virtual(main())
+    offer = await peer.train_in_time(2, steps=2)
 
-
-def test_steps_that_missed_a_round_stay_with_the_trainer_and_are_requested_at_once() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        (await stage.begin(0)).cancel()
-        stage.trainer.step(7)
-        await stage.miss(1, tokens=70)
-        assert stage.said == [(1, 70, True, NOT_READY)]
-        coming = await stage.begin(1)
-        assert stage.trainer.asked == ["begin 0 keeping", "begin 1 for 0 s keeping"]
-        stage.trainer.hand_over()
-        offer = await coming
-        assert whole(offer.x_N[:7]) == [1] * 7
-        assert offer.tokens == 70
-
-    play(scene)
+    assert steps_in(offer.x_N) == list(range(3 + 2))
+    assert offer.tokens == 50
 
 
-def test_an_update_that_comes_when_its_round_is_over_goes_into_the_next() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        (await stage.begin(0)).cancel()
-        stage.trainer.step(3)
-        await stage.miss(1, tokens=30)
-        stage.trainer.hand_over()  # it crossed the notice of the commit
-        coming = await stage.begin(1)
-        stage.trainer.step(2)
-        stage.trainer.hand_over()
-        offer = await coming
-        assert whole(offer.x_N[:6]) == [1, 1, 1, 1, 1, 0]
-        assert offer.tokens == 50
+@in_virtual_time
+async def test_an_update_outside_of_the_roster_is_whole_in_the_next_one() -> None:
+    peer = Peer()
+    first_offer = await peer.train_in_time(1, steps=4)
+    await peer.miss_round(1, first_offer)
+    assert peer.late_reports == [carried(NOT_IN_ROSTER, round_number=1, tokens=40)]
+    assert peer.tracker.carried_tokens == 40
 
-    play(scene)
+    second_offer = await peer.train_in_time(2, steps=3)
+    assert steps_in(second_offer.x_N) == list(range(4 + 3))
+    assert second_offer.tokens == 70
 
-
-def test_an_update_outside_of_the_roster_is_whole_in_the_next_one() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        await stage.miss(1, await stage.offer(0, 4))
-        assert stage.said == [(1, 40, True, NOT_IN_ROSTER)]
-        assert stage.work.carried_tokens == 40
-        offer = await stage.offer(1, 3)
-        assert whole(offer.x_N[:8]) == [1] * 7 + [0]
-        assert offer.tokens == 70
-        offer.ballots.add(BALLOT)
-        await stage.work.end_round(2, offer, stage.decided(2, with_me=True), None, 0)
-        assert stage.work.carried_tokens == 0
-        assert np.abs(await stage.left_N()).max() < 0.01, "what quantising has taken, and nothing more"
-
-    play(scene)
+    await peer.take_part(2, second_offer)
+    assert peer.tracker.carried_tokens == 0
+    assert np.abs(await peer.read_residual()).max() < 0.01, "only the error of quantisation is left"
 
 
-def test_update_that_a_full_disk_cannot_store_is_dropped_and_reported() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        stage.residual._store = make_full_store(int8_slot_bytes(stage.run.grid))
-        await stage.miss(1, await stage.offer(0, 4))
-        assert stage.said == [(1, 40, False, DISK_FULL)]
-        assert stage.work.carried_tokens == 0
-        offer = await stage.offer(1, 3)
-        assert whole(offer.x_N[:8]) == [0] * 4 + [1] * 3 + [0]
-        assert offer.tokens == 30
-        offer.ballots.add(BALLOT)
-        await stage.work.end_round(2, offer, stage.decided(2, with_me=True), None, 0)
-        assert stage.residual.is_empty
-        assert "dropped: cannot write" in stage.notes[-1]
+@in_virtual_time
+async def test_update_that_a_full_disk_cannot_store_is_dropped_and_reported() -> None:
+    peer = Peer()
+    peer.residual._store = make_full_store(int8_slot_bytes(peer.run.grid))
 
-    play(scene)
+    first_offer = await peer.train_in_time(1, steps=4)
+    await peer.miss_round(1, first_offer)
+    assert peer.late_reports == [dropped(DISK_FULL, round_number=1, tokens=40)]
+    assert peer.tracker.carried_tokens == 0
 
+    second_offer = await peer.train_in_time(2, steps=3)
+    assert steps_in(second_offer.x_N) == [4, 5, 6]
+    assert second_offer.tokens == 30
 
-def test_update_that_misses_three_rounds_is_dropped() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        for number in range(MAX_MISSED):
-            (await stage.begin(number)).cancel()
-            stage.trainer.step()
-            await stage.miss(number + 1, tokens=10 * (number + 1))
-        assert stage.said[-1] == (3, 30, False, TOO_OLD)
-        await stage.begin(3)
-        assert stage.trainer.asked[-1] == "begin 3"
-        offers = Stage()
-        for number in range(MAX_MISSED):
-            await offers.miss(number + 1, await offers.offer(number, 1))
-        assert offers.said[-1] == (3, 30, False, TOO_OLD)
-        assert not (await offers.left_N()).any()
-
-    play(scene)
+    # The error of quantisation cannot be stored either.
+    await peer.take_part(2, second_offer)
+    assert peer.residual.is_empty
+    assert "dropped: cannot write" in peer.notes[-1]
 
 
-@pytest.mark.parametrize(("counted", "left"), [(1, 0), (2, MAX_MISSED)])
-def test_update_excluded_three_times_by_all_owners_is_dropped(counted: int, left: int) -> None:
-    """Otherwise the updates of a peer that was broken for long would outweigh its good ones. A small region waits."""
+@in_virtual_time
+async def test_steps_that_miss_three_rounds_in_the_trainer_are_dropped() -> None:
+    peer = Peer()
 
-    async def scene() -> None:
-        stage = Stage()
-        for number in range(1, MAX_MISSED + 1):
-            offer = await stage.offer(number - 1, 1)
-            offer.ballots.add(BALLOT)
-            await stage.work.end_round(number, offer, stage.decided(number, with_me=True, counted=counted), None, 0)
-        assert sum(whole(await stage.left_N())) == left
-        assert stage.said == ([] if left else [(MAX_MISSED, 10, False, TOO_OLD)])
+    for round_number in range(1, MAX_MISSED + 1):
+        await peer.train_too_slowly(round_number, steps=1)
+        await peer.miss_round(round_number, trainers_tokens=round_number * TOKENS_PER_STEP)
 
-    play(scene)
+    assert peer.late_reports[-1] == dropped(TOO_OLD, round_number=3, tokens=30)
+    await peer.begin_round(4)
+    assert peer.trainer.commands[-1] == "begin round 4"
+
+
+@in_virtual_time
+async def test_offers_that_miss_three_rounds_are_dropped() -> None:
+    peer = Peer()
+
+    for round_number in range(1, MAX_MISSED + 1):
+        offer = await peer.train_in_time(round_number, steps=1)
+        await peer.miss_round(round_number, offer)
+
+    assert peer.late_reports[-1] == dropped(TOO_OLD, round_number=3, tokens=30)
+    assert not np.any(await peer.read_residual())
+
+
+@in_virtual_time
+async def test_update_excluded_three_times_by_all_owners_is_dropped() -> None:
+    """Otherwise the updates of a peer that was broken for long would outweigh its good ones."""
+    peer = Peer()
+
+    for round_number in range(1, MAX_MISSED + 1):
+        offer = await peer.train_in_time(round_number, steps=1)
+        await peer.take_part(round_number, offer, counted_index=SAME_REGION_INDEX)
+
+    assert steps_in(await peer.read_residual()) == []
+    assert peer.late_reports == [dropped(TOO_OLD, round_number=MAX_MISSED, tokens=10)]
+
+
+@in_virtual_time
+async def test_update_is_kept_while_its_whole_region_is_left_out() -> None:
+    """A region with too few members has to wait, which is not the fault of its peers."""
+    peer = Peer()
+
+    for round_number in range(1, MAX_MISSED + 1):
+        offer = await peer.train_in_time(round_number, steps=1)
+        await peer.take_part(round_number, offer, counted_index=OTHER_REGION_INDEX)
+
+    assert steps_in(await peer.read_residual()) == list(range(MAX_MISSED))
+    assert peer.late_reports == []
 
 
 def test_each_fragment_may_be_missed_three_times() -> None:
     charter = make_charter(1)
-    apart = msgspec.structs.replace(charter, training=Training(fragments=4, waits=False))
-    assert [max_missed_rounds(Run(made)) for made in (charter, apart)] == [MAX_MISSED, 4 * MAX_MISSED]
+    with_four_fragments = replace(charter, training=Training(fragments=4, waits=False))
+
+    assert max_missed_rounds(Run(charter)) == MAX_MISSED
+    assert max_missed_rounds(Run(with_four_fragments)) == 4 * MAX_MISSED
 
 
-def test_charter_with_the_drop_rule_discards_late_updates() -> None:
-    async def scene() -> None:
-        stage = Stage("drop")
-        (await stage.begin(0)).cancel()
-        stage.trainer.step(7)
-        await stage.miss(1, tokens=70)
-        offer = await stage.offer(1, 2)
-        assert stage.trainer.asked[-1] == "begin 1"
-        assert offer.x_N.sum() == 2
-        offer.ballots.add(BALLOT)
-        await stage.miss(2, offer)
-        assert stage.said == [(1, 70, False, NOT_READY), (2, 20, False, NOT_IN_ROSTER)]
-        assert not (await stage.left_N()).any()
+@in_virtual_time
+async def test_charter_with_the_drop_rule_discards_late_updates() -> None:
+    peer = Peer(late="drop")
+    await peer.train_too_slowly(1, steps=7)
+    await peer.miss_round(1, trainers_tokens=70)
 
-    play(scene)
+    offer = await peer.train_in_time(2, steps=2)
+    assert peer.trainer.commands[-1] == "begin round 2"
+    assert steps_in(offer.x_N) == [7, 8]
+    assert offer.x_N.sum() == 2
 
-
-def test_possibly_counted_update_is_dropped_but_later_steps_are_kept() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        (await stage.begin(0)).cancel()
-        await stage.miss(1)
-        offer = await stage.offer(1, 5)
-        offer.ballots.add(BALLOT)
-        assert stage.work.keep_training()
-        assert not stage.work.keep_training()
-        stage.trainer.step(4)
-        await stage.work.end_round(2, offer, None, None, 40)
-        assert stage.said[1:] == [(2, 50, False, UNKNOWN), (2, 40, True, PARTITIONED)]
-        coming = await stage.begin(30)
-        stage.trainer.hand_over()
-        offer = await coming
-        assert whole(offer.x_N[:10]) == [0] * 5 + [1] * 4 + [0]
-
-    play(scene)
+    offer.ballots.add(COMMITTED_BALLOT)
+    await peer.miss_round(2, offer)
+    assert peer.late_reports == [
+        dropped(NOT_READY, round_number=1, tokens=70),
+        dropped(NOT_IN_ROSTER, round_number=2, tokens=20),
+    ]
+    assert not np.any(await peer.read_residual())
 
 
-def test_steps_made_while_an_offer_was_pending_become_the_next_update() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        offer = await stage.offer(0, 5)
-        offer.ballots.add(BALLOT)
-        assert stage.work.keep_training()
-        stage.trainer.step(4)
-        stage.work.hurry()
-        assert stage.trainer.asked[1:] == ["go on"], "the round has its update"
-        await stage.work.end_round(1, offer, stage.decided(1, with_me=True), None, 40)
-        assert stage.said == [(1, 40, True, PARTITIONED)]
-        await stage.leave(np.zeros(N))
-        coming = await stage.begin(1)
-        stage.trainer.hand_over()
-        assert whole((await coming).x_N[:10]) == [0] * 5 + [1] * 4 + [0]
+@in_virtual_time
+async def test_possibly_counted_update_is_dropped_but_later_steps_are_kept() -> None:
+    peer = Peer()
+    await peer.train_too_slowly(1, steps=0)
+    await peer.miss_round(1)
+    offer = await peer.train_in_time(2, steps=5)
+    offer.ballots.add(COMMITTED_BALLOT)
 
-    play(scene)
+    # The peer is cut off after sending its offer, and keeps training. It never gets the round's record.
+    assert peer.tracker.keep_training()
+    assert not peer.tracker.keep_training(), "the trainer is told only once"
+    peer.trainer.make_steps(4)
+    await peer.end_round(2, offer, record=None, trainers_tokens=40)
+    assert peer.late_reports[1:] == [
+        dropped(UNKNOWN, round_number=2, tokens=50),
+        carried(PARTITIONED, round_number=2, tokens=40),
+    ]
 
-
-def test_after_a_rejected_round_the_trainer_begins_again() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        offer = await stage.offer(0, 5)
-        offer.ballots.add(BALLOT)
-        await stage.work.end_round(1, offer, stage.decided(1, with_me=True, is_rejected=True), None, 0)
-        assert not (await stage.left_N()).any()
-        await stage.begin(1)
-        assert stage.trainer.asked[-1] == "begin 1"
-
-    play(scene)
+    much_later_offer = await peer.train_in_time(31, steps=0)
+    assert steps_in(much_later_offer.x_N) == [5, 6, 7, 8]
 
 
-@pytest.mark.parametrize("value", [1e3, np.nan])
-def test_oversized_update_is_dropped_and_resets_the_inner_optimizer(value: float) -> None:
-    async def scene() -> None:
-        stage = Stage()
-        stage.trainer.factor = value
-        await stage.miss(1, await stage.offer(0, 500))
-        assert stage.said == [(1, 5000, False, TOO_LARGE)]
-        assert not (await stage.left_N()).any()
-        assert stage.work.carried_tokens == 0
-        await stage.begin(1)
-        assert stage.trainer.asked[-1].endswith("fresh")
+@in_virtual_time
+async def test_steps_made_while_an_offer_was_pending_become_the_next_update() -> None:
+    peer = Peer()
+    offer = await peer.train_in_time(1, steps=5)
+    offer.ballots.add(COMMITTED_BALLOT)
+    assert peer.tracker.keep_training()
+    peer.trainer.make_steps(4)
 
-    play(scene)
+    peer.tracker.hurry()
+    assert peer.trainer.commands[1:] == ["keep training"], "the round has its update, so the trainer need not finish"
+    await peer.take_part(1, offer, trainers_tokens=40)
+    assert peer.late_reports == [carried(PARTITIONED, round_number=1, tokens=40)]
 
-
-def test_a_spent_update_is_replaced_by_steps_that_were_not_in_it() -> None:
-    async def scene() -> None:
-        stage = Stage(carried_tokens=20)
-        await stage.leave(np.eye(1, N, N - 1)[0])
-        offer = await stage.offer(0, 5)
-        assert offer.tokens == 70
-        assert whole(offer.x_N[N - 1 :]) == [1]
-        coming = asyncio.create_task(stage.work.replace_offer(stage.head(0), offer))
-        await asyncio.sleep(0.1)
-        stage.trainer.step(2)
-        stage.trainer.hand_over()
-        anew = await coming
-        assert stage.said == [(1, 70, False, SPENT)]
-        assert whole(anew.x_N[:8]) == [0] * 5 + [1] * 2 + [0]
-        assert anew.tokens == 20
-        assert anew.x_N.sum() == 2
-
-    play(scene)
+    await peer.set_residual(np.zeros(ELEMENTS))
+    next_offer = await peer.train_in_time(2, steps=0)
+    assert steps_in(next_offer.x_N) == [5, 6, 7, 8]
 
 
-@pytest.mark.parametrize("is_spent", [False, True])
-def test_update_counted_before_a_restart_is_not_offered_again(is_spent: bool) -> None:
-    """The residual from disk was in that update; the steps since the restart were not."""
+@in_virtual_time
+async def test_after_a_rejected_round_the_trainer_begins_again() -> None:
+    peer = Peer()
+    offer = await peer.train_in_time(1, steps=5)
 
-    async def scene() -> None:
-        stage = Stage()
-        await stage.leave(np.eye(1, N, N - 1)[0])
-        offer = await stage.offer(0, 8)
-        offer.ballots.add(wire.Ballot(0, 2, ME))
-        offer.is_spent = is_spent
-        await stage.work.end_round(1, offer, stage.decided(1, with_me=True), None, 0)
-        (reported,) = stage.said
-        assert reported == ((1, 80, False, RESTARTED) if is_spent else (1, 80, True, NOT_IN_ROSTER))
-        assert sum(whole(await stage.left_N())) == (0 if is_spent else 8)
-        assert whole(await stage.left_N())[N - 1] == 0
+    await peer.take_part(1, offer, is_rejected=True)
 
-    play(scene)
+    assert not np.any(await peer.read_residual())
+    await peer.begin_round(2)
+    assert peer.trainer.commands[-1] == "begin round 2"
 
 
-def test_residual_counted_before_a_restart_is_cleared_even_without_a_new_update() -> None:
-    async def scene() -> None:
-        stage = Stage(carried_tokens=70)
-        await stage.leave(np.full(N, 0.5))
-        (await stage.begin(0)).cancel()
-        await stage.work.end_round(1, None, stage.decided(1, with_me=True), None, 30)
-        assert not (await stage.left_N()).any()
-        assert stage.work.carried_tokens == 0
-        assert stage.said == [(1, 30, True, NOT_READY)]
+@pytest.mark.parametrize("step_size", [1e3, np.nan])
+@in_virtual_time
+async def test_oversized_update_is_dropped_and_resets_the_inner_optimizer(step_size: float) -> None:
+    peer = Peer()
+    peer.trainer.step_size = step_size
+    offer = await peer.train_in_time(1, steps=500)
 
-    play(scene)
+    await peer.miss_round(1, offer)
 
-
-def test_late_steps_continue_for_the_planned_round_length() -> None:
-    async def scene() -> None:
-        stage = Stage(target_tokens=1000)
-        participants = [SimpleNamespace(tokens_per_s=50.0, contributes=True)]
-        last: Any = SimpleNamespace(has_updates=True, index={}, participants=participants)
-        (await stage.begin(1, last)).cancel()
-        await asyncio.sleep(19.9)
-        await stage.miss(2, tokens=70)
-        began_s = asyncio.get_running_loop().time()
-        coming = await stage.begin(2, last)
-        await asyncio.sleep(4.9)
-        stage.trainer.step(8)
-        stage.trainer.hand_over(step_s=16.0)
-        assert (await coming).tokens == 80
-        assert asyncio.get_running_loop().time() - began_s == pytest.approx(20.0)
-        assert stage.trainer.asked == ["begin 1 for 20 s keeping", "begin 2 for 20 s keeping"]
-
-    play(scene)
+    assert peer.late_reports == [dropped(TOO_LARGE, round_number=1, tokens=5000)]
+    assert not np.any(await peer.read_residual())
+    assert peer.tracker.carried_tokens == 0
+    await peer.begin_round(2)
+    assert peer.trainer.commands[-1].endswith("with a fresh optimizer")
 
 
-def test_leaving_peer_reports_the_late_steps_that_are_lost() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        (await stage.begin(0)).cancel()
-        stage.work.leave(1, 10)
-        assert stage.said == [], "inner steps of the open round are no late update"
-        await stage.miss(1, tokens=70)
-        stage.work.leave(2, 75)
-        assert stage.said[1:] == [(2, 75, False, LEFT)]
+@in_virtual_time
+async def test_a_spent_update_is_replaced_by_steps_that_were_not_in_it() -> None:
+    peer = Peer(carried_tokens=20)
+    await peer.put_old_step_into_residual()
+    spent_offer = await peer.train_in_time(1, steps=5)
+    assert steps_in(spent_offer.x_N) == [0, 1, 2, 3, 4, OLD_STEP]
+    assert spent_offer.tokens == 20 + 50
 
-    play(scene)
+    pending_offer = asyncio.create_task(peer.tracker.replace_offer(peer.head_before(1), spent_offer))
+    await asyncio.sleep(0.1)
+    peer.trainer.make_steps(2)
+    peer.trainer.hand_over()
+    new_offer = await pending_offer
 
-
-def test_steps_that_repeat_a_spent_update_enter_no_later_round() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        stage.work.set_spent_round(1)
-        (await stage.begin(0)).cancel()
-        stage.trainer.step(2)
-        await stage.miss(1, tokens=20)
-        assert whole((await stage.offer(1, 1)).x_N[:3]) == [0, 0, 1]
-
-    play(scene)
+    assert peer.late_reports == [dropped(SPENT, round_number=1, tokens=70)]
+    assert steps_in(new_offer.x_N) == [5, 6]
+    assert new_offer.x_N.sum() == 2
+    assert new_offer.tokens == 20
 
 
-@pytest.mark.parametrize(("has_carried", "is_empty"), [(False, False), (True, True)])
-def test_late_trainer_may_make_zero_steps_only_if_an_update_is_carried(has_carried: bool, is_empty: bool) -> None:
+@pytest.mark.parametrize(
+    ("is_spent", "report", "carried_steps"),
+    [
+        (False, carried(NOT_IN_ROSTER, round_number=1, tokens=80), list(range(8))),
+        (True, dropped(RESTARTED, round_number=1, tokens=80), []),
+    ],
+)
+@in_virtual_time
+async def test_update_counted_before_a_restart_is_not_offered_again(
+    is_spent: bool, report: LateReport, carried_steps: list[int]
+) -> None:
+    """The round commits an attempt from before the restart, which had the old step but not the eight new ones."""
+    peer = Peer()
+    await peer.put_old_step_into_residual()
+    offer = await peer.train_in_time(1, steps=8)
+    offer.ballots.add(replace(COMMITTED_BALLOT, attempt=2))
+    offer.is_spent = is_spent
+
+    await peer.end_round(1, offer, make_record(peer.run, 1, counted_index=MY_INDEX))
+
+    assert peer.late_reports == [report]
+    assert steps_in(await peer.read_residual()) == carried_steps
+
+
+@in_virtual_time
+async def test_residual_counted_before_a_restart_is_cleared_even_without_a_new_update() -> None:
+    peer = Peer(carried_tokens=70)
+    await peer.set_residual(np.full(ELEMENTS, 0.5))
+    await peer.train_too_slowly(1, steps=0)
+
+    await peer.end_round(1, offer=None, record=make_record(peer.run, 1, counted_index=MY_INDEX), trainers_tokens=30)
+
+    assert not np.any(await peer.read_residual())
+    assert peer.tracker.carried_tokens == 0
+    assert peer.late_reports == [carried(NOT_READY, round_number=1, tokens=30)]
+
+
+@in_virtual_time
+async def test_late_steps_continue_for_the_planned_round_length() -> None:
+    """At 50 tokens a second, a target of 1,000 tokens makes rounds of 20 s. `begin_round` itself takes 0.1 s."""
+    peer = Peer(target_tokens=1000)
+    last_roster = make_last_roster([SimpleNamespace(tokens_per_s=50.0, contributes=True)], includes_me=False)
+    await peer.train_too_slowly(2, steps=0, last_roster=last_roster)
+    await asyncio.sleep(19.9)
+    await peer.miss_round(2, trainers_tokens=70)
+
+    # The trainer hands over after 5 s, because another step of 16 s would not fit.
+    began_s = monotonic_s()
+    pending_offer = await peer.begin_round(3, last_roster)
+    await asyncio.sleep(4.9)
+    peer.trainer.make_steps(8)
+    peer.trainer.hand_over(step_s=16.0)
+    offer = await pending_offer
+
+    assert offer.tokens == 80
+    assert monotonic_s() - began_s == pytest.approx(20.0)
+    assert peer.trainer.commands == ["begin round 2 for 20 s, keeping steps", "begin round 3 for 20 s, keeping steps"]
+
+
+@in_virtual_time
+async def test_leaving_peer_reports_the_late_steps_that_are_lost() -> None:
+    peer = Peer()
+    await peer.train_too_slowly(1, steps=0)
+
+    peer.tracker.leave(round_number=1, step_tokens=10)
+    assert peer.late_reports == [], "steps of a round that is still open are not late"
+
+    await peer.miss_round(1, trainers_tokens=70)
+    peer.tracker.leave(round_number=2, step_tokens=75)
+    assert peer.late_reports[1:] == [dropped(LEFT, round_number=2, tokens=75)]
+
+
+@in_virtual_time
+async def test_steps_that_repeat_a_spent_update_enter_no_later_round() -> None:
+    peer = Peer()
+    peer.tracker.set_spent_round(1)
+    await peer.train_too_slowly(1, steps=2)
+    await peer.miss_round(1, trainers_tokens=20)
+
+    offer = await peer.train_in_time(2, steps=1)
+
+    assert steps_in(offer.x_N) == [2]
+
+
+def test_late_trainer_may_make_zero_steps_only_if_an_update_is_carried() -> None:
     """An update of no steps would be the third member of a secure sum, and hide nothing."""
-    seconds = StepBudget(ME, lambda _: None).seconds(is_late=True, has_carried=has_carried)
-    assert seconds is not None
-    assert seconds < 0.01
-    assert (seconds == 0) == is_empty
+    with_carried_update_s = StepBudget(ME, lambda event: None).seconds(is_late=True, has_carried=True)
+    without_one_s = StepBudget(ME, lambda event: None).seconds(is_late=True, has_carried=False)
+
+    assert with_carried_update_s == 0
+    assert without_one_s is not None
+    assert 0 < without_one_s < 0.01, "any time above zero makes the trainer take one step"
 
 
-def test_hurry_only_affects_a_trainer_that_is_training() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        stage.work.hurry()
-        assert stage.trainer.asked == []
-        await stage.begin(0)
-        stage.work.hurry()
-        assert stage.trainer.asked == ["begin 0 keeping", "finish"]
+@in_virtual_time
+async def test_hurry_only_affects_a_trainer_that_is_training() -> None:
+    peer = Peer()
 
-    play(scene)
+    peer.tracker.hurry()
+    assert peer.trainer.commands == []
+
+    await peer.begin_round(1)
+    peer.tracker.hurry()
+    assert peer.trainer.commands == ["begin round 1, keeping steps", "finish"]
 
 
-def test_a_slow_peer_scales_a_late_update_like_one_in_time() -> None:
-    async def scene() -> None:
-        stage = Stage()
-        participants = [SimpleNamespace(tokens=tokens, tokens_per_s=1.0, contributes=True) for tokens in (10, 40)]
-        participants.append(SimpleNamespace(tokens=90, tokens_per_s=1.0, contributes=False))
-        (await stage.begin(0, SimpleNamespace(has_updates=True, index={ME: 0}, participants=participants))).cancel()
-        stage.trainer.step(1)
-        await stage.miss(1, tokens=10)
-        stage.trainer.hand_over()
-        assert whole((await stage.offer(1, 1)).x_N[:3]) == [2, 2, 0]
+@in_virtual_time
+async def test_a_slow_peer_scales_a_late_update_like_one_in_time() -> None:
+    """The scale follows from this peer's tokens and those of the fastest contributor in the last round."""
+    me = SimpleNamespace(tokens=10, tokens_per_s=1.0, contributes=True)
+    fastest_contributor = SimpleNamespace(tokens=40, tokens_per_s=1.0, contributes=True)
+    non_contributor = SimpleNamespace(tokens=90, tokens_per_s=1.0, contributes=False)
+    last_roster = make_last_roster([me, fastest_contributor, non_contributor], includes_me=True)
 
     with patch.object(Run, "update_scale", return_value=2.0) as update_scale:
-        play(scene)
-    update_scale.assert_called_once_with(10, 40)
+        peer = Peer()
+        await peer.train_too_slowly(1, steps=1, last_roster=last_roster)
+        await peer.miss_round(1, trainers_tokens=10)
+        peer.trainer.hand_over()
+        offer = await peer.train_in_time(2, steps=1)
+
+    assert steps_in(offer.x_N) == [0, 0, 1, 1], "both the late step and the new one are doubled"
+    update_scale.assert_called_once_with(me.tokens, fastest_contributor.tokens)
