@@ -1,4 +1,4 @@
-"""A small checkpoint folder as `transformers` writes it: a Llama in two shards with a BPE tokenizer of its own."""
+"""Writes a small checkpoint as `transformers` does: a Llama in several files, with a BPE tokenizer of its own."""
 
 import random
 from pathlib import Path
@@ -8,19 +8,17 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 VOCABULARY = 320
-_WORDS = (
-    *("the", "a", "river", "stone", "cloud", "loom", "thread", "weaves", "holds"),
-    *("über", "naïve", "山", "川", "small", "old", "bright"),
-)
+_COMMON_WORDS = ("the", "a", "river", "stone", "cloud", "loom", "thread", "weaves", "holds")
+_WORDS = (*_COMMON_WORDS, "über", "naïve", "山", "川", "small", "old", "bright")
 
 
 def random_sentences(random: random.Random, count: int) -> list[str]:
-    """Made-up sentences of a few words, some of them not ASCII."""
+    """Return made-up sentences of eight words, some of them not ASCII."""
     return [" ".join(random.choices(_WORDS, k=8)).capitalize() + "." for _ in range(count)]
 
 
 def write_llama_checkpoint(folder: Path) -> Path:
-    """Writes the folder; the same bytes every time."""
+    """Write the checkpoint, with the same bytes every time, and return its folder. Its token 0 is EOS."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
@@ -32,6 +30,7 @@ def write_llama_checkpoint(folder: Path) -> Path:
     )
     tokenizer.train_from_iterator(random_sentences(random.Random(0), 300), trainer)
     wrapped = PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<|end|>")
+
     torch.manual_seed(0)
     config = LlamaConfig(
         vocab_size=VOCABULARY,
@@ -46,6 +45,7 @@ def write_llama_checkpoint(folder: Path) -> Path:
         eos_token_id=0,
     )
     model = LlamaForCausalLM(config)
+
     model.save_pretrained(folder, max_shard_size="60KB")
     wrapped.save_pretrained(folder)
     return folder

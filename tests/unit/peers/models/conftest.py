@@ -15,5 +15,6 @@ def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def copy(checkpoint: Path, tmp_path: Path) -> Path:
+def checkpoint_copy(checkpoint: Path, tmp_path: Path) -> Path:
+    """A copy of the checkpoint that the test may change."""
     return Path(shutil.copytree(checkpoint, tmp_path / "copy"))

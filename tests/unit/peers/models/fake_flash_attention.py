@@ -1,4 +1,10 @@
-"""Imitates FlashAttention's two operators on the CPU, so that torch's own `varlen_attn` runs."""
+"""Implements FlashAttention's two operators on the CPU, so that torch's own `varlen_attn` runs without a GPU.
+
+`varlen_attn` takes the tokens of several documents in one row, and attends only within each document. The
+implementation here is the textbook one, with a dense matrix of weights.
+
+Shapes: T tokens, H query heads, K key and value heads, E elements of a head.
+"""
 
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -11,53 +17,94 @@ from torch.library import _scoped_library
 from peers.models.attention_kernels import has_varlen
 
 
-@contextmanager
-def imitated_flash(fault: str = "") -> Generator[list[str]]:
-    """Gives the list of the passes that ran. The faults are "documents", "window", "scale" and "gradient"."""
-    passes: list[str] = []
+def _by_query_head(tensor_TKE: Tensor, query_TH: Tensor) -> Tensor:
+    """Return the tensor as [H, T, E] in float32, with each head repeated for the query heads that share it."""
+    repeats = query_TH.shape[1] // tensor_TKE.shape[1]
+    return tensor_TKE.float().repeat_interleave(repeats, dim=1).transpose(0, 1)
 
-    def weights(query: Tensor, key: Tensor, borders: Tensor, longest: int, named: dict[str, Any]) -> Tensor:
-        assert query.dtype == key.dtype != torch.float32
-        assert borders.dtype == torch.int32
-        assert borders.diff().max() <= longest
-        assert named["window_size_right"] == 0
-        places = torch.arange(len(query))
-        documents = torch.bucketize(places, borders, right=True)
-        back = places[:, None] - places
-        left = named["window_size_left"] if named["window_size_left"] >= 0 else len(query)
-        sees = (back >= 0) & (back <= left + (fault == "window"))
-        sees &= (documents[:, None] == documents) | (fault == "documents")
-        scale = query.shape[2] ** -0.5 if fault == "scale" else named["scale"]
-        return (heads(query, query) @ heads(key, query).mT * scale).masked_fill(~sees, -torch.inf).softmax(2)
 
-    def heads(tensor: Tensor, query: Tensor) -> Tensor:
-        return tensor.float().repeat_interleave(query.shape[1] // tensor.shape[1], 1).transpose(0, 1)
+def _in_layout_of(like_TKE: Tensor, tensor_HTE: Tensor) -> Tensor:
+    """Return the tensor in the shape and dtype of `like_TKE`, summing the query heads that share a head."""
+    summed_KTE = tensor_HTE.unflatten(0, (like_TKE.shape[1], -1)).sum(1)
+    return summed_KTE.transpose(0, 1).to(like_TKE.dtype).contiguous()
 
-    def like(tensor: Tensor, of_heads: Tensor) -> Tensor:
-        return of_heads.unflatten(0, (tensor.shape[1], -1)).sum(1).transpose(0, 1).to(tensor.dtype).contiguous()
 
-    def forward(query: Tensor, key: Tensor, value: Tensor, *more: Any, **named: Any) -> tuple[Tensor, ...]:
-        passes.append("forward")
+class _FakeKernels:
+    """The two operators. Their positional arguments are those of aten's, of which some are unused here."""
+
+    def __init__(self, fault: str) -> None:
+        self._fault = fault
+        self.passes: list[str] = []
+
+    def forward(self, query: Tensor, key: Tensor, value: Tensor, *arguments: Any, **options: Any) -> tuple[Tensor, ...]:
+        self.passes.append("forward")
+        borders, _, max_length = arguments[:3]
         with torch.autocast("cpu", enabled=False):
-            output = weights(query, key, more[0], more[2], named) @ heads(value, query)
-        return like(query, output), torch.zeros(query.shape[1], len(query)), *(torch.empty(0) for _ in range(3))
+            output_HTE = self._weights(query, key, borders, max_length, options) @ _by_query_head(value, query)
 
-    def backward(of_output: Tensor, query: Tensor, key: Tensor, value: Tensor, *more: Any, **named: Any) -> Any:
-        passes.append("backward")
-        assert (more[0].shape, more[1].shape) == (query.shape, (query.shape[1], len(query)))
-        assert more[7] == (named["window_size_left"] < 0), "is_causal"
-        seen = weights(query, key, more[2], more[4], named)
-        of_output = heads(of_output, query)
-        of_seen = of_output @ heads(value, query).mT
-        of_scores = seen * (of_seen - (seen * of_seen).sum(2, keepdim=True)) * named["scale"]
-        of_key = of_scores.mT @ heads(query, query) * (torch.nan if fault == "gradient" else 1)
-        return like(query, of_scores @ heads(key, query)), like(key, of_key), like(value, seen.mT @ of_output)
+        log_sum_exp_HT = torch.zeros(query.shape[1], len(query))
+        unused_results = [torch.empty(0) for _ in range(3)]
+        return _in_layout_of(query, output_HTE), log_sum_exp_HT, *unused_results
 
+    def backward(
+        self, output_grad: Tensor, query: Tensor, key: Tensor, value: Tensor, *arguments: Any, **options: Any
+    ) -> tuple[Tensor, ...]:
+        self.passes.append("backward")
+        output, log_sum_exp_HT, borders, _, max_length, _, _, is_causal = arguments[:8]
+        assert output.shape == query.shape
+        assert log_sum_exp_HT.shape == (query.shape[1], len(query))
+        assert is_causal == (options["window_size_left"] < 0)
+
+        weights_HTT = self._weights(query, key, borders, max_length, options)
+        output_grad_HTE = _by_query_head(output_grad, query)
+        weights_grad_HTT = output_grad_HTE @ _by_query_head(value, query).mT
+        mean_grad_HT1 = (weights_HTT * weights_grad_HTT).sum(2, keepdim=True)
+        scores_grad_HTT = weights_HTT * (weights_grad_HTT - mean_grad_HT1) * options["scale"]
+
+        query_grad = scores_grad_HTT @ _by_query_head(key, query)
+        key_grad = scores_grad_HTT.mT @ _by_query_head(query, query)
+        value_grad = weights_HTT.mT @ output_grad_HTE
+        if self._fault == "gradient":
+            key_grad *= torch.nan
+        return _in_layout_of(query, query_grad), _in_layout_of(key, key_grad), _in_layout_of(value, value_grad)
+
+    def _weights(self, query: Tensor, key: Tensor, borders: Tensor, max_length: int, options: dict[str, Any]) -> Tensor:
+        """Return the attention weights [H, T, T]. `borders` are the offsets at which the documents begin and end."""
+        # The real kernel demands all of this.
+        assert query.dtype == key.dtype
+        assert query.dtype != torch.float32
+        assert borders.dtype == torch.int32
+        assert borders.diff().max() <= max_length
+        assert options["window_size_right"] == 0
+
+        positions_T = torch.arange(len(query))
+        distance_TT = positions_T[:, None] - positions_T
+        window = options["window_size_left"] if options["window_size_left"] >= 0 else len(query)
+        if self._fault == "window":
+            window += 1
+        is_visible_TT = (distance_TT >= 0) & (distance_TT <= window)
+        if self._fault != "documents":
+            document_T = torch.bucketize(positions_T, borders, right=True)
+            is_visible_TT &= document_T[:, None] == document_T
+
+        scale = query.shape[2] ** -0.5 if self._fault == "scale" else options["scale"]
+        scores_HTT = _by_query_head(query, query) @ _by_query_head(key, query).mT * scale
+        return scores_HTT.masked_fill(~is_visible_TT, -torch.inf).softmax(2)
+
+
+@contextmanager
+def fake_flash_attention(fault: str = "") -> Generator[list[str]]:
+    """Install the operators, and yield a list to which each call appends "forward" or "backward".
+
+    A `fault` makes them wrong: "documents" attends across documents, "window" looks one token too far back, "scale"
+    ignores the requested scale, and "gradient" gives the keys NaNs.
+    """
+    kernels = _FakeKernels(fault)
     has_varlen.cache_clear()
     try:
         with _scoped_library("aten", "IMPL") as library:
-            library.impl("_flash_attention_forward", forward, "CPU")
-            library.impl("_flash_attention_backward", backward, "CPU")
-            yield passes
+            library.impl("_flash_attention_forward", kernels.forward, "CPU")
+            library.impl("_flash_attention_backward", kernels.backward, "CPU")
+            yield kernels.passes
     finally:
         has_varlen.cache_clear()

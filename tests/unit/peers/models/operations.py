@@ -1,8 +1,9 @@
-"""Watches the operations that torch runs, and compares gradients."""
+"""Records the operations that torch runs and the tensors that autograd keeps, and compares losses and gradients."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import torch
@@ -12,54 +13,92 @@ from torch.utils._pytree import tree_leaves
 
 from peers.training.compiled_loss import compile_by_layer
 
-_PRODUCTS = ("mm", "addmm", "baddbmm", "_grouped_mm")
+_MATRIX_PRODUCTS = ("mm", "addmm", "baddbmm", "_grouped_mm")
+
+
+class OperationResult(NamedTuple):
+    """One tensor that an operation has returned."""
+
+    operation: str
+    shape: torch.Size
+    dtype: torch.dtype
 
 
 class OperationRecorder(TorchDispatchMode):
-    """Notes the name and the results of every operation, also in the backward pass."""
+    """A context that notes the results of every operation inside it, also in the backward pass."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.made: list[tuple[str, torch.Size, torch.dtype]] = []
+        self.results: list[OperationResult] = []
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        name = func.overloadpacket.__name__
-        self.made += [(name, each.shape, each.dtype) for each in tree_leaves(result) if isinstance(each, Tensor)]
-        return result
+        output = func(*args, **(kwargs or {}))
+        for leaf in tree_leaves(output):
+            if isinstance(leaf, Tensor):
+                self.results.append(OperationResult(func.overloadpacket.__name__, leaf.shape, leaf.dtype))
+        return output
 
     @property
     def product_dtypes(self) -> set[torch.dtype]:
-        return {dtype for name, _, dtype in self.made if name in _PRODUCTS}
+        """The dtypes in which matrices were multiplied."""
+        return {result.dtype for result in self.results if result.operation in _MATRIX_PRODUCTS}
 
     @property
-    def largest(self) -> int:
-        """Elements of the largest result."""
-        return max(shape.numel() for _, shape, _ in self.made)
+    def largest_result_elements(self) -> int:
+        return max(result.shape.numel() for result in self.results)
+
+
+@contextmanager
+def record_saved_tensors() -> Generator[list[Tensor]]:
+    """Yield a list that collects the tensors that autograd keeps for the backward pass."""
+    saved: list[Tensor] = []
+
+    def save(tensor: Tensor) -> Tensor:
+        saved.append(tensor)
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(save, lambda tensor: tensor):
+        yield saved
 
 
 def loss_and_gradients(
     loss: Callable[..., Tensor], model: nn.Module, tokens_BL: Tensor, dtype: Any = None, scale: float = 1.0
 ) -> dict[str, Tensor]:
-    """The loss and all gradients, with autocast to `dtype` and a gradient scaler's factor."""
+    """Make a forward and a backward pass, and return the loss under "loss" and each gradient under its name.
+
+    Args:
+        dtype: The dtype of autocast, if any.
+        scale: A factor on the loss in the backward pass, as with a gradient scaler. It is divided out again.
+    """
     model.zero_grad(set_to_none=True)
     with torch.autocast(tokens_BL.device.type, dtype, enabled=dtype is not None):
         value = loss(model, tokens_BL)
     (value * scale).backward()
-    gradients = {name: each.grad / scale for name, each in model.named_parameters() if each.grad is not None}
-    return {"loss": value.detach()} | gradients
+
+    results = {"loss": value.detach()}
+    for name, parameter in model.named_parameters():
+        if parameter.grad is not None:
+            results[name] = parameter.grad / scale
+    return results
 
 
 def compile_loss(backend: Any, loss: Any, model: nn.Module, summing: Sequence[nn.Module] = ()) -> Any:
-    """The trainer's compiled loss, in which a graph break is an error."""
+    """Compile a loss layer by layer as the trainer does, but with this backend, and with graph breaks as errors.
+
+    The linear layers in `summing` add their gradients in place.
+    """
     torch.compiler.reset()
     with patch("torch.compile", partial(torch.compile, backend=backend, fullgraph=True)):
         return compile_by_layer(loss, model, summing)
 
 
-def max_relative_error(ours: dict[str, Any], wanted: dict[str, Any]) -> float:
-    """The largest error of a tensor, as a share of its norm."""
-    assert ours.keys() == wanted.keys()
-    return float(
-        torch.stack([(ours[name] - each).norm() / (each.norm() + 1e-12) for name, each in wanted.items()]).max()
-    )
+def relative_error(actual: Tensor, expected: Tensor) -> float:
+    """Return the norm of the difference, as a share of the expected tensor's norm."""
+    return float((actual - expected).norm() / expected.norm())
+
+
+def max_relative_error(actual: dict[str, Any], expected: dict[str, Any]) -> float:
+    """Return the largest error among the tensors, each as a share of the expected tensor's norm."""
+    assert actual.keys() == expected.keys()
+    errors = [(actual[name] - tensor).norm() / (tensor.norm() + 1e-12) for name, tensor in expected.items()]
+    return float(torch.stack(errors).max())

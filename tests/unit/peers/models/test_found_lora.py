@@ -1,4 +1,8 @@
-"""`found --lora` and `charter new --lora` as a person types them, and the charters that they write."""
+"""`tapestry found --lora` and `tapestry charter new --lora`, and the charters that they write.
+
+Such a run keeps an adopted model frozen, and trains only a LoRA *adapter*: two small matrices, A and B, beside each of
+the linear layers that are its *targets*. The vector that the peers average holds only those matrices.
+"""
 
 import json
 from pathlib import Path
@@ -23,46 +27,68 @@ from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 
 @pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def llama(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_tiny_checkpoint("llama", tmp_path_factory.mktemp("lora") / "model")
 
 
 @pytest.fixture(scope="module")
-def charter(model: Path) -> Charter:
-    output = tapestry("found", model.with_name("run"), "--name", "x", "--adopt", model, "--lora", 4)
+def run_folder(llama: Path) -> Path:
+    """The folder of a run that trains an adapter of rank 4."""
+    folder = llama.with_name("run")
+    output = tapestry("found", folder, "--name", "x", "--adopt", llama, "--lora", 4)
     assert "frozen ones" in output
     assert "LoRA of rank 4" in output
     assert "--replay" not in output
-    return files.read(model.with_name("run") / "charter.toml").charter
+    return folder
 
 
-def test_initial_adapter_leaves_the_model_unchanged(model: Path, charter: Charter) -> None:
-    base_N = load_file(model.with_name("run") / "charter.state0.safetensors")["base"].numpy()
-    peers = load_adapted(model, charter.model.adapter)
-    load_vector(peers, base_N)
-    named = vector_parameters(peers)
-    assert schema_digest(schema(named.items())) == charter.model.schema_digest
+@pytest.fixture(scope="module")
+def charter(run_folder: Path) -> Charter:
+    return files.read(run_folder / "charter.toml").charter
+
+
+def test_initial_adapter_leaves_the_model_unchanged(llama: Path, run_folder: Path, charter: Charter) -> None:
+    base_N = load_file(run_folder / "charter.state0.safetensors")["base"].numpy()
+    model = load_adapted(llama, charter.model.adapter)
+
+    load_vector(model, base_N)
+
+    matrices = vector_parameters(model)
+    assert schema_digest(schema(matrices.items())) == charter.model.schema_digest
     assert base_N.size == charter.model.parameters
+    for name, matrix in matrices.items():
+        # The adapter adds the product of A and B, which is zero while B is.
+        assert bool(matrix.any()) == (".lora_A." in name), name
+        assert matrix.dtype == torch.float32
+    assert {name.split(".")[-3] for name in matrices} == {"lora_A", "lora_B"}
+
+
+def test_adapter_targets_all_linear_layers_by_default(charter: Charter) -> None:
+    assert len(charter.model.adapter.targets) == 7, "four in the attention and three in the MLP"
+
+
+def test_adapter_run_needs_release_0_10(charter: Charter) -> None:
     assert charter.needs == "0.10"
-    assert {name.split(".")[-3]: bool(each.any()) for name, each in named.items()} == {"lora_A": True, "lora_B": False}
-    assert all(each.dtype == torch.float32 for each in named.values())
-    assert len(charter.model.adapter.targets) == 7
 
 
-@pytest.mark.parametrize("typed", ["v_proj,q_proj", "Q_PROJ, v_proj", "['q_proj', 'v_proj', 'q_proj']"])
-def test_charter_new_takes_the_same_options(model: Path, tmp_path: Path, typed: str) -> None:
-    key = Identity.generate().peer_id
-    out = tmp_path / "run.toml"
-    people = ("--region", "eu=DE", "--founder", key, "--member", f"a={key}", "--genesis", Identity.generate().peer_id)
-    adapter = ("--adopt", model, "--lora", 2, "--lora-targets", typed)
-    tapestry("charter", "new", out, "--name", "x", *people, *adapter, "--batch-size", 3)
-    made = files.read(out).charter
-    assert made.model.adapter.targets == ("q_proj", "v_proj")
-    assert (made.training.batch_size, made.training.inner_lr) == (3, peak_learning_rate(made.model))
+@pytest.mark.parametrize("targets", ["v_proj,q_proj", "Q_PROJ, v_proj", "['q_proj', 'v_proj', 'q_proj']"])
+def test_charter_new_takes_the_same_options(llama: Path, tmp_path: Path, targets: str) -> None:
+    path = tmp_path / "run.toml"
+    founder = Identity.generate().peer_id
+    first_peer = Identity.generate().peer_id
+    run_options = ("--region", "eu=DE", "--founder", founder, "--member", f"a={founder}", "--genesis", first_peer)
+    adapter_options = ("--adopt", llama, "--lora", 2, "--lora-targets", targets)
+
+    tapestry("charter", "new", path, "--name", "x", *run_options, *adapter_options, "--batch-size", 3)
+
+    charter = files.read(path).charter
+    assert charter.model.adapter.targets == ("q_proj", "v_proj")
+    assert charter.training.batch_size == 3
+    assert charter.training.inner_lr == peak_learning_rate(charter.model)
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("options", "exit_code", "message"),
     [
         (
             "--lora 4 --lora-targets q_prj,wq",
@@ -75,9 +101,10 @@ def test_charter_new_takes_the_same_options(model: Path, tmp_path: Path, typed: 
         ("--lora-targets q_proj", 2, "give its rank too"),
     ],
 )
-def test_a_wrong_adapter_is_refused(model: Path, tmp_path: Path, words: str, code: int, said: str) -> None:
-    cause = tapestry("found", tmp_path / "run", "--name", "x", "--adopt", model, *words.split(), code=code)
-    assert said in " ".join(cause.split())
+def test_a_wrong_adapter_is_refused(llama: Path, tmp_path: Path, options: str, exit_code: int, message: str) -> None:
+    error = tapestry("found", tmp_path / "run", "--name", "x", "--adopt", llama, *options.split(), code=exit_code)
+
+    assert message in " ".join(error.split())
     assert not list(tmp_path.iterdir())
 
 
@@ -86,16 +113,23 @@ def test_an_adapter_needs_open_weights(tmp_path: Path) -> None:
 
 
 def test_hyperparameters_follow_the_frozen_model(charter: Charter) -> None:
-    config = json.dumps({"model_type": "llama", "max_position_embeddings": 131_072})
+    """The adapter stays tiny here, but the frozen model has 8 billion parameters and a very long context."""
+    config_json = json.dumps({"model_type": "llama", "max_position_embeddings": 131_072})
     adapter = replace(charter.model.adapter, frozen_parameters=8 * 10**9)
-    large = replace(charter, model=replace(charter.model, config_json=config, adapter=adapter))
-    training = with_adapter_batch(large, RunOptions()).training
-    assert (training.batch_size, training.sequence_length, peak_learning_rate(large.model)) == (4, 2048, 2e-4)
+    large_model = replace(charter.model, config_json=config_json, adapter=adapter)
+
+    training = with_adapter_batch(replace(charter, model=large_model), RunOptions()).training
+
+    assert training.batch_size == 4
+    assert training.sequence_length == 2048
+    assert peak_learning_rate(large_model) == 2e-4
 
 
 @pytest.mark.parametrize(
-    "change", [{"rank": 0}, {"alpha": 0}, {"targets": ()}, {"targets": (".*",)}, {"frozen_digest": ""}]
+    ("key", "wrong_value"), [("rank", 0), ("alpha", 0), ("targets", ()), ("targets", (".*",)), ("frozen_digest", "")]
 )
-def test_a_charter_names_the_key_of_a_wrong_adapter(charter: Charter, change: dict[str, object]) -> None:
-    with pytest.raises(CharterError, match=f"model.adapter.{next(iter(change))}"):
-        check_vector(replace(charter.model, adapter=replace(charter.model.adapter, **change)))
+def test_a_charter_names_the_key_of_a_wrong_adapter(charter: Charter, key: str, wrong_value: object) -> None:
+    adapter = replace(charter.model.adapter, **{key: wrong_value})
+
+    with pytest.raises(CharterError, match=f"model.adapter.{key}"):
+        check_vector(replace(charter.model, adapter=adapter))

@@ -1,11 +1,15 @@
-"""Frozen weights in 16 bits or NF4 give the gradients of plain peft in float32, and are never kept in float32."""
+"""Frozen weights in 16 bits or NF4 give the gradients of plain peft in float32, and are never kept in float32.
+
+A run that trains a LoRA adapter leaves the model's own weights *frozen*. To save memory, a peer holds them in a small
+*form*, "bf16" or the 4-bit "nf4", and converts each layer's weights only while it multiplies with them.
+"""
 
 import copy
 import subprocess
 import sys
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import Mock
 
 import pytest
@@ -31,169 +35,223 @@ from swarm.vector.flatten import trained_parameters
 from tests.long import LAB
 from tests.unit.peers.models.architectures import TINY_CONFIGS, write_tiny_checkpoint
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
+from tests.unit.peers.models.operations import record_saved_tensors
 
 TOKENS_BL = torch.randint(256, (2, 13), generator=torch.Generator().manual_seed(0))
-_IN_CI = ("llama", "gpt2", "mixtral")
+TYPES_IN_CI = ("llama", "gpt2", "mixtral")
+ALL_TYPES = [name if name in TYPES_IN_CI else pytest.param(name, marks=LAB) for name in TINY_CONFIGS]
+# With too little memory for the logits, the loss is computed in pieces.
+AMPLE_MEMORY = 2**40
+NO_MEMORY = 1
+NF4_LAYOUT = AdapterLayout(form="nf4", precision="fp32", uses_checkpointing=False)
 
 
-def adapter_for(folder: Path) -> Adapter:
+class PassResult(NamedTuple):
+    loss: torch.Tensor
+    gradients_N: torch.Tensor
+
+
+def write_model_with_adapter(model_type: str, folder: Path) -> Adapter:
+    """Write a tiny checkpoint, and return the description of an adapter for all its linear layers."""
+    write_tiny_checkpoint(model_type, folder)
     return Adapter(rank=4, alpha=8, targets=targets_in(load_frozen(folder)))
 
 
-def gradients_of(model: Any, memory_bytes: int = 2**40) -> tuple[torch.Tensor, torch.Tensor]:
-    """The loss and all gradients, with the same adapter in every model."""
+def run_pass(model: Any, memory_bytes: int = AMPLE_MEMORY) -> PassResult:
+    """Give the model's adapter fixed random values, and make a forward and a backward pass."""
     torch.manual_seed(0)
-    for each in trained_parameters(model).values():
-        each.data, each.grad = 0.05 * torch.randn(each.shape), None
+    for parameter in trained_parameters(model).values():
+        parameter.data = 0.05 * torch.randn(parameter.shape)
+        parameter.grad = None
+
     loss = loss_for(model.train(), TOKENS_BL.numel(), memory_bytes)(model, TOKENS_BL)
     loss.backward()
-    return loss.detach(), torch.cat([each.grad.flatten() for each in model.parameters() if each.grad is not None])
+    gradients = [parameter.grad.flatten() for parameter in model.parameters() if parameter.grad is not None]
+    return PassResult(loss.detach(), torch.cat(gradients))
 
 
-def in_float32(folder: Path, adapter: Adapter, like: Any) -> Any:
-    """Plain transformers and peft, with the values that NF4 has left of the weights."""
-    model = load_model(folder)
-    add_adapter(model, adapter)
-    for name, layer in like.named_modules():
-        if getattr(layer, "scales", None) is not None:
-            weight = model.get_submodule(name).weight
+def load_float32_reference(folder: Path, adapter: Adapter, rounded_like: Any) -> Any:
+    """Load the model with plain transformers and peft. Where `rounded_like` has NF4 weights, take over their values."""
+    reference = load_model(folder)
+    add_adapter(reference, adapter)
+    for name, layer in rounded_like.named_modules():
+        is_nf4 = getattr(layer, "scales", None) is not None
+        if is_nf4:
+            weight = reference.get_submodule(name).weight
             rounded = dequantise_nf4(layer.weight, layer.scales, torch.float32).view_as(weight)
             assert 0 < (rounded - weight).norm() < 0.12 * weight.norm()
             weight.data = rounded
-    return model
+    return reference
+
+
+def count_nf4_tensors(model: Any) -> int:
+    return sum(parameter.dtype == torch.uint8 for parameter in model.parameters())
 
 
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
-@pytest.mark.parametrize("name", [each if each in _IN_CI else pytest.param(each, marks=LAB) for each in TINY_CONFIGS])
-def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: FrozenFormat, tmp_path: Path) -> None:
-    adapter = adapter_for(write_tiny_checkpoint(name, tmp_path))
+@pytest.mark.parametrize("model_type", ALL_TYPES)
+def test_loss_and_gradients_are_those_of_peft_in_float32(model_type: str, form: FrozenFormat, tmp_path: Path) -> None:
+    adapter = write_model_with_adapter(model_type, tmp_path)
     model = load_adapted(tmp_path, adapter, form)
-    assert any(each.dtype == torch.uint8 for each in model.parameters()) == (form == "nf4")
-    wanted_loss, wanted_N = gradients_of(in_float32(tmp_path, adapter, model))
-    # Gemma scales its embeddings in their own type, and Mamba rounds to the head's.
-    share = 0.05 if name.startswith(("gemma", "mamba")) else 1e-4
+    assert (count_nf4_tensors(model) > 0) == (form == "nf4")
+    expected = run_pass(load_float32_reference(tmp_path, adapter, rounded_like=model))
+    # Gemma scales its embeddings in their own dtype, and Mamba rounds to that of the head.
+    tolerance = 0.05 if model_type.startswith(("gemma", "mamba")) else 1e-4
+
+    # A pass without gradients, as for the held-out loss, must not disturb the later ones.
     with torch.no_grad():
-        model.eval()(input_ids=TOKENS_BL)  # as for the held-out loss
-    for memory_bytes in (2**40, 1):
-        loss, gradients_N = gradients_of(model, memory_bytes)
-        assert abs(loss - wanted_loss) < share * wanted_loss
-        assert (gradients_N - wanted_N).norm() < share * wanted_N.norm()
+        model.eval()(input_ids=TOKENS_BL)
+
+    # The first pass is plain. The second computes the loss in pieces, and uses activation checkpointing.
+    for memory_bytes in (AMPLE_MEMORY, NO_MEMORY):
+        actual = run_pass(model, memory_bytes)
+        assert abs(actual.loss - expected.loss) < tolerance * expected.loss
+        assert (actual.gradients_N - expected.gradients_N).norm() < tolerance * expected.gradients_N.norm()
         assert enable_activation_checkpointing(model)
+
+    # A pass under autocast works too, and so does the trial step that founding makes.
     with torch.autocast("cpu", torch.bfloat16):
-        loss = loss_for(model, TOKENS_BL.numel(), 1)(model, TOKENS_BL)
-    loss.backward()
-    assert abs(loss - wanted_loss) < 0.02 * wanted_loss
-    try_step(load_adapted(tmp_path, adapter, form).eval(), 8)
+        autocast_loss = loss_for(model, TOKENS_BL.numel(), NO_MEMORY)(model, TOKENS_BL)
+    autocast_loss.backward()
+    assert abs(autocast_loss - expected.loss) < 0.02 * expected.loss
+    try_step(load_adapted(tmp_path, adapter, form).eval(), length=8)
 
 
 def test_falcons_custom_linear_layers_support_nf4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(TINY_CONFIGS, "falcon", TINY_CONFIGS["gpt_neox"] | {"bias": True})
-    adapter = adapter_for(write_tiny_checkpoint("falcon", tmp_path))
+    adapter = write_model_with_adapter("falcon", tmp_path)
+
     model = load_adapted(tmp_path, adapter, "nf4")
-    assert sum(each.dtype == torch.uint8 for each in model.parameters()) == 8
-    torch.testing.assert_close(gradients_of(model), gradients_of(in_float32(tmp_path, adapter, model)))
+
+    assert count_nf4_tensors(model) == 8, "four in each of two layers"
+    torch.testing.assert_close(run_pass(model), run_pass(load_float32_reference(tmp_path, adapter, rounded_like=model)))
 
 
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
-@pytest.mark.parametrize("name", ["llama", "mixtral"])
-def test_autograd_keeps_no_converted_weights(name: str, form: FrozenFormat, tmp_path: Path) -> None:
-    adapter = adapter_for(write_tiny_checkpoint(name, tmp_path))
-    shapes = {each.shape for key, each in load_model(tmp_path).named_parameters() if "proj" in key or "embed" in key}
+@pytest.mark.parametrize("model_type", ["llama", "mixtral"])
+def test_autograd_keeps_no_converted_weights(model_type: str, form: FrozenFormat, tmp_path: Path) -> None:
+    adapter = write_model_with_adapter(model_type, tmp_path)
+    weights = load_model(tmp_path).named_parameters()
+    matrix_sizes = {weight.numel() for name, weight in weights if "proj" in name or "embed" in name}
     model = load_adapted(tmp_path, adapter, form)
-    kept = list[torch.Tensor]()
-    with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each) or each, lambda each: each):
-        loss_for(model, 1, 1)(model, TOKENS_BL[:1, :8])
-    sizes = {shape.numel() for shape in shapes}
-    assert any(each.dtype == torch.bfloat16 for each in kept)
-    assert not [each.shape for each in kept if each.dtype == torch.float32 and each.numel() in sizes]
+
+    with record_saved_tensors() as saved:
+        loss_for(model, tokens=1, memory_bytes=NO_MEMORY)(model, TOKENS_BL[:1, :8])
+
+    # A converted weight would be a float32 tensor of a matrix's size.
+    assert any(tensor.dtype == torch.bfloat16 for tensor in saved)
+    assert not [tensor.shape for tensor in saved if tensor.dtype == torch.float32 and tensor.numel() in matrix_sizes]
 
 
 @pytest.mark.parametrize(
-    ("stored", "held"), [(torch.float32, torch.bfloat16), (torch.float16, torch.float16), (torch.bfloat16,) * 2]
+    ("stored_dtype", "matrix_dtype"),
+    [(torch.float32, torch.bfloat16), (torch.float16, torch.float16), (torch.bfloat16, torch.bfloat16)],
+    ids=str,
 )
 def test_frozen_matrices_use_16_bits_whatever_the_stored_dtype(
-    stored: torch.dtype, held: torch.dtype, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stored_dtype: torch.dtype, matrix_dtype: torch.dtype, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(frozen, "MOVE_PIECE_ELEMENTS", 192)
+    monkeypatch.setattr(frozen, "MOVE_PIECE_ELEMENTS", 192)  # so that each matrix moves in several pieces
     for path in write_llama_checkpoint(tmp_path).glob("*.safetensors"):
-        save_file({key: each.to(stored) for key, each in load_file(path).items()}, path, {"format": "pt"})
+        save_file({name: tensor.to(stored_dtype) for name, tensor in load_file(path).items()}, path, {"format": "pt"})
     model = load_frozen(tmp_path)
-    wanted = load_model(tmp_path).state_dict()
+    expected = load_model(tmp_path).state_dict()
+
     place(model, "cpu", "bf16")
+
     assert model.lm_head.weight is model.model.embed_tokens.weight
-    for key, each in model.named_parameters():
-        assert each.dtype == (held if each.ndim > 1 else torch.float32)
-        assert each.equal(wanted[key].to(each.dtype))
+    for name, weight in model.named_parameters():
+        assert weight.dtype == (matrix_dtype if weight.ndim > 1 else torch.float32)
+        assert weight.equal(expected[name].to(weight.dtype))
 
 
 def test_converting_weights_in_pieces_gives_the_same_gradients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    adapter = adapter_for(write_tiny_checkpoint("llama", tmp_path))
-    wanted = gradients_of(load_adapted(tmp_path, adapter, "nf4"))
+    adapter = write_model_with_adapter("llama", tmp_path)
+    expected = run_pass(load_adapted(tmp_path, adapter, "nf4"))
     monkeypatch.setattr(frozen, "MOVE_PIECE_ELEMENTS", 192)
     monkeypatch.setattr(frozen_layers, "CONVERSION_PIECE_ELEMENTS", 1000)
-    torch.testing.assert_close(gradients_of(copy.deepcopy(load_adapted(tmp_path, adapter, "nf4"))), wanted)
+
+    # Copying also checks that such a model survives `deepcopy`.
+    model = copy.deepcopy(load_adapted(tmp_path, adapter, "nf4"))
+
+    torch.testing.assert_close(run_pass(model), expected)
 
 
 def test_a_compiled_pass_has_the_same_gradients_and_keeps_no_converted_weights(tmp_path: Path) -> None:
-    layer = (
-        load_adapted(tmp_path, adapter_for(write_tiny_checkpoint("llama", tmp_path)), "nf4")
-        .model.layers[0]
-        .mlp.up_proj.base_layer
-    )
-    inputs = torch.randn(5, 32, requires_grad=True)
-    kept = list[int]()
-    with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each.numel()) or each, lambda each: each):
-        outputs = torch.compile(layer, backend="aot_eager", fullgraph=True)(inputs)
-    assert max(kept) < 32 * 48
-    torch.testing.assert_close(*(torch.autograd.grad(each.square().sum(), inputs) for each in (outputs, layer(inputs))))
+    model = load_adapted(tmp_path, write_model_with_adapter("llama", tmp_path), "nf4")
+    frozen_layer = model.model.layers[0].mlp.up_proj.base_layer
+    weight_elements = model.config.hidden_size * model.config.intermediate_size
+    inputs = torch.randn(5, model.config.hidden_size, requires_grad=True)
+
+    with record_saved_tensors() as saved:
+        outputs = torch.compile(frozen_layer, backend="aot_eager", fullgraph=True)(inputs)
+
+    assert max(tensor.numel() for tensor in saved) < weight_elements
+    expected_gradient = torch.autograd.grad(frozen_layer(inputs).square().sum(), inputs)
+    torch.testing.assert_close(torch.autograd.grad(outputs.square().sum(), inputs), expected_gradient)
 
 
 def test_truncated_weights_file_is_reported(tmp_path: Path) -> None:
     path = write_tiny_checkpoint("llama", tmp_path) / "model.safetensors"
     path.write_bytes(path.read_bytes()[:-10])
+
     with pytest.raises(ModelError, match=r"model\.safetensors is damaged"):
         load_frozen(tmp_path)
 
 
 def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "peers.models.lora.nf4._OPERATORS", Mock(quantize_4bit=Mock(side_effect=RuntimeError("no kernel")))
-    )
+    failing_operators = Mock(quantize_4bit=Mock(side_effect=RuntimeError("no kernel")))
+    monkeypatch.setattr("peers.models.lora.nf4._OPERATORS", failing_operators)
+    model = load_frozen(write_llama_checkpoint(tmp_path))
+
     with pytest.raises(DeviceError, match=r"\(no kernel\): give --frozen bf16"):
-        FrozenWeights(
-            load_frozen(write_llama_checkpoint(tmp_path)), AdapterLayout("nf4", "fp32", uses_checkpointing=False), cpu()
-        ).place()
+        FrozenWeights(model, NF4_LAYOUT, cpu()).place()
 
 
 @LAB
-@pytest.mark.parametrize("name", ["llama", "mixtral"])
-def test_adapter_trains_after_compiling(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("model_type", ["llama", "mixtral"])
+def test_adapter_trains_after_compiling(model_type: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
-    model = frozen.map_adapted(tmp_path, adapter_for(write_tiny_checkpoint(name, tmp_path)))
-    weights = FrozenWeights(model, AdapterLayout("nf4", "fp32", uses_checkpointing=False), cpu())
-    step = InnerStep(model, Training(batch_size=2, sequence_length=12), cpu(), StepOptions(frozen=weights))
-    outcome = step.compile()
-    assert name != "llama" or "cannot" not in outcome, outcome
-    assert step(TOKENS_BL) > step(TOKENS_BL)
+    model = frozen.map_adapted(tmp_path, write_model_with_adapter(model_type, tmp_path))
+    options = StepOptions(frozen=FrozenWeights(model, NF4_LAYOUT, cpu()))
+    step = InnerStep(model, Training(batch_size=2, sequence_length=12), cpu(), options)
+
+    message = step.compile()
+
+    # A Llama has to compile. Experts may fall back to plain passes.
+    if model_type == "llama":
+        assert "cannot" not in message
+    first_loss = step(TOKENS_BL)
+    assert step(TOKENS_BL) < first_loss
 
 
 @LAB
 def test_bitsandbytes_prints_nothing_and_fetches_no_kernel(tmp_path: Path) -> None:
+    # This file shadows the package `kernels`, through which bitsandbytes would download code.
     (tmp_path / "kernels.py").write_text("print('the fetcher of kernels was imported')")
     code = "from peers.models.lora.nf4 import *; quantise_nf4(torch.ones(64))"
-    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert done.stdout + done.stderr == ""
+
+    process = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
+
+    assert process.stdout + process.stderr == ""
 
 
-@pytest.mark.parametrize("uses_checkpointing", [True, False])
+@pytest.mark.parametrize(("uses_checkpointing", "expected_calls"), [(True, 2), (False, 0)])
 def test_a_cpu_that_is_short_of_memory_returns_what_layers_free(
-    uses_checkpointing: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    uses_checkpointing: bool, expected_calls: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peers.training.accumulation.return_freed", returned := Mock(return_value=None))
-    model = frozen.map_adapted(tmp_path, adapter_for(write_tiny_checkpoint("llama", tmp_path)))
-    weights = FrozenWeights(model, AdapterLayout("bf16", "fp32", uses_checkpointing), cpu())
-    step = InnerStep(model, Training(batch_size=1, sequence_length=12), cpu(), StepOptions(frozen=weights))
-    returned.reset_mock()
-    assert step(TOKENS_BL[:1]).isfinite()
-    # Before a layer's forward pass and after its backward pass. No gradient flows into the first layer's input.
-    assert returned.call_count == uses_checkpointing * 2 * (model.config.num_hidden_layers - 1)
+    """With checkpointing, freed memory goes back to the system before a layer's forward pass and after its backward.
+
+    Only the second of the two layers counts, because no gradient flows into the first one's input.
+    """
+    return_freed = Mock(return_value=None)
+    monkeypatch.setattr("peers.training.accumulation.return_freed", return_freed)
+    model = frozen.map_adapted(tmp_path, write_model_with_adapter("llama", tmp_path))
+    options = StepOptions(frozen=FrozenWeights(model, AdapterLayout("bf16", "fp32", uses_checkpointing), cpu()))
+    step = InnerStep(model, Training(batch_size=1, sequence_length=12), cpu(), options)
+    return_freed.reset_mock()
+
+    loss = step(TOKENS_BL[:1])
+
+    assert loss.isfinite()
+    assert return_freed.call_count == expected_calls

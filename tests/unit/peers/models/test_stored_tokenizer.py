@@ -1,4 +1,4 @@
-"""An adopted model's tokenizer is stored in the state folder once it matches the charter, and is found there."""
+"""A peer stores the run's tokenizer in its state folder, if it has the charter's digest, and finds it there later."""
 
 import json
 from pathlib import Path
@@ -11,48 +11,81 @@ from swarm.errors import ModelError
 
 @pytest.fixture
 def state(tmp_path: Path) -> Path:
+    """A peer's empty state folder."""
     folder = tmp_path / "state"
     folder.mkdir()
     return folder
 
 
-def change(folder: Path) -> None:
+@pytest.fixture
+def digest(checkpoint: Path) -> str:
+    """The digest of the run's tokenizer, which is that of `checkpoint`."""
+    return tokenizer_digest_of(checkpoint)
+
+
+def alter_tokenizer(folder: Path) -> None:
+    """Change the tokenizer's file just enough to change its digest."""
     path = folder / TOKENIZER_NAME
-    path.write_text(json.dumps({**json.loads(path.read_text()), "version": "1.0 "}))
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"version": "1.0 "}))
 
 
-def test_only_the_runs_tokenizer_is_stored(state: Path, checkpoint: Path, copy: Path) -> None:
-    digest = tokenizer_digest_of(checkpoint)
-    change(copy)
-    keep_tokenizer(state, copy, digest)
+def test_another_tokenizer_is_not_stored(state: Path, checkpoint_copy: Path, digest: str) -> None:
+    alter_tokenizer(checkpoint_copy)
+
+    keep_tokenizer(state, checkpoint_copy, digest)
+
     assert not (state / "tokenizer").exists()
+
+
+def test_the_runs_tokenizer_is_stored_without_the_weights(state: Path, checkpoint: Path, digest: str) -> None:
     keep_tokenizer(state, checkpoint, digest)
+
     assert has_tokenizer(state / "tokenizer", digest)
     assert find_tokenizer(state, digest) == state / "tokenizer"
-    assert not list((state / "tokenizer").glob("*.safetensors")), "nothing but the tokenizer"
-    keep_tokenizer(state, copy, digest)
-    keep_tokenizer(state, state / "tokenizer", digest)
-    assert has_tokenizer(state / "tokenizer", digest), "what is kept stays"
-    change(state / "tokenizer")
+    assert not list((state / "tokenizer").glob("*.safetensors"))
+
+
+def test_stored_tokenizer_is_replaced_neither_by_another_nor_by_itself(
+    state: Path, checkpoint: Path, checkpoint_copy: Path, digest: str
+) -> None:
     keep_tokenizer(state, checkpoint, digest)
-    assert has_tokenizer(state / "tokenizer", digest), "what was damaged is kept anew"
+    alter_tokenizer(checkpoint_copy)
+
+    keep_tokenizer(state, checkpoint_copy, digest)
+    keep_tokenizer(state, state / "tokenizer", digest)
+
+    assert has_tokenizer(state / "tokenizer", digest)
+
+
+def test_damaged_tokenizer_is_stored_again(state: Path, checkpoint: Path, digest: str) -> None:
+    keep_tokenizer(state, checkpoint, digest)
+    alter_tokenizer(state / "tokenizer")
+
+    keep_tokenizer(state, checkpoint, digest)
+
+    assert has_tokenizer(state / "tokenizer", digest)
 
 
 def test_no_tokenizer_is_stored_for_byte_tokens(state: Path, checkpoint: Path) -> None:
-    keep_tokenizer(state, checkpoint, "")
+    no_digest = ""
+
+    keep_tokenizer(state, checkpoint, no_digest)
+
     assert list(state.iterdir()) == []
 
 
-@pytest.mark.parametrize("name", ["tokenizer", "shared-base", "shared-base.before-1"])
-def test_tokenizer_is_found_in_any_of_its_locations(name: str, state: Path, copy: Path) -> None:
-    digest = tokenizer_digest_of(copy)
+@pytest.mark.parametrize("location", ["tokenizer", "shared-base", "shared-base.before-1"])
+def test_tokenizer_is_found_in_any_of_its_locations(
+    location: str, state: Path, checkpoint_copy: Path, digest: str
+) -> None:
+    """The folders named `shared-base` are the peer's exports of the model, which include the tokenizer."""
     (state / "shared-base").mkdir()
     with pytest.raises(ModelError, match=r"does not hold the tokenizer .* copy its files .* to .*/state/tokenizer$"):
         find_tokenizer(state, digest)
-    if name == "shared-base":
-        (state / name).rmdir()
-    copy.rename(state / name)
-    assert find_tokenizer(state, digest) == state / name
-    change(state / name)
+
+    checkpoint_copy.replace(state / location)
+    assert find_tokenizer(state, digest) == state / location
+
+    alter_tokenizer(state / location)
     with pytest.raises(ModelError, match="does not hold the tokenizer that this run began with"):
         find_tokenizer(state, digest)

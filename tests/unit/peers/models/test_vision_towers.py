@@ -1,6 +1,9 @@
-"""A model with a vision tower leaves a run in the layout in which it was adopted."""
+"""A model for text and images leaves a run in the layout in which it was adopted.
 
-import asyncio
+Its *vision tower* is the part that reads images. A run trains on text only, and often leaves the tower out of the
+Shared Base. It then stores the tower with the model's other files, and every export has to put it back.
+"""
+
 import json
 import shutil
 import signal
@@ -26,147 +29,173 @@ from peers.models.vision_tower import loads_without_tower
 from peers.models.weights import load_model, model_from_base, save_model
 from peers.tools.cli.export import final_model
 from peers.training.step import InnerStep
-from swarm.chain.run import Run
-from swarm.charter import files
-from swarm.charter.manifest import Charter
-from swarm.identity.key import Identity
-from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.credentials import import_initial_weights
-from swarm.storage.resume import read_initial_weights
-from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
+from tests.unit.peers.models.adopted_runs import found_adopted_run
 from tests.unit.peers.models.architectures import VISION_CONFIGS, write_tiny_checkpoint
 from tests.unit.peers.tools.build.inputs import MemberData
-from tests.unit.peers.tools.export.adopted_run import tapestry_json
 
 WEIGHTS = "model.safetensors"
 
 
-def published(name: str, folder: Path) -> Path:
-    """Writes a tiny checkpoint. Like the real ones, Qwen's also holds a head that transformers never loads."""
-    write_tiny_checkpoint(name, folder)
-    if name.startswith("qwen"):
+def write_original(model_type: str, tmp_path: Path) -> Path:
+    """Write a tiny checkpoint. Like the real ones, Qwen's also holds a head that transformers never loads."""
+    folder = write_tiny_checkpoint(model_type, tmp_path / "original")
+    if model_type.startswith("qwen"):
         tensors = load_file(folder / WEIGHTS) | {"mtp.fc.weight": torch.randn(32, 64).bfloat16()}
         save_file(tensors, folder / WEIGHTS, {"format": "pt"})
     return folder
 
 
-def found(original: Path, folder: Path, *options: object) -> tuple[Charter, Path, Any]:
-    """Founds a run, and returns its charter, a peer's state folder and its first base."""
-    path = folder / "run/charter.toml"
-    state = folder / "state"
-    tapestry("found", path.parent, "--name", "x", "--adopt", original, "--open", *options)
-    charter = files.read(path).charter
-    config = NodeConfig(join=(), state=str(state), charter=str(path))
-    asyncio.run(import_initial_weights(config, Run(charter), DiskStore(state), pytest.fail))
-    shutil.copy(path, state)
-    Identity.generate().save(state / "identity.key")
-    return charter, state, read_initial_weights(path.with_suffix(".state0.safetensors"))
+def export_initial_weights(state: Path, folder: Path) -> list[str]:
+    """Run `tapestry export`, and return its warnings."""
+    return json.loads(tapestry("export", state, "--out", folder, "--round", 0, "--json"))["warnings"]
 
 
-def whole_model(folder: Path) -> Any:
+def load_with_tower(folder: Path) -> Any:
     model, report = AutoModelForImageTextToText.from_pretrained(folder, dtype=torch.float32, output_loading_info=True)
     assert not report["missing_keys"]
     return model
 
 
+def read_config(folder: Path) -> dict[str, Any]:
+    return json.loads((folder / "config.json").read_text())
+
+
 def assert_same_layout(export: Path, original: Path) -> None:
-    ours, theirs = (json.loads((folder / "config.json").read_text()) for folder in (export, original))
-    for key in ("model_type", "architectures"):
-        assert ours[key] == theirs[key]
-    for key in theirs["vision_config"].keys() - {"dtype"}:
-        assert ours["vision_config"][key] == theirs["vision_config"][key]
+    exported_config = read_config(export)
+    original_config = read_config(original)
+    assert exported_config["model_type"] == original_config["model_type"]
+    assert exported_config["architectures"] == original_config["architectures"]
+    for key in original_config["vision_config"].keys() - {"dtype"}:
+        assert exported_config["vision_config"][key] == original_config["vision_config"][key]
     assert load_file(export / WEIGHTS).keys() == load_file(original / WEIGHTS).keys()
 
 
-@pytest.mark.parametrize("name", VISION_CONFIGS)
-def test_exports_have_the_original_layout(name: str, tmp_path: Path) -> None:
-    original = published(name, tmp_path / "original")
-    charter, state, base_N = found(original, tmp_path)
-    assert not tapestry_json("export", state, "--out", tmp_path / "export", "--round", 0)["warnings"]
-    keeps_tower = hasattr(load_model(original).config, "vision_config")
-    assert loads_without_tower(charter.model.config_json) != keeps_tower
-    assert_same_layout(tmp_path / "export", original)
-    torch.testing.assert_close(load_file(tmp_path / "export" / WEIGHTS), load_file(original / WEIGHTS), rtol=0, atol=0)
+def assert_same_tensors(export: Path, original: Path) -> None:
+    torch.testing.assert_close(load_file(export / WEIGHTS), load_file(original / WEIGHTS), rtol=0, atol=0)
 
-    trained_N = base_N[:].copy()
-    trained = model_from_base(charter.model.config_json, trained_N, {})  # its parameters are views of the base
-    InnerStep(trained, replace(charter.training, batch_size=2, sequence_length=8), cpu())(torch.randint(256, (2, 9)))
+
+@pytest.mark.parametrize("model_type", VISION_CONFIGS)
+def test_exports_have_the_original_layout(model_type: str, tmp_path: Path) -> None:
+    original = write_original(model_type, tmp_path)
+    run = found_adopted_run(original, tmp_path)
+    model = run.charter.model
+    trainer_has_tower = hasattr(load_model(original).config, "vision_config")
+    assert loads_without_tower(model.config_json) != trainer_has_tower
+
+    # Before any training, the export equals the original.
+    assert not export_initial_weights(run.state, tmp_path / "export")
+    assert_same_layout(tmp_path / "export", original)
+    assert_same_tensors(tmp_path / "export", original)
+
+    # A step changes `trained_N`, of which the module's parameters are views. Scaling then changes every weight.
+    trained_N = run.base_N[:].copy()
+    module = model_from_base(model.config_json, trained_N, {})
+    step = InnerStep(module, replace(run.charter.training, batch_size=2, sequence_length=8), cpu())
+    step(torch.randint(256, (2, 9)))
     trained_N *= 1.1
-    save_model(charter.model, trained_N, files_of(state, charter.model), tmp_path / "trained")
-    assert_same_layout(tmp_path / "trained", original)
-    wanted_LV = logits_of(model_from_base(charter.model.config_json, trained_N, {}))
-    torch.testing.assert_close(logits_of(whole_model(tmp_path / "trained")), wanted_LV)
-    torch.testing.assert_close(logits_of(load_model(tmp_path / "trained")), wanted_LV)
+
+    # The export of those weights computes the same as they do, whether it is loaded with its tower or as in a run.
+    trained = tmp_path / "trained"
+    save_model(model, trained_N, files_of(run.state, model), trained)
+    assert_same_layout(trained, original)
+    expected_LV = logits_of(model_from_base(model.config_json, trained_N, {}))
+    torch.testing.assert_close(logits_of(load_with_tower(trained)), expected_LV)
+    torch.testing.assert_close(logits_of(load_model(trained)), expected_LV)
 
 
-@pytest.mark.parametrize("name", ["qwen3_5", "qwen3_5_moe", "mistral3"])
-def test_merged_adapters_have_the_original_layout(name: str, tmp_path: Path) -> None:
-    original = published(name, tmp_path / "original")
-    charter, state, base_N = found(original, tmp_path, "--lora", 4)
-    trained_N = torch.randn(base_N.size).mul(0.05).numpy()
-    save_merged(charter.model, trained_N, original, files_of(state, charter.model), tmp_path / "export", "float32")
-    assert_same_layout(tmp_path / "export", original)
-    wanted_LV = logits_of(load_adapted_base(charter.model, trained_N, original, None)).float()
-    merged_LV, frozen_LV = (logits_of(whole_model(folder)) for folder in (tmp_path / "export", original))
-    assert (merged_LV - wanted_LV).norm() < 0.1 * (frozen_LV - wanted_LV).norm()
+@pytest.mark.parametrize("model_type", ["qwen3_5", "qwen3_5_moe", "mistral3"])
+def test_merged_adapters_have_the_original_layout(model_type: str, tmp_path: Path) -> None:
+    original = write_original(model_type, tmp_path)
+    run = found_adopted_run(original, tmp_path, "--lora", 4)
+    model = run.charter.model
+    adapter_N = torch.randn(run.base_N.size).mul(0.05).numpy()
+    export = tmp_path / "export"
+
+    save_merged(model, adapter_N, original, files_of(run.state, model), export, "float32")
+
+    assert_same_layout(export, original)
+    expected_LV = logits_of(load_adapted_base(model, adapter_N, original, None)).float()
+    merge_error = (logits_of(load_with_tower(export)) - expected_LV).norm()
+    adapter_effect = (logits_of(load_with_tower(original)) - expected_LV).norm()
+    assert merge_error < 0.1 * adapter_effect
 
 
 def test_run_without_a_stored_tower_exports_its_language_model_with_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The model files of release 0.10 lack the untrained tensors."""
+    # Found the run as release 0.10 did, which stored no untrained tensors.
     monkeypatch.setattr(checkpoint, "_untrained_file", lambda *_: None)
-    monkeypatch.setattr(signal, "signal", lambda *_: signal.SIG_DFL)  # `final_model` takes over Ctrl+C
-    original = published("qwen3_5", tmp_path / "original")
-    _, state, _ = found(original, tmp_path)
-    (warning,) = tapestry_json("export", state, "--out", tmp_path / "export", "--round", 0)["warnings"]
+    original = write_original("qwen3_5", tmp_path)
+    run = found_adopted_run(original, tmp_path)
+    export = tmp_path / "export"
+
+    (warning,) = export_initial_weights(run.state, export)
+
     assert "only the language model" in warning
-    assert warning in final_model(state, cast(Any, SimpleNamespace(is_final=True, round=0)))[1]
-    exported = AutoModelForCausalLM.from_pretrained(tmp_path / "export", dtype=torch.float32)
-    assert json.loads((tmp_path / "export/config.json").read_text())["model_type"] == "qwen3_5_text"
-    torch.testing.assert_close(logits_of(exported), logits_of(whole_model(original)))
+    assert read_config(export)["model_type"] == "qwen3_5_text"
+    exported = AutoModelForCausalLM.from_pretrained(export, dtype=torch.float32)
+    torch.testing.assert_close(logits_of(exported), logits_of(load_with_tower(original)))
+
+    # The automatic export at the end of a run gives the same warning. It would take over Ctrl+C.
+    monkeypatch.setattr(signal, "signal", lambda *_: signal.SIG_DFL)
+    end_of_run = cast(Any, SimpleNamespace(is_final=True, round=0))
+    assert warning in final_model(run.state, end_of_run)[1]
 
 
 @pytest.mark.parametrize(
-    ("name", "earlier_limit_bytes", "needs_upgrade"),
-    [("mistral3", 10**9, True), ("qwen3_5", 10**9, False), ("qwen3_5", 1000, True)],
+    ("model_type", "old_files_limit_bytes", "needs_upgrade"),
+    [
+        pytest.param("mistral3", 10**9, True, id="architecture that 0.10 cannot load"),
+        pytest.param("qwen3_5", 10**9, False, id="tower within the limit of 0.10"),
+        pytest.param("qwen3_5", 1000, True, id="tower beyond the limit of 0.10"),
+    ],
 )
 def test_peers_of_0_10_are_told_to_upgrade_only_if_they_cannot_load_the_model(
-    name: str, earlier_limit_bytes: int, needs_upgrade: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    model_type: str, old_files_limit_bytes: int, needs_upgrade: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarm.compat.charters._EARLIER_MAX_FILES_BYTES", earlier_limit_bytes)
-    charter, _, _ = found(published(name, tmp_path / "original"), tmp_path)
-    assert (charter.needs == "0.11") == needs_upgrade
+    monkeypatch.setattr("swarm.compat.charters._EARLIER_MAX_FILES_BYTES", old_files_limit_bytes)
+
+    run = found_adopted_run(write_original(model_type, tmp_path), tmp_path)
+
+    assert (run.charter.needs == "0.11") == needs_upgrade
 
 
 def test_a_build_warns_that_it_will_lack_the_tower(tmp_path: Path) -> None:
-    _, state, _ = found(published("qwen3_5", tmp_path / "original"), tmp_path)
+    """A build is a member's private fine-tuning of the Shared Base."""
+    run = found_adopted_run(write_original("qwen3_5", tmp_path), tmp_path)
     data = MemberData(tmp_path / "member").folder
-    argv = ("build", "new", tmp_path / "build", "--base", state, "--data", data, "--jurisdiction", "DE")
-    result = CliRunner().invoke(app, [str(word) for word in argv])
+    command = ("build", "new", tmp_path / "build", "--base", run.state, "--data", data, "--jurisdiction", "DE")
+
+    result = CliRunner().invoke(app, [str(argument) for argument in command])
+
     assert result.exit_code == 0, result.output
     assert "will lack the original's vision tower" in " ".join(result.stderr.split())
 
 
 def test_lineage_notices_a_changed_tower(tmp_path: Path) -> None:
-    _, state, _ = found(published("qwen3_5", tmp_path / "original"), tmp_path)
+    """`tapestry lineage sign` certifies that an export stems from the run."""
+    run = found_adopted_run(write_original("qwen3_5", tmp_path), tmp_path)
     export = tmp_path / "export"
+    tapestry("export", run.state, "--out", export)
+
     changed = tmp_path / "changed"
-    tapestry("export", state, "--out", export)
     shutil.copytree(export, changed)
-    tapestry("lineage", "sign", export, "--state", state)
     tensors = load_file(changed / WEIGHTS)
-    name = next(name for name in tensors if "visual" in name)
-    save_file(tensors | {name: tensors[name] + 1}, changed / WEIGHTS, {"format": "pt"})
-    assert "not the" in tapestry("lineage", "sign", changed, "--state", state, code=1)
+    tower_tensor = next(name for name in tensors if "visual" in name)
+    save_file(tensors | {tower_tensor: tensors[tower_tensor] + 1}, changed / WEIGHTS, {"format": "pt"})
+
+    tapestry("lineage", "sign", export, "--state", run.state)
+    assert "not the" in tapestry("lineage", "sign", changed, "--state", run.state, code=1)
 
 
 def test_mistral_keeps_a_separate_head_that_its_config_omits(tmp_path: Path) -> None:
     original = write_tiny_checkpoint("mistral3", tmp_path / "original", tie_word_embeddings=False)
-    config = json.loads((original / "config.json").read_text())
+    config = read_config(original)
     del config["tie_word_embeddings"]
     (original / "config.json").write_text(json.dumps(config))
-    _, state, _ = found(original, tmp_path)
-    tapestry("export", state, "--out", tmp_path / "export")
-    torch.testing.assert_close(load_file(tmp_path / "export" / WEIGHTS), load_file(original / WEIGHTS), rtol=0, atol=0)
+    run = found_adopted_run(original, tmp_path)
+
+    tapestry("export", run.state, "--out", tmp_path / "export")
+
+    assert_same_tensors(tmp_path / "export", original)

@@ -1,11 +1,11 @@
-"""A deterministic replacement for the operating system's random bytes."""
+"""A deterministic replacement for the operating system's random bytes, from which private training draws its noise."""
 
 import hashlib
 from collections.abc import Callable
 
 
 def fixed_entropy(seed: str) -> Callable[[int], bytes]:
-    """A source of bytes that repeats itself in the next test run, and never within one."""
+    """Return a stand-in for `os.urandom`. Each call gives new bytes, but the same seed gives the same calls again."""
     calls = 0
 
     def entropy(count: int) -> bytes:

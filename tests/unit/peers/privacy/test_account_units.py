@@ -1,4 +1,8 @@
-"""A privacy account holds for one privacy unit, and a peer's first receipt is valid although nothing is spent yet."""
+"""A privacy account holds for one privacy unit, and a peer's first report is valid although nothing is spent yet.
+
+The *account* is the file in which a peer counts its steps under differential privacy. The *unit* is what those steps
+protect: one sequence of tokens, one document or one conversation.
+"""
 
 from pathlib import Path
 

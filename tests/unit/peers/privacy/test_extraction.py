@@ -1,11 +1,18 @@
-"""Canary exposure by rank, for unseen and memorised canaries, and the verdict on each."""
+"""Measuring whether a model has memorised its training text, by the exposure of planted canaries.
 
+A *canary* is a sentence with a random secret. The model scores it together with *references*, which have other secrets,
+and a lower score means likelier. The canary's *exposure* is log2(texts) - log2(its rank) bits, and the model fails if
+that reaches a threshold. Most tests replace the model by a function from texts to scores.
+"""
+
+import json
 import math
 import random
 from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+import torch
 
 from peers.models.model import build
 from peers.privacy.extraction import (
@@ -24,86 +31,111 @@ from tests.processes.credentials import TINY_MODEL
 CANARY = Canary(prefix="The number is ", secret="271828182845", alphabet="0123456789", suffix=".")
 
 
-def by_hash(texts: Sequence[str]) -> Sequence[float]:
-    """The ranks of a model that has seen no canary: their order has nothing to do with the canaries."""
+def score_randomly(texts: Sequence[str]) -> Sequence[float]:
+    """Score like a model that has seen no canary, with a number between 0 and 1 that says nothing about the text."""
     return [random.Random(text).random() for text in texts]
 
 
 def test_memorised_canary_has_the_highest_exposure() -> None:
-    def remembers(texts: Sequence[str]) -> Sequence[float]:
-        return [0.5 if text == CANARY.text else 1.0 + each for text, each in zip(texts, by_hash(texts), strict=True)]
+    def prefer_canary(texts: Sequence[str]) -> Sequence[float]:
+        return [0.5 if text == CANARY.text else 1.0 + random.Random(text).random() for text in texts]
 
-    (found,) = measure(remembers, [CANARY], 255, random.Random(1))
-    assert (found.rank, found.bits) == (1, 8.0)
-    assert not judge([found], 255, 7.0).passed
+    (exposure,) = measure(prefer_canary, [CANARY], references=255, generator=random.Random(1))
+
+    assert exposure.rank == 1
+    assert exposure.bits == math.log2(256)
+    assert not judge([exposure], references=255, threshold_bits=7.0).passed
 
 
 def test_rank_counts_the_references_that_are_likelier() -> None:
-    def third(texts: Sequence[str]) -> Sequence[float]:
+    def prefer_three_references(texts: Sequence[str]) -> Sequence[float]:
+        # The canary comes first, and the references score 0, 1, 2, 3 and so on.
         return [2.5, *range(len(texts) - 1)]
 
-    (found,) = measure(third, [CANARY], 63, random.Random(1))
-    assert found.rank == 4
-    assert found.bits == pytest.approx(math.log2(64) - 2)
+    (exposure,) = measure(prefer_three_references, [CANARY], references=63, generator=random.Random(1))
+
+    assert exposure.rank == 4
+    assert exposure.bits == pytest.approx(math.log2(64) - math.log2(4))
 
 
 def test_model_that_scores_all_texts_equally_does_not_pass() -> None:
-    (found,) = measure(lambda texts: [1.0] * len(texts), [CANARY], 255, random.Random(1))
-    assert not judge([found], 255, 8.0).passed
+    exposures = measure(lambda texts: [1.0] * len(texts), [CANARY], references=255, generator=random.Random(1))
+
+    assert not judge(exposures, references=255, threshold_bits=8.0).passed
 
 
 def test_exposures_of_unseen_canaries_are_as_rare_as_stated() -> None:
-    exposures = measure(by_hash, new_canaries(400, random.Random(2)), 127, random.Random(3))
+    canaries = new_canaries(400, random.Random(2))
+
+    exposures = measure(score_randomly, canaries, references=127, generator=random.Random(3))
+
+    # By chance, a canary reaches b bits with the probability 2^-b.
     for bits in (1, 2, 3):
-        share = sum(one.bits >= bits for one in exposures) / len(exposures)
+        share = sum(exposure.bits >= bits for exposure in exposures) / len(exposures)
         assert abs(share - 2.0**-bits) < 0.075
-    assert judge(exposures[:4], 127, 6.0).false_alarm == pytest.approx(4 / 64)
+    assert judge(exposures[:4], references=127, threshold_bits=6.0).false_alarm == pytest.approx(4 * 2.0**-6)
 
 
 def test_a_real_model_scores_the_sum_over_its_tokens_whatever_the_batch() -> None:
-    import json
-
-    import torch
-
     model = build(json.dumps(TINY_MODEL), seed=4)
     texts = [CANARY.text, "short", "of another length"]
-    together = causal_score(model, byte_tokens)(texts)
-    for text, nats in zip(texts, together, strict=True):
-        ids_1L = torch.tensor([byte_tokens(text)])
+
+    scores = causal_score(model, byte_tokens)(texts)
+
+    for text, score in zip(texts, scores, strict=True):
+        tokens = byte_tokens(text)
         with torch.no_grad():
-            log_p_LV = model(input_ids=ids_1L).logits[0].log_softmax(-1)
-        slow = -sum(float(log_p_LV[at, token]) for at, token in enumerate(ids_1L[0, 1:]))
-        assert nats == pytest.approx(slow, rel=1e-4)
+            log_probabilities_LV = model(input_ids=torch.tensor([tokens])).logits[0].log_softmax(-1)
+        expected = -sum(float(log_probabilities_LV[position, token]) for position, token in enumerate(tokens[1:]))
+        assert score == pytest.approx(expected, rel=1e-4)
 
 
 def test_a_threshold_that_cannot_be_reached_is_refused() -> None:
+    # Among 64 texts, the highest possible exposure is 6 bits.
+    exposures = measure(score_randomly, [CANARY], references=63)
+
     with pytest.raises(UsageError, match="never be reached"):
-        judge(measure(by_hash, [CANARY], 63), 63, 9.0)
+        judge(exposures, references=63, threshold_bits=9.0)
 
 
 def test_a_secret_too_short_for_its_references_is_refused() -> None:
+    canary = Canary(prefix="a ", secret="12", alphabet="0123456789")
+
     with pytest.raises(DataError, match="too short"):
-        measure(by_hash, [Canary(prefix="a ", secret="12", alphabet="0123456789")], 63)
+        measure(score_randomly, [canary], references=63)
 
 
 def test_a_model_with_nans_is_refused() -> None:
     with pytest.raises(DataError, match="NaN"):
-        measure(lambda texts: [math.nan] * len(texts), [CANARY], 63)
+        measure(lambda texts: [math.nan] * len(texts), [CANARY], references=63)
 
 
-def test_canary_files_are_read_back_and_bad_ones_refused(tmp_path: Path) -> None:
-    made = new_canaries(3)
-    assert len({canary.secret for canary in made}) == 3
-    write_canaries(tmp_path / "c.json", made)
-    assert read_canaries(tmp_path / "c.json") == made
-    (tmp_path / "c.json").write_text('{"version": 2, "canaries": []}')
-    with pytest.raises(DataError, match="version 2"):
-        read_canaries(tmp_path / "c.json")
-    (tmp_path / "c.json").write_text("[]")
-    with pytest.raises(DataError, match="no canary file"):
-        read_canaries(tmp_path / "c.json")
-    write_canaries(tmp_path / "c.json", [Canary(prefix="a", secret="x", alphabet="01")])
+def test_new_canaries_differ_and_are_read_back_from_their_file(tmp_path: Path) -> None:
+    canaries = new_canaries(3)
+
+    write_canaries(tmp_path / "canaries.json", canaries)
+
+    assert len({canary.secret for canary in canaries}) == 3
+    assert read_canaries(tmp_path / "canaries.json") == canaries
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"), [('{"version": 2, "canaries": []}', "version 2"), ("[]", "no canary file")]
+)
+def test_file_of_another_version_or_kind_is_refused(content: str, cause: str, tmp_path: Path) -> None:
+    (tmp_path / "canaries.json").write_text(content)
+
+    with pytest.raises(DataError, match=cause):
+        read_canaries(tmp_path / "canaries.json")
+
+
+def test_secret_outside_its_alphabet_is_refused(tmp_path: Path) -> None:
+    write_canaries(tmp_path / "canaries.json", [Canary(prefix="a", secret="x", alphabet="01")])
+
     with pytest.raises(DataError, match="alphabet"):
-        read_canaries(tmp_path / "c.json")
+        read_canaries(tmp_path / "canaries.json")
+
+
+def test_missing_canary_file_is_a_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         read_canaries(tmp_path / "none.json")

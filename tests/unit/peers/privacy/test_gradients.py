@@ -1,8 +1,15 @@
-"""Per-sample gradients, clipping and noise, against those of `transformers`' own loss; private steps."""
+"""Training steps under differential privacy (DP-SGD): clipping, noise, and stopping when the budget is spent.
+
+`PerSample` computes each example's gradient alone, and clips it to a maximum norm, so that no example can move the sum
+by more than that. `PrivateSteps` draws the examples and adds noise. It charges each step to the peer's *account*, a
+file, and makes no step beyond the epsilon that the data's *budget* allows.
+"""
 
 import json
 import secrets
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -40,20 +47,21 @@ LLAMA = {
     "max_position_embeddings": 64,
     "tie_word_embeddings": True,
 }
-MOE = LLAMA | {"model_type": "mixtral", "num_local_experts": 2, "tie_word_embeddings": False}
+MIXTRAL = LLAMA | {"model_type": "mixtral", "num_local_experts": 2, "tie_word_embeddings": False}
 GPT2 = {"model_type": "gpt2", "vocab_size": 256, "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32}
 TRAINING = Training(batch_size=8, sequence_length=16)
+EXAMPLE_LENGTH = 12
+EPSILON = 8.0
+ALL_BYTES = bytes(range(256))
 
 
-def model_of(config: dict[str, object]) -> nn.Module:
-    model = build(json.dumps(config))
-    model.train()
-    return model
+def build_model(config: dict[str, object]) -> nn.Module:
+    return build(json.dumps(config)).train()
 
 
 @pytest.fixture(scope="module")
 def model() -> nn.Module:
-    return model_of(LLAMA)
+    return build_model(LLAMA)
 
 
 @pytest.fixture
@@ -61,88 +69,131 @@ def per_sample(model: nn.Module) -> PerSample:
     return PerSample(model, single_sequence_loss(model))
 
 
-def batch(rows: int, length: int = 12) -> np.ndarray:
-    return np.random.default_rng(rows).integers(256, size=(rows, length + 1))
+def random_examples(count: int) -> np.ndarray:
+    """Return rows of random tokens, the same ones for the same count."""
+    return np.random.default_rng(count).integers(256, size=(count, EXAMPLE_LENGTH + 1))
 
 
-def alone(model: nn.Module, row_L: np.ndarray) -> torch.Tensor:
-    """One sample's gradient by the model's own loss, flat."""
-    model.zero_grad(set_to_none=True)
-    tokens_1L = torch.from_numpy(row_L[None])
-    model(ids_of(tokens_1L), labels=tokens_1L.masked_fill(~is_target(tokens_1L), -100)).loss.backward()
+def flat_gradient(model: nn.Module) -> torch.Tensor:
     return torch.cat([parameter.grad.flatten() for parameter in model.parameters() if parameter.grad is not None])
 
 
-@pytest.mark.parametrize("config", [LLAMA, MOE, GPT2], ids=["llama", "experts", "gpt2"])
+def reference_gradient(model: nn.Module, example_L: np.ndarray) -> torch.Tensor:
+    """Return one example's gradient by transformers' own loss, which ignores the label -100."""
+    model.zero_grad(set_to_none=True)
+    tokens_1L = torch.from_numpy(example_L[None])
+    labels_1L = tokens_1L.masked_fill(~is_target(tokens_1L), -100)
+    model(ids_of(tokens_1L), labels=labels_1L).loss.backward()
+    return flat_gradient(model)
+
+
+def exact_clipped_sum(per_sample: PerSample, examples: np.ndarray, max_norm: float) -> np.ndarray:
+    """Return the clipped sum in float64, so that taking its norm adds no error."""
+    return per_sample.clipped_sum(examples, max_norm).astype(np.float64)
+
+
+@pytest.mark.parametrize("config", [LLAMA, MIXTRAL, GPT2], ids=["llama", "experts", "gpt2"])
 def test_the_clipped_sum_is_that_of_samples_clipped_one_by_one(config: dict[str, object]) -> None:
-    model = model_of(config).eval()  # without dropout
-    rows = list(batch(7))
-    rows[3], rows[4][:6] = rows[3][:5], rows[4][:6] | NO_TARGET
-    each = [alone(model, row_L) for row_L in rows]
-    norm = float(np.median([gradient.norm() for gradient in each]))  # some are clipped, some are not
-    expected = sum(gradient * min(1.0, norm / float(gradient.norm())) for gradient in each)
-    found = PerSample(model, single_sequence_loss(model)).clipped_sum([*rows, rows[0][:1]], norm)
-    np.testing.assert_allclose(found, expected.numpy(), rtol=2e-3, atol=2e-5)
+    model = build_model(config).eval()  # without dropout
+    examples = list(random_examples(7))
+    examples[3] = examples[3][:5]  # a short example
+    examples[4][:6] |= NO_TARGET  # one that begins with a prompt, which is not learned
+    gradients = [reference_gradient(model, example_L) for example_L in examples]
+    # With the median as the limit, some gradients are clipped and some are not.
+    max_norm = float(np.median([gradient.norm() for gradient in gradients]))
+    expected = sum(gradient * min(1.0, max_norm / float(gradient.norm())) for gradient in gradients)
+    single_token = examples[0][:1]  # predicts nothing, and so adds nothing
+
+    actual = PerSample(model, single_sequence_loss(model)).clipped_sum([*examples, single_token], max_norm)
+
+    np.testing.assert_allclose(actual, expected.numpy(), rtol=2e-3, atol=2e-5)
 
 
 @pytest.mark.parametrize("max_norm", [1e-3, 0.1, 1.0])
 def test_no_single_sample_moves_the_sum_by_more_than_the_bound(per_sample: PerSample, max_norm: float) -> None:
-    for row in range(5):
-        sum_N = per_sample.clipped_sum(batch(5)[row : row + 1], max_norm)
-        assert np.linalg.norm(sum_N.astype(np.float64)) <= max_norm
-    with_all = per_sample.clipped_sum(batch(5), max_norm).astype(np.float64)
-    without_last = per_sample.clipped_sum(batch(5)[:4], max_norm).astype(np.float64)
+    examples = random_examples(5)
+
+    for example_L in examples:
+        assert np.linalg.norm(exact_clipped_sum(per_sample, example_L[None], max_norm)) <= max_norm
+
+    with_all = exact_clipped_sum(per_sample, examples, max_norm)
+    without_last = exact_clipped_sum(per_sample, examples[:-1], max_norm)
     assert np.linalg.norm(with_all - without_last) <= max_norm * (1 + 1e-5)
 
 
 def test_no_example_changes_the_dropout_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    model = model_of(GPT2 | {"resid_pdrop": 0.5})
+    """If examples shared one random stream, leaving one out would change all later gradients, and break the bound."""
+    model = build_model(GPT2 | {"resid_pdrop": 0.5})
     per_sample = PerSample(model, single_sequence_loss(model))
-    rows = batch(12)
+    examples = random_examples(12)
+    max_norm = 0.1
 
     def sum_from(first: int) -> np.ndarray:
         torch.manual_seed(0)  # as in a trainer that has just built its model
-        return per_sample.clipped_sum(rows[first:], 0.1).astype(np.float64)
+        return exact_clipped_sum(per_sample, examples[first:], max_norm)
 
-    def with_seeds_by_record(first: int) -> np.ndarray:
-        seeds = iter(range(first, len(rows)))
+    def sum_with_known_seeds_from(first: int) -> np.ndarray:
+        """Give each example its index as the seed of its dropout."""
+        seeds = iter(range(first, len(examples)))
         monkeypatch.setattr(secrets, "randbits", lambda _: next(seeds))
         return sum_from(first)
 
-    is_known = np.array_equal(sum_from(0), sum_from(0))
-    assert np.linalg.norm(with_seeds_by_record(0) - with_seeds_by_record(1)) <= 0.1
-    assert not is_known
+    # The seeds are secret, and do not follow from torch's own.
+    assert not np.array_equal(sum_from(0), sum_from(0))
+    # Given the seeds, leaving out the first example changes the sum by that example alone.
+    assert np.linalg.norm(sum_with_known_seeds_from(0) - sum_with_known_seeds_from(1)) <= max_norm
 
 
 def test_the_bound_holds_for_millions_of_equal_values(per_sample: PerSample, monkeypatch: pytest.MonkeyPatch) -> None:
     """Summing this many squares needs more precision than float32 has."""
-    monkeypatch.setattr(per_sample, "example_gradient", lambda _: torch.full((2**23 + 5,), 0.3))
-    monkeypatch.setattr(per_sample, "elements", 2**23 + 5)
-    assert 0.9999 < np.linalg.norm(per_sample.clipped_sum(batch(1), 1.0).astype(np.float64)) <= 1.0
+    elements = 2**23 + 5
+    monkeypatch.setattr(per_sample, "example_gradient", lambda _: torch.full((elements,), 0.3))
+    monkeypatch.setattr(per_sample, "elements", elements)
+
+    clipped_N = exact_clipped_sum(per_sample, random_examples(1), max_norm=1.0)
+
+    assert 0.9999 < np.linalg.norm(clipped_N) <= 1.0
 
 
-@pytest.mark.parametrize("value", [float("nan"), float("inf"), 1e30])
+@pytest.mark.parametrize("value", [float("nan"), float("inf"), 1e30], ids=["NaN", "infinite", "its square overflows"])
 def test_a_sample_whose_gradient_is_not_finite_counts_as_zero(
     per_sample: PerSample, monkeypatch: pytest.MonkeyPatch, value: float
 ) -> None:
-    good = per_sample.clipped_sum(batch(3)[:2], 0.5)
-    gradients = list(map(per_sample.example_gradient, batch(3)))
-    gradients[2][7] = value
+    examples = random_examples(3)
+    sum_without_last = per_sample.clipped_sum(examples[:-1], max_norm=0.5)
+    gradients = [per_sample.example_gradient(example_L) for example_L in examples]
+    gradients[-1][7] = value
     monkeypatch.setattr(per_sample, "example_gradient", lambda _: gradients.pop(0))
-    np.testing.assert_array_equal(per_sample.clipped_sum(batch(3), 0.5), good)
+
+    np.testing.assert_array_equal(per_sample.clipped_sum(examples, max_norm=0.5), sum_without_last)
 
 
 def test_noise_is_on_every_step_and_on_empty_batches_too(per_sample: PerSample) -> None:
-    wanted = {"max_norm": 0.5, "noise_multiplier": 2.0, "expected_batch": 4}
-    empty = noisy_mean(per_sample, batch(0), stream=Keystream(fixed_entropy("empty")), **wanted)
-    assert empty.std() == pytest.approx(2.0 * 0.5 / 4, rel=0.05)
-    full = noisy_mean(per_sample, batch(6), stream=Keystream(fixed_entropy("empty")), **wanted)
-    # The noise is the same: the rest is the clipped sum over the expected batch, however many samples were drawn.
-    np.testing.assert_allclose(4 * (full - empty), per_sample.clipped_sum(batch(6), 0.5), atol=1e-5)
+    max_norm = 0.5
+    noise_multiplier = 2.0
+    expected_batch = 4
+
+    def mean_with_fixed_noise(examples: np.ndarray) -> np.ndarray:
+        return noisy_mean(
+            per_sample,
+            examples,
+            max_norm=max_norm,
+            noise_multiplier=noise_multiplier,
+            expected_batch=expected_batch,
+            stream=Keystream(fixed_entropy("empty")),
+        )
+
+    noise_N = mean_with_fixed_noise(random_examples(0))
+    assert noise_N.std() == pytest.approx(noise_multiplier * max_norm / expected_batch, rel=0.05)
+
+    # The sum is divided by the expected size of a batch, however many examples were drawn.
+    signal_N = mean_with_fixed_noise(random_examples(6)) - noise_N
+    clipped_sum_N = per_sample.clipped_sum(random_examples(6), max_norm)
+    np.testing.assert_allclose(expected_batch * signal_N, clipped_sum_N, atol=1e-5)
 
 
-class Normed(nn.Module):
-    """A model with the given normalisation layer."""
+class ModelWithNorm(nn.Module):
+    """A minimal language model around the given normalisation layer."""
 
     def __init__(self, norm: nn.Module) -> None:
         super().__init__()
@@ -152,93 +203,114 @@ class Normed(nn.Module):
 
     def forward(self, input_ids: torch.Tensor, **_: object) -> object:
         hidden_BLD = self.embed(input_ids)
-        mixed_BLD = self.norm(hidden_BLD.transpose(1, 2)).transpose(1, 2)
-        return type("Output", (), {"logits": self.head(mixed_BLD)})
+        normalised_BLD = self.norm(hidden_BLD.transpose(1, 2)).transpose(1, 2)
+        return SimpleNamespace(logits=self.head(normalised_BLD))
 
 
 def test_model_that_keeps_statistics_of_examples_is_refused() -> None:
+    PerSample(ModelWithNorm(nn.Identity()), causal_loss).require_stateless_passes()
+
     with pytest.raises(ModelError, match=r"no noise protects its buffer norm\.running_mean"):
-        PerSample(Normed(nn.BatchNorm1d(4)), causal_loss).require_stateless_passes()
-    PerSample(Normed(nn.Identity()), causal_loss).require_stateless_passes()
+        PerSample(ModelWithNorm(nn.BatchNorm1d(4)), causal_loss).require_stateless_passes()
 
 
 def test_length_dependent_rotary_frequencies_are_allowed() -> None:
-    factors = {"short_factor": [1.0] * 4, "long_factor": [2.0] * 4, "original_max_position_embeddings": 12}
-    model = model_of(LLAMA | {"rope_parameters": {"rope_type": "longrope", "factor": 2.0, **factors}})
+    """LongRoPE changes a buffer when a sequence is long, but keeps nothing of that for the next pass."""
+    rope = {
+        "rope_type": "longrope",
+        "factor": 2.0,
+        "short_factor": [1.0] * 4,
+        "long_factor": [2.0] * 4,
+        "original_max_position_embeddings": 12,
+    }
+    model = build_model(LLAMA | {"rope_parameters": rope})
     per_sample = PerSample(model, single_sequence_loss(model))
-    short = model.get_buffer("model.rotary_emb.inv_freq").clone()
+    frequencies_before = model.get_buffer("model.rotary_emb.inv_freq").clone()
     per_sample.example_gradient(np.arange(20))
-    assert not torch.equal(model.get_buffer("model.rotary_emb.inv_freq"), short)
+    assert not torch.equal(model.get_buffer("model.rotary_emb.inv_freq"), frequencies_before)
+
     per_sample.require_stateless_passes()
 
 
-def steps_on(folder: Path, model: nn.Module, text: bytes, **changes: object) -> PrivateSteps:
+def make_private_steps(
+    folder: Path, model: nn.Module, text: bytes, *, delta: float = 1e-6, noise_multiplier: float = 1.0
+) -> PrivateSteps:
+    """Prepare private training on the sequences of this text, with the account in `folder`."""
     (folder / "a.txt").write_bytes(text)
-    wanted: dict[str, object] = {"epsilon": 8.0, "delta": 1e-6, "noise_multiplier": 1.0, "max_grad_norm": 1.0}
-    budget = Budget(unit="sequence", **(wanted | changes))  # pyright: ignore[reportArgumentType]
-    records = find_examples([folder / "a.txt"], "sequence", TRAINING.sequence_length)
-    return PrivateSteps(model, records, TRAINING, budget, Account(folder / ACCOUNT))
+    budget = Budget(unit="sequence", epsilon=EPSILON, delta=delta, noise_multiplier=noise_multiplier, max_grad_norm=1.0)
+    examples = find_examples([folder / "a.txt"], "sequence", TRAINING.sequence_length)
+    return PrivateSteps(model, examples, TRAINING, budget, Account(folder / ACCOUNT))
 
 
 @LONG
 def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Path) -> None:
-    model = model_of(LLAMA)
+    model = build_model(LLAMA)
     text = b"the quick brown fox jumps over the lazy dog. " * 3000
-    steps = steps_on(tmp_path, model, text, noise_multiplier=0.8)
+    steps = make_private_steps(tmp_path, model, text, noise_multiplier=0.8)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-2)
-    probe = torch.from_numpy(np.frombuffer(text[:17], np.uint8).astype(np.int64)[None])
-    with torch.no_grad():
-        before = float(causal_loss(model, probe))
-    made = 0
-    while steps.can_afford_one and made < 120:
+
+    @torch.no_grad()
+    def loss_on_first_sequence() -> float:
+        return float(causal_loss(model, torch.tensor([list(text[: TRAINING.sequence_length + 1])])))
+
+    assert loss_on_first_sequence() > 5.4, "guessing among 256 bytes costs 5.55"
+    step_count = 0
+    while steps.can_afford_one and step_count < 120:
         steps.gradient()
         optimizer.step()
-        made += 1
-    with torch.no_grad():
-        after = float(causal_loss(model, probe))
-    assert before > 5.4, (before, after)
-    assert after < 4.2, (before, after)
-    spent = steps.receipt(made).spent
-    assert spent.steps == made
-    assert 0 < spent.epsilon <= 8.0
+        step_count += 1
+
+    assert loss_on_first_sequence() < 4.2
+    spent = steps.receipt(update_steps=step_count).spent
+    assert spent.steps == step_count
+    assert 0 < spent.epsilon <= EPSILON
 
 
 @LONG
 def test_step_that_would_exceed_the_budget_is_not_made(tmp_path: Path, model: nn.Module) -> None:
-    text = bytes(range(256)) * 4  # 61 sequences
-    steps = steps_on(tmp_path, model, text)
+    # This text has only 61 sequences, so each is drawn often, and the budget lasts for only 24 steps.
+    text = ALL_BYTES * 4
+    steps = make_private_steps(tmp_path, model, text)
     assert steps.steps_left == 24
-    made = 0
+
+    step_count = 0
     while steps.can_afford_one:
         steps.gradient()
-        made += 1
-    assert made == 24
-    receipt = steps.receipt(0)
+        step_count += 1
+
+    assert step_count == 24
+    receipt = steps.receipt(update_steps=0)
     assert receipt.update_steps == 0
-    assert 7.5 < receipt.spent.epsilon <= 8.0
-    again = steps_on(tmp_path, model, text)  # a restart: the account is as it was
-    assert not again.can_afford_one
-    assert again.receipt(0).spent == receipt.spent
+    assert 7.5 < receipt.spent.epsilon <= EPSILON
+
+    restarted = make_private_steps(tmp_path, model, text)
+    assert not restarted.can_afford_one
+    assert restarted.receipt(update_steps=0).spent == receipt.spent
 
 
 def test_a_step_that_fails_after_its_charge_stays_charged(
     tmp_path: Path, model: nn.Module, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    steps = steps_on(tmp_path, model, bytes(range(256)) * 40)
+    steps = make_private_steps(tmp_path, model, ALL_BYTES * 40)
 
-    def fails(*_: object, **__: object) -> None:
+    def fail_to_draw(*_: object, **__: object) -> None:
         assert Account(tmp_path / ACCOUNT).steps == 1, "the charge is on the disk before anything is drawn"
         raise RuntimeError("killed")
 
-    monkeypatch.setattr("peers.privacy.examples.PoissonSampler.draw", fails)
+    monkeypatch.setattr("peers.privacy.examples.PoissonSampler.draw", fail_to_draw)
+
     with pytest.raises(RuntimeError, match="killed"):
         steps.gradient()
+
     assert Account(tmp_path / ACCOUNT).steps == 1
 
 
 def test_steps_on_sequences_are_never_accounted_as_steps_on_documents(tmp_path: Path, model: nn.Module) -> None:
-    steps_on(tmp_path, model, bytes(range(256))).gradient()
+    make_private_steps(tmp_path, model, ALL_BYTES).gradient()
+
+    # Switching to conversations is allowed, but does not make the account forget its unit.
     Account(tmp_path / ACCOUNT).count_in("conversation")
+
     with pytest.raises(PolicyError, match='write unit = "sequence"'):
         Account(tmp_path / ACCOUNT).count_in("document")
 
@@ -246,42 +318,65 @@ def test_steps_on_sequences_are_never_accounted_as_steps_on_documents(tmp_path: 
 @LONG
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 def test_per_example_gradients_of_an_adapter_work_with_checkpointing(tmp_path: Path, form: FrozenFormat) -> None:
-    folder = write_tiny_checkpoint("llama", tmp_path)
-    model = load_adapted(folder, Adapter(rank=2, alpha=4, targets=("q_proj", "down_proj")), form).train()
-    factors = list(trained_parameters(model).values())
-    for each in factors:
-        nn.init.normal_(each, std=0.1)
-    frozen = {name: each.dtype for name, each in model.named_parameters() if not each.requires_grad}
-    expected = sum(0.01 * nn.functional.normalize(alone(model, row_L), dim=0) for row_L in batch(3))
+    """Only a LoRA adapter is trained here, and `form` is the format of the frozen weights."""
+    adapter = Adapter(rank=2, alpha=4, targets=("q_proj", "down_proj"))
+    model = load_adapted(write_tiny_checkpoint("llama", tmp_path), adapter, form).train()
+    adapter_matrices = list(trained_parameters(model).values())
+    for matrix in adapter_matrices:
+        nn.init.normal_(matrix, std=0.1)
+    frozen_dtypes = {name: weight.dtype for name, weight in model.named_parameters() if not weight.requires_grad}
+    examples = random_examples(3)
+    max_norm = 0.01  # so small that every gradient is clipped
+    directions = [nn.functional.normalize(reference_gradient(model, example_L), dim=0) for example_L in examples]
+    expected_N: Any = sum(max_norm * direction for direction in directions)
+
+    # The clipped sum covers just the adapter, and is right.
     per_sample = PerSample(model, single_sequence_loss(model))
-    kept_N = per_sample.clipped_sum(batch(3), 0.01)
-    assert per_sample.elements == sum(each.numel() for each in factors)
-    np.testing.assert_allclose(kept_N, expected.numpy(), rtol=2e-3, atol=1e-7)
+    sum_N = per_sample.clipped_sum(examples, max_norm)
+    assert per_sample.elements == sum(matrix.numel() for matrix in adapter_matrices)
+    np.testing.assert_allclose(sum_N, expected_N.numpy(), rtol=2e-3, atol=1e-7)
+
+    # Saving memory changes no bit of it.
     assert enable_activation_checkpointing(model)
     return_freed_between_layers(model)
-    np.testing.assert_array_equal(per_sample.clipped_sum(batch(3), 0.01), kept_N)
-    budget = Budget("sequence", 8.0, 1e-6, 1e-9, 0.01)
-    (tmp_path / "a.txt").write_bytes(batch(3).astype(np.uint8).tobytes())
-    records = find_examples([tmp_path / "a.txt"], "sequence", 12)
-    training = Training(batch_size=3, sequence_length=12)
-    PrivateSteps(model, records, training, budget, Account(tmp_path / ACCOUNT), in_bf16=True).gradient()
-    rounded_N = 3 * torch.cat([each.grad.flatten() for each in model.parameters() if each.grad is not None])
-    assert 1e-4 < (rounded_N - expected).norm() / expected.norm() < 0.05
-    assert frozen == {name: each.dtype for name, each in model.named_parameters() if each.grad is None}
+    np.testing.assert_array_equal(per_sample.clipped_sum(examples, max_norm), sum_N)
+
+    # A whole step in bfloat16, which draws all three examples and adds next to no noise, differs only by rounding.
+    (tmp_path / "a.txt").write_bytes(examples.astype(np.uint8).tobytes())
+    stored_examples = find_examples([tmp_path / "a.txt"], "sequence", EXAMPLE_LENGTH)
+    budget = Budget(unit="sequence", epsilon=EPSILON, delta=1e-6, noise_multiplier=1e-9, max_grad_norm=max_norm)
+    training = Training(batch_size=len(examples), sequence_length=EXAMPLE_LENGTH)
+    PrivateSteps(model, stored_examples, training, budget, Account(tmp_path / ACCOUNT), in_bf16=True).gradient()
+    bf16_sum_N = len(examples) * flat_gradient(model)
+    assert 1e-4 < (bf16_sum_N - expected_N).norm() / expected_N.norm() < 0.05
+
+    # The frozen weights have got no gradients, and have kept their dtypes.
+    assert {name: weight.dtype for name, weight in model.named_parameters() if weight.grad is None} == frozen_dtypes
 
 
 def test_delta_that_would_allow_publishing_an_example_is_refused(tmp_path: Path, model: nn.Module) -> None:
+    # The text has about 1,500 examples, so this delta is more than one divided by their number.
     with pytest.raises(PolicyError, match="delta"):
-        steps_on(tmp_path, model, bytes(range(256)) * 100, delta=1e-3)
+        make_private_steps(tmp_path, model, ALL_BYTES * 100, delta=1e-3)
+
+
+def test_empty_text_is_refused(tmp_path: Path, model: nn.Module) -> None:
     with pytest.raises(DataError, match="empty"):
-        steps_on(tmp_path, model, b"")
+        make_private_steps(tmp_path, model, b"")
 
 
 def test_features_that_use_whole_gradients_are_disabled_and_reported() -> None:
     recipe = Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, max_grad_norm=1.0, warmup_steps=3)
-    training, told = private_hyperparameters(Training(recipe=recipe, router_loss=True))
+
+    training, description = private_hyperparameters(Training(recipe=recipe, router_loss=True))
+
     assert training.recipe == Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, warmup_steps=3)
-    assert "clipping of whole gradients" in told
-    assert "load balancing" in told
-    assert private_hyperparameters(TRAINING, 64)[0].batch_size == 64
+    assert "clipping of whole gradients" in description
+    assert "load balancing" in description
+
+
+def test_plain_hyperparameters_stay_unless_the_user_gives_a_batch_size() -> None:
     assert private_hyperparameters(TRAINING) == (TRAINING, "under differential privacy")
+
+    training, _ = private_hyperparameters(TRAINING, batch_size=64)
+    assert training.batch_size == 64

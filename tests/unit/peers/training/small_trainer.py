@@ -1,7 +1,8 @@
-"""Trains a small model with the built-in trainer."""
+"""Runs the built-in trainer's real loop on a small model for two rounds, with a thread that plays its node."""
 
 import json
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -30,60 +31,80 @@ SMALL_MODEL_CONFIG = json.dumps(
         "num_key_value_heads": 2,
     }
 )
-CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
-PLAIN_TRAINING = Training(inner_steps=4, batch_size=3, sequence_length=24)
-TUNED_TRAINING = msgspec.structs.replace(
-    PLAIN_TRAINING,
-    recipe=Recipe(beta2=0.95, decays_vectors=False, max_grad_norm=0.5, warmup_steps=6),
-)
-LR_DECAY = RateDecay(from_round=2, rounds=1)
+CPU = Device("cpu", "a small machine", memory_bytes=2**30, precisions=("fp32",))
 ROUNDS = 2
+PLAIN_TRAINING = Training(inner_steps=4, batch_size=3, sequence_length=24)
+"""The settings of the first release: plain AdamW at a constant learning rate."""
+TUNED_TRAINING = msgspec.structs.replace(
+    PLAIN_TRAINING, recipe=Recipe(beta2=0.95, decays_vectors=False, max_grad_norm=0.5, warmup_steps=6)
+)
+"""The same with clipping, warm-up and no weight decay on vectors. `run_trainer` adds `LR_DECAY` to it."""
+LR_DECAY = RateDecay(from_round=2, rounds=1)
+ADAPTIVE_LR_FACTOR = 1.25
 
 
-class Node(FakeNode):
-    """Keeps the trainer's reports about its setup apart, and tells the trainer when the rate falls."""
+class TrainerResult(NamedTuple):
+    updates: list[np.ndarray]
+    """The update of each round."""
+    reports: list[str]
+    """What the trainer has said about its set-up and about skipped steps."""
 
-    said: list[str]
-    decay: RateDecay
-    is_adaptive = False
+
+class _SchedulingNode(FakeNode):
+    """A node that sends the learning rate's schedule with each base, and collects reports of skipped steps."""
+
+    def __init__(self, elements: int, lr_decay: RateDecay, *, is_adaptive: bool) -> None:
+        super().__init__(elements)
+        self._lr_decay = lr_decay
+        self._is_adaptive = is_adaptive
+        self.reports: list[str] = []
 
     def send_base(self, round_number: int, base_N: np.ndarray) -> None:
+        outer_step = None
+        if self._is_adaptive:
+            outer_step = OuterStep(inner_lr_factor=ADAPTIVE_LR_FACTOR, weight_decay_share=0.5**round_number)
         self.store_base(base_N)
-        step = OuterStep(inner_lr_factor=1.25, weight_decay_share=0.5**round_number) if self.is_adaptive else None
-        self.send(Base(round_number, lr_decay=self.decay, outer_step=step))
+        self.send(Base(round_number, lr_decay=self._lr_decay, outer_step=outer_step))
 
     def receive(self) -> FromTrainer:
-        while isinstance(message := super().receive(), Skipped):
-            self.said.append(f"{message.steps} left out")
-        return message
+        while True:
+            message = super().receive()
+            if not isinstance(message, Skipped):
+                return message
+            self.reports.append(f"{message.steps} left out")
 
 
-def halve(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:
+def apply_half_of_update(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:
+    """Return the next base. This is the outer step of `run_trainer`."""
     return (base_N - 0.5 * update_N).astype(np.float32)
 
 
 def make_sampler(shard: Path) -> PackedSampler:
+    """Return a sampler that draws the same batches as `run_trainer` does."""
     return PackedSampler([shard], PLAIN_TRAINING.batch_size, PLAIN_TRAINING.sequence_length, seed=5)
 
 
-def run_trainer(
-    training: Training, shard: Path, folder: Path, *, is_adaptive: bool = False
-) -> tuple[list[np.ndarray], list[str]]:
-    """The updates of the built-in trainer, and its reports."""
+def run_trainer(training: Training, shard: Path, folder: Path, *, is_adaptive: bool = False) -> TrainerResult:
+    """Train a fresh model on the shard's tokens for `ROUNDS` rounds.
+
+    Args:
+        folder: Where the optimizer's state is saved, and resumed from if an earlier call has left one.
+        is_adaptive: Whether the node raises the rate by `ADAPTIVE_LR_FACTOR`, and halves weight decay in each round.
+    """
     model = build(SMALL_MODEL_CONFIG, seed=2)
-    node = Node(flatten_weights(model).size)
-    node.said, node.decay = [], RateDecay() if training == PLAIN_TRAINING else LR_DECAY
-    node.is_adaptive = is_adaptive
-    updates: list[np.ndarray] = []
     base_N = flatten_weights(model)
-    with BackgroundScript(lambda: updates.extend(play_rounds(node, base_N, ROUNDS, halve))):
+    lr_decay = RateDecay() if training == PLAIN_TRAINING else LR_DECAY
+    node = _SchedulingNode(base_N.size, lr_decay, is_adaptive=is_adaptive)
+    updates: list[np.ndarray] = []
+
+    with BackgroundScript(lambda: updates.extend(play_rounds(node, base_N, ROUNDS, apply_half_of_update))):
         try:
-            step = InnerStep(model, training, CPU, on_change=lambda _, reason: node.said.append(reason))
-            kept = InnerState(folder, model, step.inner, "these")
+            step = InnerStep(model, training, CPU, on_change=lambda _, reason: node.reports.append(reason))
+            saved_state = InnerState(folder, model, step.inner, digest="same set-up")
             optimizer = SwarmOptimizer(model, step.inner, node.trainer, node.shared, training)
             with Feed(make_sampler(shard).batches(), CPU) as feed:
-                run_inner_loop(optimizer, step, feed, node.trainer, kept)
+                run_inner_loop(optimizer, step, feed, node.trainer, saved_state)
         finally:
-            node._trainer_socket.close()  # a trainer that failed is not waited for
+            node._trainer_socket.close()  # so that the node does not wait for a trainer that has failed
     node.close()
-    return updates, node.said
+    return TrainerResult(updates, node.reports)

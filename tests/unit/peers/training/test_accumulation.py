@@ -1,4 +1,9 @@
-"""Gradients in micro-batches, and running out of memory, on a device that has room for a given number of sequences."""
+"""The `Accumulator` sums a batch's gradients over *micro-batches*, which it halves whenever memory runs out.
+
+Memory is simulated by a loss that fails if it gets too many sequences at once.
+"""
+
+from collections.abc import Callable
 
 import pytest
 import torch
@@ -12,110 +17,165 @@ from peers.training.attempts import require
 from swarm.diloco.ranks import ALONE
 from swarm.errors import DeviceError
 
-CPU = Device("cpu", "a small machine", 2**30, ("fp32", "bf16"))
-TOKENS_BL = torch.arange(40).reshape(8, 5) % 7
+CPU = Device("cpu", "a small machine", memory_bytes=2**30, precisions=("fp32", "bf16"))
+BATCH_SIZE = 8
+VOCABULARY = 7
+TOKENS_BL = torch.arange(BATCH_SIZE * 5).reshape(BATCH_SIZE, 5) % VOCABULARY
 
 
-class Small:
-    """A loss that needs memory for every sequence, on a device with room for `room` of them."""
+class LimitedLoss:
+    """A loss that raises `error` in the forward or the backward pass, if it gets more than `max_sequences`."""
 
-    def __init__(self, room: int, *, where: str = "forward", error: type[Exception] = torch.OutOfMemoryError) -> None:
-        self.room = room
-        self.tried: list[int] = []
-        self._where = where
+    def __init__(
+        self,
+        max_sequences: int = BATCH_SIZE,
+        *,
+        failing_pass: str = "forward",
+        error: type[Exception] = torch.OutOfMemoryError,
+    ) -> None:
+        self._max_sequences = max_sequences
+        self._failing_pass = failing_pass
         self._error = error
+        self.tried_sizes: list[int] = []
 
     def __call__(self, model: nn.Module, tokens_bL: Tensor) -> Tensor:
-        self.tried.append(len(tokens_bL))
-        if len(tokens_bL) > self.room and self._where == "forward":
+        self.tried_sizes.append(len(tokens_bL))
+        is_too_large = len(tokens_bL) > self._max_sequences
+        if is_too_large and self._failing_pass == "forward":
             raise self._error("out of memory. Tried to allocate 20.00 MiB\nand more lines")
-        losses_b = model(nn.functional.one_hot(tokens_bL, 7).float().flatten(1)).square().mean(1)
-        if len(tokens_bL) > self.room:
-            losses_b.register_hook(self._fail)
+
+        inputs = nn.functional.one_hot(tokens_bL, VOCABULARY).float().flatten(1)
+        losses_b = model(inputs).square().mean(1)
+        if is_too_large:
+            losses_b.register_hook(self._fail_in_backward_pass)
         return losses_b.mean()
 
-    def _fail(self, gradient: Tensor) -> None:
+    def _fail_in_backward_pass(self, gradient: Tensor) -> None:
         raise self._error("out of memory on the way back")
 
 
-def model() -> nn.Module:
+def make_model() -> nn.Module:
     torch.manual_seed(1)
-    return nn.Sequential(nn.Linear(35, 6), nn.Tanh(), nn.Linear(6, 3))
+    return nn.Sequential(nn.Linear(5 * VOCABULARY, 6), nn.Tanh(), nn.Linear(6, 3))
 
 
-def gradients(of: nn.Module) -> list[Tensor]:
-    return [parameter.grad.clone() for parameter in of.parameters() if parameter.grad is not None]
+def make_accumulator(
+    model: nn.Module,
+    loss: LimitedLoss,
+    micro_batch: int = BATCH_SIZE,
+    on_change: Callable[[int, str], None] = lambda size, reason: None,
+    precision: Precision | None = None,
+) -> Accumulator:
+    return Accumulator(model, loss, CPU, micro_batch, on_change, precision)
 
 
-def whole() -> tuple[float, list[Tensor]]:
-    one = model()
-    loss = Small(8)(one, TOKENS_BL)
-    loss.backward()
-    return float(loss.detach()), gradients(one)
+def whole_batch_loss() -> float:
+    return LimitedLoss()(make_model(), TOKENS_BL).item()
 
 
-@pytest.mark.parametrize("where", ["forward", "backward"])
-@pytest.mark.parametrize(("room", "tried", "micro_batch"), [(8, [8], 8), (3, [8, 4, 2, 2, 2, 2], 2), (1, None, 1)])
+def assert_has_whole_batch_gradients(model: nn.Module, rtol: float = 1e-5, atol: float = 1e-7) -> None:
+    reference = make_model()
+    LimitedLoss()(reference, TOKENS_BL).backward()
+    for parameter, expected in zip(model.parameters(), reference.parameters(), strict=True):
+        torch.testing.assert_close(parameter.grad, expected.grad, rtol=rtol, atol=atol)
+
+
+@pytest.mark.parametrize("failing_pass", ["forward", "backward"])
+@pytest.mark.parametrize(
+    ("max_sequences", "tried_sizes", "reported_sizes"),
+    [
+        pytest.param(8, [8], [], id="everything fits"),
+        pytest.param(3, [8, 4] + [2] * 4, [2], id="three fit"),
+        pytest.param(1, [8, 4, 2] + [1] * 8, [1], id="one fits"),
+    ],
+)
 def test_a_micro_batch_that_does_not_fit_is_halved_and_the_gradient_is_that_of_the_whole_batch(
-    where: str, room: int, tried: list[int] | None, micro_batch: int
+    failing_pass: str, max_sequences: int, tried_sizes: list[int], reported_sizes: list[int]
 ) -> None:
-    small = Small(room, where=where)
-    changes = []
-    one = model()
-    accumulator = Accumulator(one, small, CPU, 8, lambda *change: changes.append(change))
-    loss = accumulator.backward(TOKENS_BL)
-    expected, expected_gradients = whole()
-    assert loss == pytest.approx(expected, rel=1e-5)
-    for found, right in zip(gradients(one), expected_gradients, strict=True):
-        torch.testing.assert_close(found, right, rtol=1e-5, atol=1e-7)
-    assert accumulator.micro_batch == micro_batch
-    assert tried is None or small.tried == tried
-    assert [size for size, _ in changes] == ([] if micro_batch == 8 else [micro_batch])
-    assert all("out of memory with" in reason and "\n" not in reason for _, reason in changes)
-    small.tried.clear()
+    model = make_model()
+    loss = LimitedLoss(max_sequences, failing_pass=failing_pass)
+    reports: list[tuple[int, str]] = []
+    accumulator = make_accumulator(model, loss, on_change=lambda size, reason: reports.append((size, reason)))
+    fitting_size = tried_sizes[-1]
+
+    batch_loss = accumulator.backward(TOKENS_BL)
+
+    assert batch_loss == pytest.approx(whole_batch_loss(), rel=1e-5)
+    assert_has_whole_batch_gradients(model)
+    assert loss.tried_sizes == tried_sizes
+    assert accumulator.micro_batch == fitting_size
+
+    # Only the final size is reported, in one line.
+    assert [size for size, _ in reports] == reported_sizes
+    for _, reason in reports:
+        assert "out of memory with" in reason
+        assert "\n" not in reason
+
+    # The next batch begins with that size.
+    loss.tried_sizes.clear()
     accumulator.backward(TOKENS_BL)
-    assert set(small.tried) == {micro_batch}  # the smaller size is kept
+    assert set(loss.tried_sizes) == {fitting_size}
 
 
 def test_gradients_of_the_previous_batch_are_cleared() -> None:
-    one = model()
-    accumulator = Accumulator(one, Small(8), CPU, 3, lambda *_: None)
+    model = make_model()
+    accumulator = make_accumulator(model, LimitedLoss(), micro_batch=3)
     accumulator.backward(TOKENS_BL.flip(1))
+
     accumulator.backward(TOKENS_BL)
-    for found, right in zip(gradients(one), whole()[1], strict=True):
-        torch.testing.assert_close(found, right, rtol=1e-5, atol=1e-7)
+
+    assert_has_whole_batch_gradients(model)
 
 
 def test_a_batch_that_does_not_divide_weighs_every_sequence_alike() -> None:
-    one = model()
-    assert Accumulator(one, Small(8), CPU, 3, lambda *_: None).backward(TOKENS_BL) == pytest.approx(whole()[0])
+    accumulator = make_accumulator(make_model(), LimitedLoss(), micro_batch=3)
+
+    assert accumulator.backward(TOKENS_BL) == pytest.approx(whole_batch_loss())
 
 
 def test_clear_error_if_not_even_one_sequence_fits() -> None:
+    accumulator = make_accumulator(make_model(), LimitedLoss(max_sequences=0))
+
     with pytest.raises(DeviceError, match="one sequence of 4 tokens does not fit into the memory of a small machine"):
-        Accumulator(model(), Small(0), CPU, 8, lambda *_: None).backward(TOKENS_BL)
+        accumulator.backward(TOKENS_BL)
 
 
 def test_other_errors_are_not_taken_for_a_lack_of_memory() -> None:
+    loss = LimitedLoss(max_sequences=1, failing_pass="backward", error=RuntimeError)
+
     with pytest.raises(RuntimeError, match="out of memory on"):
-        Accumulator(model(), Small(1, where="backward", error=RuntimeError), CPU, 8, lambda *_: None).backward(
-            TOKENS_BL
-        )
+        make_accumulator(make_model(), loss).backward(TOKENS_BL)
 
 
 def test_out_of_memory_errors_are_recognised() -> None:
-    assert is_out_of_memory(InductorError(torch.OutOfMemoryError("CUDA out of memory."), None))
-    assert not is_out_of_memory(InductorError(RuntimeError("no compiler"), None))
     assert is_out_of_memory(torch.OutOfMemoryError("CUDA out of memory."))
     assert is_out_of_memory(MemoryError())
-    with pytest.raises(RuntimeError) as caught:
-        torch.empty(2**50)  # no machine has a PiB
-    assert is_out_of_memory(caught.value)
     assert not is_out_of_memory(RuntimeError("shapes do not match"))
 
 
+def test_errors_that_the_compiler_wraps_are_judged_by_their_cause() -> None:
+    assert is_out_of_memory(InductorError(torch.OutOfMemoryError("CUDA out of memory."), None))
+    assert not is_out_of_memory(InductorError(RuntimeError("no compiler"), None))
+
+
+def test_failed_allocation_on_the_cpu_is_recognised() -> None:
+    with pytest.raises(RuntimeError) as raised:
+        torch.empty(2**50)  # no machine has petabytes
+
+    assert is_out_of_memory(raised.value)
+
+
+def allocate_model_with_error(text: str) -> None:
+    """Let work that has no smaller alternative fail with this text."""
+
+    def fail() -> None:
+        raise RuntimeError(text)
+
+    require("the model", fail, CPU, ALONE)
+
+
 @pytest.mark.parametrize(
-    "words",
+    "text",
     [
         "CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
         "CUDA error: out of memory\nCUDA kernel errors might be asynchronously reported",
@@ -123,32 +183,32 @@ def test_out_of_memory_errors_are_recognised() -> None:
         "MPS backend out of memory (MPS allocated: 17.9 GiB, other allocations: 384 KiB, max allowed: 18.1 GiB)",
     ],
 )
-def test_plain_out_of_memory_errors_from_driver_libraries_are_recognised(words: str) -> None:
-    assert is_out_of_memory(RuntimeError(words))
-    sentence = "the model does not fit into the memory of a small machine"
+def test_plain_out_of_memory_errors_from_driver_libraries_are_recognised(text: str) -> None:
+    assert is_out_of_memory(RuntimeError(text))
 
-    def fail(text: str) -> None:
-        raise RuntimeError(text)
+    with pytest.raises(DeviceError, match="the model does not fit into the memory of a small machine") as raised:
+        allocate_model_with_error(text)
+    assert "\n" not in str(raised.value)
 
-    with pytest.raises(DeviceError, match=sentence) as caught:
-        require("the model", lambda: fail(words), CPU, ALONE)
-    assert "\n" not in str(caught.value)
+
+def test_other_errors_of_required_work_are_passed_on() -> None:
     with pytest.raises(RuntimeError, match="shapes"):
-        require("the model", lambda: fail("shapes do not match"), CPU, ALONE)
+        allocate_model_with_error("shapes do not match")
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 def test_lower_precisions_compute_nearly_the_same_and_leave_float32_gradients(precision: Precision) -> None:
-    one = model()
-    accumulator = Accumulator(one, Small(8), CPU, 2, lambda *_: None, precision)
-    loss = accumulator.backward(TOKENS_BL)
-    assert loss == pytest.approx(whole()[0], rel=0.05)
+    model = make_model()
+    accumulator = make_accumulator(model, LimitedLoss(), micro_batch=2, precision=precision)
+    assert accumulator.backward(TOKENS_BL) == pytest.approx(whole_batch_loss(), rel=0.05)
     assert accumulator.scaler.is_enabled() == (precision == "fp16")
-    sgd = torch.optim.SGD(one.parameters(), lr=0.0)
-    for _ in range(10):  # a scale that overflows is lowered step by step
+
+    # Steps at a rate of zero let the scaler lower a scale that overflows, and take it out of the gradients again.
+    sgd = torch.optim.SGD(model.parameters(), lr=0.0)
+    for _ in range(10):
         accumulator.backward(TOKENS_BL)
-        accumulator.scaler.step(sgd)  # takes the scaling out again
+        accumulator.scaler.step(sgd)
         accumulator.scaler.update()
-    for found, right in zip(gradients(one), whole()[1], strict=True):
-        assert found.dtype == torch.float32
-        torch.testing.assert_close(found, right, rtol=0.1, atol=0.02)
+
+    assert {parameter.grad.dtype for parameter in model.parameters()} == {torch.float32}
+    assert_has_whole_batch_gradients(model, rtol=0.1, atol=0.02)

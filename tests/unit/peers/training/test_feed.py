@@ -1,4 +1,4 @@
-"""Prefetching tokens: they arrive in order and in the requested sizes, and the reader's errors are passed on."""
+"""The `Feed` prefetches batches of tokens on a thread, and hands out any number of sequences for each step."""
 
 import threading
 from collections.abc import Iterator
@@ -14,58 +14,80 @@ from peers.training.feed import Feed
 from swarm.errors import DataError
 from swarm.vector.staging import _StagingBuffer
 
-CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
+CPU = Device("cpu", "a small machine", memory_bytes=2**30, precisions=("fp32",))
+BATCH_SIZE = 4
 
 
-def counting(batch: int, last: int | None = None) -> Iterator[np.ndarray]:
-    """Yields batches of numbered sequences, and fails after the last as if the text were truncated."""
-    number = 0
-    while last is None or number < last:
-        yield np.arange(number, number + batch)[:, None].repeat(3, 1)
-        number += batch
+def numbered_batches(fail_after_sequences: int | None = None) -> Iterator[np.ndarray]:
+    """Yield batches of sequences that each repeat their own number three times: 0 0 0, 1 1 1, and so on."""
+    first = 0
+    while fail_after_sequences is None or first < fail_after_sequences:
+        yield np.arange(first, first + BATCH_SIZE)[:, None].repeat(3, axis=1)
+        first += BATCH_SIZE
     raise DataError("the text was cut short")
 
 
 def test_steps_of_any_size_get_every_sequence_once_and_in_order() -> None:
-    sizes = np.random.default_rng(1).integers(1, 9, 200).tolist()
-    with Feed(counting(4), CPU, taken=7) as feed:
-        taken = [feed.take(size) for size in sizes]
-    assert [len(each) for each in taken] == sizes
-    assert torch.cat(taken)[:, 0].tolist() == list(range(sum(sizes)))
-    assert feed.taken == 7 + sum(sizes)
+    step_sizes = np.random.default_rng(1).integers(1, 9, size=200).tolist()
+    taken_before_restart = 7
+
+    with Feed(numbered_batches(), CPU, taken=taken_before_restart) as feed:
+        batches = [feed.take(size) for size in step_sizes]
+
+    assert [len(batch) for batch in batches] == step_sizes
+    assert torch.cat(batches)[:, 0].tolist() == list(range(sum(step_sizes)))
+    assert feed.taken == taken_before_restart + sum(step_sizes)
 
 
 def test_reader_error_is_raised_in_the_step_that_needs_the_batch() -> None:
-    with Feed(counting(4, last=8), CPU) as feed:
+    with Feed(numbered_batches(fail_after_sequences=8), CPU) as feed:
         assert len(feed.take(4)) == 4
+
+        # Asking again raises the error again, instead of waiting for ever.
         for _ in range(2):
             with pytest.raises(DataError, match="cut short"):
                 feed.take(8)
 
 
 def test_no_thread_is_left() -> None:
-    before = threading.active_count()
-    with Feed(counting(4), CPU):
-        assert threading.active_count() == before + 1
-    assert threading.active_count() == before
+    threads_before = threading.active_count()
+
+    with Feed(numbered_batches(), CPU):
+        assert threading.active_count() == threads_before + 1
+
+    assert threading.active_count() == threads_before
 
 
 def test_step_that_waits_for_text_reports_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.training.feed._PATIENCE_S", 0.01)
-    is_told = threading.Event()
-    late = (batch for batch in counting(4) if is_told.wait())
-    with Feed(late, CPU, on_starved=is_told.set) as feed:
+    was_reported = threading.Event()
+
+    def batches_after_report() -> Iterator[np.ndarray]:
+        was_reported.wait()
+        yield from numbered_batches()
+
+    with Feed(batches_after_report(), CPU, on_starved=was_reported.set) as feed:
         assert len(feed.take(4)) == 4
-        assert is_told.is_set()
+        assert was_reported.is_set()
 
 
-@pytest.mark.parametrize("kind", ["mps", "cuda"])
-def test_a_mac_is_asked_for_no_pinned_memory(kind: str) -> None:
-    with patch("torch.Event"), patch("torch.empty") as empty:
-        _StagingBuffer(torch.device(kind), 8)
+PINNING_BY_DEVICE = pytest.mark.parametrize(("kind", "pins_memory"), [("mps", False), ("cuda", True)])
+
+
+@PINNING_BY_DEVICE
+def test_feed_asks_a_mac_for_no_pinned_memory(kind: str, pins_memory: bool) -> None:
     with (
-        patch("torch.Tensor.pin_memory", side_effect=RuntimeError) as pin,
-        Feed(counting(4), replace(CPU, kind=kind)) as feed,
+        patch("torch.Tensor.pin_memory", side_effect=RuntimeError) as pin_memory,
+        Feed(numbered_batches(), replace(CPU, kind=kind)) as feed,
     ):
         feed.take(4)
-    assert pin.called == empty.call_args.kwargs["pin_memory"] == (kind != "mps")
+
+    assert pin_memory.called == pins_memory
+
+
+@PINNING_BY_DEVICE
+def test_buffer_for_copying_weights_asks_a_mac_for_no_pinned_memory(kind: str, pins_memory: bool) -> None:
+    with patch("torch.Event"), patch("torch.empty") as allocate:
+        _StagingBuffer(torch.device(kind), 8)
+
+    assert allocate.call_args.kwargs["pin_memory"] == pins_memory

@@ -1,4 +1,8 @@
-"""Runs the cases in `on_device/`, each machine's in one process for each of its simulated cards."""
+"""Runs the tests in `on_device/`, which need a GPU, on simulated ones.
+
+A simulated GPU has to be set up before torch is imported, so each machine's tests run in a pytest of their own, with
+one process for each of its cards. For the machine NAME, those are the files `NAME.py` and `*_NAME.py`.
+"""
 
 import os
 import subprocess
@@ -13,43 +17,45 @@ from tests.processes.commands import wait_for
 from tests.processes.conftest import free_port
 from tests.simulated_device import Card, Machine
 
-MACHINES = {
-    "one_card": [Card(memory_bytes=2**24)],
-    "two_cards": [Card(name="New", memory_bytes=2**26), Card(name="Old", memory_bytes=2**25, precisions=("fp16",))],
-}
-MACHINES["adapter_on_two"] = MACHINES["two_cards"]
+MIB = 2**20
+UNEQUAL_CARDS = [Card(name="New", memory_bytes=64 * MIB), Card(name="Old", memory_bytes=32 * MIB, precisions=("fp16",))]
+MACHINES = {"one_card": [Card(memory_bytes=16 * MIB)], "two_cards": UNEQUAL_CARDS, "adapter_on_two": UNEQUAL_CARDS}
+PYTEST_OPTIONS = ("-x", "--tb=short", "--noconftest", "-p", "no:cacheprovider", "-o", "addopts=")
+
+
+def is_over(ranks: list[subprocess.Popen[bytes]]) -> bool:
+    """Return whether all ranks have ended, or one has failed, which would leave the others waiting for it."""
+    exit_codes = [rank.poll() for rank in ranks]
+    return any(exit_codes) or None not in exit_codes
 
 
 @LONG
-@pytest.mark.parametrize("name", lab_after(2, MACHINES))
-def test_cases_on_the_simulated_device(name: str, tmp_path: Path) -> None:
-    count = len(MACHINES[name])
+@pytest.mark.parametrize("machine", lab_after(2, MACHINES))
+def test_cases_on_the_simulated_device(machine: str, tmp_path: Path) -> None:
+    cards = MACHINES[machine]
     folder = Path(__file__).with_name("on_device")
-    cases = [folder / f"{name}.py", *sorted(folder.glob(f"*_{name}.py"))]  # one process saves seconds of imports
-    meeting = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
-    environment = {**os.environ, **Machine(tmp_path, MACHINES[name]).environment, **meeting}
-    environment |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-x",
-        "--tb=short",
-        "--noconftest",
-        "-p",
-        "no:cacheprovider",
-        "-o",
-        "addopts=",
-        *cases,
-    ]
+    # All of a machine's files share their processes, which saves seconds of imports.
+    test_files = [folder / f"{machine}.py", *sorted(folder.glob(f"*_{machine}.py"))]
+    environment = {
+        **os.environ,
+        **Machine(tmp_path, cards).environment,
+        "WORLD_SIZE": str(len(cards)),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(free_port()),
+        "GLOO_SOCKET_IFNAME": "lo",
+        "OMP_NUM_THREADS": "1",
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    }
+
     ranks: list[subprocess.Popen[bytes]] = []
     with ExitStack() as stack:
-        for number in range(count):
-            output = stack.enter_context((tmp_path / f"{number}.log").open("wb"))
-            argv = [*command, "--basetemp", tmp_path / str(number)]
-            process = subprocess.Popen(argv, env=environment | {"RANK": str(number)}, stdout=output, stderr=output)
+        for rank in range(len(cards)):
+            log = stack.enter_context((tmp_path / f"{rank}.log").open("wb"))
+            command = [sys.executable, "-m", "pytest", *PYTEST_OPTIONS, *test_files, "--basetemp", tmp_path / str(rank)]
+            process = subprocess.Popen(command, env=environment | {"RANK": str(rank)}, stdout=log, stderr=log)
             ranks.append(stack.enter_context(process))
             stack.callback(process.kill)
-        # A rank that fails leaves the other one waiting.
-        wait_for("the cases", lambda: any(codes := [rank.poll() for rank in ranks]) or None not in codes, 500)
-    assert not any(rank.returncode for rank in ranks), "\n".join(log.read_text() for log in tmp_path.glob("*.log"))
+        wait_for("the cases", lambda: is_over(ranks), 500)
+
+    logs = "\n".join(path.read_text() for path in tmp_path.glob("*.log"))
+    assert not any(process.returncode for process in ranks), logs

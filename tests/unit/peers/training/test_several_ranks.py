@@ -1,12 +1,16 @@
-"""The built-in trainer on several devices matches a single process, and resumes on fewer or more devices."""
+"""The built-in trainer gives the same updates on several devices as on one, and resumes on fewer or more of them.
+
+Each device has a process, called a *rank*. With the split "whole", every rank has the whole model, and with "parts"
+the model is sharded among them. These tests start real trainer processes on the CPU, and play their node.
+"""
 
 import json
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -24,144 +28,174 @@ from swarm.charter.manifest import Recipe, Training
 from swarm.charter.model import Model
 from swarm.charter.needs import with_needs
 from swarm.errors import DeviceError
-from swarm.node.training.messages import Begin, FromTrainer, HeldOut, Imported, SetUp, UpdateMade
+from swarm.node.training.messages import Begin, FromTrainer, HeldOut, Imported, SetUp
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 from tests.long import LAB, LONG, lab_after
 from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, flatten_weights, play_rounds
 from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
-from tests.unit.peers.training.small_trainer import SMALL_MODEL_CONFIG as UNTIED
+from tests.unit.peers.training.small_trainer import SMALL_MODEL_CONFIG
 
-CONFIG = json.dumps(json.loads(UNTIED) | {"tie_word_embeddings": True})
+CONFIG_JSON = json.dumps(json.loads(SMALL_MODEL_CONFIG) | {"tie_word_embeddings": True})
 TRAINING = Training(inner_steps=3, batch_size=4, sequence_length=24, recipe=Recipe(max_grad_norm=0.5))
 
 
-class Node(FakeNode):
-    """Keeps the trainer's reports about itself apart from its other messages."""
+class ReportCollectingNode(FakeNode):
+    """A node that skips the messages in which a trainer describes itself, and keeps those about its set-up."""
 
-    said: list[str]
+    def __init__(self, elements: int) -> None:
+        super().__init__(elements)
+        self.set_up_reports: list[str] = []
 
     def receive(self) -> FromTrainer:
-        while isinstance(message := super().receive(), SetUp | Imported | HeldOut):
+        while True:
+            message = super().receive()
             if isinstance(message, SetUp):
-                self.said.append(message.event.reason)
-        return message
+                self.set_up_reports.append(message.event.reason)
+            elif not isinstance(message, Imported | HeldOut):
+                return message
 
 
 @dataclass
-class Trained:
+class TrainingResult:
     updates: list[np.ndarray]
     tokens: list[int]
-    said: list[str]
+    """The number of tokens in each update."""
+    set_up_reports: str
 
 
-def charter_text() -> str:
+def make_charter_toml() -> str:
     charter = make_charter(2, elements=100, chunk_elements=1024)
-    made = initial_state(CONFIG, 0, charter.outer, charter.reduce)
+    state = initial_state(CONFIG_JSON, seed=0, outer=charter.outer, reduce=charter.reduce)
     model = Model(
-        parameters=made.parameters,
-        schema_digest=made.schema_digest,
-        state_digest=made.state_digest,
-        config_json=CONFIG,
+        parameters=state.parameters,
+        schema_digest=state.schema_digest,
+        state_digest=state.state_digest,
+        config_json=CONFIG_JSON,
     )
-    return files.encode_toml(
-        samples.signed_charter(with_needs(msgspec.structs.replace(charter, model=model, training=TRAINING)))
-    )
+    charter = with_needs(msgspec.structs.replace(charter, model=model, training=TRAINING))
+    return files.encode_toml(samples.signed_charter(charter))
 
 
-def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Trained:
-    """Trains for some rounds, with this process acting as the node. The trainer keeps `folder` across restarts."""
+def prepare_trainer(folder: Path, node: FakeNode, split: Split, export: Path) -> TrainerConfig:
+    """Write a text of random letters, and return the configuration that a supervisor would give the trainer."""
     data = folder / "data"
     scratch = folder / "scratch"
-    for each in (data, scratch, folder / "packed"):
-        each.mkdir(exist_ok=True)
+    packed = folder / "packed"
+    for subfolder in (data, scratch, packed):
+        subfolder.mkdir(exist_ok=True)
     (data / "policy.toml").write_text(PRIVATE_TEXT_POLICY)
-    (data / "a.txt").write_bytes(bytes(np.random.default_rng(1).integers(97, 123, 9_000, dtype=np.uint8)))
-    base_N = flatten_weights(build(CONFIG, 3))
-    node = Node(base_N.size)
-    node.said = []
-    node.send(Begin(charter_text()))
-    control_fd = node._trainer_socket.fileno()
-    shared_fd = node._shared_fd
-    config = TrainerConfig(
-        control_fd=control_fd,
-        shared_fd=shared_fd,
+    letters = np.random.default_rng(1).integers(ord("a"), ord("z") + 1, 9_000, dtype=np.uint8)
+    (data / "a.txt").write_bytes(bytes(letters))
+    return TrainerConfig(
+        control_fd=node._trainer_socket.fileno(),
+        shared_fd=node._shared_fd,
         data=str(hand_over(make_trainer_data(data, scratch), scratch)),
-        packed=str(folder / "packed"),
+        packed=str(packed),
         options=TrainerSetup(seed=1, found_kind="cpu", split=split),
         scratch=str(scratch),
-        export=str(folder / f"export-{ranks}-{split}"),
+        export=str(export),
     )
+
+
+def start_trainer(config: TrainerConfig, ranks: int) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
     if ranks > 1:
-        launch = Launch(ranks=ranks, threads=1, control_fd=control_fd, shared_fd=shared_fd)
+        launch = Launch(ranks=ranks, threads=1, control_fd=config.control_fd, shared_fd=config.shared_fd)
         command = [sys.executable, "-m", "peers.training.launcher", msgspec.json.encode(launch).decode(), *command]
-    environment = {**os.environ, CONTROL_VARIABLE: str(control_fd), SHARED_VARIABLE: str(shared_fd)}
-    process = subprocess.Popen(command, env=environment, pass_fds=(control_fd, shared_fd))
-    node._trainer_socket.close()  # otherwise the trainer's end would go unnoticed
+    environment = {**os.environ, CONTROL_VARIABLE: str(config.control_fd), SHARED_VARIABLE: str(config.shared_fd)}
+    return subprocess.Popen(command, env=environment, pass_fds=(config.control_fd, config.shared_fd))
+
+
+def train(folder: Path, *, ranks: int, split: Split = "auto", round_count: int = 1) -> TrainingResult:
+    """Run a trainer until it has exported the model. A later call with the same folder is a restart."""
+    base_N = flatten_weights(build(CONFIG_JSON, seed=3))
+    node = ReportCollectingNode(base_N.size)
+    node.send(Begin(make_charter_toml()))
+    export = folder / f"export-{ranks}-{split}"
+    process = start_trainer(prepare_trainer(folder, node, split, export), ranks)
+    node._trainer_socket.close()  # otherwise the node would not notice if the trainer died
     try:
-        updates = play_rounds(node, base_N, count, lambda base_N, update_N, number: base_N - update_N)
-        assert process.wait(240) == 0
+        updates = play_rounds(node, base_N, round_count, lambda base_N, update_N, _: base_N - update_N)
+        assert process.wait(timeout=240) == 0
     finally:
         process.kill()
         node.close()
-    assert (Path(config.export) / "model.safetensors").stat().st_size > 4 * base_N.size
-    return Trained(updates, [said.tokens for said in node.received if isinstance(said, UpdateMade)], node.said)
+
+    assert (export / "model.safetensors").stat().st_size > base_N.nbytes
+    return TrainingResult(updates, node.tokens, "\n".join(node.set_up_reports))
 
 
-def alike(ours: Sequence[np.ndarray], theirs: Sequence[np.ndarray]) -> bool:
-    """The difference is within 1e-5 of the update's length."""
-    return all(
-        float(np.linalg.norm(a_N - b_N)) <= 1e-5 * float(np.linalg.norm(b_N))
-        for a_N, b_N in zip(ours, theirs, strict=True)
-    )
+def assert_same_updates(actual: TrainingResult, expected: TrainingResult) -> None:
+    """Assert that the updates have the same numbers of tokens, and differ only by rounding."""
+    assert actual.tokens == expected.tokens
+    for actual_N, expected_N in zip(actual.updates, expected.updates, strict=True):
+        assert np.linalg.norm(actual_N - expected_N) <= 1e-5 * np.linalg.norm(expected_N)
+
+
+class OneRank(NamedTuple):
+    first_start: TrainingResult
+    restart: TrainingResult
 
 
 @pytest.fixture(scope="module")
-def alone(tmp_path_factory: pytest.TempPathFactory) -> list[Trained]:
-    """The updates of one process, and of its restart."""
-    folder = tmp_path_factory.mktemp("alone")
-    return [train(folder, 1), train(folder, 1)]
+def one_rank(tmp_path_factory: pytest.TempPathFactory) -> OneRank:
+    folder = tmp_path_factory.mktemp("one_rank")
+    return OneRank(first_start=train(folder, ranks=1), restart=train(folder, ranks=1))
 
 
 @LONG
 def test_two_ranks_train_as_one_process(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """This holds in the second round as well: no device keeps any of the last base."""
-    alone = train(tmp_path_factory.mktemp("one"), 1, count=2)
+    """The second round shows that no rank keeps any weights of the previous base."""
+    expected = train(tmp_path_factory.mktemp("one"), ranks=1, round_count=2)
+
     for split in ("whole", "parts"):
-        together = train(tmp_path_factory.mktemp(split), 2, split, count=2)
-        assert together.tokens == alone.tokens, split
-        assert alike(together.updates, alone.updates), split
+        assert_same_updates(train(tmp_path_factory.mktemp(split), ranks=2, split=split, round_count=2), expected)
 
 
 @LONG
-@pytest.mark.parametrize("split", lab_after(1, ["parts", "whole"]))
-def test_state_saved_by_two_ranks_resumes_on_one_device(tmp_path: Path, split: Split, alone: list[Trained]) -> None:
-    first = train(tmp_path, 2, split)
-    assert first.tokens == alone[0].tokens
-    assert alike(first.updates, alone[0].updates)
-    assert any(f"2 ranks with {'all' if split == 'whole' else 'a part'} of the model" in said for said in first.said)
-    then = train(tmp_path, 1)
-    assert any("resumes from round 1" in said for said in then.said)
-    assert alike(then.updates, alone[1].updates)
+@pytest.mark.parametrize(("split", "share"), lab_after(1, [("parts", "a part"), ("whole", "all")]))
+def test_state_saved_by_two_ranks_resumes_on_one_device(
+    tmp_path: Path, split: Split, share: str, one_rank: OneRank
+) -> None:
+    first_start = train(tmp_path, ranks=2, split=split)
+    assert f"2 ranks with {share} of the model" in first_start.set_up_reports
+    assert_same_updates(first_start, one_rank.first_start)
+
+    restart = train(tmp_path, ranks=1)
+    assert "resumes from round 1" in restart.set_up_reports
+    assert_same_updates(restart, one_rank.restart)
 
 
 @LAB
-def test_restart_resumes_on_more_devices(tmp_path: Path, alone: list[Trained]) -> None:
-    train(tmp_path, 1)
-    then = train(tmp_path, 2, "parts")
-    assert any("resumes from round 1" in said for said in then.said)
-    assert alike(then.updates, alone[1].updates)
+def test_restart_resumes_on_more_devices(tmp_path: Path, one_rank: OneRank) -> None:
+    train(tmp_path, ranks=1)
+
+    restart = train(tmp_path, ranks=2, split="parts")
+
+    assert "resumes from round 1" in restart.set_up_reports
+    assert_same_updates(restart, one_rank.restart)
 
 
-def test_all_accelerators_train_by_default() -> None:
-    eight = Device("cuda", "Accelerator 9", 2**34, ("fp32", "bf16"), 8)
-    assert [devices_to_use(eight, wanted) for wanted in (None, 1, 8)] == [8, 1, 8]
-    assert devices_to_use(eight, None, is_own_script=True) == 1, "a script of an earlier release knows of no other"
+EIGHT_GPUS = Device("cuda", "Accelerator 9", memory_bytes=2**34, precisions=("fp32", "bf16"), count=8)
+
+
+@pytest.mark.parametrize(("requested", "expected"), [(None, 8), (1, 1), (8, 8)])
+def test_all_accelerators_train_by_default(requested: int | None, expected: int) -> None:
+    assert devices_to_use(EIGHT_GPUS, requested) == expected
+
+
+def test_users_own_script_gets_one_accelerator_by_default() -> None:
+    """A script that was written for an earlier release does not expect other ranks."""
+    assert devices_to_use(EIGHT_GPUS, None, is_own_script=True) == 1
+
+
+def test_asking_for_more_accelerators_than_there_are_is_an_error() -> None:
     with pytest.raises(DeviceError, match="--devices 9: this machine has 8 of Accelerator 9"):
-        devices_to_use(eight, 9)
+        devices_to_use(EIGHT_GPUS, 9)
 
 
-def test_devices_share_a_batch_evenly() -> None:
-    assert [devices_for(batch, 8) for batch in (1, 4, 6, 7, 12, 64)] == [1, 4, 6, 7, 6, 8]
+@pytest.mark.parametrize(("batch_size", "devices"), [(1, 1), (4, 4), (6, 6), (7, 7), (12, 6), (64, 8)])
+def test_only_as_many_devices_train_as_share_a_batch_evenly(batch_size: int, devices: int) -> None:
+    assert devices_for(batch_size, max_devices=8) == devices

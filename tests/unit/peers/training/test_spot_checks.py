@@ -1,4 +1,9 @@
-"""Spot checks: the trainer claims exactly the sequences it trained on, and its update tells them from other text."""
+"""The trainer's part in *spot checks*, by which peers verify that an update stems from the text that it claims.
+
+A peer *claims* which sequences it has trained on. A checker computes each claimed sequence's gradient, and those of
+random other sequences, and takes their cosines with some chunks of the update. The update passes if a t-test shows the
+claimed cosines to be higher. Here one trainer plays both roles, and the test plays its node through `SpotCheckFiles`.
+"""
 
 import json
 from collections import deque
@@ -23,80 +28,107 @@ from swarm.corpora import mailbox
 from swarm.net import wire
 from swarm.node.spot_checks.trainer_side import SpotCheck, SpotCheckFiles, chunk_slices
 from swarm.node.spot_checks.verdicts import PASSING_T, SEQUENCES, t_statistics
-from swarm.vector.flatten import gather, named_parameters
 from tests.long import LONG
 from tests.processes.commands import run_json
 from tests.processes.credentials import TINY_MODEL, write_labelled_text
+from tests.unit.diloco.fake_node import flatten_weights
 
 TRAINING = Training(batch_size=8, sequence_length=32, fragments=2)
+SEQUENCE_TOKENS = TRAINING.sequence_length + 1
+VOCABULARY = 512
+LAST_ROUND = 40
+BATCH_SIZES = (8, 8, 8, 5)
+"""The sizes of the steps in each round."""
 
 
 @pytest.fixture(scope="module")
-def shard(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("audited")
+def english_shard(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A file of real text as 16-bit tokens."""
+    folder = tmp_path_factory.mktemp("corpus")
     (write_labelled_text(folder / "text", "ada") / "text.txt").write_text("\n".join(reference_pages()))
-    run_json("corpus", "pack", folder / "text", "--out", folder / "packed", "--vocabulary", 512)
+    run_json("corpus", "pack", folder / "text", "--out", folder / "packed", "--vocabulary", VOCABULARY)
     return next((folder / "packed").glob("*.tokens.bin"))
+
+
+def make_run(parameters: int) -> Run:
+    """Return a run that quantises updates to two bits, which leaves a checker the least to go by."""
+    return Run(replace(draft(parameters), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192)))
+
+
+def encode_chunks(run: Run, request: wire.OpenAudit, update_N: np.ndarray) -> tuple[bytes, ...]:
+    """Return the chunks of the update that the request names, as they would have travelled."""
+    return tuple(bytes(run.codec.encode(update_N[chunk])) for chunk in chunk_slices(run, request.round, request.chunks))
 
 
 @LONG
 @pytest.mark.parametrize("memory_mode", ["float32", "lean"])
 def test_update_passes_its_spot_check_and_the_previous_update_does_not(
-    shard: Path, tmp_path: Path, memory_mode: MemoryMode
+    english_shard: Path, tmp_path: Path, memory_mode: MemoryMode
 ) -> None:
     torch.manual_seed(0)
-    model = model_for(json.dumps(TINY_MODEL | {"vocab_size": 512, "hidden_size": 64, "intermediate_size": 256}))
-    run = Run(
-        replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
-    )
+    model = model_for(json.dumps(TINY_MODEL | {"vocab_size": VOCABULARY, "hidden_size": 64, "intermediate_size": 256}))
+    run = make_run(model.num_parameters())
     step = InnerStep(model, TRAINING, probe(), StepOptions(memory_mode=memory_mode))
     files = SpotCheckFiles(tmp_path)
-    mailbox.write_offer(
-        tmp_path, mailbox.ShardOffer(turns=(mailbox.Turn(epoch=0, shard=("text", 3), path=str(shard)),))
-    )
-    text = Mixture(tmp_path, TRAINING, 0)
-    weights_RN = np.zeros((41, run.grid.elements), np.float32)
-    auditing = SpotChecker(run, step, files, text.starts)
-    tokens_T = np.fromfile(shard, np.uint16)
+    turn = mailbox.Turn(epoch=0, shard=("text", 3), path=str(english_shard))
+    mailbox.write_offer(tmp_path, mailbox.ShardOffer(turns=(turn,)))
+    text = Mixture(tmp_path, TRAINING, seed=0)
+    checker = SpotChecker(run, step, files, text.starts)
+
+    # Train, and keep the weights after each round.
+    weights_by_round: list[np.ndarray] = []
     with Feed(text.batches(), step.device) as feed:
-        for number, weights_N in enumerate(weights_RN):
-            for batch_BL in (batches := [feed.take(size) for size in (8, 8, 8, 5)]):
+        for round_number in range(LAST_ROUND + 1):
+            batches = [feed.take(size) for size in BATCH_SIZES]
+            for batch_BL in batches:
                 step(batch_BL)
-            auditing.claim(number, feed.taken)
-            gather(named_parameters(model), weights_N)
-    (read,) = files.claim(40).read
-    assert (read.corpus, read.shard, read.token_bytes) == ("text", 3, 2)
-    assert np.array_equal([tokens_T[at : at + 33] for at in read.starts], torch.cat(batches))
+            checker.claim(round_number, feed.taken)
+            weights_by_round.append(flatten_weights(model))
+    previous_update_N = weights_by_round[-3] - weights_by_round[-2]
+    last_update_N = weights_by_round[-2] - weights_by_round[-1]
 
-    starts = [*np.random.default_rng(0).integers(len(tokens_T) - 33, size=SEQUENCES), *read.starts]
-    opened = wire.OpenAudit(7, 40, (0, 2, 3, 4), 2, len(starts) + 1)
-    places = chunk_slices(run, opened.round, opened.chunks)
-    updates = -np.diff(weights_RN[-3:], axis=0)
-    parts = [tuple(bytes(run.codec.encode(update_N[at])) for at in places) for update_N in updates]
-    files.give(SpotCheck(opened, parts, [*(tokens_T[at : at + 33].tobytes() for at in starts), b"\xff" * 4 * 33]))
+    # The last round's claim names exactly the sequences of its batches.
+    tokens_T = np.fromfile(english_shard, np.uint16)
+    (claim,) = files.claim(LAST_ROUND).read
+    assert (claim.corpus, claim.shard) == turn.shard
+    assert claim.token_bytes == tokens_T.itemsize
+    assert np.array_equal([tokens_T[start : start + SEQUENCE_TOKENS] for start in claim.starts], torch.cat(batches))
+
+    # Check both updates against random sequences, the claimed ones, and a last one of invalid tokens.
+    random_starts = np.random.default_rng(0).integers(len(tokens_T) - SEQUENCE_TOKENS, size=SEQUENCES)
+    sequences = [tokens_T[start : start + SEQUENCE_TOKENS].tobytes() for start in (*random_starts, *claim.starts)]
+    invalid_sequence = b"\xff" * 4 * SEQUENCE_TOKENS
+    request = wire.OpenAudit(id=7, round=LAST_ROUND, chunks=(0, 2, 3, 4), peers=2, sequences=len(sequences) + 1)
+    parts = [encode_chunks(run, request, update_N) for update_N in (previous_update_N, last_update_N)]
+    files.give(SpotCheck(request, parts, [*sequences, invalid_sequence]))
+    # Each call handles half a batch of sequences, and only the twentieth gives a result.
     for _ in range(20):
-        assert files.cosines() == wire.Cosines(), "half a batch at a time"
-        auditing.advance()
-    (before,), (own,) = (t_statistics(one[:-1, None], [len(starts)]) for one in np.array(files.cosines().rows).T)
-    assert before < PASSING_T < own
+        assert files.cosines() == wire.Cosines()
+        checker.advance()
+
+    # The cosines have a row for each sequence, and a column for each update.
+    valid_cosines = np.array(files.cosines().rows)[:-1]
+    (previous_t,) = t_statistics(valid_cosines[:, [0]], [len(sequences)])
+    (last_t,) = t_statistics(valid_cosines[:, [1]], [len(sequences)])
+    assert previous_t < PASSING_T
+    assert last_t > PASSING_T
     assert files.cosines().seconds > 0
-    gather(named_parameters(model), weights_RN[0])
-    assert np.array_equal(weights_RN[0], weights_RN[-1])
+    assert np.array_equal(flatten_weights(model), weights_by_round[-1]), "checking has changed no weight"
 
 
-@pytest.mark.parametrize("value", [0.0, np.inf, np.nan])
-def test_gradients_that_are_zero_or_have_overflowed_give_cosines_of_zero(tmp_path: Path, value: float) -> None:
-    """The widths and chunks are uneven, so that tiles are padded."""
+@pytest.mark.parametrize("gradient_value", [0.0, np.inf, np.nan])
+def test_gradients_that_are_zero_or_have_overflowed_give_cosines_of_zero(tmp_path: Path, gradient_value: float) -> None:
+    # With this odd width, the tiles in which the checker handles a gradient need padding.
     model = model_for(json.dumps(TINY_MODEL | {"intermediate_size": 259}))
-    run = Run(
-        replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
-    )
-    auditing = SpotChecker(run, InnerStep(model, TRAINING, probe()), files := SpotCheckFiles(tmp_path), deque())
+    run = make_run(model.num_parameters())
+    files = SpotCheckFiles(tmp_path)
+    checker = SpotChecker(run, InnerStep(model, TRAINING, probe()), files, deque())
     for parameter in model.parameters():
-        parameter.register_hook(lambda gradient: torch.full_like(gradient, value))
-    parts = tuple(
-        bytes(run.codec.encode(np.ones(at.stop - at.start, np.float32))) for at in chunk_slices(run, 1, (0, 1))
-    )
-    files.give(SpotCheck(wire.OpenAudit(7, 1, (0, 1), 1, 1), [parts], [bytes(33)]))
-    auditing.advance()
+        parameter.register_hook(lambda gradient: torch.full_like(gradient, gradient_value))
+    request = wire.OpenAudit(id=7, round=1, chunks=(0, 1), peers=1, sequences=1)
+    update_N = np.ones(model.num_parameters(), np.float32)
+    files.give(SpotCheck(request, parts=[encode_chunks(run, request, update_N)], sequences=[bytes(SEQUENCE_TOKENS)]))
+
+    checker.advance()
+
     assert files.cosines().rows == ((0.0,),)

@@ -1,4 +1,7 @@
-"""The built-in trainer's inner steps, with a node played by a thread."""
+"""The built-in trainer makes the same steps as a hand-written PyTorch loop, skips broken ones, and can resume.
+
+`run_trainer` runs its real loop for two rounds of four steps, on the random letters of the fixture `shard`.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -17,117 +20,147 @@ from swarm.node.training.messages import Busy
 from swarm.vector.flatten import named_parameters, scatter
 from tests.unit.diloco.fake_node import flatten_weights
 from tests.unit.peers.training.small_trainer import (
+    ADAPTIVE_LR_FACTOR,
     PLAIN_TRAINING,
     ROUNDS,
     SMALL_MODEL_CONFIG,
     TUNED_TRAINING,
-    halve,
+    apply_half_of_update,
     make_sampler,
     run_trainer,
 )
 
+STEPS_PER_ROUND = PLAIN_TRAINING.inner_steps
+SET_UP_REPORT = "as this machine was found"
+"""How the trainer explains its initial choice of settings."""
 
-def test_only_the_first_step_reports_its_share(shard: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    shares: list[float] = []
-    monkeypatch.setattr("peers.training.inner_loop._SHARE_EVERY_S", -1)
-    monkeypatch.setattr("peers.training.inner_loop.Busy", lambda text, done: shares.append(done) or Busy(text, done))
+
+def test_only_the_first_step_reports_its_progress(shard: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    reported_shares: list[float] = []
+
+    def record_busy_message(text: str, share_done: float) -> Busy:
+        reported_shares.append(share_done)
+        return Busy(text, share_done)
+
+    monkeypatch.setattr("peers.training.inner_loop._SHARE_EVERY_S", -1)  # report at every opportunity
+    monkeypatch.setattr("peers.training.inner_loop.Busy", record_busy_message)
+
     run_trainer(PLAIN_TRAINING, shard, tmp_path)
-    assert shares == sorted(set(shares))
-    assert shares[0] < 0.2
-    assert shares[-1] == 0.99
+
+    # The shares rise strictly, so no later step has begun to report again.
+    assert reported_shares == sorted(set(reported_shares))
+    assert reported_shares[0] < 0.2
+    assert reported_shares[-1] == 0.99
 
 
-def by_hand(shard: Path, step: Callable[[nn.Module, Tensor, int], None]) -> list[np.ndarray]:
-    """The updates of a bare loop, in which `step` makes the inner steps."""
-    model = build(SMALL_MODEL_CONFIG, seed=2)
+def train_by_hand(model: nn.Module, shard: Path, make_step: Callable[[Tensor, int], None]) -> list[np.ndarray]:
+    """Return the updates of the same rounds in a bare loop. `make_step` gets a batch and the step's index."""
     base_N = flatten_weights(model)
-    updates = list[np.ndarray]()
     batches = make_sampler(shard).batches()
-    for number in range(1, ROUNDS + 1):
+    updates: list[np.ndarray] = []
+    for round_index in range(ROUNDS):
         scatter(base_N, named_parameters(model))
-        for made in range(PLAIN_TRAINING.inner_steps):
-            step(model, torch.from_numpy(next(batches)), (number - 1) * PLAIN_TRAINING.inner_steps + made)
+        for step_in_round in range(STEPS_PER_ROUND):
+            make_step(torch.from_numpy(next(batches)), round_index * STEPS_PER_ROUND + step_in_round)
         updates.append(base_N - flatten_weights(model))
-        base_N = halve(base_N, updates[-1], number)
+        base_N = apply_half_of_update(base_N, updates[-1], round_index + 1)
     return updates
 
 
 def test_steps_under_a_first_release_charter_are_unchanged(shard: Path, tmp_path: Path) -> None:
-    """The steps are the same bit for bit: one AdamW over all parameters, at one rate, whose moments live on."""
-    optimizers: dict[int, torch.optim.Optimizer] = {}
+    """Bit for bit, they are those of one AdamW over all parameters, at one rate, whose moments outlast a round."""
+    model = build(SMALL_MODEL_CONFIG, seed=2)
+    adamw = torch.optim.AdamW(
+        model.parameters(), lr=PLAIN_TRAINING.inner_lr, weight_decay=PLAIN_TRAINING.inner_weight_decay
+    )
 
-    def step(model: nn.Module, tokens_BL: Tensor, number: int) -> None:
-        inner = optimizers.setdefault(
-            0,
-            torch.optim.AdamW(
-                model.parameters(), lr=PLAIN_TRAINING.inner_lr, weight_decay=PLAIN_TRAINING.inner_weight_decay
-            ),
-        )
+    def make_step(tokens_BL: Tensor, step_index: int) -> None:
         causal_loss(model, tokens_BL).backward()
-        inner.step()
-        inner.zero_grad()
+        adamw.step()
+        adamw.zero_grad()
 
-    updates, said = run_trainer(PLAIN_TRAINING, shard, tmp_path)
-    for ours, plain in zip(updates, by_hand(shard, step), strict=True):
-        np.testing.assert_array_equal(ours, plain)
-    assert said == ["as this machine was found"]
+    result = run_trainer(PLAIN_TRAINING, shard, tmp_path)
+
+    for update_N, expected_N in zip(result.updates, train_by_hand(model, shard, make_step), strict=True):
+        np.testing.assert_array_equal(update_N, expected_N)
+    assert result.reports == [SET_UP_REPORT]
 
 
 def test_hyperparameters_apply_clipping_warm_up_and_decay(shard: Path, tmp_path: Path) -> None:
-    """The steps are the same as written out: the rate rises over six steps, and falls in the second round."""
-    shares = [1 / 6, 2 / 6, 3 / 6, 4 / 6, 5 / 6, 0.75, 0.5, 0.25]
-    optimizers: dict[int, torch.optim.Optimizer] = {}
+    # The rate warms up over six steps. In the second round it also decays to zero, and the lower of the two counts.
+    rate_shares = [1 / 6, 2 / 6, 3 / 6, 4 / 6, 5 / 6, 0.75, 0.5, 0.25]
+    # The node halves the weight decay of 0.1 in each round.
+    weight_decay_by_round = [0.05, 0.025]
+    model = build(SMALL_MODEL_CONFIG, seed=2)
+    matrices = [parameter for parameter in model.parameters() if parameter.ndim == 2]
+    vectors = [parameter for parameter in model.parameters() if parameter.ndim < 2]
+    groups = [{"params": matrices}, {"params": vectors, "weight_decay": 0.0}]
+    adamw = torch.optim.AdamW(groups, betas=(0.9, 0.95), fused=True)
 
-    def step(model: nn.Module, tokens_BL: Tensor, number: int) -> None:
-        vectors = [each for each in model.parameters() if each.ndim < 2]
-        matrices = [each for each in model.parameters() if each.ndim == 2]
-        groups = [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}]
-        inner = optimizers.setdefault(0, torch.optim.AdamW(groups, betas=(0.9, 0.95), fused=True))
-        for group in inner.param_groups:
-            group["lr"] = 1.25 * PLAIN_TRAINING.inner_lr * shares[number]
-        inner.param_groups[0]["weight_decay"] = 0.05 if number < PLAIN_TRAINING.inner_steps else 0.025
+    def make_step(tokens_BL: Tensor, step_index: int) -> None:
+        for group in adamw.param_groups:
+            group["lr"] = ADAPTIVE_LR_FACTOR * TUNED_TRAINING.inner_lr * rate_shares[step_index]
+        adamw.param_groups[0]["weight_decay"] = weight_decay_by_round[step_index // STEPS_PER_ROUND]
         causal_loss(model, tokens_BL).backward()
-        assert nn.utils.clip_grad_norm_(model.parameters(), 0.5) > 0.5, "there is something to clip"
-        inner.step()
-        inner.zero_grad()
+        gradient_norm = nn.utils.clip_grad_norm_(model.parameters(), max_norm=0.5)
+        assert gradient_norm > 0.5, "there is something to clip"
+        adamw.step()
+        adamw.zero_grad()
 
-    for ours, plain in zip(
-        run_trainer(TUNED_TRAINING, shard, tmp_path, is_adaptive=True)[0], by_hand(shard, step), strict=True
-    ):
-        np.testing.assert_allclose(ours, plain, rtol=1e-4, atol=1e-7)
+    result = run_trainer(TUNED_TRAINING, shard, tmp_path, is_adaptive=True)
+
+    for update_N, expected_N in zip(result.updates, train_by_hand(model, shard, make_step), strict=True):
+        np.testing.assert_allclose(update_N, expected_N, rtol=1e-4, atol=1e-7)
 
 
-@pytest.mark.parametrize("value", [float("nan"), float("inf")])
+@pytest.mark.parametrize("bad_factor", [float("nan"), float("inf")])
 def test_step_without_a_finite_loss_is_skipped_and_reported(
-    shard: Path, tmp_path: Path, value: float, monkeypatch: pytest.MonkeyPatch
+    shard: Path, tmp_path: Path, bad_factor: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    calls = 0
+    steps_tried = 0
 
-    def sometimes_broken(model: nn.Module, tokens_BL: Tensor) -> Tensor:
-        nonlocal calls
-        calls += 1
+    def loss_with_three_bad_steps(model: nn.Module, tokens_BL: Tensor) -> Tensor:
+        nonlocal steps_tried
+        steps_tried += 1
         loss = causal_loss(model, tokens_BL)
-        return loss * value if calls in (2, 3, 4) else loss
+        return loss * bad_factor if steps_tried in (2, 3, 4) else loss
 
-    monkeypatch.setattr("peers.training.step.loss_for", lambda *_, **__: sometimes_broken)
-    updates, said = run_trainer(TUNED_TRAINING, shard, tmp_path)
-    assert calls == ROUNDS * TUNED_TRAINING.inner_steps, "a step that is left out counts as one of the round"
-    assert all(np.isfinite(update_N).all() and update_N.any() for update_N in updates)
-    assert said[1:] == ["1 left out", "2 left out"]
+    monkeypatch.setattr("peers.training.step.loss_for", lambda *_, **__: loss_with_three_bad_steps)
+
+    result = run_trainer(TUNED_TRAINING, shard, tmp_path)
+
+    assert steps_tried == ROUNDS * STEPS_PER_ROUND, "a skipped step counts as one of its round"
+    for update_N in result.updates:
+        assert np.isfinite(update_N).all()
+        assert update_N.any()
+    # Skipped steps are reported whenever their number has doubled, so the third is not.
+    assert result.reports[1:] == ["1 left out", "2 left out"]
 
 
 def test_many_skipped_steps_in_a_row_are_reported_with_a_remedy() -> None:
-    messages: list[events.StepsSkipped] = []
-    skipped = SkippedSteps(lambda steps, row: messages.append(events.StepsSkipped(round=1, steps=steps, in_a_row=row)))
-    for was_made in (False, True, *[False] * 40, True, False):
+    reports: list[events.StepsSkipped] = []
+
+    def report(steps: int, in_a_row: int) -> None:
+        reports.append(events.StepsSkipped(round=1, steps=steps, in_a_row=in_a_row))
+
+    skipped = SkippedSteps(report)
+
+    # One step is skipped, then forty in a row, and then one more.
+    for was_made in [False, True] + [False] * 40 + [True, False]:
         skipped.observe(was_made=was_made)
-    assert [(event.steps, event.in_a_row) for event in messages] == [(1, 1), (2, 1), (4, 3), (8, 7), (16, 15), (32, 31)]
-    advised = ["--device cpu" in text for event in messages for text, _ in describe_event(event)]
-    assert advised == [False, False, False, False, True, True]
+
+    assert [event.steps for event in reports] == [1, 2, 4, 8, 16, 32]
+    assert [event.in_a_row for event in reports] == [1, 1, 3, 7, 15, 31]
+    for event in reports:
+        ((text, _),) = describe_event(event)
+        assert ("--device cpu" in text) == (event.in_a_row >= 15)
 
 
 def test_restarted_trainer_resumes_with_its_moments(shard: Path, tmp_path: Path) -> None:
-    first, _ = run_trainer(TUNED_TRAINING, shard, tmp_path)
-    again, said = run_trainer(TUNED_TRAINING, shard, tmp_path)
-    assert said[0].startswith("as this machine was found; the inner optimizer resumes from round ")
-    assert not np.array_equal(first[0], again[0])
+    first = run_trainer(TUNED_TRAINING, shard, tmp_path)
+
+    restarted = run_trainer(TUNED_TRAINING, shard, tmp_path)
+
+    assert restarted.reports[0].startswith(f"{SET_UP_REPORT}; the inner optimizer resumes from round ")
+    # Weights and batches are the same as before, so only the optimizer's moments can make this difference.
+    assert not np.array_equal(first.updates[0], restarted.updates[0])

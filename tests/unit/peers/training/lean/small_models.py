@@ -1,9 +1,14 @@
-"""Small lean models, and their weights and states in float32."""
+"""Small models with optimizers in the lean memory mode or in float32, and functions that read both in float32.
+
+The *lean* mode saves memory. It holds each matrix in bfloat16 with a *correction* of eight more bits, its gradient in
+bfloat16, and the optimizer's moments in blocks of 8-bit values.
+"""
 
 import json
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from peers.machine.accelerator import States, cpu
@@ -24,46 +29,63 @@ LLAMA = {
     "num_attention_heads": 2,
     "num_key_value_heads": 2,
 }
+LEAN_WEIGHT_PRECISION = 2**-16
+"""The relative precision of a bfloat16 weight together with its correction."""
 
 
-def training_with(optimizer: Any, **fields: Any) -> Training:
+def make_training(optimizer: Any, **changes: Any) -> Training:
+    """Return the settings of a small run with "adamw" or "muon", and with clipping."""
     recipe = Recipe(optimizer=optimizer, beta2=0.95, decays_vectors=False, max_grad_norm=0.5)
-    return Training(**{"batch_size": 2, "sequence_length": 16, "round_seconds": 60, "recipe": recipe} | fields)
+    return replace(Training(batch_size=2, sequence_length=16, round_seconds=60, recipe=recipe), **changes)
 
 
-def made(form: str, training: Training, **config: Any) -> tuple[Any, torch.optim.Optimizer]:
-    """A model with its optimizer and allocated states. The form is "lean", or the float32 mode's "full" or "8bit"."""
+class ModelWithOptimizer(NamedTuple):
+    model: Any
+    optimizer: torch.optim.Optimizer
+
+    def step_randomly(self, seed: int) -> None:
+        """Make a step with random gradients that bfloat16 holds exactly, so that all modes get the same ones."""
+        generator = torch.Generator().manual_seed(seed)
+        for parameter in self.model.parameters():
+            parameter.grad = torch.randn(parameter.shape, generator=generator).bfloat16().to(parameter)
+        self.optimizer.step()
+
+    def set_learning_rate(self, rate: float) -> None:
+        for group in self.optimizer.param_groups:
+            group["lr"] = rate
+
+
+def build_with_optimizer(form: str, training: Training, **config: Any) -> ModelWithOptimizer:
+    """Build `LLAMA` with these changes to its config, and an optimizer whose states are already allocated.
+
+    The `form` is "lean", or for float32 weights either "full" or "8bit", which is the size of the optimizer's states.
+    """
     model = build(json.dumps(LLAMA | config))
     if form == "lean":
         make_lean(model, "cpu")
     states: States = "8bit" if form == "8bit" else "full"
-    inner = inner_optimizer(model, training, states, cpu())
-    make_states(inner)
-    return model, inner
+    optimizer = inner_optimizer(model, training, states, cpu())
+    make_states(optimizer)
+    return ModelWithOptimizer(model, optimizer)
 
 
-def step_randomly(model: nn.Module, inner: torch.optim.Optimizer, seed: int) -> None:
-    """A step with gradients that bfloat16 holds exactly."""
-    random = torch.Generator().manual_seed(seed)
-    for each in model.parameters():
-        each.grad = torch.randn(each.shape, generator=random).bfloat16().to(each)
-    inner.step()
+def read_weights(model: nn.Module) -> Tensor:
+    """Return all weights as one vector on the CPU, including the corrections of lean ones."""
+    vectors: list[Tensor] = []
+    for parameter in model.parameters():
+        values = corrected.values(parameter) if is_corrected(parameter) else parameter.detach().flatten()
+        vectors.append(values.cpu())
+    return torch.cat(vectors)
 
 
-def weights_of(model: nn.Module) -> Tensor:
-    found = (corrected.values(each) if is_corrected(each) else each.detach().flatten() for each in model.parameters())
-    return torch.cat([each.cpu() for each in found])
-
-
-def first_moments_of(model: nn.Module, inner: torch.optim.Optimizer) -> Tensor:
-    found: list[Tensor] = []
-    for each in model.parameters():
-        names = ("exp_avg", "exp_avg_sq") if len(moments_of(inner.state[each])) == 2 else ("momentum_buffer",)
-        state = {name: torch.zeros(each.shape) for name in names}
-        fill(state, sources_of(inner.state[each]), each, Noise("cpu"))
-        found.append(state[names[0]].flatten())
-    return torch.cat(found)
-
-
-def distance(ours: Tensor, right: Tensor) -> float:
-    return float((ours - right).norm() / right.norm())
+def read_first_moments(model: nn.Module, optimizer: torch.optim.Optimizer) -> Tensor:
+    """Return AdamW's first moments and Muon's momentum as one float32 vector, in whatever form they are held."""
+    vectors: list[Tensor] = []
+    for parameter in model.parameters():
+        state = optimizer.state[parameter]
+        is_adamw = len(moments_of(state)) == 2
+        names = ("exp_avg", "exp_avg_sq") if is_adamw else ("momentum_buffer",)
+        float32_state = {name: torch.zeros(parameter.shape) for name in names}
+        fill(float32_state, sources_of(state), parameter, Noise("cpu"))
+        vectors.append(float32_state[names[0]].flatten())
+    return torch.cat(vectors)

@@ -1,28 +1,25 @@
-"""An adapter on two ranks, of which one has no bf16."""
-
-from typing import Any
+"""Training a LoRA adapter on two simulated cards, of which one has no bf16. `test_on_device.py` runs this on both."""
 
 import torch
 from simulated_device import kernels
 
 from peers.machine.accelerator import cpu
 from peers.machine.trainer_memory import AdapterLayout
-from peers.training.parallel import connect_ranks, rank_and_world_size, start_devices
-from tests.unit.peers.training.on_device.simulated_card import TOKENS_BL, adapter_step_on, distance, flat
-
-RANKS = connect_ranks("sim", *rank_and_world_size())
-CARDS: Any = start_devices("sim", RANKS)
+from tests.unit.peers.models.operations import relative_error
+from tests.unit.peers.training.on_device.simulated_card import TOKENS_BL, gradient_of, make_adapter_step, weights_of
+from tests.unit.peers.training.on_device.two_ranks import CARDS, RANKS, is_same_on_both_ranks, own_rows
 
 
 def test_ranks_train_one_adapter_in_float32() -> None:
-    holding = AdapterLayout("bf16", "fp32", uses_checkpointing=False)
+    layout = AdapterLayout(form="bf16", precision="fp32", uses_checkpointing=False)
     tokens_BL = TOKENS_BL[:, :9]
-    alone = adapter_step_on(cpu(), holding)
-    step = adapter_step_on(CARDS, holding, RANKS)
-    kernels.PRODUCTS.clear()
-    alone(tokens_BL)
-    step(tokens_BL[RANKS.number :: 2])
-    ours, right = (flat(each.grad for each in made.model.parameters() if each.requires_grad) for made in (step, alone))
-    assert distance(ours, right) < 1e-4
-    assert len(set(RANKS.gather(flat(step.model.parameters()).numpy().tobytes()))) == 1
+    on_cpu = make_adapter_step(cpu(), layout)
+    on_cards = make_adapter_step(CARDS, layout, RANKS)
+    kernels.PRODUCTS.clear()  # the dtypes in which the card has multiplied matrices
+
+    on_cpu(tokens_BL)
+    on_cards(own_rows(tokens_BL))
+
+    assert relative_error(gradient_of(on_cards), gradient_of(on_cpu)) < 1e-4
+    assert is_same_on_both_ranks(weights_of(on_cards))
     assert {torch.float32} == kernels.PRODUCTS
