@@ -1,19 +1,28 @@
-"""Texts that stand in for the demo's downloads."""
+"""Writes texts that stand in for the demo's downloads."""
 
 import random
 from pathlib import Path
 
+_LANGUAGE_OF_REGION = {"eu": "de", "east-asia": "ja", "southeast-asia": "vi"}
+_POLICY = """version = 2
+[[dataset]]
+name = "x"
+files = ["*.txt"]
+label = "open"
+residency = "DE"
+licence = "CC0-1.0"
+language = "{language}"
+uses = ["shared-base", "evaluation"]
+"""
+
 
 def write_region_texts(folder: Path) -> Path:
-    """One labelled folder of text for each region of the demo."""
-    for region, language in (("eu", "de"), ("east-asia", "ja"), ("southeast-asia", "vi")):
-        home = folder / region
-        home.mkdir(parents=True)
-        letters = random.Random(region)
-        lines = ["".join(letters.choices("abcdefgh ijklmno", k=60)) for _ in range(400)]
-        (home / f"{language}.txt").write_text("\n".join(lines))
-        (home / "policy.toml").write_text(
-            'version = 2\n[[dataset]]\nname = "x"\nfiles = ["*.txt"]\nlabel = "open"\nresidency = "DE"\n'
-            f'licence = "CC0-1.0"\nlanguage = "{language}"\nuses = ["shared-base", "evaluation"]\n'
-        )
+    """Write a subfolder for each region of the demo, with random letters and a data policy, and return `folder`."""
+    for region, language in _LANGUAGE_OF_REGION.items():
+        region_folder = folder / region
+        region_folder.mkdir(parents=True)
+        rng = random.Random(region)
+        lines = ["".join(rng.choices("abcdefgh ijklmno", k=60)) for _ in range(400)]
+        (region_folder / f"{language}.txt").write_text("\n".join(lines))
+        (region_folder / "policy.toml").write_text(_POLICY.format(language=language))
     return folder

@@ -1,8 +1,11 @@
-"""Extracting the demo's text from manual pages, HTML and gettext files."""
+"""Tests how the demo extracts prose from manual pages (groff), HTML help pages and gettext translations (.po files).
+
+In the samples, "not text" marks what must be left out, such as macros, code, tables and navigation.
+"""
 
 from peers.demo.text import groff, markup, plone
 
-MANUAL = r"""
+MANUAL_PAGE = r"""
 .\" a comment
 '\" t
 .TH MOUNT 8
@@ -40,7 +43,9 @@ Schluss\h'-04'.
 
 
 def test_prose_is_extracted_from_a_manual_page() -> None:
-    assert [" ".join(text.split()) for text in groff.paragraphs(MANUAL)] == [
+    paragraphs = groff.paragraphs(MANUAL_PAGE)
+
+    assert [" ".join(text.split()) for text in paragraphs] == [
         "mount - ein Dateisystem einhängen",
         "Siehe umount(8) und zwei Wörter .",
         "-l ».conf« “auf” äöX \\",
@@ -48,27 +53,23 @@ def test_prose_is_extracted_from_a_manual_page() -> None:
     ]
 
 
-def test_an_mdoc_page_gives_nothing() -> None:
+def test_a_manual_page_in_the_bsd_dialect_mdoc_gives_nothing() -> None:
     assert groff.paragraphs(".Sh NAME\n.Nm ls\n.Nd list\nText.") == []
 
 
-HELP = """<!DOCTYPE html><html><head><title>not text</title><script>var not = "text";</script></head>
+HTML_PAGE = """<!DOCTYPE html><html><head><title>not text</title><script>var not = "text";</script></head>
 <body><header><p>not text<br></header><div class="navheader"><table><tr><td>not <img> text</table></div>
 <h1>도움말</h1><p>첫 번째 <span>단락</span>입니다 &amp; 끝.</p><p>둘째<br>셋째
 <pre>not text</pre><ul><li>넷째</ul><aside><p>not text</aside></body></html>"""
 
 
-def test_an_html_page_gives_its_blocks() -> None:
-    assert [text.strip() for text in markup.paragraphs(HELP)] == [
-        "도움말",
-        "첫 번째 단락입니다 & 끝.",
-        "둘째",
-        "셋째",
-        "넷째",
-    ]
+def test_an_html_page_gives_its_headings_paragraphs_and_list_items() -> None:
+    paragraphs = markup.paragraphs(HTML_PAGE)
+
+    assert [text.strip() for text in paragraphs] == ["도움말", "첫 번째 단락입니다 & 끝.", "둘째", "셋째", "넷째"]
 
 
-MESSAGES = r"""
+PO_FILE = r"""
 msgid ""
 msgstr ""
 "Language: de\n"
@@ -101,8 +102,8 @@ msgstr[1] "Dateien"
 """
 
 
-def test_a_po_file_gives_ids_and_translations() -> None:
-    assert list(plone.parse_messages(MESSAGES)) == [
+def test_a_po_file_gives_ids_and_translations_except_guessed_empty_and_obsolete_ones() -> None:
+    assert list(plone.parse_messages(PO_FILE)) == [
         ("close", 'Schließen "jetzt"'),
         ("long", "erste Zeile\nzweite"),
         ("file", "Datei"),

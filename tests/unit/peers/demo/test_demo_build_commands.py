@@ -1,4 +1,8 @@
-"""The commands that make the regions' own models, on made-up answers: order, two at a time, refusals, failures."""
+"""Tests which commands `tapestry demo --build` runs to make each region's own model, with a stand-in for them.
+
+A *build* trains such a model from the Shared Base in stages, each of which a quality check accepts or refuses.
+`build run` prints the build's *manifest*, and `lineage` signs, verifies and shows a statement of the model's origin.
+"""
 
 import threading
 from collections.abc import Callable, Sequence
@@ -11,192 +15,200 @@ import pytest
 from peers.demo import builds
 from peers.demo.builds import make_models
 from peers.demo.result import Model
-from peers.demo.settings import Settings as PilotSettings
+from peers.demo.settings import Settings as DemoSettings
 from peers.tools.build.console import require_libraries
-from peers.tools.build.manifest import Base, BuildManifest, Result, Stage
-from peers.tools.build.scores import CanaryScore, Evaluation, LanguageScore
-from peers.tools.build.settings import Canaries, Limits, Settings
+from peers.tools.build.manifest import Result, Stage
+from peers.tools.build.scores import Evaluation
+from peers.tools.build.settings import Settings as StageSettings
 from swarm.errors import TapestryError, UsageError
-from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.uses import Privacy, Use
 from tests.unit.peers.demo.unstarted_peers import make_unstarted_peer
+from tests.unit.peers.tools.build import manifests
 
 REGIONS = ("eu", "east-asia", "southeast-asia")
+MODEL_DIGEST = "ef"
+TIMEOUT_S = 60
+BUILD_COMMANDS = ["build new", "build run (without network)"]
+CHECK_COMMANDS = ["lineage verify", "lineage show"]
 
-
-def stage(n: int, verdict: Any, after: float) -> Stage:
-    used = DataUsed(
-        name="private text, de",
-        digest="ab",
-        label=Label.PRIVATE,
-        residency="DE",
-        licence="CC0-1.0",
-        language="de",
-        uses=(Use.SOVEREIGN_BUILD,),
-        privacy=Privacy.LICENCE,
-        files=1,
-        bytes=5,
-    )
-    score = LanguageScore(language="de", is_own=True, base=4.0, before=4.0, after=after, scored_bytes=9)
-    return Stage(
-        number=n,
-        name="cpt" if n == 1 else "sft",
-        method="lora",
-        data=(used,),
-        settings=Settings(steps=7),
-        canaries=Canaries(),
-        parent="",
-        result="cd",
-        folder="",
-        evaluation=Evaluation(languages=(score,), canaries=(CanaryScore(rank=1, alternatives=3, exposure_bits=2.0),)),
-        limits=Limits(),
-        verdict=verdict,
-        reasons=("too much",) if verdict == "refused" else (),
-        decision="",
-        isolation="confined",
-        final_loss=1.5,
-        started=10.0,
-        finished=12.5,
-    )
-
-
-def record(*stages: Stage) -> dict[str, Any]:
-    found = BuildManifest(
-        code="1",
-        created=0.0,
-        base=Base(run_id="run", round=3, record="", state="", checkpoint="", weights=""),
-        member="",
-        jurisdiction="DE",
-        data_folder="",
-        policy="",
-        policy_digest="",
-        stages=stages,
-    )
-    made = Result(folder="model", digest="ef", stage=1) if found.accepted else None
-    return msgspec.to_builtins(msgspec.structs.replace(found, result=made)) | {"left_out": [], "statement": "ab"}
-
-
-SHOWN = {
+SHOW_OUTPUT = {
     "signer": "12D3",
     "statement": {
         "predicate": {"base": {"run_id": "run", "round": 3, "state": "56"}, "rounds": [], "data": [], "stages": []}
     },
 }
-VERIFIED = {"signer_is": "known", "coverage": {"records": 3, "means": 2, "weights": True}}
+VERIFY_OUTPUT = {"signer_is": "known", "coverage": {"records": 3, "means": 2, "weights": True}}
 
 
-class Answers:
-    """Stands in for the commands: gives made-up output, and remembers which command ran when."""
+def make_stage(number: int, *, is_accepted: bool) -> Stage:
+    """Return a stage that takes German from 4.0 bits per byte to 3.5 if it is accepted, and to 9.0 if not."""
+    score = manifests.make_language_score("de", after=3.5 if is_accepted else 9.0, base=4.0, is_own=True)
+    return manifests.make_stage(
+        number,
+        name="cpt" if number == 1 else "sft",
+        data=(manifests.make_data_used("private text, de", Label.PRIVATE, language="de"),),
+        settings=StageSettings(steps=7),
+        evaluation=Evaluation(languages=(score,), canaries=(manifests.make_canary_score(bits=2.0),)),
+        verdict="accepted" if is_accepted else "refused",
+        reasons=() if is_accepted else ("too much",),
+        started=10.0,
+        finished=12.5,
+    )
 
-    def __init__(self, ran: dict[str, Any]) -> None:
-        self.ran = ran
-        """For each region the document of `build run`; a sentence if it fails; None if it runs until it is stopped."""
-        self.said: list[tuple[str, ...]] = []
-        self.threads: set[int] = set()
-        self._second_began = threading.Event()
+
+def make_build_output(*stages: Stage) -> dict[str, Any]:
+    """Return what `tapestry build run --json` prints after these stages."""
+    manifest = manifests.make_manifest(*stages)
+    if manifest.accepted_stages:
+        manifest = msgspec.structs.replace(manifest, result=Result(folder="model", digest=MODEL_DIGEST, stage=1))
+    return msgspec.to_builtins(manifest) | {"left_out": [], "statement": "ab"}
+
+
+class FakeCommands:
+    """Stands in for the demo's `Commands`: returns made-up output, and records each region's commands."""
+
+    def __init__(self) -> None:
+        # How `build run` ends in each region. All builds succeed, unless a test changes these.
+        self.build_outputs = dict.fromkeys(REGIONS, make_build_output(make_stage(1, is_accepted=True)))
+        self.build_errors: dict[str, str] = {}
+        self.hanging_region: str | None = None
+
+        self.history: dict[str, list[str]] = {region: [] for region in REGIONS}
+        self.thread_ids: set[int] = set()
         self.stopped = threading.Event()
+        self._second_region_began = threading.Event()
 
-    def __enter__(self) -> "Answers":
+    def __enter__(self) -> "FakeCommands":
         return self
 
     def __exit__(self, *_: object) -> None:
         self.stopped.set()
 
-    def run(self, *words: Any, wrapper: Sequence[str] = ()) -> dict[str, Any]:
-        region = words[2].parent.name
-        self.said.append((region, *words[:2], *(["apart"] if wrapper else [])))
-        self.threads.add(threading.get_ident())
+    def run(self, group: str, action: str, build: Path, *_: object, wrapper: Sequence[str] = ()) -> dict[str, Any]:
+        region = build.parent.name
+        command = f"{group} {action}"
+        # The demo's only wrapper is the one that takes the network away.
+        self.history[region].append(f"{command} (without network)" if wrapper else command)
+        self.thread_ids.add(threading.get_ident())
+
+        # This wait would time out if the regions were built one after the other.
         if region == REGIONS[1]:
-            self._second_began.set()
-        assert self._second_began.wait(60), "the second region begins before the first has ended"
-        answer = {"run": self.ran[region], "verify": VERIFIED, "show": SHOWN}.get(words[1], {})
-        if answer is None:
-            assert self.stopped.wait(60)
-            answer = "stopped"
-        if isinstance(answer, str):
-            raise TapestryError(answer)
-        return dict(answer)
+            self._second_region_began.set()
+        assert self._second_region_began.wait(TIMEOUT_S), "the second region begins before the first has ended"
 
-    def of(self, region: str) -> list[list[str]]:
-        return [words for name, *words in self.said if name == region]
+        if command == "build run":
+            return self._run_build(region)
+        outputs = {"lineage verify": VERIFY_OUTPUT, "lineage show": SHOW_OUTPUT}
+        return dict(outputs.get(command, {}))
+
+    def _run_build(self, region: str) -> dict[str, Any]:
+        if region == self.hanging_region:
+            assert self.stopped.wait(TIMEOUT_S)
+            raise TapestryError("stopped")
+        if region in self.build_errors:
+            raise TapestryError(self.build_errors[region])
+        return dict(self.build_outputs[region])
 
 
-def made(out: Path, notify: Callable[[str], None] = lambda _: None) -> dict[str, Model]:
-    settings = PilotSettings(rounds=2, out=out, seed=0, build=True)
+@pytest.fixture
+def commands(monkeypatch: pytest.MonkeyPatch) -> FakeCommands:
+    fake = FakeCommands()
+    monkeypatch.setattr(builds, "Commands", lambda: fake)
+    monkeypatch.setattr(builds, "has_namespaces", lambda: True)
+    return fake
+
+
+def build_all_regions(out: Path, log: Callable[[str], None] = lambda _: None) -> dict[str, Model]:
+    settings = DemoSettings(rounds=2, out=out, seed=0, build=True)
     for region in REGIONS:
         (settings.sovereign / region).mkdir(parents=True)
     peers = [make_unstarted_peer(region, region, out / "state", own=out / "data") for region in REGIONS]
-    return make_models(settings, peers, out / "state0", notify)
+    return make_models(settings, peers, out / "state0", log)
 
 
-def answered(monkeypatch: pytest.MonkeyPatch, *, apart: bool = True, **ran: Any) -> Answers:
-    """Every region's answer is a whole build, except for the regions named in `ran`."""
-    good = record(stage(1, "accepted", 3.5))
-    answers = Answers({name: ran.get(name.replace("-", "_"), good) for name in REGIONS})
-    monkeypatch.setattr(builds, "Commands", lambda: answers)
-    monkeypatch.setattr(builds, "has_namespaces", lambda: apart)
-    return answers
+def test_every_region_runs_its_commands_in_order_and_two_work_at_a_time(commands: FakeCommands, tmp_path: Path) -> None:
+    build_all_regions(tmp_path)
+
+    for region in REGIONS:
+        assert commands.history[region] == BUILD_COMMANDS + CHECK_COMMANDS
+        assert (tmp_path / "sovereign" / region / "recipe.toml").is_file()
+    assert len(commands.thread_ids) == 2
 
 
-WHOLE = [["build", "new"], ["build", "run", "apart"], ["lineage", "verify"], ["lineage", "show"]]
+@pytest.mark.usefixtures("commands")
+def test_each_model_is_described_from_the_output_of_its_commands(tmp_path: Path) -> None:
+    log: list[str] = []
 
+    models = build_all_regions(tmp_path, log.append)
 
-def test_every_region_gives_its_commands_in_order_and_two_work_at_a_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    answers = answered(monkeypatch)
-    messages = list[str]()
-    models = made(tmp_path, messages.append)
     assert list(models) == list(REGIONS)
-    assert [answers.of(region) for region in REGIONS] == [WHOLE] * 3
-    assert len(answers.threads) == 2
-    assert "eu: own model made in 1 stages, -0.500 bits per byte in its own languages" in messages
+    assert "eu: own model made in 1 stages, -0.500 bits per byte in its own languages" in log
     for region, model in models.items():
-        assert (model.member, model.digest, model.has_network) == (region, "ef", False)
+        assert model.member == region
+        assert model.digest == MODEL_DIGEST
+        assert not model.has_network
         assert model.lineage is not None
         assert model.lineage.means == 2
-        (only,) = model.stages
-        assert (only.steps, only.data, only.label) == (7, ("private text, de",), "private")
-        assert (only.exposure_bits, only.seconds, only.before, only.after) == (2.0, 2.5, {"de": 4.0}, {"de": 3.5})
-    assert all((tmp_path / "sovereign" / region / "recipe.toml").is_file() for region in REGIONS)
+        (stage,) = model.stages
+        assert stage.steps == 7
+        assert stage.data == ("private text, de",)
+        assert stage.label == "private"
+        assert stage.exposure_bits == 2.0
+        assert stage.seconds == 12.5 - 10.0
+        assert stage.before == {"de": 4.0}
+        assert stage.after == {"de": 3.5}
 
 
-def test_model_from_before_a_refused_stage_is_signed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    refused = record(stage(1, "accepted", 3.5), stage(2, "refused", 9.0))
-    answers = answered(monkeypatch, east_asia=refused)
-    messages = list[str]()
-    models = made(tmp_path, messages.append)
-    assert answers.of("east-asia") == [*WHOLE[:2], ["lineage", "sign"], *WHOLE[2:]]
-    assert "east-asia: the quality check refuses stage sft: too much" in messages
-    assert [each.verdict for each in models["east-asia"].stages] == ["accepted", "refused"]
-    assert models["east-asia"].digest == "ef"
+def test_model_from_before_a_refused_stage_is_signed(commands: FakeCommands, tmp_path: Path) -> None:
+    commands.build_outputs["east-asia"] = make_build_output(
+        make_stage(1, is_accepted=True), make_stage(2, is_accepted=False)
+    )
+    log: list[str] = []
+
+    model = build_all_regions(tmp_path, log.append)["east-asia"]
+
+    assert commands.history["east-asia"] == [*BUILD_COMMANDS, "lineage sign", *CHECK_COMMANDS]
+    assert "east-asia: the quality check refuses stage sft: too much" in log
+    assert [stage.verdict for stage in model.stages] == ["accepted", "refused"]
+    assert model.digest == MODEL_DIGEST
 
 
-def test_a_region_whose_first_stage_is_refused_has_no_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = answered(monkeypatch, eu=record(stage(1, "refused", 9.0)))
-    models = made(tmp_path)
-    assert answers.of("eu") == WHOLE[:2]
-    assert (models["eu"].digest, models["eu"].lineage, models["eu"].accepted) == (None, None, ())
+def test_a_region_whose_first_stage_is_refused_has_no_model(commands: FakeCommands, tmp_path: Path) -> None:
+    commands.build_outputs["eu"] = make_build_output(make_stage(1, is_accepted=False))
+
+    model = build_all_regions(tmp_path)["eu"]
+
+    assert commands.history["eu"] == BUILD_COMMANDS
+    assert model.digest is None
+    assert model.lineage is None
+    assert model.accepted == ()
 
 
-def test_a_failure_names_the_region_and_ends_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = answered(monkeypatch, eu="the disk is full", east_asia=None)
+def test_a_failure_names_the_region_and_ends_the_others(commands: FakeCommands, tmp_path: Path) -> None:
+    commands.build_errors["eu"] = "the disk is full"
+    commands.hanging_region = "east-asia"
+
     with pytest.raises(TapestryError, match="eu's own model: the disk is full"):
-        made(tmp_path)
-    assert answers.stopped.is_set()
-    assert answers.of("east-asia") == WHOLE[:2]
+        build_all_regions(tmp_path)
+
+    assert commands.stopped.is_set()
+    assert commands.history["east-asia"] == BUILD_COMMANDS
 
 
-def test_network_access_without_namespaces_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = answered(monkeypatch, apart=False)
-    models = made(tmp_path)
-    assert ["build", "run"] in answers.of("eu")
+def test_network_access_without_namespaces_is_reported(
+    commands: FakeCommands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(builds, "has_namespaces", lambda: False)
+
+    models = build_all_regions(tmp_path)
+
+    assert "build run" in commands.history["eu"]
     assert all(model.has_network for model in models.values())
 
 
 def test_missing_libraries_are_reported_before_any_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    require_libraries()
+    require_libraries()  # It raises nothing while all are installed.
     monkeypatch.setattr("peers.tools.build.console.find_spec", lambda name: None if name == "trl" else object())
+
     with pytest.raises(UsageError, match=r'own models need trl: .* -m pip install "tapestry-swarm\[build\]"'):
         require_libraries()

@@ -1,13 +1,16 @@
-"""The demo's report on made-up numbers: its conclusions and plots, and that all text in it is escaped."""
+"""Tests the HTML report of `tapestry demo` on a made-up result: its conclusions, its plots and its escaping.
 
-import re
+The report compares the Shared Base with the model that each region would have trained *alone*. Scores are in bits per
+byte, so lower is better.
+"""
+
 from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from peers.demo import findings, plots
-from peers.demo.findings import headline
 from peers.demo.report import write_report
 from peers.demo.result import LanguageScore, PrivacyOfRun, Result, Steering
 from tests.long import LONG
@@ -18,40 +21,50 @@ from tests.unit.peers.demo.sample_result import (
     LATE,
     SEA,
     ParsedPage,
-    document,
+    as_json_document,
     make_result,
     read_page_text,
 )
 
-PNG = b"\x89PNG\r\n\x1a\n"
+PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
+PLOTS = ("bits_per_byte", "loss", "rounds", "bytes_sent")
 
 
 @pytest.fixture(scope="module")
-def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The report of the sample result, in a folder that has the ledger of one peer."""
     folder = tmp_path_factory.mktemp("out")
     ledger = folder / "peers" / EU / "ledger.jsonl"
     ledger.parent.mkdir(parents=True)
     ledger.write_text("")
-    return write_report(document(make_result()), folder)
+    return write_report(as_json_document(make_result()), folder)
 
 
-def test_the_page_is_whole_and_self_contained(written: Path) -> None:
-    outline = ParsedPage(written.read_text("utf-8"))
-    assert outline.open == []
-    outside = [a for a in outline.addresses if not a.startswith("data:image/png;base64,")]
-    assert outside == [f"peers/{EU}/ledger.jsonl"]
-    for plot in ("bits_per_byte", "loss", "rounds", "bytes_sent"):
-        assert (written.parent / f"{plot}.png").read_bytes().startswith(PNG)
-    assert len(outline.addresses) == 1 + 2 * 4
+def test_the_page_is_whole_and_self_contained(report: Path) -> None:
+    page = ParsedPage(report.read_text("utf-8"))
+
+    images = [address for address in page.addresses if address.startswith("data:image/png;base64,")]
+    links = [address for address in page.addresses if address not in images]
+    assert page.unclosed_tags == []
+    assert links == [f"peers/{EU}/ledger.jsonl"]
+    assert len(images) == 2 * len(PLOTS), "each plot has a light and a dark version"
 
 
-def test_page_reports_the_results_and_events_of_the_run(written: Path) -> None:
-    text = read_page_text(written)
-    mean = findings.average_score(make_result())
-    assert mean is not None
+def test_plots_are_also_written_as_files(report: Path) -> None:
+    for plot in PLOTS:
+        assert (report.parent / f"{plot}.png").read_bytes().startswith(PNG_SIGNATURE)
+
+
+def test_page_reports_the_results_and_events_of_the_run(report: Path) -> None:
+    average = findings.average_score(make_result())
+    assert average is not None
+    _, best_alone_bits = findings.best_alone(average)
+
+    text = read_page_text(report)
+
     assert "The Shared Base beats every region alone" in text
-    assert f"{mean.shared:.2f}" in text
-    assert f"{findings.best_alone(mean)[1]:.2f}" in text
+    assert f"{average.shared:.2f}" in text
+    assert f"{best_alone_bits:.2f}" in text
     for fact in (
         "was killed before round 5",
         "first contributed in round 8",
@@ -59,9 +72,9 @@ def test_page_reports_the_results_and_events_of_the_run(written: Path) -> None:
         "min_contributors = 1: single updates crossed borders.",
         "German",
         "Indonesian",
-        "624768",
+        "624768",  # The model's parameters.
         "4 min 11 s",
-        "3 of 3",
+        "3 of 3",  # The peers that hold the same Shared Base.
         DIGEST,
         "self-reported",
     ):
@@ -69,49 +82,65 @@ def test_page_reports_the_results_and_events_of_the_run(written: Path) -> None:
     assert "differs" not in text
 
 
-def test_averages_and_headline() -> None:
+def make_result_scoring(shared_bits: float) -> Result:
+    """Return a result in which, averaged over two languages, eu alone needs 4 bits per byte and asia alone 6."""
     scores = {
-        "de": LanguageScore(untrained=8, shared=3, alone={"eu": 2, "asia": 7}),
-        "ja": LanguageScore(untrained=8, shared=3, alone={"eu": 6, "asia": 5}),
+        "de": LanguageScore(untrained=8, shared=shared_bits, alone={"eu": 2, "asia": 7}),
+        "ja": LanguageScore(untrained=8, shared=shared_bits, alone={"eu": 6, "asia": 5}),
     }
-    result = msgspec.structs.replace(make_result(), bits_per_byte=scores)
-    mean = findings.average_score(result)
-    assert mean is not None
-    assert (*findings.best_alone(mean), mean.shared) == ("eu", 4, 3)
-    assert headline(result).replace("\N{NO-BREAK SPACE}", " ") == (
-        "The Shared Base beats every region alone: 25 % fewer bits per byte than the best of them"
-    )
-    worse = {name: msgspec.structs.replace(score, shared=5) for name, score in scores.items()}
-    lost = headline(msgspec.structs.replace(result, bits_per_byte=worse))
-    assert lost.replace("\N{NO-BREAK SPACE}", " ") == "The Shared Base does not beat eu alone: 25 % more bits per byte"
+    return replace(make_result(), bits_per_byte=scores)
+
+
+def test_scores_are_averaged_over_the_languages() -> None:
+    average = findings.average_score(make_result_scoring(shared_bits=3))
+
+    assert average is not None
+    assert average.shared == 3
+    assert findings.best_alone(average) == ("eu", 4)
+
+
+@pytest.mark.parametrize(
+    ("shared_bits", "expected"),
+    [
+        (3, "The Shared Base beats every region alone: 25 % fewer bits per byte than the best of them"),
+        (5, "The Shared Base does not beat eu alone: 25 % more bits per byte"),
+    ],
+)
+def test_headline_compares_the_shared_base_with_the_best_region(shared_bits: float, expected: str) -> None:
+    headline = findings.headline(make_result_scoring(shared_bits))
+
+    assert headline.replace("\N{NO-BREAK SPACE}", " ") == expected
 
 
 @LONG
 def test_differing_base_digests_are_shown(tmp_path: Path) -> None:
-    digests = {EU: DIGEST, ASIA: DIGEST, LATE: "cd" * 32}
-    result = msgspec.structs.replace(make_result(), base_digests=digests)
-    text = read_page_text(write_report(document(result), tmp_path))
+    result = replace(make_result(), base_digests={EU: DIGEST, ASIA: DIGEST, LATE: "cd" * 32})
+
+    text = read_page_text(write_report(as_json_document(result), tmp_path))
+
     assert "The peers do not hold the same Shared Base." in text
     assert "2 of 3" in text
-    assert len(re.findall("differs", text)) == 1
+    assert text.count("differs") == 1
 
 
 @LONG
 def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
-    evil = '<script>"&'
-    result = msgspec.structs.replace(
-        make_result(3),
-        corpus=evil,
-        notes=(evil,),
-        settings={evil: evil},
-        regions={EU: evil, ASIA: "east-asia", SEA: "southeast-asia", LATE: "southeast-asia"},
-        bytes_sent={evil: {evil: 5}},
-        base_digests={evil: evil},
-        steering=Steering(command=evil, inner_lr=0.003),
+    markup = '<script>"&'
+    result = replace(
+        make_result(rounds=3),
+        corpus=markup,
+        notes=(markup,),
+        settings={markup: markup},
+        regions={EU: markup, ASIA: "east-asia", SEA: "southeast-asia", LATE: "southeast-asia"},
+        bytes_sent={markup: {markup: 5}},
+        base_digests={markup: markup},
+        steering=Steering(command=markup, inner_lr=0.003),
     )
-    html = write_report(document(result), tmp_path).read_text("utf-8")
+
+    html = write_report(as_json_document(result), tmp_path).read_text("utf-8")
+
     assert "<script" not in html
-    assert ParsedPage(html).text.count(evil) == 7
+    assert ParsedPage(html).text.count(markup) == 7, "wherever the page shows these fields, they are plain text"
 
 
 def test_a_run_with_nothing_to_show_still_has_a_report(tmp_path: Path) -> None:
@@ -126,16 +155,20 @@ def test_a_run_with_nothing_to_show_still_has_a_report(tmp_path: Path) -> None:
         regions={},
         privacy=PrivacyOfRun(tier="licence", peers={}),
     )
-    path = write_report(document(result), tmp_path)
-    assert "The run was not scored" in path.read_text("utf-8")
-    assert "<dt>licence gates and audit</dt><dd>tier 1</dd>" in path.read_text("utf-8")
+
+    html = write_report(as_json_document(result), tmp_path).read_text("utf-8")
+
+    assert "The run was not scored" in html
+    assert "<dt>licence gates and audit</dt><dd>tier 1</dd>" in html
     assert list(tmp_path.glob("*.png")) == []
 
 
 def test_plots_are_drawn_for_a_short_run_without_kill_or_join() -> None:
-    result = msgspec.structs.replace(make_result(2), killed=None, joined=None, steering=None)
-    drawn = plots.draw(result, plots.DARK)
-    assert set(drawn) == {"bits_per_byte", "loss", "rounds", "bytes_sent"}
+    result = replace(make_result(rounds=2), killed=None, joined=None, steering=None)
+
+    images = plots.draw(result, plots.DARK)
+
+    assert set(images) == set(PLOTS)
     assert findings.killed_before_round(result) is None
     assert findings.joined_in_round(result) is None
 

@@ -1,4 +1,4 @@
-"""Creates peers of the demo without starting a process."""
+"""Creates peers of the demo without starting a process. The source calls the demo's run the "pilot"."""
 
 from pathlib import Path
 from unittest.mock import Mock
@@ -9,5 +9,12 @@ from peers.demo.text.regions import PilotRegion
 
 
 def make_unstarted_peer(peer_id: str, region: str, state: Path, own: Path | None = None) -> PilotPeer:
+    """Return a peer with a mock for its process, whose member is named after its region.
+
+    Args:
+        state: The peer's state folder, which is not created.
+        own: The folder of the text that the member keeps for a model of its own.
+    """
     member = PilotMember(region, PilotRegion(region, {"de": "DE"}), state / "data", own)
-    return PilotPeer(peer_id, member, state / "key", state, Mock())
+    process = Mock()
+    return PilotPeer(peer_id, member, state / "key", state, process)

@@ -1,4 +1,4 @@
-"""Founds a run, and returns its charter."""
+"""Makes the charter that `tapestry found` would write for PCs on home links, without any weights or files."""
 
 from msgspec.structs import replace
 
@@ -8,12 +8,16 @@ from swarm.charter.manifest import Charter, Genesis, Reduce
 from swarm.charter.rules import check_charter
 from tests.unit.charter import samples
 
+DAY_S = 86_400
+RUN_DAYS = 90
+
 
 def make_home_run_charter(parameters: float, options: RunOptions) -> Charter:
+    """Return the checked charter of a 90-day run of one member and a new model, given what the founder typed."""
     draft = samples.charter()
     draft = replace(
         draft,
-        run=replace(draft.run, expires=draft.run.created + 90 * 86_400),
+        run=replace(draft.run, expires=draft.run.created + RUN_DAYS * DAY_S),
         model=replace(draft.model, parameters=int(parameters), config_json="{}"),
         reduce=Reduce(),
         members=draft.members[:1],

@@ -1,4 +1,8 @@
-"""The rounds that `found` plans for clusters and for large models, without any weights."""
+"""Tests the rounds that `tapestry found` plans for clusters and very large models, without creating any weights.
+
+A large model is divided into *fragments*, and each round averages one of them, in *chunks* that different peers own.
+A *pass* is one round for every fragment. It must leave time for the network link, and for the node's own arithmetic.
+"""
 
 import dataclasses
 import json
@@ -22,126 +26,203 @@ from swarm.errors import CharterError
 from swarm.net import wire
 from swarm.round.deadlines import Phase, scaled_deadlines
 from swarm.vector.digest import LEAF_BYTES
-from tests.unit.peers.founding.charters import make_home_run_charter
+from tests.unit.peers.founding.charters import RUN_DAYS, make_home_run_charter
 
-DENSE = 70_553_706_496
-MOE = 235_093_634_560
-QWEN = {"hidden_size": 4096, "moe_intermediate_size": 1536, "num_hidden_layers": 94}
-QWEN |= {"num_experts": 128, "num_experts_per_tok": 8, "intermediate_size": 12_288}
-TFLOPS = {DENSE: 64 * 400, MOE: 256 * 250}
+# The parameters of a dense model, and of a mixture of experts (MoE) that uses 22 billion of them for each token.
+DENSE_70B = 70_553_706_496
+MOE_235B = 235_093_634_560
+MOE_CONFIG = {
+    "hidden_size": 4096,
+    "moe_intermediate_size": 1536,
+    "num_hidden_layers": 94,
+    "num_experts": 128,
+    "num_experts_per_tok": 8,
+    "intermediate_size": 12_288,
+}
+CLUSTER_TFLOPS = {DENSE_70B: 64 * 400, MOE_235B: 256 * 250}
+"""The speed of a cluster that suits each model: its GPUs times the TFLOP/s of one."""
 
 
-def planned(parameters: int, **typed: Any) -> tuple[Charter, RunOptions]:
-    """Three members of one region."""
-    config_json = json.dumps(QWEN if parameters == MOE else {})
-    options = RunOptions(name="r", config_json=config_json, peers=3, tflops=TFLOPS.get(parameters), link_mbit=1000)
-    regions = [Region(name="de", jurisdictions=("DE",))]
-    options = with_members(dataclasses.replace(options, **typed), dict.fromkeys("abc", "DE"), regions)
-    made = draft_charter(options)
-    made = preset_for_members(HOME_LINKS).complete(
-        replace(made, model=replace(made.model, parameters=parameters)), options
+def plan_run(parameters: int, **typed_options: Any) -> tuple[Charter, RunOptions]:
+    """Return the charter and the options of a run of three members in one region, by default on 1 Gbit/s links."""
+    config = MOE_CONFIG if parameters == MOE_235B else {}
+    options = RunOptions(
+        name="r", config_json=json.dumps(config), peers=3, tflops=CLUSTER_TFLOPS.get(parameters), link_mbit=1000
     )
-    check_charter(made)
-    return made, options
+    options = dataclasses.replace(options, **typed_options)
+    options = with_members(options, {"a": "DE", "b": "DE", "c": "DE"}, [Region(name="de", jurisdictions=("DE",))])
+
+    draft = draft_charter(options)
+    draft = replace(draft, model=replace(draft.model, parameters=parameters))
+    charter = preset_for_members(HOME_LINKS).complete(draft, options)
+    check_charter(charter)
+    return charter, options
 
 
 @pytest.mark.parametrize("link_mbit", [100, 1000, 10_000])
-@pytest.mark.parametrize(("parameters", "fragments", "step_tokens"), [(DENSE, 32, 2**20), (MOE, 105, 2**22)])
+@pytest.mark.parametrize(
+    ("parameters", "fragments", "step_tokens"),
+    # A fragment has at most 2.25 billion parameters.
+    [pytest.param(DENSE_70B, 32, 2**20, id="dense"), pytest.param(MOE_235B, 105, 2**22, id="experts")],
+)
 def test_link_and_node_fit_into_the_rounds_and_their_deadlines(
     parameters: int, fragments: int, step_tokens: int, link_mbit: int
 ) -> None:
-    charter, options = planned(parameters, link_mbit=link_mbit)
+    charter, options = plan_run(parameters, link_mbit=link_mbit)
+
     training = charter.training
-    plan = clusters.predict_pass(charter, options)
-    run = Run(charter).of_round(1)
-    assert (training.fragments, training.fragment_layout) == (fragments, "contiguous")
+    assert training.fragments == fragments
+    assert training.fragment_layout == "contiguous"
     assert training.batch_size * training.sequence_length == step_tokens
-    assert training.round_steps == int(training.round_seconds / plan["step_s"])
-    needed_s = max(plan["link_s"], plan["node_s"]) / fragments
-    assert needed_s < training.round_seconds
     assert training.inner_steps > 90
-    assert 2 * needed_s < scaled_deadlines(run, Phase.REDUCE).ceiling_s < 10 * training.round_seconds
-    assert run.state_pass_s > run.state_bytes / 1e9
-    assert charter.deadlines.fastest_bps == max(10**9, link_mbit * 10**6)
+
+    # A round holds as many steps as fit, and lasts longer than the link and the node need for one fragment.
+    prediction = clusters.predict_pass(charter, options)
+    fragment_s = max(prediction["link_s"], prediction["node_s"]) / fragments
+    assert training.round_steps == int(training.round_seconds / prediction["step_s"])
+    assert fragment_s < training.round_seconds
     assert not clusters.round_warnings(charter, options)
+
+    # The deadlines are generous, but not endless.
+    run = Run(charter).of_round(1)
+    assert 2 * fragment_s < scaled_deadlines(run, Phase.REDUCE).ceiling_s < 10 * training.round_seconds
+    one_gigabyte_per_s = 1e9
+    assert run.state_pass_s > run.state_bytes / one_gigabyte_per_s
+    assert charter.deadlines.fastest_bps == max(1000, link_mbit) * 10**6
 
 
 @pytest.mark.parametrize(
-    ("tflops", "link_mbit", "codec", "said"),
-    [(3200, 1000, "int8", "keep up"), (25_600, 100, "int2", "the link limits"), (1e6, 1e5, "int8", "the node limits")],
+    ("tflops", "link_mbit", "codec", "verdict"),
+    [
+        pytest.param(3200, 1000, "int8", "keep up", id="small cluster"),
+        pytest.param(25_600, 100, "int2", "the link limits", id="large cluster on a slow link"),
+        pytest.param(1e6, 1e5, "int8", "the node limits", id="huge cluster on a very fast link"),
+    ],
 )
-def test_summary_names_the_bottleneck(tflops: float, link_mbit: float, codec: str, said: str) -> None:
-    charter, options = planned(30 * 10**9, tflops=tflops, link_mbit=link_mbit)
-    text = "\n".join(summary.report(charter, options)[1])
-    assert charter.reduce.codec == codec
-    assert said in text
+def test_summary_names_the_bottleneck(tflops: float, link_mbit: float, codec: str, verdict: str) -> None:
+    charter, options = plan_run(30 * 10**9, tflops=tflops, link_mbit=link_mbit)
+
+    _, lines = summary.report(charter, options)
+
+    text = "\n".join(lines)
+    assert verdict in text
     assert "PC" not in text
-    assert (90 <= charter.training.inner_steps <= 110) == (said == "keep up")
+    assert charter.reduce.codec == codec
+    # A pass has about 100 steps, unless a bottleneck makes it longer.
+    has_usual_steps = 90 <= charter.training.inner_steps <= 110
+    assert has_usual_steps == (verdict == "keep up")
 
 
-def test_clusters_get_the_largest_chunks_of_which_each_can_own_a_few() -> None:
-    chosen = [planned(size, tflops=3200)[0].reduce.chunk_elements for size in (10**7, 128 * 10**6, MOE)]
-    assert chosen == [2**18, 2**20, 2**22]
+@pytest.mark.parametrize(("parameters", "chunk_elements"), [(10**7, 2**18), (128 * 10**6, 2**20), (MOE_235B, 2**22)])
+def test_clusters_get_the_largest_chunks_of_which_each_can_own_a_few(parameters: int, chunk_elements: int) -> None:
+    charter, _ = plan_run(parameters, tflops=3200)
+
+    assert charter.reduce.chunk_elements == chunk_elements
+
+
+def test_many_clusters_get_small_chunks() -> None:
     assert clusters.chunk_elements(32 * 10**6, peers=64) == 2**18
 
 
 def test_only_the_chosen_experts_count_for_a_step() -> None:
-    model = planned(MOE)[0].model
-    assert active_parameters(model) == pytest.approx(22e9, rel=0.01)
-    for wrong in ({"num_experts": 10**6}, {"num_experts_per_tok": "8"}, {"num_experts_per_tok": 200}):
-        assert active_parameters(replace(model, config_json=json.dumps(QWEN | wrong))) == MOE
+    charter, _ = plan_run(MOE_235B)
+
+    assert active_parameters(charter.model) == pytest.approx(22e9, rel=0.01)
 
 
-def test_explicit_values_are_kept_with_a_warning_if_they_do_not_fit() -> None:
-    charter, options = planned(DENSE, round_seconds=1.0)
+@pytest.mark.parametrize(
+    "mistake",
+    [{"num_experts": 10**6}, {"num_experts_per_tok": "8"}, {"num_experts_per_tok": 200}],
+    ids=["experts larger than the model", "not a number", "more chosen than there are"],
+)
+def test_all_parameters_count_if_the_config_of_the_experts_is_implausible(mistake: dict[str, object]) -> None:
+    charter, _ = plan_run(MOE_235B)
+    model = replace(charter.model, config_json=json.dumps(MOE_CONFIG | mistake))
+
+    assert active_parameters(model) == MOE_235B
+
+
+def test_a_typed_round_length_is_kept_with_a_warning_if_it_is_too_short() -> None:
+    charter, options = plan_run(DENSE_70B, round_seconds=1.0)
+
     assert charter.training.round_seconds == 1
     assert "raise --round-seconds" in clusters.round_warnings(charter, options)[0]
-    charter, options = planned(DENSE, inner_steps=2, link_mbit=100)
+
+
+def test_typed_inner_steps_are_kept_with_a_warning_if_they_are_too_few() -> None:
+    charter, options = plan_run(DENSE_70B, inner_steps=2, link_mbit=100)
+
     assert charter.training.inner_steps == 2
     assert "raise --inner-steps" in clusters.round_warnings(charter, options)[0]
 
 
-@pytest.mark.parametrize(("parameters", "fragments"), [(10**6, 1), (10**7, 2), (10**8, 4), (10**9, 4), (MOE, 105)])
+@pytest.mark.parametrize(("parameters", "fragments"), [(10**6, 1), (10**7, 2), (10**8, 4), (10**9, 4), (MOE_235B, 105)])
 def test_a_large_model_has_fragments_under_secure_sums_too(parameters: int, fragments: int) -> None:
-    charter, _ = planned(parameters, aggregation="secure_sum", rounds=50)
-    training = charter.training
-    decay = charter.lr_decay
-    assert training.fragments == fragments
-    assert training.round_steps * fragments == training.inner_steps
-    assert decay.from_round + decay.rounds - 1 == 50 * fragments
+    typed_rounds = 50
+
+    charter, _ = plan_run(parameters, aggregation="secure_sum", rounds=typed_rounds)
+
+    assert charter.training.fragments == fragments
+    assert charter.training.round_steps * fragments == charter.training.inner_steps
+    # Each round that the founder asked for becomes a whole pass.
+    last_round_of_decay = charter.lr_decay.from_round + charter.lr_decay.rounds - 1
+    assert last_round_of_decay == typed_rounds * fragments
 
 
 def test_the_wait_for_secure_sums_is_in_the_plan() -> None:
-    charter, options = planned(DENSE, aggregation="secure_sum", link_mbit=1e5)
-    plan = clusters.predict_pass(charter, options)
-    assert plan["pass_s"] == pytest.approx(
-        charter.training.inner_steps * plan["step_s"] + node_seconds(charter, options)
-    )
-    assert summary.plan_json(charter, options)["decayed_day"] == pytest.approx(90)
+    charter, options = plan_run(DENSE_70B, aggregation="secure_sum", link_mbit=1e5)
+
+    prediction = clusters.predict_pass(charter, options)
+
+    training_s = charter.training.inner_steps * prediction["step_s"]
+    assert prediction["pass_s"] == pytest.approx(training_s + node_seconds(charter, options))
+    assert summary.plan_json(charter, options)["decayed_day"] == pytest.approx(RUN_DAYS)
 
 
 def test_only_members_and_clusters_get_contiguous_fragments() -> None:
-    assert planned(10**9)[0].training.fragment_layout == "contiguous"
-    assert make_home_run_charter(1e9, RunOptions(tflops=3200)).training.fragment_layout == "contiguous"
-    assert make_home_run_charter(1e9, RunOptions(tflops=400)).training.fragment_layout == "strided"
+    of_members, _ = plan_run(10**9)
+    of_clusters = make_home_run_charter(1e9, RunOptions(tflops=3200))
+    of_single_gpus = make_home_run_charter(1e9, RunOptions(tflops=400))
+
+    assert of_members.training.fragment_layout == "contiguous"
+    assert of_clusters.training.fragment_layout == "contiguous"
+    assert of_single_gpus.training.fragment_layout == "strided"
 
 
-def test_two_trillion_parameters_fit_into_frames() -> None:
-    charter, _ = planned(MAX_PARAMETERS, tflops=1e6, aggregation="secure_sum")
-    assert len(wire.encode(wire.StateIs((bytes(LEAF_BYTES),) * 3 * MAX_CHUNKS))) < wire.MAX_CONTROL_BYTES
-    for table, change, remedy in (
+def test_the_hashes_of_the_largest_state_fit_into_one_message() -> None:
+    vectors = 3  # These are the weights and at most two vectors of the outer optimizer.
+    chunk_hashes = (bytes(LEAF_BYTES),) * (vectors * MAX_CHUNKS)
+
+    assert len(wire.encode(wire.StateIs(chunk_hashes))) < wire.MAX_CONTROL_BYTES
+
+
+@pytest.mark.parametrize(
+    ("table", "change", "message"),
+    [
         ("model", {"parameters": 2 * 10**12 + 1}, "model.parameters"),
         ("reduce", {"chunk_elements": 2**20}, "too many chunks"),
         ("training", {"fragments": 4}, "raise training.fragments to 30"),
-    ):
-        with pytest.raises(CharterError, match=remedy):
-            check_charter(replace(charter, **{table: replace(getattr(charter, table), **change)}))
+    ],
+)
+def test_a_run_of_two_trillion_parameters_is_valid_only_within_its_limits(
+    table: str, change: dict[str, int], message: str
+) -> None:
+    valid_charter, _ = plan_run(MAX_PARAMETERS, tflops=1e6, aggregation="secure_sum")
+    changed_table = replace(getattr(valid_charter, table), **change)
+
+    with pytest.raises(CharterError, match=message):
+        check_charter(replace(valid_charter, **{table: changed_table}))
 
 
-def test_large_custom_model_has_fragments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "peers.models.state_dict.read_state_dict", lambda _: SimpleNamespace(named_in=lambda model: model)
-    )
-    options = RunOptions(adopt=tmp_path / "net.safetensors")
-    charters = (own_model.PRESET.complete(make_home_run_charter(size, RunOptions()), options) for size in (1e6, 1e8))
-    assert [charter.training.fragments for charter in charters] == [1, 4]
+@pytest.mark.parametrize(("parameters", "fragments"), [(1e6, 1), (1e8, 4)])
+def test_large_custom_model_has_fragments(
+    parameters: float, fragments: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # This stands in for a file of weights, and leaves the draft's description of the model as it is.
+    state_dict = SimpleNamespace(named_in=lambda model: model)
+    monkeypatch.setattr("peers.models.state_dict.read_state_dict", lambda _: state_dict)
+    draft = make_home_run_charter(parameters, RunOptions())
+
+    charter = own_model.PRESET.complete(draft, RunOptions(adopt=tmp_path / "net.safetensors"))
+
+    assert charter.training.fragments == fragments

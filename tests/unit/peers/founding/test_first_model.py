@@ -1,4 +1,4 @@
-"""The default model of a run whose founder does not choose one."""
+"""Tests the model that a run gets if its founder chooses none: the largest Llama that a gaming PC can train."""
 
 import json
 
@@ -16,35 +16,52 @@ from swarm.charter.rules import UNNAMED_JURISDICTION, is_jurisdiction
 from swarm.storage.placement import IN_MEMORY
 from tests.unit.charter import samples
 
+SMALLEST_SHAPE = SHAPES[-1]
+END_TOKEN_ID = 3
+FREE_MEMORY_SHARE = 5 / 8
+"""`found` expects that this much of a PC's main memory is available for training."""
 
-def _draft(words: int) -> Charter:
+
+def make_draft(vocabulary_size: int) -> Charter:
+    """Return an unfinished charter whose tokenizer is already known."""
+    config = llama_config(SMALLEST_SHAPE, sequence_length=1)
+    config |= {"vocab_size": vocabulary_size, "bos_token_id": END_TOKEN_ID, "eos_token_id": END_TOKEN_ID}
     charter = samples.charter()
-    config = llama_config(SHAPES[-1], 1) | {"vocab_size": words, "bos_token_id": 3, "eos_token_id": 3}
-    draft = msgspec.structs.replace(charter.model, config_json=json.dumps(config))
-    return msgspec.structs.replace(charter, model=draft, deadlines=MEASURED_DEADLINES)
+    model = msgspec.structs.replace(charter.model, config_json=json.dumps(config))
+    return msgspec.structs.replace(charter, model=model, deadlines=MEASURED_DEADLINES)
 
 
-@pytest.mark.parametrize("words", [256, 8_192, 32_000])
-@pytest.mark.parametrize(("gpu_gb", "least"), [(8, 4.5e8), (12, 1e9), (24, 1.6e9)])
-def test_default_model_fills_the_gpu_of_a_gaming_pc(words: int, gpu_gb: int, least: float) -> None:
-    charter = with_home_link_settings(with_default_model(_draft(words), RunOptions(gpu_gb=gpu_gb)), RunOptions())
+@pytest.mark.parametrize("vocabulary_size", [256, 8_192, 32_000])
+@pytest.mark.parametrize(("gpu_gb", "min_parameters"), [(8, 4.5e8), (12, 1e9), (24, 1.6e9)])
+def test_default_model_fills_the_gpu_of_a_gaming_pc(vocabulary_size: int, gpu_gb: int, min_parameters: float) -> None:
+    draft = with_default_model(make_draft(vocabulary_size), RunOptions(gpu_gb=gpu_gb))
+    charter = with_home_link_settings(draft, RunOptions())
+
     config = json.loads(charter.model.config_json)
-    assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)
-    needed = hypothetical_peer(gpu_gb, usual_memory_gb(gpu_gb) * 5 / 8).needs(charter)
-    assert needed.accelerator_bytes < gpu_gb * 1e9
-    assert needed.parameters > least
-    assert needed.memory_mode != "streamed"
-    assert needed.placement == IN_MEMORY
+    assert config["vocab_size"] == vocabulary_size
+    assert config["bos_token_id"] == END_TOKEN_ID
+
+    pc = hypothetical_peer(gpu_gb, memory_gb=usual_memory_gb(gpu_gb) * FREE_MEMORY_SHARE)
+    needs = pc.needs(charter)
+    assert needs.parameters > min_parameters
+    assert needs.accelerator_bytes < gpu_gb * 1e9
+    # The PC needs neither the slowest way of saving GPU memory, nor its disk for the node's vectors.
+    assert needs.memory_mode != "streamed"
+    assert needs.placement == IN_MEMORY
 
 
 def test_parameters_are_counted_as_transformers_makes_them() -> None:
     charter = samples.charter()
-    shape = SHAPES[-1]
-    state = initial_state(json.dumps(llama_config(shape, 64)), 0, charter.outer, charter.reduce)
-    assert state.parameters == shape.parameters(256)
+    config_json = json.dumps(llama_config(SMALLEST_SHAPE, sequence_length=64))
+    seed = 0
+
+    state = initial_state(config_json, seed, charter.outer, charter.reduce)
+
+    assert state.parameters == SMALLEST_SHAPE.parameters(vocabulary=256)
 
 
-def test_the_world_has_249_countries() -> None:
-    assert len({*all_codes()}) == 249
-    assert all(map(is_jurisdiction, (*all_codes(), UNNAMED_JURISDICTION)))
+def test_all_249_iso_country_codes_and_the_code_for_no_country_are_jurisdictions() -> None:
+    assert len(set(all_codes())) == 249
+    assert all(is_jurisdiction(code) for code in all_codes())
+    assert is_jurisdiction(UNNAMED_JURISDICTION)
     assert UNNAMED_JURISDICTION not in all_codes()

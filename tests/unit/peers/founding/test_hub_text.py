@@ -1,4 +1,8 @@
-"""`tapestry corpus pack hf://datasets/...`, against a stand-in for the hub."""
+"""Tests `tapestry corpus pack hf://datasets/...`, which turns a data set on Hugging Face into shards of tokens.
+
+A local stand-in plays the hub. A data set's *card* holds its licence, and may define *configs*, which are named
+selections of its files. `pack_corpus` runs the command and returns its JSON report, and `invoke_pack` lets it fail.
+"""
 
 import gzip
 import io
@@ -21,16 +25,20 @@ from tests.unit.peers.data.packing import (
 from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 from tests.unit.peers.models.stand_in_hub import COMMIT, DATASET, StandInHub, stand_in_hub
 
-AT = f"hf://datasets/{DATASET}"
-SMALL = ("--vocabulary", 257)
-CONFIGS = [
-    {"config_name": "german", "data_files": [{"split": s, "path": f"de/{s}-*"} for s in ("train", "test")]},
-    {"config_name": "en", "data_files": "en/*.jsonl.gz"},
-]
+ADDRESS = f"hf://datasets/{DATASET}"
+TINY_VOCABULARY = ("--vocabulary", 257)
+GERMAN_CONFIG = {
+    "config_name": "german",
+    "data_files": [{"split": "train", "path": "de/train-*"}, {"split": "test", "path": "de/test-*"}],
+}
+ENGLISH_CONFIG = {"config_name": "en", "data_files": "en/*.jsonl.gz"}
+WRONG_USAGE = 2
+FAILURE = 1
 
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]:
+    """A hub with one data set, whose training texts are "eins" and "one", and whose test text is "Probe"."""
     monkeypatch.setattr(hub_text, "RETRIES", 0)
     with stand_in_hub(tmp_path / "cache") as hub:
         hub.card = {"license": "cc-by-4.0", "language": ["de"]}
@@ -44,146 +52,219 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]
         yield hub
 
 
-def many(seed: int, count: int) -> list[str | None]:
-    draw = random.Random(seed)
-    return [draw.randbytes(500).hex(" ", 4) for _ in range(count)]
+@pytest.fixture
+def out(tmp_path: Path) -> Path:
+    return tmp_path / "out"
 
 
-def test_a_data_set_is_packed_under_its_cards_licence(hub: StandInHub, tmp_path: Path) -> None:
-    report = pack_corpus(AT, tmp_path / "out", *SMALL)
-    assert read_packed_texts(tmp_path / "out") == ["eins", "one"]
+def make_random_texts(seed: int, count: int) -> list[str | None]:
+    """Return texts of about 1,100 bytes each, which compress poorly."""
+    rng = random.Random(seed)
+    return [rng.randbytes(500).hex(" ", 4) for _ in range(count)]
+
+
+def test_a_data_set_is_packed_under_its_cards_licence(hub: StandInHub, out: Path) -> None:
+    report = pack_corpus(ADDRESS, out, *TINY_VOCABULARY)
+
+    assert read_packed_texts(out) == ["eins", "one"]
     (source,) = report["sources"]
-    assert [source[key] for key in ("name", "label", "licence", "language")] == [DATASET, "open", "CC-BY-4.0", "de"]
-    assert (report["origin"], report["skipped_rows"]) == (f"{DATASET}@{COMMIT}", 1)
-    assert {each["path"] for each in report["left_out"]} == {"README.md", "dataset_infos.json", "de/test-0.jsonl"}
+    assert source["name"] == DATASET
+    assert source["label"] == "open"
+    assert source["licence"] == "CC-BY-4.0"
+    assert source["language"] == "de"
+    assert report["origin"] == f"{DATASET}@{COMMIT}"
+    assert report["skipped_rows"] == 1
+
+
+def test_only_training_files_are_downloaded_and_none_is_cached(hub: StandInHub, out: Path, tmp_path: Path) -> None:
+    report = pack_corpus(ADDRESS, out, *TINY_VOCABULARY)
+
+    assert {file["path"] for file in report["left_out"]} == {"README.md", "dataset_infos.json", "de/test-0.jsonl"}
     assert "(test-0.jsonl): a test or validation split" in report["said"]
     assert set(hub.downloaded) == {"de/train-0.jsonl", "en/train-0.jsonl.gz"}
     assert not (tmp_path / "cache").exists()
 
 
 @pytest.mark.parametrize(
-    ("address", "found"),
+    ("address", "texts"),
     [
-        (f"{AT}/de/", ["eins"]),
-        (f"{AT}@v1/de/test-*", ["Probe"]),
-        (f"{AT}@refs/pr/2/*/train-*", ["eins", "one"]),
-        (f"{AT}@{COMMIT}/de/test-0.jsonl", ["Probe"]),
-        (f"{AT}/german", ["eins"]),
-        (f"{AT}/en", ["one"]),
-        (f"https://huggingface.co/datasets/{DATASET}/tree/main/de", ["eins"]),
+        pytest.param(f"{ADDRESS}/de/", ["eins"], id="folder"),
+        pytest.param(f"{ADDRESS}@v1/de/test-*", ["Probe"], id="pattern at a tag"),
+        pytest.param(f"{ADDRESS}@refs/pr/2/*/train-*", ["eins", "one"], id="pattern at a pull request"),
+        pytest.param(f"{ADDRESS}@{COMMIT}/de/test-0.jsonl", ["Probe"], id="file at a commit"),
+        pytest.param(f"{ADDRESS}/german", ["eins"], id="config"),
+        pytest.param(f"{ADDRESS}/en", ["one"], id="config named like its folder"),
+        pytest.param(f"https://huggingface.co/datasets/{DATASET}/tree/main/de", ["eins"], id="address from a browser"),
     ],
 )
-def test_a_path_names_a_config_a_folder_or_files(
-    address: str, found: list[str], hub: StandInHub, tmp_path: Path
-) -> None:
-    hub.card["configs"] = CONFIGS
-    pack_corpus(address, tmp_path / "out", *SMALL)
-    assert read_packed_texts(tmp_path / "out") == found
+def test_a_path_names_a_config_a_folder_or_files(address: str, texts: list[str], hub: StandInHub, out: Path) -> None:
+    hub.card["configs"] = [GERMAN_CONFIG, ENGLISH_CONFIG]
+
+    pack_corpus(address, out, *TINY_VOCABULARY)
+
+    assert read_packed_texts(out) == texts
 
 
-def test_of_several_configs_the_default_is_taken(hub: StandInHub, tmp_path: Path) -> None:
-    hub.card["configs"] = CONFIGS
-    assert f"has 2 configs (german, en): name one, as in {AT}/german" in invoke_pack(AT, tmp_path / "out").stderr
-    hub.card["configs"] = [CONFIGS[0], CONFIGS[1] | {"default": True}]
-    pack_corpus(AT, tmp_path / "out", *SMALL)
-    assert read_packed_texts(tmp_path / "out") == ["one"]
+def test_of_several_configs_without_a_default_one_must_be_named(hub: StandInHub, out: Path) -> None:
+    hub.card["configs"] = [GERMAN_CONFIG, ENGLISH_CONFIG]
+
+    assert f"has 2 configs (german, en): name one, as in {ADDRESS}/german" in invoke_pack(ADDRESS, out).stderr
 
 
-@pytest.mark.parametrize("ending", ["jsonl.gz", "parquet"])
-def test_only_the_beginning_is_downloaded(ending: str, hub: StandInHub, tmp_path: Path) -> None:
+def test_of_several_configs_the_default_is_taken(hub: StandInHub, out: Path) -> None:
+    hub.card["configs"] = [GERMAN_CONFIG, ENGLISH_CONFIG | {"default": True}]
+
+    pack_corpus(ADDRESS, out, *TINY_VOCABULARY)
+
+    assert read_packed_texts(out) == ["one"]
+
+
+def encode_large_file(texts: list[str | None], suffix: str) -> bytes:
     import pyarrow.parquet
 
-    found = many(0, 1500)
-    table = io.BytesIO()
-    pyarrow.parquet.write_table(pyarrow.table({"text": found}), table, row_group_size=100)
-    data = table.getvalue() if ending == "parquet" else gzip.compress(encode_text_rows(found * 4), 1)
-    hub.files = {f"data/{number}.{ending}": data for number in range(3)}
-    report = pack_corpus(AT, tmp_path / "out", "--tokenizer", write_tokenizer("bytes", tmp_path), "--tokens", "5k")
+    if suffix == "jsonl.gz":
+        return gzip.compress(encode_text_rows(texts * 4), compresslevel=1)
+    file = io.BytesIO()
+    pyarrow.parquet.write_table(pyarrow.table({"text": texts}), file, row_group_size=100)
+    return file.getvalue()
+
+
+@pytest.mark.parametrize("suffix", ["jsonl.gz", "parquet"])
+def test_only_the_beginning_is_downloaded_for_a_few_tokens(
+    suffix: str, hub: StandInHub, out: Path, tmp_path: Path
+) -> None:
+    texts = make_random_texts(seed=0, count=1500)
+    large_file = encode_large_file(texts, suffix)
+    hub.files = {f"data/{number}.{suffix}": large_file for number in range(3)}
+
+    report = pack_corpus(ADDRESS, out, "--tokenizer", write_tokenizer("bytes", tmp_path), "--tokens", "5k")
+
     assert report["tokens"] == 5000
-    assert read_packed_texts(tmp_path / "out")[:4] == found[:4]
-    assert set(hub.downloaded) == {f"data/0.{ending}"}
-    assert hub.sent_bytes < len(data) / 2
+    assert read_packed_texts(out)[:4] == texts[:4], "four whole texts fit into 5,000 bytes"
+    assert set(hub.downloaded) == {f"data/0.{suffix}"}
+    assert hub.sent_bytes < len(large_file) / 2
 
 
-def test_conversations_are_packed_in_a_given_tokenizers_template(hub: StandInHub, tmp_path: Path) -> None:
-    hub.files = {f"{number}.jsonl": b'{"instruction": "Count.", "output": "one"}\n' * 3 for number in range(2)}
-    assert "give --tokenizer MODEL" in invoke_pack(AT, tmp_path / "out").stderr
-    report = pack_corpus(AT, tmp_path / "out", "--tokenizer", write_chat_tokenizer(tmp_path / "tokenizer"))
-    assert (report["conversations"], report["shards"]) == (6, 1)
+def test_conversations_are_packed_only_with_a_tokenizer_that_has_a_template(
+    hub: StandInHub, out: Path, tmp_path: Path
+) -> None:
+    three_conversations = b'{"instruction": "Count.", "output": "one"}\n' * 3
+    hub.files = {"0.jsonl": three_conversations, "1.jsonl": three_conversations}
+    assert "give --tokenizer MODEL" in invoke_pack(ADDRESS, out).stderr
+
+    report = pack_corpus(ADDRESS, out, "--tokenizer", write_chat_tokenizer(tmp_path / "tokenizer"))
+
+    assert report["conversations"] == 6
+    assert report["shards"] == 1
 
 
-def test_interrupted_download_resumes(hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_download_resumes(
+    hub: StandInHub, out: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("peers.data.shards.batching._BATCH_BYTES", 4000)
-    hub.files = {f"{number}.jsonl": encode_text_rows(many(number, 10)) for number in range(4)}
-    given = ("--tokenizer", write_tokenizer("bytes", tmp_path))
+    hub.files = {f"{number}.jsonl": encode_text_rows(make_random_texts(seed=number, count=10)) for number in range(4)}
+    byte_tokenizer = ("--tokenizer", write_tokenizer("bytes", tmp_path))
+
+    # Each file has about 11 kB, so the hub fails at the third.
     hub.busy_after_bytes = 30_000
-    said = invoke_pack(AT, tmp_path / "out", *given).stderr
-    assert "the same command resumes" in said
-    assert f"answers 503 for {DATASET}" in said
-    hub.busy_after_bytes, hub.downloaded = 2**60, []
-    assert pack_corpus(AT, tmp_path / "out", *given)["resumed_tokens"] > 20_000
+    error = invoke_pack(ADDRESS, out, *byte_tokenizer).stderr
+    assert "the same command resumes" in error
+    assert f"answers 503 for {DATASET}" in error
+
+    # The second try keeps the tokens of the first two files.
+    hub.busy_after_bytes = 2**60
+    hub.downloaded = []
+    assert pack_corpus(ADDRESS, out, *byte_tokenizer)["resumed_tokens"] > 20_000
     assert hub.downloaded == ["2.jsonl", "3.jsonl"]
+
+    # The result is that of an uninterrupted download, even from a hub that can only send whole files.
     hub.fault = "whole"
-    pack_corpus(AT, tmp_path / "whole", *given)
-    assert read_all_files(tmp_path / "out") == read_all_files(tmp_path / "whole")
+    pack_corpus(ADDRESS, tmp_path / "uninterrupted", *byte_tokenizer)
+    assert read_all_files(out) == read_all_files(tmp_path / "uninterrupted")
 
 
-def test_field_option_selects_the_text_field(hub: StandInHub, tmp_path: Path) -> None:
-    hub.files = {"a.jsonl": encode_text_rows(["eins"], "content")}
-    assert "but content: name the one with the text, as in --field content" in invoke_pack(AT, tmp_path / "out").stderr
-    pack_corpus(AT, tmp_path / "out", *SMALL, "--field", "content")
+def test_field_option_selects_the_text_field_on_the_hub_and_on_disk(hub: StandInHub, out: Path, tmp_path: Path) -> None:
+    rows = encode_text_rows(["eins"], "content")
+    hub.files = {"a.jsonl": rows}
     (tmp_path / "text").mkdir()
-    (tmp_path / "text/a.jsonl").write_bytes(hub.files["a.jsonl"])
-    pack_corpus(tmp_path / "text", tmp_path / "local", *SMALL, "--field", "content", "--licence", "MIT")
-    assert read_packed_texts(tmp_path / "out") == read_packed_texts(tmp_path / "local") == ["eins"]
+    (tmp_path / "text/a.jsonl").write_bytes(rows)
+    assert "but content: name the one with the text, as in --field content" in invoke_pack(ADDRESS, out).stderr
+
+    pack_corpus(ADDRESS, out, *TINY_VOCABULARY, "--field", "content")
+    pack_corpus(tmp_path / "text", tmp_path / "local", *TINY_VOCABULARY, "--field", "content", "--licence", "MIT")
+
+    assert read_packed_texts(out) == ["eins"]
+    assert read_packed_texts(tmp_path / "local") == ["eins"]
 
 
 @pytest.mark.parametrize(
-    ("card", "words", "label", "licence"),
+    ("cards_licence", "options", "label", "licence"),
     [
-        (["cc-by-sa-3.0", "gfdl"], (), "open", "CC-BY-SA-3.0 AND GFDL"),
-        ("cc-by-nc-4.0", (), "controlled", "cc-by-nc-4.0"),
-        ("unknown", ("--licence", "cc0-1.0"), "open", "CC0-1.0"),
+        pytest.param(["cc-by-sa-3.0", "gfdl"], (), "open", "CC-BY-SA-3.0 AND GFDL", id="two open licences"),
+        pytest.param("cc-by-nc-4.0", (), "controlled", "cc-by-nc-4.0", id="non-commercial"),
+        pytest.param("unknown", ("--licence", "cc0-1.0"), "open", "CC0-1.0", id="given by the user"),
     ],
 )
 def test_label_and_licence_follow_the_card_and_the_options(
-    card: object, words: tuple[str, ...], label: str, licence: str, hub: StandInHub, tmp_path: Path
+    cards_licence: object,
+    options: tuple[str, ...],
+    label: str,
+    licence: str,
+    hub: StandInHub,
+    out: Path,
+    tmp_path: Path,
 ) -> None:
-    hub.card = {"license": card}
-    (source,) = pack_corpus(AT, tmp_path / "out", *SMALL, *words)["sources"]
-    assert (source["label"], source["licence"]) == (label, licence)
-    (again,) = pack_corpus(AT, tmp_path / "again", *SMALL, "--policy", tmp_path / "out/policy.toml")["sources"]
-    assert again == source
+    hub.card = {"license": cards_licence}
+
+    (source,) = pack_corpus(ADDRESS, out, *TINY_VOCABULARY, *options)["sources"]
+
+    assert source["label"] == label
+    assert source["licence"] == licence
+    # The policy that the command wrote gives the same labels when it is used again.
+    repeated = pack_corpus(ADDRESS, tmp_path / "again", *TINY_VOCABULARY, "--policy", out / "policy.toml")
+    assert repeated["sources"] == [source]
 
 
-def test_a_gated_set_needs_a_token_and_is_not_open(
-    hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_gated_set_needs_a_token_and_is_not_open(hub: StandInHub, out: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hub.fault = "gated"
-    assert f"{DATASET} is gated: accept its terms at" in invoke_pack(AT, tmp_path / "out").stderr
+    assert f"{DATASET} is gated: accept its terms at" in invoke_pack(ADDRESS, out).stderr
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", False)
     monkeypatch.setenv("HF_TOKEN", "hf_made_up")
-    assert pack_corpus(AT, tmp_path / "out", *SMALL)["sources"][0]["label"] == "controlled"
+
+    report = pack_corpus(ADDRESS, out, *TINY_VOCABULARY)
+
+    assert report["sources"][0]["label"] == "controlled"
 
 
 @pytest.mark.parametrize(
-    ("address", "change", "code", "sentence"),
+    ("address", "hub_settings", "exit_code", "message"),
     [
-        ("hf://datasets/maker/other", {}, 2, "gives no data set maker/other: check the spelling"),
-        ("hf://datasets/texts", {}, 2, "write hf://datasets/OWNER/NAME"),
-        (f"hf://{DATASET}", {}, 2, "write hf://datasets/OWNER/NAME"),
-        (f"{AT}@v9", {}, 2, "has no revision v9"),
-        (f"{AT}/fr", {}, 2, "has no config, folder or file fr, but README.md, dataset_infos.json, de, en"),
-        (AT, {"card": {}}, 1, "names no licence: give --licence ID"),
-        (AT, {"files": {"README.md": b"", "texts.py": b""}}, 1, f"try {AT}@refs/convert/parquet"),
-        (AT, {"fault": "portal"}, 1, "Hugging Face cannot be reached"),
-        (AT, {"fault": "busy"}, 1, "answers 503"),
+        ("hf://datasets/maker/other", {}, WRONG_USAGE, "gives no data set maker/other: check the spelling"),
+        ("hf://datasets/texts", {}, WRONG_USAGE, "write hf://datasets/OWNER/NAME"),
+        (f"hf://{DATASET}", {}, WRONG_USAGE, "write hf://datasets/OWNER/NAME"),
+        (f"{ADDRESS}@v9", {}, WRONG_USAGE, "has no revision v9"),
+        (
+            f"{ADDRESS}/fr",
+            {},
+            WRONG_USAGE,
+            "has no config, folder or file fr, but README.md, dataset_infos.json, de, en",
+        ),
+        (ADDRESS, {"card": {}}, FAILURE, "names no licence: give --licence ID"),
+        # This data set has only a loading script.
+        (ADDRESS, {"files": {"README.md": b"", "texts.py": b""}}, FAILURE, f"try {ADDRESS}@refs/convert/parquet"),
+        # A network's login page answers in place of the hub.
+        (ADDRESS, {"fault": "portal"}, FAILURE, "Hugging Face cannot be reached"),
+        (ADDRESS, {"fault": "busy"}, FAILURE, "answers 503"),
     ],
 )
 def test_bad_data_sets_are_refused_and_leave_nothing(
-    address: str, change: dict[str, object], code: int, sentence: str, hub: StandInHub, tmp_path: Path
+    address: str, hub_settings: dict[str, object], exit_code: int, message: str, hub: StandInHub, tmp_path: Path
 ) -> None:
-    vars(hub).update(change)
+    for name, value in hub_settings.items():
+        setattr(hub, name, value)
+
     result = invoke_pack(address, tmp_path / "out")
-    assert (result.exit_code, list(tmp_path.iterdir())) == (code, [])
-    assert sentence in result.stderr
+
+    assert result.exit_code == exit_code
+    assert message in result.stderr
+    assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,7 @@
-"""The initial state that `charter new` writes is the one that every peer computes from the charter."""
+"""Tests the initial state that a founder creates for a run: its digest, and a failure to write its file.
+
+The state is the model's weights (the *base*) together with the outer optimizer's vectors, which start at zero.
+"""
 
 import json
 import resource
@@ -35,18 +38,26 @@ CONFIG = json.dumps(
     ids=["momentum", "plain", "adamw", "bfloat16"],
 )
 def test_digest_covers_the_outer_optimizer_state(outer: Outer) -> None:
-    reduce = Reduce(chunk_elements=1024)
-    made = initial_state(CONFIG, 0, outer, reduce)
-    zeros = outer_rule(outer).zero_state(made.base.size)
-    assert state_digest(Grid(made.base.size, 1024), made.base, zeros).hex() == made.state_digest
+    chunk_elements = 1024
+    seed = 0
+
+    state = initial_state(CONFIG, seed, outer, Reduce(chunk_elements=chunk_elements))
+
+    optimizer_vectors = outer_rule(outer).zero_state(state.base.size)
+    expected_digest = state_digest(Grid(state.base.size, chunk_elements), state.base, optimizer_vectors)
+    assert state.state_digest == expected_digest.hex()
 
 
 def test_write_error_is_reported_and_leaves_no_partial_file(tmp_path: Path) -> None:
+    # A limit on the size of files stands in for a full disk.
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))
+    _, hard_limit = limits
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1000, hard_limit))
+
     try:
         with pytest.raises(StateError, match=r"cannot write .*state0"):
             write_initial_weights(tmp_path / "run.state0.safetensors", np.zeros(10_000, np.float32))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
     assert not any(tmp_path.iterdir())

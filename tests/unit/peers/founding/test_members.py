@@ -1,4 +1,8 @@
-"""The drafts of `found --member`, and the privacy that they may demand."""
+"""Tests `tapestry found --member`, which drafts a consortium's charter, and the differential privacy it may demand.
+
+Each country is a *region* of its own unless `--region` joins several. A single member's update may not leave its
+region, so members in different regions need a secure sum, which masks updates and takes at least three members.
+"""
 
 import json
 from pathlib import Path
@@ -27,98 +31,135 @@ from tests.processes.member_texts import write_member_text
 from tests.simulation import make_charter
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
-FOUND = ("found", "run", "--name=r", "--config=model.json", "--sequence-length=32")
-TWO = "--member a=DE --member b=frankreich"
-THREE = f"{TWO} --member c=es"
-PRIVATE = replace(make_charter(1), privacy=Privacy(epsilon=3.0, noise_multiplier=2.0))
+FOUND_COMMAND = ("found", "run", "--name=r", "--config=model.json", "--sequence-length=32")
+TWO_MEMBERS = "--member a=DE --member b=frankreich"  # A country may be given by its code or by its name.
+THREE_MEMBERS = f"{TWO_MEMBERS} --member c=es"
+PRIVATE_CHARTER = replace(make_charter(1), privacy=Privacy(epsilon=3.0, noise_multiplier=2.0))
 
 
 @pytest.fixture(autouse=True)
-def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def work_in_folder_with_model_config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("model.json").write_text(json.dumps(TINY_MODEL))
 
 
-def drafted(words: str) -> Charter:
-    assert run_json(*FOUND, *words.split())["draft"]
-    assert [path.name for path in Path().rglob("*.key")] == ["bootstrap.key"], "the founder keeps no power"
+def found_draft(options: str) -> Charter:
+    """Run `tapestry found` with these options, and return the charter that awaits the members' signatures."""
+    report = run_json(*FOUND_COMMAND, *options.split())
+    assert report["draft"]
+    key_files = [path.name for path in Path().rglob("*.key")]
+    assert key_files == ["bootstrap.key"], "the founder keeps no key that could sign for a member"
     return files.read(Path("run/charter.toml")).charter
 
 
 def test_lone_members_of_their_countries_mask_their_updates() -> None:
-    charter = drafted(THREE)
-    assert [each.jurisdictions for each in charter.regions] == [("DE",), ("FR",), ("ES",)]
+    charter = found_draft(THREE_MEMBERS)
+
+    assert [region.jurisdictions for region in charter.regions] == [("DE",), ("FR",), ("ES",)]
     assert charter.aggregation.across_regions
-    assert (charter.training.due, charter.quorum.kind) == ("steps", "majority")
+    assert charter.training.due == "steps"
+    assert charter.quorum.kind == "majority"
     assert charter.outer == FROM_SCRATCH_OUTER
 
 
 def test_members_of_one_region_get_timed_rounds_and_a_weight_cap() -> None:
-    charter = drafted(f"{THREE} --region eu=DE,FR,ES")
-    assert (charter.aggregation, charter.training.due, charter.weights.cap_percent) == (
-        Mean(guarded=True),
-        "seconds",
-        50,
-    )
+    charter = found_draft(f"{THREE_MEMBERS} --region eu=DE,FR,ES")
+
+    assert charter.aggregation == Mean(guarded=True)
+    assert charter.training.due == "seconds"
+    assert charter.weights.cap_percent == 50
 
 
 def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
-    charter = drafted(f"{THREE} --secure --epsilon 3 --rounds 20 --inner-steps 5")
-    rate = sample_rate(PLANNED_EXAMPLES, BATCH_EXAMPLES)
-    assert 2.85 < epsilon_of([Charge(charter.privacy.noise_multiplier, rate, 100)], 1e-6) <= 3
-    assert not charter.quorum.island
+    charter = found_draft(f"{THREE_MEMBERS} --secure --epsilon 3 --rounds 20 --inner-steps 5")
+
+    # All planned steps together spend nearly the whole budget of epsilon 3, and no more.
+    planned_steps = 20 * 5
+    delta = 1e-6
+    whole_run = Charge(charter.privacy.noise_multiplier, sample_rate(PLANNED_EXAMPLES, BATCH_EXAMPLES), planned_steps)
+    assert 2.85 < epsilon_of([whole_run], delta) <= 3
+    assert not charter.quorum.island, "peers that are cut off from the others must not train on by themselves"
     assert charter.outer == SHORT_RUN_OUTER
 
 
-@pytest.mark.parametrize(("privacy", "outer"), [("", ADAPTER_OUTER), ("--epsilon 8", PRETRAINED_OUTER)])
-def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy: str, outer: Nesterov) -> None:
-    adopted = ("--adopt", write_tiny_checkpoint("llama", tmp_path / "model"), "--lora=2")
-    run_json("found", "run", "--name=r", *adopted, *f"{THREE} --secure {privacy}".split())
+@pytest.mark.parametrize(
+    ("privacy_option", "outer"),
+    [
+        pytest.param("", ADAPTER_OUTER, id="a longer outer step without privacy"),
+        pytest.param("--epsilon 8", PRETRAINED_OUTER, id="the plain mean, which does not multiply the noise"),
+    ],
+)
+def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy_option: str, outer: Nesterov) -> None:
+    model = write_tiny_checkpoint("llama", tmp_path / "model")
+    options = f"--lora=2 {THREE_MEMBERS} --secure {privacy_option}".split()
+
+    run_json("found", "run", "--name=r", "--adopt", model, *options)
+
     assert files.read(Path("run/charter.toml")).charter.outer == outer
 
 
 @pytest.mark.parametrize(
-    ("words", "remedy"),
+    ("options", "remedy"),
     [
-        (f"{TWO} --secure", "Invite a third"),
-        (TWO, "--region both=DE,FR"),
-        ("--member a=DE", "2 to 256"),
-        ("--secure", "give --member"),
-        (f"{THREE} --member A=IT", "occurs 2 times"),
-        (f"{THREE} --member d=QQ", "country"),
-        (f"{THREE} --open", "leave out --open"),
-        (f"{THREE} --epsilon 8 --tokens 1M", "leave out --tokens"),
+        pytest.param(f"{TWO_MEMBERS} --secure", "Invite a third", id="secure sum of two"),
+        pytest.param(TWO_MEMBERS, "--region both=DE,FR", id="two members in two regions"),
+        pytest.param("--member a=DE", "2 to 256", id="one member"),
+        pytest.param("--secure", "give --member", id="secure sum without members"),
+        pytest.param(f"{THREE_MEMBERS} --member A=IT", "occurs 2 times", id="names differ only in case"),
+        pytest.param(f"{THREE_MEMBERS} --member d=QQ", "country", id="unknown country"),
+        pytest.param(f"{THREE_MEMBERS} --open", "leave out --open", id="members and volunteers"),
+        pytest.param(f"{THREE_MEMBERS} --epsilon 8 --tokens 1M", "leave out --tokens", id="privacy planned by tokens"),
     ],
 )
-def test_impossible_member_options_are_refused_with_a_remedy(words: str, remedy: str) -> None:
-    result = run_in_process(*FOUND, *words.split())
-    assert result.returncode
+def test_impossible_member_options_are_refused_with_a_remedy(options: str, remedy: str) -> None:
+    result = run_in_process(*FOUND_COMMAND, *options.split())
+
+    assert result.returncode != 0
     assert remedy in result.stderr
     assert not Path("run").exists()
 
 
-@pytest.mark.parametrize(("name", "noise"), [("paris", 2.0), ("berlin", 1.0)])
-def test_a_policy_is_only_tightened(name: str, noise: float) -> None:
-    choice = select_data(write_member_text(name), None)
-    write_policy(Path("private.toml"), choice, PRIVATE)
+@pytest.mark.parametrize(
+    ("member", "noise_multiplier"),
+    [
+        pytest.param("paris", 2.0, id="a policy without noise takes the charter's"),
+        pytest.param("berlin", 1.0, id="a policy with noise keeps its own"),
+    ],
+)
+def test_a_members_policy_is_only_tightened_to_meet_the_charter(member: str, noise_multiplier: float) -> None:
+    data = select_data(write_member_text(member), None)
+
+    write_policy(Path("private.toml"), data, PRIVATE_CHARTER)
+
     policy = read_policy(Path("private.toml"))
-    assert (policy.dp.epsilon, policy.dp.noise_multiplier, policy.dp.unit) == (3.0, noise, "sequence")
-    assert policy.datasets == tuple(replace(each, privacy="dp") for each in choice.rules.datasets)
+    assert policy.dp.epsilon == 3.0
+    assert policy.dp.noise_multiplier == noise_multiplier
+    assert policy.dp.unit == "sequence"
+    assert policy.datasets == tuple(replace(dataset, privacy="dp") for dataset in data.rules.datasets)
 
 
-@pytest.mark.parametrize("dp", [None, DpRules(epsilon=3.5, noise_multiplier=1.0, max_grad_norm=1.0)])
-def test_a_node_refuses_less_privacy_than_the_charter_demands(dp: DpRules | None) -> None:
-    credentials = Credentials(
-        NodeConfig(join=(), state=".", jurisdiction="DE", dp=dp, restrictions=Restrictions()),
-        Path(),
-        Identity.generate(),
-        print,
-    )
+@pytest.mark.parametrize(
+    "dp_rules",
+    [None, DpRules(epsilon=3.5, noise_multiplier=1.0, max_grad_norm=1.0)],
+    ids=["no privacy", "a larger epsilon"],
+)
+def test_a_node_refuses_less_privacy_than_the_charter_demands(dp_rules: DpRules | None) -> None:
+    config = NodeConfig(join=(), state=".", jurisdiction="DE", dp=dp_rules, restrictions=Restrictions())
+    credentials = Credentials(config, Path(), Identity.generate(), print)
+    run = Run(replace(PRIVATE_CHARTER, admission=Admission(kind="open")))
+
     with pytest.raises(PolicyError, match="demands differential privacy"):
-        credentials.passport(Run(replace(PRIVATE, admission=Admission(kind="open"))), outlasts_run=True)
+        credentials.passport(run, outlasts_run=True)
 
 
-@pytest.mark.parametrize(("plan", "days"), [("", 12), ("--rounds 8", 10)])
-def test_expiry_is_extended_only_if_the_plan_fills_the_days(plan: str, days: int) -> None:
-    run = drafted(f"{THREE} --days 10 {plan}").run
-    assert run.expires - run.created == days * 86_400
+@pytest.mark.parametrize(
+    ("plan_option", "valid_days"),
+    [
+        pytest.param("", 12, id="ten days of training, and 15 % to spare"),
+        pytest.param("--rounds 8", 10, id="short plan"),
+    ],
+)
+def test_expiry_is_extended_only_if_the_plan_fills_the_days(plan_option: str, valid_days: int) -> None:
+    run = found_draft(f"{THREE_MEMBERS} --days 10 {plan_option}").run
+
+    assert run.expires - run.created == valid_days * 86_400

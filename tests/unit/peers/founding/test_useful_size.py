@@ -1,65 +1,99 @@
-"""The upper bounds on the useful size of a swarm."""
+"""Tests the prediction of how many GPUs a run can use before more of them stop helping.
 
-from dataclasses import replace as changed
+It is the smaller of two limits. One step of all peers together should not exceed the *critical batch size*, beyond
+which larger batches teach no more. And the run should not use up its tokens in fewer than 20 outer steps.
+"""
+
+import dataclasses
 
 import pytest
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
 from peers.founding.throughput import step_seconds
-from peers.founding.useful_size import predict_useful_size
+from peers.founding.useful_size import UsefulSize, predict_useful_size
 from swarm.charter.manifest import RateDecay
 from tests.unit.peers.founding.charters import make_home_run_charter
 
-PUBLIC = RunOptions(tokens=20 * 10**9, batch_size=32, round_seconds=300)
+BATCH_SIZE = 32
+STEP_TOKENS = BATCH_SIZE * 2048
+PUBLIC_RUN = RunOptions(tokens=20 * 10**9, batch_size=BATCH_SIZE, round_seconds=300)
+"""Options for a model of a billion parameters, with the compute-optimal 20 tokens for each."""
+
+
+def predict(parameters: float, options: RunOptions) -> UsefulSize:
+    return predict_useful_size(make_home_run_charter(parameters, options))
 
 
 def test_the_critical_batch_size_is_the_published_one() -> None:
-    """The scaling law gives 678 sequences of 2,048 for a minimum of a billion tokens. The run needs twice that."""
-    enough = predict_useful_size(
-        make_home_run_charter(1e8, RunOptions(tokens=2 * 10**9, batch_size=32, round_seconds=10))
-    )
-    assert (enough.cause, enough.critical_batch_tokens, enough.gpus) == ("critical_batch", 1_400_000, 21)
+    # The published law gives 678 sequences of 2,048 tokens, or 1.4 million, for a loss that takes at least a billion
+    # tokens to reach. At that batch size, a run needs twice as many tokens as that minimum.
+    options = RunOptions(tokens=2 * 10**9, batch_size=BATCH_SIZE, round_seconds=10)
+
+    size = predict(1e8, options)
+
+    assert size.cause == "critical_batch"
+    assert size.critical_batch_tokens == 1_400_000
+    assert size.gpus == 678 // BATCH_SIZE
 
 
 @pytest.mark.parametrize("round_seconds", [1, 300])
 def test_the_swarm_at_the_limit_makes_twenty_outer_steps_a_fragment(round_seconds: float) -> None:
-    charter = make_home_run_charter(1e9, changed(PUBLIC, tokens=10**8, round_seconds=round_seconds))
-    enough = predict_useful_size(charter)
-    steps = max(1, round_seconds / step_seconds(charter))
-    rounds = 10**8 / (enough.gpus_by_outer_steps * steps * 32 * 2048)
+    run_tokens = 10**8
+    charter = make_home_run_charter(
+        1e9, dataclasses.replace(PUBLIC_RUN, tokens=run_tokens, round_seconds=round_seconds)
+    )
+
+    gpus = predict_useful_size(charter).gpus_by_outer_steps
+
+    # Even a very short round waits for one step.
+    steps_per_gpu_and_round = max(1, round_seconds / step_seconds(charter))
+    round_tokens = gpus * steps_per_gpu_and_round * STEP_TOKENS
+    rounds = run_tokens / round_tokens
+    # Each round makes an outer step for one fragment of the model.
     assert rounds / charter.training.fragments == pytest.approx(20, rel=0.05)
 
 
 @pytest.mark.parametrize(
-    ("parameters", "options", "least", "most", "cause"),
+    ("parameters", "options", "min_gpus", "max_gpus", "cause"),
     [
-        (6e5, RunOptions(), 2, 128, "outer_steps"),
-        (135e6, RunOptions(tokens=4_000_000), 1, 1, "outer_steps"),
-        (1e9, RunOptions(), 50, 128, "critical_batch"),
-        (1e9, RunOptions(tokens=10**12), 129, 1000, "critical_batch"),
-        (1e9, RunOptions(tokens=10**9, batch_size=1024), 1, 1, "critical_batch"),
-        (1e9, RunOptions(tokens=1), 1, 1, "outer_steps"),
+        pytest.param(6e5, RunOptions(), 2, 128, "outer_steps", id="a toy model is soon trained"),
+        pytest.param(135e6, RunOptions(tokens=4_000_000), 1, 1, "outer_steps", id="few tokens are soon used up"),
+        pytest.param(1e9, RunOptions(), 50, 128, "critical_batch", id="the usual public run"),
+        pytest.param(1e9, RunOptions(tokens=10**12), 129, 1000, "critical_batch", id="a long run allows large batches"),
+        pytest.param(
+            1e9, RunOptions(tokens=10**9, batch_size=1024), 1, 1, "critical_batch", id="one batch is too large"
+        ),
+        pytest.param(1e9, RunOptions(tokens=1), 1, 1, "outer_steps", id="never fewer than one GPU"),
     ],
 )
 def test_smaller_of_the_two_limits_is_reported(
-    parameters: float, options: RunOptions, least: int, most: int, cause: str
+    parameters: float, options: RunOptions, min_gpus: int, max_gpus: int, cause: str
 ) -> None:
-    enough = predict_useful_size(make_home_run_charter(parameters, options))
-    assert least <= enough.gpus <= most
-    assert enough.cause == cause
-    assert enough.is_beyond_studies == (enough.gpus > 128)
+    size = predict(parameters, options)
+
+    assert min_gpus <= size.gpus <= max_gpus
+    assert size.cause == cause
+    # The largest published study of DiLoCo had 128 replicas.
+    assert size.is_beyond_studies == (size.gpus > 128)
 
 
-def test_each_remedy_raises_the_useful_swarm_size() -> None:
-    def gpus(parameters: float, options: RunOptions) -> int:
-        return predict_useful_size(make_home_run_charter(parameters, options)).gpus
+def test_smaller_batches_let_more_gpus_help() -> None:
+    half_the_batch = dataclasses.replace(PUBLIC_RUN, batch_size=BATCH_SIZE // 2)
 
-    assert gpus(1e9, changed(PUBLIC, batch_size=16)) > gpus(1e9, PUBLIC)
-    assert gpus(135e6, RunOptions(tokens=400_000_000)) > gpus(135e6, RunOptions(tokens=4_000_000))
-    assert gpus(4e6, RunOptions()) > gpus(6e5, RunOptions())
+    assert predict(1e9, half_the_batch).gpus > predict(1e9, PUBLIC_RUN).gpus
+
+
+def test_more_tokens_let_more_gpus_help() -> None:
+    assert predict(135e6, RunOptions(tokens=400_000_000)).gpus > predict(135e6, RunOptions(tokens=4_000_000)).gpus
+
+
+def test_a_larger_model_lets_more_gpus_help() -> None:
+    assert predict(4e6, RunOptions()).gpus > predict(6e5, RunOptions()).gpus
 
 
 def test_a_charter_without_planned_tokens_is_taken_as_compute_optimal() -> None:
-    charter = make_home_run_charter(1e9, PUBLIC)
-    assert predict_useful_size(replace(charter, lr_decay=RateDecay())) == predict_useful_size(charter)
+    compute_optimal = make_home_run_charter(1e9, PUBLIC_RUN)
+    unplanned = replace(compute_optimal, lr_decay=RateDecay())
+
+    assert predict_useful_size(unplanned) == predict_useful_size(compute_optimal)

@@ -1,1 +1,1 @@
-"""Tests of `peers.tools.build`: `make builds` makes whole builds, and kills them."""
+"""Tests of `peers.tools.build`, which fine-tunes the Shared Base into a member's own model."""

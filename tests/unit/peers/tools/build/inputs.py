@@ -1,4 +1,7 @@
-"""Creates the inputs of a build offline: a peer's state folder with a small real model, and labelled text."""
+"""Creates the inputs of a build: a peer's state folder with a small real model, and a member's labelled text.
+
+A *build* fine-tunes the Shared Base from a state folder into the member's own model.
+"""
 
 import asyncio
 import json
@@ -21,27 +24,30 @@ from tests.unit.peers.tools.lineage.state_folders import save_first_peers_store
 
 CONTEXT_LENGTH = 128
 ROUNDS = 2
-PRIVATE_NOTES, HELD_OUT_FRENCH = "notes of the ministry", "held-out French"
-"""Names of data sets in `MemberData.policy`."""
-_WORDS = {
+_PEERS = 3
+# The names of the data sets that every `MemberData` begins with.
+PRIVATE_NOTES = "notes of the ministry"
+HELD_OUT_GERMAN = "held-out German"
+HELD_OUT_FRENCH = "held-out French"
+_VOCABULARY = {
     "de": ("der", "Fluss", "trägt", "einen", "Stein", "über", "das", "Land", "und", "schweigt"),
     "fr": ("la", "rivière", "porte", "une", "pierre", "à", "travers", "le", "pays", "silencieux"),
 }
 
 
-class _Seeded(Simulation):
+class _SimulationOfRealModel(Simulation):
     """A swarm whose initial weights come from a real model instead of made-up numbers."""
 
-    def __init__(self, charter: Charter, base_N: np.ndarray) -> None:
+    def __init__(self, charter: Charter, initial_weights_N: np.ndarray) -> None:
         super().__init__(charter)
-        self._zero_N = base_N
+        self._model_weights_N = initial_weights_N
 
     def initial_weights(self) -> np.ndarray:
-        return self._zero_N.copy()
+        return self._model_weights_N.copy()
 
 
 def write_model_state_folder(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None) -> None:
-    """Simulates three peers for some rounds, and writes peer 0's records, means and initial weights.
+    """Simulate a run of a tiny model, and write one peer's records, means and initial weights into the new `state`.
 
     With a `checkpoint`, the run starts from its weights, and its tokenizer is stored where a peer keeps it.
     """
@@ -49,55 +55,63 @@ def write_model_state_folder(state: Path, rounds: int = ROUNDS, checkpoint: Path
     from peers.models.checkpoint import adopt
     from peers.models.initial_state import initial_state
 
-    charter = make_charter(3)
+    charter = make_charter(_PEERS)
     state.mkdir(parents=True)
     if checkpoint is None:
-        config = json.dumps({**TINY_MODEL, "max_position_embeddings": CONTEXT_LENGTH})
-        zero = initial_state(config, 0, charter.outer, charter.reduce)
-        names: dict[str, str] = {"config_json": config}
+        config_json = json.dumps({**TINY_MODEL, "max_position_embeddings": CONTEXT_LENGTH})
+        seed = 0
+        initial = initial_state(config_json, seed, charter.outer, charter.reduce)
+        model_fields: dict[str, Any] = {"config_json": config_json}
     else:
         adopted = adopt(checkpoint, charter.outer, charter.reduce)
-        zero = adopted.state
-        names = {"config_json": adopted.config_json, "tokenizer_digest": adopted.tokenizer_digest}
+        initial = adopted.state
+        model_fields = {"config_json": adopted.config_json, "tokenizer_digest": adopted.tokenizer_digest}
         keep_tokenizer(state, checkpoint, adopted.tokenizer_digest)
-    model = Model(parameters=zero.parameters, schema_digest=zero.schema_digest, state_digest=zero.state_digest, **names)
-    simulate_run_into(state, msgspec.structs.replace(charter, model=model), zero.base, rounds)
+
+    model = Model(
+        parameters=initial.parameters,
+        schema_digest=initial.schema_digest,
+        state_digest=initial.state_digest,
+        **model_fields,
+    )
+    simulate_run_into(state, msgspec.structs.replace(charter, model=model), initial.base, rounds)
 
 
-def simulate_run_into(state: Path, charter: Charter, zero_N: np.ndarray, rounds: int) -> None:
-    """Simulates three peers from the given initial weights, and writes peer 0's files into a folder."""
+def simulate_run_into(state: Path, charter: Charter, initial_weights_N: np.ndarray, rounds: int) -> None:
+    """Simulate three peers from the given initial weights, and write the first one's files into the folder `state`."""
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
 
-    async def main() -> None:
-        sim = _Seeded(charter, zero_N)
-        await asyncio.gather(*(sim.start(number) for number in range(3)))
+    async def simulate() -> None:
+        sim = _SimulationOfRealModel(charter, initial_weights_N)
+        await asyncio.gather(*(sim.start(number) for number in range(_PEERS)))
         await sim.until_round(rounds)
         save_first_peers_store(sim, state, rounds)
         await sim.finish()
 
-    run_virtual(main())
+    run_virtual(simulate())
 
 
 def make_text(language: str, seed: int, words: int = 2000) -> str:
-    """Made-up text in which each language has words of its own."""
-    return " ".join(random.Random(seed).choices(_WORDS[language], k=words)) + "\n"
+    """Return random words of German ("de") or French ("fr")."""
+    return " ".join(random.Random(seed).choices(_VOCABULARY[language], k=words)) + "\n"
 
 
 class MemberData:
-    """A member's data folder; every data set in it is one file."""
+    """A member's data folder with its policy file. Every data set in it is one file."""
 
     def __init__(self, folder: Path) -> None:
-        """Private German text to train on, and held-out text in both languages."""
+        """Create the folder with private German text to train on, and held-out text in German and French."""
         self.folder = folder
         self.policy: dict[str, dict[str, Any]] = {}
+        """The policy's table for each data set, by its name."""
         self.isolation = "none"
         folder.mkdir()
-        self.add(PRIVATE_NOTES, "notes.txt", make_text("de", 1), label="private")
-        self.add("held-out German", "held/de.txt", make_text("de", 2), uses=["evaluation"])
-        self.add(HELD_OUT_FRENCH, "held/fr.txt", make_text("fr", 3), uses=["evaluation"], language="fr")
+        self.add(PRIVATE_NOTES, "notes.txt", make_text("de", seed=1), label="private")
+        self.add(HELD_OUT_GERMAN, "held/de.txt", make_text("de", seed=2), uses=["evaluation"])
+        self.add(HELD_OUT_FRENCH, "held/fr.txt", make_text("fr", seed=3), uses=["evaluation"], language="fr")
 
-    def add(self, name: str, file: str, content: str, **more: object) -> Path:
-        """One more data set, open German for builds unless `more` says otherwise."""
+    def add(self, name: str, file: str, content: str, **policy_fields: object) -> Path:
+        """Add a data set and return its file. It is open German text for builds, unless `policy_fields` differ."""
         path = self.folder / file
         path.parent.mkdir(exist_ok=True)
         path.write_text(content, encoding="utf-8")
@@ -108,27 +122,25 @@ class MemberData:
             "licence": "CC0-1.0",
             "language": "de",
             "uses": ["sovereign-build"],
-            **more,
+            **policy_fields,
         }
         self.write_policy()
         return path
 
-    def add_rows(self, name: str, file: str, rows: Sequence[Mapping[str, object]], **more: object) -> Path:
-        """One more data set of JSON lines."""
-        return self.add(name, file, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows), **more)
+    def add_rows(self, name: str, file: str, rows: Sequence[Mapping[str, object]], **policy_fields: object) -> Path:
+        """Add a data set of JSON lines, and return its file."""
+        content = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
+        return self.add(name, file, content, **policy_fields)
 
-    def change(self, name: str, **fields: object) -> None:
-        """Changes keys in a data set's table; None removes a key."""
-        table = {**self.policy[name], **fields}
+    def change(self, name: str, **policy_fields: object) -> None:
+        """Change what the policy says about a data set. None removes a key."""
+        table = {**self.policy[name], **policy_fields}
         self.policy[name] = {key: value for key, value in table.items() if value is not None}
         self.write_policy()
 
     def write_policy(self) -> None:
         import tomli_w
 
-        document = {
-            "version": 2,
-            "isolation": self.isolation,
-            "dataset": [{"name": name, **table} for name, table in self.policy.items()],
-        }
+        datasets = [{"name": name, **table} for name, table in self.policy.items()]
+        document = {"version": 2, "isolation": self.isolation, "dataset": datasets}
         (self.folder / "policy.toml").write_text(tomli_w.dumps(document))

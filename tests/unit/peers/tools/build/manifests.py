@@ -1,4 +1,8 @@
-"""Build manifests for tests that need no model."""
+"""Makes the manifests of builds, for tests that need no real model.
+
+A *build* fine-tunes the Shared Base in *stages*, and its *manifest* lists them with their data and scores. Keyword
+arguments replace the fields of that name.
+"""
 
 from pathlib import Path
 
@@ -16,6 +20,7 @@ from swarm.storage.tensors import safetensors_parts
 
 
 def make_data_used(name: str, label: Label = Label.OPEN, **fields: object) -> DataUsed:
+    """Return a manifest's entry for a data set that is bound to Germany and may be used for builds."""
     data = DataUsed(
         name=name,
         label=label,
@@ -29,31 +34,34 @@ def make_data_used(name: str, label: Label = Label.OPEN, **fields: object) -> Da
 
 
 def make_language_score(language: str, after: float, base: float = 3.0, *, is_own: bool = False) -> LanguageScore:
+    """Return bits per byte for the Shared Base and `after` a stage. A build's own languages are those it trains on."""
     return LanguageScore(language=language, is_own=is_own, base=base, before=base, after=after, scored_bytes=100)
 
 
 def make_canary_score(bits: float) -> CanaryScore:
+    """Return the score of a canary, a secret planted in the data. The more `bits`, the better it was memorised."""
     return CanaryScore(rank=1, alternatives=1023, exposure_bits=bits)
 
 
 GOOD_EVALUATION = Evaluation(
-    languages=(make_language_score("de", 2.5, is_own=True), make_language_score("fr", 3.1)),
-    canaries=(make_canary_score(1.0), make_canary_score(2.0)),
+    languages=(make_language_score("de", after=2.5, is_own=True), make_language_score("fr", after=3.1)),
+    canaries=(make_canary_score(bits=1.0), make_canary_score(bits=2.0)),
 )
+"""Scores that pass the default quality check."""
 
 
-def make_stage(n: int = 1, parent: str = "base", **fields: object) -> Stage:
-    """An accepted stage."""
-    made = Stage(
-        number=n,
+def make_stage(number: int = 1, parent: str = "base", **fields: object) -> Stage:
+    """Return an accepted stage. `parent` is the digest of the weights that it began from, and "result N" its own."""
+    stage = Stage(
+        number=number,
         name="cpt",
         method="lora",
         data=(make_data_used("notes"),),
         settings=Settings(),
         canaries=Canaries(),
         parent=parent,
-        result=f"result {n}",
-        folder=f"{n}-cpt",
+        result=f"result {number}",
+        folder=f"{number}-cpt",
         evaluation=GOOD_EVALUATION,
         limits=Limits(),
         verdict="accepted",
@@ -64,12 +72,13 @@ def make_stage(n: int = 1, parent: str = "base", **fields: object) -> Stage:
         started=1.0,
         finished=2.0,
     )
-    return msgspec.structs.replace(made, **fields)
+    return msgspec.structs.replace(stage, **fields)
 
 
 def make_manifest(*stages: Stage, **fields: object) -> BuildManifest:
+    """Return the manifest of a build in Germany, on the Shared Base of round 2."""
     base = Base(run_id="11" * 32, round=2, record="22" * 32, state="33" * 32, checkpoint="state", weights="base")
-    made = BuildManifest(
+    manifest = BuildManifest(
         code="0",
         created=0.0,
         base=base,
@@ -80,11 +89,14 @@ def make_manifest(*stages: Stage, **fields: object) -> BuildManifest:
         policy_digest="ab" * 32,
         stages=stages,
     )
-    return msgspec.structs.replace(made, **fields)
+    return msgspec.structs.replace(manifest, **fields)
 
 
 def write_weights(folder: Path, value: float, name: str = "model.safetensors") -> Path:
-    """A folder with one small safetensors file."""
+    """Create a folder with a safetensors file of four weights that all have this value, and return the folder."""
+    folder.mkdir(parents=True)
+    replace_file(folder / name, safetensors_parts({"w": np.full(4, value, np.float32)}))
+    return folder
     folder.mkdir(parents=True)
     replace_file(folder / name, safetensors_parts({"w": np.full(4, value, np.float32)}))
     return folder

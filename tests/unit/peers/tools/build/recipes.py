@@ -1,4 +1,4 @@
-"""Sample recipes."""
+"""A sample recipe for `tapestry build run`, whose one stage continues pretraining (`cpt`) on the private notes."""
 
 from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES
 

@@ -7,25 +7,26 @@ import pytest
 
 
 class SyncRecorder:
-    """Records `os.fsync` calls, up to the last time that a file of the given name was moved into place."""
+    """Records `os.fsync` calls, up to the last time that a file named `commit_file` was renamed into place."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, record: str) -> None:
-        self._synced: set[int] = set()
-        self._in_time: set[int] = set()
-        sync = os.fsync
-        rename = Path.rename
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, commit_file: str) -> None:
+        # Files are identified by their inodes, which survive renaming and hard links.
+        self._synced_inodes: set[int] = set()
+        self._synced_before_commit: set[int] = set()
+        real_fsync = os.fsync
+        real_rename = Path.rename
 
-        def synced(descriptor: int) -> None:
-            self._synced.add(os.fstat(descriptor).st_ino)
-            sync(descriptor)
+        def fsync(descriptor: int) -> None:
+            self._synced_inodes.add(os.fstat(descriptor).st_ino)
+            real_fsync(descriptor)
 
-        def renamed(path: Path, target: Path) -> Path:
-            if Path(target).name == record:
-                self._in_time = set(self._synced)
-            return rename(path, target)
+        def rename(path: Path, target: Path) -> Path:
+            if Path(target).name == commit_file:
+                self._synced_before_commit = set(self._synced_inodes)
+            return real_rename(path, target)
 
-        monkeypatch.setattr(os, "fsync", synced)
-        monkeypatch.setattr(Path, "rename", renamed)
+        monkeypatch.setattr(os, "fsync", fsync)
+        monkeypatch.setattr(Path, "rename", rename)
 
-    def is_synced(self, *paths: Path) -> bool:
-        return {path.stat().st_ino for path in paths} <= self._in_time
+    def was_synced_before_commit(self, path: Path) -> bool:
+        return path.stat().st_ino in self._synced_before_commit

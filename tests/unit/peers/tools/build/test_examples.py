@@ -1,7 +1,11 @@
-"""Converting rows to SFT and DPO examples, inserting canaries, and refusing bad rows without showing their content."""
+"""Tests how rows of data become examples for instruction tuning (SFT) and for preference tuning (DPO).
+
+*Canaries* are random secrets that are mixed in, to test later whether the model memorises its data. Errors must not
+quote a row, because it may be private. Every byte is a token here, so token ids can be read as text.
+"""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pyarrow
@@ -16,65 +20,104 @@ from peers.privacy.extraction import Canary, new_canaries
 from peers.tools.build.examples import Example, ExampleRequest, make_dpo_examples, make_sft_examples
 from swarm.errors import DataError
 
-ANSWERS: list[Example] = [{"prompt": f"Question {n}?", "completion": f"Answer {n}."} for n in range(20)]
+COMPLETIONS: list[Example] = [{"prompt": f"Question {n}?", "completion": f"Answer {n}."} for n in range(20)]
 CHATS: list[Example] = [
     {"messages": [{"role": "user", "content": f"{n}?"}, {"role": "assistant", "content": f"{n}."}]} for n in range(20)
 ]
-CHOICES: list[Example] = [{"prompt": f"{n}? ", "chosen": "Yes.", "rejected": "No."} for n in range(20)]
+PREFERENCES: list[Example] = [{"prompt": f"{n}? ", "chosen": "Yes.", "rejected": "No."} for n in range(20)]
+CANARY_INSERTIONS = 3
+IGNORED_LABEL = -100
+# The special tokens are bytes that UTF-8 never contains.
+USER_TOKEN = b"\xfd"
+ASSISTANT_TOKEN = b"\xfc"
+END_TOKEN = b"\xff"
+
+MakeExamples = Callable[[ExampleRequest], list[Example]]
 
 
-def rows(folder: Path, found: Sequence[object], name: str = "rows.jsonl") -> Path:
-    path = folder / name
-    path.write_text("\n".join(json.dumps(row) for row in found) + "\n\n")
+def write_rows(folder: Path, rows: Sequence[object]) -> Path:
+    path = folder / "rows.jsonl"
+    path.write_text("\n".join(json.dumps(row) for row in rows) + "\n\n")
     return path
 
 
-def order_of(path: Path, planted: Sequence[Canary] = (), limit: int = 99) -> ExampleRequest:
-    return ExampleRequest(files=[DataFile(path=bytes(path))], planted=planted, insertions=3, seed=1, limit=limit)
+def make_request(path: Path, canaries: Sequence[Canary] = (), limit: int = 99) -> ExampleRequest:
+    """Return a request for at most `limit` examples from one file."""
+    files = [DataFile(path=bytes(path))]
+    return ExampleRequest(files=files, planted=canaries, insertions=CANARY_INSERTIONS, seed=1, limit=limit)
 
 
-def sft(order: ExampleRequest, longest: int = 200) -> list[Example]:
-    return make_sft_examples(order, ChatTemplate(None), longest)[0]
+def make_sft(request: ExampleRequest, max_tokens: int = 200) -> list[Example]:
+    examples, _ = make_sft_examples(request, ChatTemplate(None), max_tokens)
+    return examples
 
 
-def dpo(order: ExampleRequest) -> list[Example]:
-    return make_dpo_examples(order, PreTrainedTokenizerFast(tokenizer_object=byte_tokenizer(), eos_token=END))[0]
+def make_dpo(request: ExampleRequest) -> list[Example]:
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=byte_tokenizer(), eos_token=END)
+    examples, _ = make_dpo_examples(request, tokenizer)
+    return examples
 
 
-def test_every_canary_is_inserted_among_the_examples(tmp_path: Path) -> None:
+def get_learnt_bytes(example: Example) -> bytes:
+    """Return the part of an SFT example that the loss is computed on."""
+    return bytes(label for label in example["labels"] if label != IGNORED_LABEL)
+
+
+@pytest.mark.parametrize("rows", [COMPLETIONS, CHATS], ids=["completions", "chats"])
+def test_every_canary_is_inserted_among_sft_examples_and_learnt(rows: list[Example], tmp_path: Path) -> None:
     canaries = new_canaries(2)
-    for stage, found in ((sft, ANSWERS), (sft, CHATS), (dpo, CHOICES)):
-        path = rows(tmp_path, found)
-        made = stage(order_of(path, canaries, 12))
-        assert made == stage(order_of(path, canaries, 12))
-        assert len(made) == 12
-        if stage is sft:
-            texts = [bytes(example["input_ids"]).decode("utf-8", "ignore") for example in made]
-            learnt = [bytes(label for label in example["labels"] if label >= 0) for example in made]
-            assert all(sum(canary.secret.encode() in each for each in learnt) == 3 for canary in canaries)
-        else:
-            texts = [example["prompt"] + example["chosen"] for example in made]
-            planted = [example for example in made if example["prompt"] == canaries[0].prefix]
-            assert all(canaries[0].secret not in example["rejected"] for example in planted)
-        assert [sum(text.endswith(canary.text) for text in texts) for canary in canaries] == [3, 3]
+    path = write_rows(tmp_path, rows)
+
+    examples = make_sft(make_request(path, canaries, limit=12))
+
+    assert len(examples) == 12
+    assert examples == make_sft(make_request(path, canaries, limit=12)), "the same seed gives the same examples"
+    texts = [bytes(example["input_ids"]).decode("utf-8", "ignore") for example in examples]
+    for canary in canaries:
+        assert sum(text.endswith(canary.text) for text in texts) == CANARY_INSERTIONS
+        assert sum(canary.secret.encode() in get_learnt_bytes(example) for example in examples) == CANARY_INSERTIONS
+
+
+def test_every_canary_is_inserted_among_dpo_examples_as_the_chosen_answer(tmp_path: Path) -> None:
+    canaries = new_canaries(2)
+    path = write_rows(tmp_path, PREFERENCES)
+
+    examples = make_dpo(make_request(path, canaries, limit=12))
+
+    assert len(examples) == 12
+    assert examples == make_dpo(make_request(path, canaries, limit=12)), "the same seed gives the same examples"
+    texts = [example["prompt"] + example["chosen"] for example in examples]
+    for canary in canaries:
+        assert sum(text.endswith(canary.text) for text in texts) == CANARY_INSERTIONS
+        assert not any(canary.secret in example["rejected"] for example in examples)
 
 
 def test_only_answers_are_labels_in_any_layout(tmp_path: Path) -> None:
-    found = [{**ANSWERS[0], "id": 7, "system": "x"}, {**CHATS[1], "tools": 3}, {"instruction": "2?", "output": "2."}]
-    made = sorted(sft(order_of(rows(tmp_path, found))), key=lambda example: example["input_ids"])
-    assert [bytes(example["input_ids"]) for example in made] == [
-        b"x\n\nQuestion 0?Answer 0.\xff",
-        b"\xfd1?\xff\xfc1.\xff",
-        b"\xfd2?\xff\xfc2.\xff",
-    ]
-    assert made[0]["labels"] == [-100] * 14 + list(b"Answer 0.\xff")
-    assert made[1]["labels"] == [-100] * 5 + list(b"1.\xff")
+    rows = [{**COMPLETIONS[0], "id": 7, "system": "x"}, {**CHATS[1], "tools": 3}, {"instruction": "2?", "output": "2."}]
+
+    examples = make_sft(make_request(write_rows(tmp_path, rows)))
+
+    completion, chat, instruction = sorted(examples, key=lambda example: example["input_ids"])
+    for example, prompt, answer in (
+        (completion, b"x\n\nQuestion 0?", b"Answer 0."),
+        (chat, USER_TOKEN + b"1?" + END_TOKEN + ASSISTANT_TOKEN, b"1."),
+        (instruction, USER_TOKEN + b"2?" + END_TOKEN + ASSISTANT_TOKEN, b"2."),
+    ):
+        assert bytes(example["input_ids"]) == prompt + answer + END_TOKEN
+        assert example["labels"] == [IGNORED_LABEL] * len(prompt) + list(answer + END_TOKEN)
 
 
-def test_parquet_holds_the_same_examples(tmp_path: Path) -> None:
-    for stage, found in ((sft, ANSWERS), (sft, CHATS), (dpo, CHOICES)):
-        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(found), tmp_path / "rows.parquet")
-        assert stage(order_of(tmp_path / "rows.parquet")) == stage(order_of(rows(tmp_path, found)))
+@pytest.mark.parametrize(
+    ("make_examples", "rows"),
+    [(make_sft, COMPLETIONS), (make_sft, CHATS), (make_dpo, PREFERENCES)],
+    ids=["completions", "chats", "preferences"],
+)
+def test_parquet_holds_the_same_examples(make_examples: MakeExamples, rows: list[Example], tmp_path: Path) -> None:
+    jsonl_file = write_rows(tmp_path, rows)
+    parquet_file = tmp_path / "rows.parquet"
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), parquet_file)
+
+    assert make_examples(make_request(parquet_file)) == make_examples(make_request(jsonl_file))
 
 
 @pytest.mark.parametrize(
@@ -87,36 +130,66 @@ def test_parquet_holds_the_same_examples(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_row_is_reported_without_its_content(tmp_path: Path, row: object, cause: str) -> None:
+    path = write_rows(tmp_path, [COMPLETIONS[0], row])
+
     with pytest.raises(DataError, match=r"rows\.jsonl, line 2") as caught:
-        sft(order_of(rows(tmp_path, [ANSWERS[0], row])))
+        make_sft(make_request(path))
+
     assert cause in str(caught.value)
     assert "SECRET" not in str(caught.value)
 
 
-def test_unreadable_or_empty_row_files_are_refused(tmp_path: Path) -> None:
-    path = tmp_path / "rows.jsonl"
-    path.write_bytes(b'{"prompt": "\xff"}\n')
-    (tmp_path / "rows.parquet").write_bytes(b"PAR1 and no more")
-    for stage in (sft, dpo):
-        with pytest.raises(DataError, match=r"rows\.jsonl, line 1: not UTF-8 text"):
-            stage(order_of(path))
-        with pytest.raises(DataError, match="not a readable Parquet file"):
-            stage(order_of(tmp_path / "rows.parquet"))
-        with pytest.raises(DataError, match="cannot be read: No such file"):
-            stage(order_of(tmp_path / "none.jsonl"))
-        with pytest.raises(DataError, match="holds no example"):
-            stage(order_of(rows(tmp_path, [], "empty.jsonl")))
+@pytest.mark.parametrize("make_examples", [make_sft, make_dpo])
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("rows.jsonl", b'{"prompt": "\xff"}\n', r"rows\.jsonl, line 1: not UTF-8 text"),
+        ("rows.parquet", b"PAR1 and no more", "not a readable Parquet file"),
+        ("missing.jsonl", None, "cannot be read: No such file"),
+        ("empty.jsonl", b"\n\n", "holds no example"),
+    ],
+)
+def test_unreadable_or_empty_row_files_are_refused(
+    make_examples: MakeExamples, name: str, content: bytes | None, message: str, tmp_path: Path
+) -> None:
+    if content is not None:
+        (tmp_path / name).write_bytes(content)
+
+    with pytest.raises(DataError, match=message):
+        make_examples(make_request(tmp_path / name))
 
 
-def test_skipped_rows_are_counted_and_others_take_their_place(tmp_path: Path) -> None:
-    skipped = [{"prompt": "a", "completion": None}, {"messages": []}, {"prompt": "a" * 30, "completion": "b"}]
-    order = order_of(rows(tmp_path, [*skipped, {**ANSWERS[0], "messages": None}, ANSWERS[1]]), limit=3)
-    assert len(sft(order, 30)) == 2
-    assert order.tally.counts == {Cause.NO_ANSWER: 1, Cause.EMPTY: 1, Cause.TOO_LONG: 1}
-    order = order_of(rows(tmp_path, [{**CHOICES[0], "chosen": None}, {**CHOICES[1], "id": 1}]))
-    assert dpo(order) == CHOICES[1:2]
-    assert order.remarks.skipped_rows == 1
-    with pytest.raises(DataError, match="this row has instruction, output: rename its fields"):
-        dpo(order_of(rows(tmp_path, [{"instruction": "a", "output": "b"}])))
-    with pytest.raises(DataError, match="'chosen' takes text"):
-        dpo(order_of(rows(tmp_path, [{**CHOICES[0], "chosen": json.dumps(CHATS[0]["messages"])}])))
+def test_skipped_sft_rows_are_counted_and_others_take_their_place(tmp_path: Path) -> None:
+    max_tokens = 30
+    unusable_rows = [
+        {"prompt": "a", "completion": None},
+        {"messages": []},
+        {"prompt": "a" * max_tokens, "completion": "b"},
+    ]
+    usable_rows = [{**COMPLETIONS[0], "messages": None}, COMPLETIONS[1]]
+    request = make_request(write_rows(tmp_path, [*unusable_rows, *usable_rows]), limit=3)
+
+    examples = make_sft(request, max_tokens)
+
+    assert len(examples) == len(usable_rows)
+    assert request.tally.counts == {Cause.NO_ANSWER: 1, Cause.EMPTY: 1, Cause.TOO_LONG: 1}
+
+
+def test_a_dpo_row_without_a_chosen_answer_is_skipped_and_counted(tmp_path: Path) -> None:
+    request = make_request(write_rows(tmp_path, [{**PREFERENCES[0], "chosen": None}, {**PREFERENCES[1], "id": 1}]))
+
+    assert make_dpo(request) == [PREFERENCES[1]]
+    assert request.remarks.skipped_rows == 1
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ({"instruction": "a", "output": "b"}, "this row has instruction, output: rename its fields"),
+        ({**PREFERENCES[0], "chosen": json.dumps(CHATS[0]["messages"])}, "'chosen' takes text"),
+    ],
+    ids=["an SFT row", "a conversation as the answer"],
+)
+def test_a_dpo_row_in_another_layout_is_refused(row: Example, message: str, tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=message):
+        make_dpo(make_request(write_rows(tmp_path, [row])))

@@ -1,4 +1,8 @@
-"""Rebasing builds: which Shared Bases are accepted, what is refused before any work, and what the manifest records."""
+"""Tests *rebasing*, which re-applies the fine-tuning stages of a member's build to a newer Shared Base.
+
+The tests cover which bases are accepted, what is refused before any work, and what the build's *manifest* records. The
+run in `state_folder` has two rounds. No model is trained or scored, because a stand-in replaces the worker process.
+"""
 
 import json
 from pathlib import Path
@@ -10,7 +14,7 @@ from peers.data.digests import weights_digest
 from peers.privacy.extraction import new_canaries, write_canaries
 from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import WEIGHTS_FOLDER, Done, Rebase
-from peers.tools.build.manifest import Result, Stage, read_manifest, write_manifest
+from peers.tools.build.manifest import Base, Result, Stage, read_manifest, write_manifest
 from peers.tools.build.rebase import rebase
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sandboxed import WorkerOutcome
@@ -18,7 +22,7 @@ from peers.tools.build.scores import Evaluation
 from peers.tools.build.settings import Canaries, Limits, Settings
 from peers.tools.build.stages import run_stage
 from swarm.errors import PolicyError, UsageError
-from tests.unit.peers.tools.build.command_line import tapestry_build
+from tests.unit.peers.tools.build.command_line import create_build, expect_build_error
 from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, ROUNDS, MemberData, make_text
 from tests.unit.peers.tools.build.manifests import (
     GOOD_EVALUATION,
@@ -28,130 +32,158 @@ from tests.unit.peers.tools.build.manifests import (
     write_weights,
 )
 
+UNKNOWN_STATE = "11" * 32
+"""The digest of a state that is not in the run's history, as if its round had been rolled back."""
+
 
 @pytest.fixture
-def build(state: Path, member: MemberData, tmp_path: Path) -> Path:
-    """A finished build of one adapter on round 1, which nobody has trained."""
-    build = tmp_path / "acme-1"
-    tapestry_build("new", build, "--base", state, "--round", 1, "--data", member.folder, "--jurisdiction", "DE")
-    record = read_manifest(build)
-    result = Result(folder="model", digest=weights_digest(write_weights(build / "model", 9.0)), stage=1)
-    made = adapter(build, 1, record.base.weights)
-    write_manifest(build, msgspec.structs.replace(record, stages=(made,), result=result))
-    return build
+def build(state_folder: Path, member_data: MemberData, tmp_path: Path) -> Path:
+    """A finished build on round 1, with one stage and made-up weights."""
+    folder = create_build(tmp_path / "acme-1", state_folder, member_data.folder, "--round", 1)
+    manifest = read_manifest(folder)
+    model = write_weights(folder / "model", value=9.0)
+    result = Result(folder="model", digest=weights_digest(model), stage=1)
+    stage = write_adapter_stage(folder, number=1, parent=manifest.base.weights)
+    write_manifest(folder, msgspec.structs.replace(manifest, stages=(stage,), result=result))
+    return folder
 
 
-def adapter(build: Path, n: int, parent: str) -> Stage:
-    folder = write_weights(build / f"{n}-cpt", n, "adapter_model.safetensors")
+def write_adapter_stage(build: Path, number: int, parent: str) -> Stage:
+    """Write the files of a LoRA stage on the private notes, and return its entry for the manifest."""
+    folder = write_weights(build / f"{number}-cpt", value=number, name="adapter_model.safetensors")
     write_canaries(folder / "canaries.json", new_canaries(1))
-    return make_stage(n, parent, result=weights_digest(folder), data=(make_data_used(PRIVATE_NOTES),))
+    return make_stage(number, parent, result=weights_digest(folder), data=(make_data_used(PRIVATE_NOTES),))
 
 
-def change(build: Path, **fields: object) -> None:
-    record = read_manifest(build)
-    write_manifest(build, msgspec.structs.replace(record, base=msgspec.structs.replace(record.base, **fields)))
+def change_recorded_base(build: Path, **fields: object) -> None:
+    """Make the manifest claim that the build stands on another base."""
+    manifest = read_manifest(build)
+    base = msgspec.structs.replace(manifest.base, **fields)
+    write_manifest(build, msgspec.structs.replace(manifest, base=base))
 
 
-def refused(build: Path, source: Path, round_number: int | None, error: type[Exception] = BuildError) -> str:
+def expect_rebase_error(build: Path, state: Path, *, onto_round: int, error: type[Exception] = BuildError) -> str:
     out = build.with_name("moved")
     with pytest.raises(error) as caught:
-        rebase(build, source, round_number, out, lambda _: None)
+        rebase(build, state, onto_round, out, show=lambda _: None)
     assert not out.exists()
     return str(caught.value)
 
 
-def is_taken(build: Path, source: Path, round_number: int | None, tmp_path: Path) -> bool:
-    """Whether `rebase` accepts the source, which shows in its next error: that the output folder exists."""
+def assert_base_is_accepted(build: Path, state: Path, *, onto_round: int) -> None:
+    """Check that `rebase` gets past the base to its next check, which is made to fail so that no work begins."""
+    existing_folder = build.parent
     with pytest.raises(UsageError, match="exists already"):
-        rebase(build, source, round_number, tmp_path, lambda _: None)
-    return True
+        rebase(build, state, onto_round, out=existing_folder, show=lambda _: None)
 
 
-def test_rebase_onto_an_invalid_base_is_refused_before_any_work(build: Path, state: Path) -> None:
-    base = read_manifest(build).base
-    assert "stands on that Shared Base already" in refused(build, state, 1)
-    assert "round 0 is older than round 1" in refused(build, state, 0)
-    change(build, run_id="00" * 32)
-    assert f"stands on one of run {'00' * 32}" in refused(build, state, 2)
-    change(build, run_id=base.run_id, round=ROUNDS + 3, state="11" * 32)
-    said = refused(build, state, 2)
-    assert f"end at round {ROUNDS}, before round {ROUNDS + 3}" in said
-    assert "--base" in said
-
-
-def test_build_on_a_rolled_back_round_can_be_rebased(build: Path, state: Path, tmp_path: Path) -> None:
-    """After the founders' restart the base may even be of a lower round."""
-    assert is_taken(build, state, 2, tmp_path)
-    change(build, round=2, state="11" * 32)
-    assert is_taken(build, state, 2, tmp_path)
-    assert is_taken(build, state, 1, tmp_path)
-
-
-def test_rebase_is_refused_if_the_policy_no_longer_allows_its_data(
-    build: Path, state: Path, member: MemberData
-) -> None:
-    member.add("more notes", "more.txt", make_text("de", 8))
-    member.change(PRIVATE_NOTES, uses=["evaluation"])
-    said = refused(build, state, 2, PolicyError)
-    assert said.startswith(f"{PRIVATE_NOTES}, which stage 1-cpt was trained on,")
-    assert said.endswith("[purpose_mismatch]")
-    noted = json.loads((build / "decisions.jsonl").read_text())
-    assert (noted["stage"], noted["data"]) == ("rebase", [PRIVATE_NOTES])
-    assert noted["decision"].startswith("denied/build/1/")
-    assert "which stage 1-cpt was trained on," in tapestry_build("cpt", build, "--data", "more notes", code=1)
-
-
-def moved(
-    build: Path, state: Path, monkeypatch: pytest.MonkeyPatch, name: str, found: Evaluation = GOOD_EVALUATION
-) -> Path:
-    """The build rebased to the last round, without a model that could be scored."""
+def rebase_onto_newest_round(build: Path, state: Path, name: str, scores: Evaluation = GOOD_EVALUATION) -> Path:
+    """Rebase into a sibling folder of this name, with a stand-in worker that reports `scores`. Return that folder."""
     out = build.with_name(name)
 
-    def ended(job: Rebase, folder: Path, **_: object) -> WorkerOutcome:
-        write_weights(Path(job.out) / WEIGHTS_FOLDER, 5.0)
-        return WorkerOutcome(Done(evaluation=found), "none")
+    def run_fake_worker(job: Rebase, folder: Path, **_: object) -> WorkerOutcome:
+        write_weights(Path(job.out) / WEIGHTS_FOLDER, value=5.0)
+        return WorkerOutcome(Done(evaluation=scores), "none")
 
-    monkeypatch.setattr("peers.tools.build.rebase.run_sandboxed", ended)
-    rebase(build, state, None, out, lambda _: None)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("peers.tools.build.rebase.run_sandboxed", run_fake_worker)
+        rebase(build, state, round_number=None, out=out, show=lambda _: None)
     return out
 
 
-def test_a_rebase_that_was_refused_is_not_trained_on(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bad = Evaluation(
-        languages=(make_language_score("de", 2.5, is_own=True), make_language_score("fr", 9.0)),
+def test_rebase_onto_the_same_or_an_older_round_is_refused(build: Path, state_folder: Path) -> None:
+    assert "stands on that Shared Base already" in expect_rebase_error(build, state_folder, onto_round=1)
+    assert "round 0 is older than round 1" in expect_rebase_error(build, state_folder, onto_round=0)
+
+
+def test_rebase_onto_another_run_is_refused(build: Path, state_folder: Path) -> None:
+    other_run_id = "00" * 32
+    change_recorded_base(build, run_id=other_run_id)
+
+    assert f"stands on one of run {other_run_id}" in expect_rebase_error(build, state_folder, onto_round=2)
+
+
+def test_rebase_onto_records_that_end_before_the_builds_round_is_refused(build: Path, state_folder: Path) -> None:
+    later_round = ROUNDS + 3
+    change_recorded_base(build, round=later_round, state=UNKNOWN_STATE)
+
+    error = expect_rebase_error(build, state_folder, onto_round=2)
+
+    assert f"end at round {ROUNDS}, before round {later_round}" in error
+    assert "--base" in error
+
+
+def test_a_newer_round_is_accepted(build: Path, state_folder: Path) -> None:
+    assert_base_is_accepted(build, state_folder, onto_round=2)
+
+
+def test_build_on_a_rolled_back_round_can_be_rebased_even_onto_a_lower_round(build: Path, state_folder: Path) -> None:
+    change_recorded_base(build, round=2, state=UNKNOWN_STATE)
+
+    assert_base_is_accepted(build, state_folder, onto_round=2)
+    assert_base_is_accepted(build, state_folder, onto_round=1)
+
+
+def test_rebase_is_refused_if_the_policy_no_longer_allows_its_data(
+    build: Path, state_folder: Path, member_data: MemberData
+) -> None:
+    member_data.add("more notes", "more.txt", make_text("de", seed=8))
+    member_data.change(PRIVATE_NOTES, uses=["evaluation"])
+
+    error = expect_rebase_error(build, state_folder, onto_round=2, error=PolicyError)
+
+    assert error.startswith(f"{PRIVATE_NOTES}, which stage 1-cpt was trained on,")
+    assert error.endswith("[purpose_mismatch]")
+    log_entry = json.loads((build / "decisions.jsonl").read_text())
+    assert log_entry["stage"] == "rebase"
+    assert log_entry["data"] == [PRIVATE_NOTES]
+    assert log_entry["decision"].startswith("denied/build/1/")
+    # A further stage is refused too, even on data that is allowed.
+    assert "which stage 1-cpt was trained on," in expect_build_error("cpt", build, "--data", "more notes")
+
+
+def test_a_rebase_that_was_refused_is_not_trained_on(build: Path, state_folder: Path) -> None:
+    forgot_french = Evaluation(
+        languages=(make_language_score("de", after=2.5, is_own=True), make_language_score("fr", after=9.0)),
         canaries=GOOD_EVALUATION.canaries,
     )
-    out = moved(build, state, monkeypatch, "refused", bad)
-    assert read_manifest(out).accepted_stages == ()
-    assert read_manifest(out).rebased is not None
-    asked = StageRequest("cpt", (PRIVATE_NOTES,), "lora", Settings(sequence_length=64), Canaries(), Limits())
+
+    rebased = rebase_onto_newest_round(build, state_folder, "refused", scores=forgot_french)
+
+    assert read_manifest(rebased).accepted_stages == ()
+    assert read_manifest(rebased).rebased is not None
+    request = StageRequest("cpt", (PRIVATE_NOTES,), "lora", Settings(sequence_length=64), Canaries(), Limits())
     with pytest.raises(BuildError, match=r"the quality check refused .* when it was rebased"):
-        run_stage(out, asked, lambda _: None)
-    assert not list((out / "work").glob("*cpt*"))
+        run_stage(rebased, request, lambda _: None)
+    assert not list((rebased / "work").glob("*cpt*"))
 
 
-def test_manifest_keeps_the_base_that_each_stage_was_trained_on(
-    build: Path, state: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    first = read_manifest(build)
-    once = moved(build, state, monkeypatch, "once")
-    ((place, stages),) = read_manifest(once).earlier_bases
-    assert (place.base, [each.number for each in stages]) == (first.base, [1])
-    assert first.result is not None
-    assert place.build == first.result.digest
+def list_stages_by_earlier_base(build: Path) -> list[tuple[Base, list[int]]]:
+    """Return each base that the build has left, with the numbers of the stages that were trained on it."""
+    history: list[tuple[Base, list[int]]] = []
+    for earlier in read_manifest(build).earlier_bases:
+        history.append((earlier.rebased.base, [stage.number for stage in earlier.stages]))
+    return history
+
+
+def test_manifest_keeps_the_base_that_each_stage_was_trained_on(build: Path, state_folder: Path) -> None:
+    original = read_manifest(build)
+    assert original.result is not None
+
+    once = rebase_onto_newest_round(build, state_folder, "once")
+    assert list_stages_by_earlier_base(once) == [(original.base, [1])]
+    assert read_manifest(once).earlier_bases[0].rebased.build == original.result.digest
     assert "Stage 1 was trained on the base of round 1" in (once / "model" / "README.md").read_text()
 
-    # Back on round 1, as if that were newer: with no stage added, its stages were still trained where they were.
-    change(once, round=1, state="11" * 32)
-    ((place, stages),) = read_manifest(moved(once, state, monkeypatch, "twice")).earlier_bases
-    assert place.base == first.base
-    assert len(stages) == 1
+    # The run has no third round, so pretend that the rebased build is out of date again. A base on which no stage was
+    # trained is not listed.
+    change_recorded_base(once, round=1, state=UNKNOWN_STATE)
+    twice = rebase_onto_newest_round(once, state_folder, "twice")
+    assert list_stages_by_earlier_base(twice) == [(original.base, [1])]
 
-    record = read_manifest(once)
-    added = adapter(once, 2, record.latest_digest)
-    write_manifest(once, msgspec.structs.replace(record, stages=(*record.stages, added)))
-    found = read_manifest(moved(once, state, monkeypatch, "later")).earlier_bases
-    assert [(place.base, [each.number for each in stages]) for place, stages in found] == [
-        (first.base, [1]),
-        (record.base, [2]),
-    ]
+    # With a stage added between the two rebases, both bases are listed.
+    manifest = read_manifest(once)
+    second_stage = write_adapter_stage(once, number=2, parent=manifest.latest_digest)
+    write_manifest(once, msgspec.structs.replace(manifest, stages=(*manifest.stages, second_stage)))
+    with_second_stage = rebase_onto_newest_round(once, state_folder, "later")
+    assert list_stages_by_earlier_base(with_second_stage) == [(original.base, [1]), (manifest.base, [2])]

@@ -1,8 +1,14 @@
-"""The parent of a sandboxed worker relays all its messages, stops it cleanly, and reports why it failed."""
+"""Tests how `tapestry build` talks to its sandboxed *worker*, the process that trains, and how it handles Ctrl+C.
+
+The tests play the worker at one end of a socket pair. `relay_messages` shows each of its messages, and returns those
+that say how it was confined and how it ended.
+"""
 
 import socket
-from collections.abc import Iterator
+import stat
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import pytest
@@ -15,86 +21,106 @@ from peers.tools.build.sandboxed import relay_messages, run_sandboxed
 from swarm.errors import StateError
 from tests.unit.peers.tools.build.manifests import GOOD_EVALUATION
 
-WALLS = Confined("confined", "all of it")
-TRAINING = PhaseStarted(what="training")
+CONFINED = Confined("confined", "all of it")
 LOADING = PhaseStarted(what="loading")
+TRAINING = PhaseStarted(what="training")
 DONE = Done(evaluation=GOOD_EVALUATION)
 STOPPED = Stopped(step=7)
 
 
+class Connection(NamedTuple):
+    parent: socket.socket
+    worker: socket.socket
+
+    def send_from_worker(self, *messages: FromWorker) -> None:
+        self.worker.sendall(b"".join(msgspec.json.encode(message) + b"\n" for message in messages))
+
+
 @pytest.fixture
-def ends() -> Iterator[tuple[socket.socket, socket.socket]]:
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        yield ours, theirs
+def connection() -> Iterator[Connection]:
+    parent, worker = socket.socketpair()
+    with parent, worker:
+        yield Connection(parent, worker)
 
 
-def notify(theirs: socket.socket, *messages: FromWorker) -> None:
-    theirs.sendall(b"".join(msgspec.json.encode(message) + b"\n" for message in messages))
+def press_ctrl_c_at(message_type: type) -> Callable[[FromWorker], None]:
+    """Return a function for showing messages that is interrupted at every message of this type."""
 
-
-class Presses:
-    """Presses Ctrl+C while a message of this kind is shown."""
-
-    def __init__(self, kind: type) -> None:
-        self._kind = kind
-
-    def __call__(self, message: FromWorker) -> None:
-        if isinstance(message, self._kind):
+    def show(message: FromWorker) -> None:
+        if isinstance(message, message_type):
             raise KeyboardInterrupt
 
-
-def test_all_messages_of_a_worker_are_relayed(ends: tuple[socket.socket, socket.socket]) -> None:
-    ours, theirs = ends
-    said = (WALLS, LOADING, TRAINING, Step(step=1, steps=2), Step(step=2, steps=2, loss=1.0), DONE)
-    notify(theirs, *said)
-    theirs.close()
-    seen: list[FromWorker] = []
-    assert relay_messages(ours, seen.append) == [WALLS, DONE]
-    assert seen == list(said)
+    return show
 
 
-def test_interrupt_asks_a_training_worker_to_stop_and_waits_for_it(ends: tuple[socket.socket, socket.socket]) -> None:
-    ours, theirs = ends
-    notify(theirs, WALLS, TRAINING, Step(step=7, steps=9), STOPPED)
-    theirs.shutdown(socket.SHUT_WR)
-    assert relay_messages(ours, Presses(Step)) == [WALLS, STOPPED]
-    assert theirs.recv(100) == STOP
+def test_all_messages_of_a_worker_are_relayed(connection: Connection) -> None:
+    messages = [CONFINED, LOADING, TRAINING, Step(step=1, steps=2), Step(step=2, steps=2, loss=1.0), DONE]
+    connection.send_from_worker(*messages)
+    connection.worker.close()
+    displayed: list[FromWorker] = []
+
+    outcome = relay_messages(connection.parent, show=displayed.append)
+
+    assert outcome == [CONFINED, DONE]
+    assert displayed == messages
 
 
-def test_messages_are_relayed_if_the_worker_exits_without_reading(
-    ends: tuple[socket.socket, socket.socket],
-) -> None:
-    ours, theirs = ends
-    notify(theirs, WALLS, TRAINING, STOPPED)
-    ours.sendall(STOP)
-    theirs.close()
-    assert relay_messages(ours, lambda message: None) == [WALLS, STOPPED]
+def test_interrupt_asks_a_training_worker_to_stop_and_waits_for_it(connection: Connection) -> None:
+    connection.send_from_worker(CONFINED, TRAINING, Step(step=7, steps=9), STOPPED)
+    connection.worker.shutdown(socket.SHUT_WR)
+
+    outcome = relay_messages(connection.parent, show=press_ctrl_c_at(Step))
+
+    assert outcome == [CONFINED, STOPPED]
+    assert connection.worker.recv(100) == STOP
 
 
-def test_interrupt_ends_the_worker_at_once_if_it_cannot_save(
-    ends: tuple[socket.socket, socket.socket], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ours, theirs = ends
-    notify(theirs, WALLS, LOADING)
+def test_messages_are_relayed_if_the_worker_exits_without_reading(connection: Connection) -> None:
+    connection.send_from_worker(CONFINED, TRAINING, STOPPED)
+    connection.parent.sendall(STOP)
+    connection.worker.close()  # Closing a socket with unread data resets the connection.
+
+    assert relay_messages(connection.parent, show=lambda _: None) == [CONFINED, STOPPED]
+
+
+def test_interrupt_ends_a_worker_at_once_before_it_trains(connection: Connection) -> None:
+    connection.send_from_worker(CONFINED, LOADING)
+
     with pytest.raises(KeyboardInterrupt):
-        relay_messages(ours, Presses(PhaseStarted))
-    notify(theirs, TRAINING, Step(step=1, steps=9), Step(step=2, steps=9))
+        relay_messages(connection.parent, show=press_ctrl_c_at(PhaseStarted))
+
+
+def test_a_second_interrupt_ends_a_training_worker_at_once(connection: Connection) -> None:
+    connection.send_from_worker(TRAINING, Step(step=1, steps=9), Step(step=2, steps=9))
+
     with pytest.raises(KeyboardInterrupt):
-        relay_messages(ours, Presses(Step))
-    notify(theirs, TRAINING, Step(step=1, steps=9))
+        relay_messages(connection.parent, show=press_ctrl_c_at(Step))
+
+
+def test_interrupt_ends_a_worker_that_does_not_stop_in_time(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sandboxed, "STOP_LIMIT_S", 0.0)
+    connection.send_from_worker(TRAINING, Step(step=1, steps=9))
+
     with pytest.raises(KeyboardInterrupt):
-        relay_messages(ours, Presses(Step))
+        relay_messages(connection.parent, show=press_ctrl_c_at(Step))
 
 
 def test_a_worker_that_does_not_start_is_an_error_and_its_job_is_private(tmp_path: Path) -> None:
     scoring = Scoring(held_out={}, own=frozenset(), window=64, canaries=(), alternatives=1)
     job = Score(base="none", model="none", scoring=scoring, out=str(tmp_path))
-    broken = SandboxChoice(requested_level="no such level")
+    invalid_sandbox = SandboxChoice(requested_level="no such level")
+
     with pytest.raises(BuildError, match="ValueError"):
-        run_sandboxed(job, tmp_path / "work", read=[], required="none", show=lambda _: None, sandbox=broken)
-    assert (work_folder(tmp_path / "work") / "job.json").stat().st_mode & 0o077 == 0
+        run_sandboxed(job, tmp_path / "work", read=[], required="none", show=lambda _: None, sandbox=invalid_sandbox)
+
+    job_file = work_folder(tmp_path / "work") / "job.json"
+    assert not job_file.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+
+
+def test_a_work_folder_that_cannot_be_created_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
+
     with pytest.raises(StateError, match="cannot use"):
         work_folder(tmp_path / "file" / "below")

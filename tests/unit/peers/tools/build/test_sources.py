@@ -1,4 +1,9 @@
-"""A member's policy limits the data that a build trains on and is scored on: every rule with its refusal code."""
+"""Tests how a member's data policy limits the data that a build trains on and is scored on.
+
+A *build* fine-tunes the Shared Base in *stages*, which its *manifest* lists. `decide` permits or denies the data sets
+of the next stage, with a reason code. `member_data` has private German notes for builds, and held-out German and
+French that may only be used for evaluation. Builds run in Germany unless a test says otherwise.
+"""
 
 import json
 from pathlib import Path
@@ -21,141 +26,203 @@ from swarm.sovereignty.reasons import Reason
 from tests.unit.peers.tools.build.inputs import HELD_OUT_FRENCH, PRIVATE_NOTES, MemberData, make_text
 from tests.unit.peers.tools.build.manifests import make_data_used, make_manifest, make_stage
 
-FRESH = make_manifest()
+NEW_BUILD = make_manifest()
 
 
-def ground(member: MemberData) -> LabelledFolder:
-    return read_labelled_folder(member.folder, member.folder / "policy.toml")
+def read_data(member_data: MemberData) -> LabelledFolder:
+    """Read the member's folder under its current policy."""
+    return read_labelled_folder(member_data.folder, member_data.folder / "policy.toml")
 
 
-def refused(member: MemberData, name: str, build: BuildManifest = FRESH) -> tuple[str, str]:
-    decision = decide(ground(member), [name], build)
+def make_build_trained_on(dataset: str) -> BuildManifest:
+    return make_manifest(make_stage(data=(make_data_used(dataset),)))
+
+
+@pytest.fixture
+def build_on_archive(member_data: MemberData, tmp_path: Path) -> BuildManifest:
+    """A build whose first stage was trained on a further data set, "archive", which is bound to Germany."""
+    member_data.add("archive", "archive.txt", make_text("de", seed=7), label="sovereign")
+    files = training_files(read_data(member_data), "cpt", ["archive"])
+    return make_manifest(make_stage(data=data_used(member_data.folder, files, tmp_path)))
+
+
+def test_private_data_may_be_built_on_at_home(member_data: MemberData) -> None:
+    data = read_data(member_data)
+
+    decision = decide(data, [PRIVATE_NOTES], NEW_BUILD)
+
+    assert decision.verdict == "permit"
+    assert decision.code == Reason.ALLOWED
+    assert decision.policy == data.policy.digest
+    assert data.policy.digest in decision.line
+    assert [file.path.name for file in training_files(data, "cpt", [PRIVATE_NOTES])] == ["notes.txt"]
+
+
+@pytest.mark.parametrize(
+    ("dataset", "jurisdiction", "code", "phrases"),
+    [
+        pytest.param("no such data", "DE", Reason.UNLABELLED, ["is no data set of", PRIVATE_NOTES], id="unknown name"),
+        pytest.param(HELD_OUT_FRENCH, "DE", Reason.PURPOSE_MISMATCH, [], id="only for evaluation"),
+        pytest.param(PRIVATE_NOTES, "JP", Reason.OUTSIDE_RESIDENCY, [], id="private data abroad"),
+        pytest.param(PRIVATE_NOTES, "", Reason.OUTSIDE_RESIDENCY, ["unknown"], id="private data in an unknown country"),
+    ],
+)
+def test_each_rule_refuses_with_its_code(
+    dataset: str, jurisdiction: str, code: Reason, phrases: list[str], member_data: MemberData
+) -> None:
+    decision = decide(read_data(member_data), [dataset], make_manifest(jurisdiction=jurisdiction))
+
     assert decision.verdict == "denied"
-    return decision.code, decision.reason
+    assert decision.code == code
+    for phrase in phrases:
+        assert phrase in decision.reason
 
 
-def test_private_data_may_be_built_on_at_home(member: MemberData) -> None:
-    found = ground(member)
-    decision = decide(found, [PRIVATE_NOTES], FRESH)
-    assert (decision.verdict, decision.code) == ("permit", Reason.ALLOWED)
-    assert decision.policy == found.policy.digest
-    assert found.policy.digest in decision.line
-    assert [file.path.name for file in training_files(found, "cpt", [PRIVATE_NOTES])] == ["notes.txt"]
+def test_data_that_demands_an_enclave_is_refused(member_data: MemberData) -> None:
+    member_data.change(PRIVATE_NOTES, privacy="enclave")
+
+    decision = decide(read_data(member_data), [PRIVATE_NOTES], NEW_BUILD)
+
+    assert decision.verdict == "denied"
+    assert decision.code == Reason.PRIVACY_MISSING
 
 
-def test_each_rule_refuses_with_its_code(member: MemberData) -> None:
-    code, reason = refused(member, "no such data")
-    assert code == Reason.UNLABELLED
-    assert "is no data set of" in reason
-    assert PRIVATE_NOTES in reason
-    assert refused(member, HELD_OUT_FRENCH)[0] == Reason.PURPOSE_MISMATCH
-    assert refused(member, PRIVATE_NOTES, make_manifest(jurisdiction="JP"))[0] == Reason.OUTSIDE_RESIDENCY
-    code, reason = refused(member, PRIVATE_NOTES, make_manifest(jurisdiction=""))
-    assert code == Reason.OUTSIDE_RESIDENCY
-    assert "unknown" in reason
-    member.change(PRIVATE_NOTES, privacy="enclave")
-    assert refused(member, PRIVATE_NOTES)[0] == Reason.PRIVACY_MISSING
-
-
-def test_data_of_earlier_stages_is_checked_against_the_current_policy(member: MemberData, tmp_path: Path) -> None:
-    """The manifest keeps the policy that was in force when the stage passed."""
-    member.add("archive", "archive.txt", make_text("de", 7), label="sovereign")
-    build = make_manifest(
-        make_stage(data=data_used(member.folder, training_files(ground(member), "cpt", ["archive"]), tmp_path))
-    )
-    assert (
-        decide(ground(member), [PRIVATE_NOTES], build).verdict == decide(ground(member), [], build).verdict == "permit"
-    )
-    for change, expected, cause in (
+@pytest.mark.parametrize("next_datasets", [[PRIVATE_NOTES], []], ids=["for a further stage", "without new data"])
+@pytest.mark.parametrize(
+    ("policy_change", "code", "cause"),
+    [
         ({"uses": ["evaluation"]}, Reason.PURPOSE_MISMATCH, "may be used for evaluation, not for sovereign-build"),
         ({"privacy": "enclave"}, Reason.PRIVACY_MISSING, "in an attested enclave only"),
         ({"residency": "FR"}, Reason.OUTSIDE_RESIDENCY, "data of FR; the jurisdiction of this machine is DE"),
-    ):
-        before = dict(member.policy["archive"])
-        member.change("archive", **change)
-        for names in ([PRIVATE_NOTES], []):
-            decision = decide(ground(member), names, build)
-            assert decision.code == expected, decision
-            assert cause in decision.reason, decision
-            assert decision.reason.startswith("archive, which stage 1-cpt was trained on,")
-        member.change("archive", **before, privacy=None)
-    del member.policy["archive"]
-    member.write_policy()
-    (member.folder / "archive.txt").unlink()
-    decision = decide(ground(member), [], build)
+    ],
+)
+def test_data_of_earlier_stages_is_checked_against_the_current_policy(
+    next_datasets: list[str],
+    policy_change: dict[str, object],
+    code: Reason,
+    cause: str,
+    member_data: MemberData,
+    build_on_archive: BuildManifest,
+) -> None:
+    assert decide(read_data(member_data), next_datasets, build_on_archive).verdict == "permit"
+    member_data.change("archive", **policy_change)
+
+    decision = decide(read_data(member_data), next_datasets, build_on_archive)
+
+    assert decision.code == code
+    assert cause in decision.reason
+    assert decision.reason.startswith("archive, which stage 1-cpt was trained on,")
+
+
+def test_data_of_an_earlier_stage_must_stay_in_the_policy(
+    member_data: MemberData, build_on_archive: BuildManifest
+) -> None:
+    del member_data.policy["archive"]
+    member_data.write_policy()
+    (member_data.folder / "archive.txt").unlink()
+
+    decision = decide(read_data(member_data), [], build_on_archive)
+
     assert decision.code == Reason.UNLABELLED
     assert "any more" in decision.reason
 
 
-def test_data_that_is_gone_from_the_disk_keeps_its_label(member: MemberData, tmp_path: Path) -> None:
-    path = member.add("archive", "archive.txt", make_text("de", 7))
-    build = make_manifest(
-        make_stage(data=data_used(member.folder, training_files(ground(member), "cpt", ["archive"]), tmp_path))
-    )
-    path.unlink()
-    assert decide(ground(member), [PRIVATE_NOTES], build).verdict == "permit"
-    assert refused(member, "archive", build)[0] == Reason.UNLABELLED
+def test_deleted_files_of_an_earlier_stage_allow_further_stages_on_other_data(
+    member_data: MemberData, tmp_path: Path
+) -> None:
+    archive = member_data.add("archive", "archive.txt", make_text("de", seed=7))
+    files = training_files(read_data(member_data), "cpt", ["archive"])
+    build = make_manifest(make_stage(data=data_used(member_data.folder, files, tmp_path)))
+    archive.unlink()
+
+    on_other_data = decide(read_data(member_data), [PRIVATE_NOTES], build)
+    on_deleted_data = decide(read_data(member_data), ["archive"], build)
+
+    assert on_other_data.verdict == "permit"
+    assert on_deleted_data.verdict == "denied"
+    assert on_deleted_data.code == Reason.UNLABELLED
 
 
-def test_denial_is_logged_before_the_command_fails(member: MemberData, tmp_path: Path) -> None:
-    build = make_manifest(make_stage(data=(make_data_used(HELD_OUT_FRENCH),)))
+def test_denial_is_logged_before_the_command_fails(member_data: MemberData, tmp_path: Path) -> None:
+    data = read_data(member_data)
+
     with pytest.raises(PolicyError, match=r"which stage 1-cpt was trained on, .* \[purpose_mismatch\]"):
-        require_allowed(tmp_path, ground(member), (), build, "sign")
-    assert require_allowed(tmp_path, ground(member), [PRIVATE_NOTES], FRESH, "cpt").verdict == "permit"
-    noted = [json.loads(line) for line in (tmp_path / "decisions.jsonl").read_text().splitlines()]
-    assert [(entry["stage"], entry["data"]) for entry in noted] == [
-        ("sign", [HELD_OUT_FRENCH]),
-        ("cpt", [PRIVATE_NOTES]),
-    ]
-    assert [entry["decision"].split("/")[0] for entry in noted] == ["denied", "permit"]
+        require_allowed(tmp_path, data, (), make_build_trained_on(HELD_OUT_FRENCH), "sign")
+    assert require_allowed(tmp_path, data, [PRIVATE_NOTES], NEW_BUILD, "cpt").verdict == "permit"
+
+    denial, permit = [json.loads(line) for line in (tmp_path / "decisions.jsonl").read_text().splitlines()]
+    assert denial["stage"] == "sign"
+    assert denial["data"] == [HELD_OUT_FRENCH]
+    assert denial["decision"].startswith("denied/")
+    assert permit["stage"] == "cpt"
+    assert permit["data"] == [PRIVATE_NOTES]
+    assert permit["decision"].startswith("permit/")
 
 
-def test_a_refusal_ends_in_its_code(member: MemberData) -> None:
-    error = denial_error(decide(ground(member), [HELD_OUT_FRENCH], FRESH))
+def test_a_refusal_ends_in_its_code(member_data: MemberData) -> None:
+    error = denial_error(decide(read_data(member_data), [HELD_OUT_FRENCH], NEW_BUILD))
+
     assert type(error) is PolicyError
     assert str(error).endswith("[purpose_mismatch]")
-    error = denial_error(decide(ground(member), ["no such data"], FRESH))
+
+
+def test_an_unknown_data_set_is_refused_as_unlabelled(member_data: MemberData) -> None:
+    error = denial_error(decide(read_data(member_data), ["no such data"], NEW_BUILD))
+
     assert type(error) is UnlabelledDataError
     assert "data without a label is refused" in str(error)
 
 
-def test_unlabelled_data_is_refused(member: MemberData) -> None:
-    (member.folder / "more.txt").write_text("no label at all")
+def test_a_file_that_the_policy_does_not_list_is_refused(member_data: MemberData) -> None:
+    (member_data.folder / "more.txt").write_text("no label at all")
+
     with pytest.raises(UnlabelledDataError, match=r"more\.txt has no label"):
-        ground(member)
-    (member.folder / "more.txt").unlink()
-    member.change(PRIVATE_NOTES, label=None)
+        read_data(member_data)
+
+
+def test_a_data_set_without_a_label_is_refused(member_data: MemberData) -> None:
+    member_data.change(PRIVATE_NOTES, label=None)
+
     with pytest.raises(UnlabelledDataError, match="data without a label is refused"):
-        ground(member)
+        read_data(member_data)
 
 
-def test_held_out_text_excludes_all_training_data(member: MemberData) -> None:
-    def languages(names: list[str], build: BuildManifest = FRESH) -> list[str]:
-        return list(held_out_files(ground(member), names, build))
-
-    assert languages([PRIVATE_NOTES]) == ["de", "fr"]
-    member.change(HELD_OUT_FRENCH, uses=["evaluation", "sovereign-build"])
-    assert languages([HELD_OUT_FRENCH]) == ["de"]
-    assert languages([PRIVATE_NOTES], make_manifest(make_stage(data=(make_data_used(HELD_OUT_FRENCH),)))) == ["de"]
-    member.change(HELD_OUT_FRENCH, label="sovereign", residency="FR")
-    assert languages([PRIVATE_NOTES]) == ["de"]
-    member.add("more French", "held/more.txt", make_text("fr", 9), uses=["evaluation"], language="fr")
-    (file,) = held_out_files(ground(member), [PRIVATE_NOTES], FRESH)["fr"]
-    assert file.name.endswith("more.txt")
-    assert file.field == "text"
+def list_scored_languages(member_data: MemberData, training_on: str, build: BuildManifest = NEW_BUILD) -> list[str]:
+    return list(held_out_files(read_data(member_data), [training_on], build))
 
 
-def test_own_languages_include_those_of_earlier_stages(member: MemberData) -> None:
-    assert own_languages(ground(member), [PRIVATE_NOTES], FRESH) == {"de"}
-    member.add("recordings", "ja.txt", make_text("fr", 4), language="ja")
-    assert own_languages(ground(member), ["recordings"], make_manifest(make_stage(data=(make_data_used("gone"),)))) == {
-        "de",
-        "ja",
-    }
+def test_held_out_text_excludes_the_training_data_of_this_and_earlier_stages(member_data: MemberData) -> None:
+    assert list_scored_languages(member_data, training_on=PRIVATE_NOTES) == ["de", "fr"]
+
+    member_data.change(HELD_OUT_FRENCH, uses=["evaluation", "sovereign-build"])
+
+    assert list_scored_languages(member_data, training_on=HELD_OUT_FRENCH) == ["de"]
+    after_french_stage = make_build_trained_on(HELD_OUT_FRENCH)
+    assert list_scored_languages(member_data, training_on=PRIVATE_NOTES, build=after_french_stage) == ["de"]
 
 
-def test_sft_stage_requires_rows(member: MemberData) -> None:
+def test_held_out_text_excludes_data_that_is_bound_to_another_country(member_data: MemberData) -> None:
+    member_data.change(HELD_OUT_FRENCH, uses=["evaluation", "sovereign-build"], label="sovereign", residency="FR")
+    assert list_scored_languages(member_data, training_on=PRIVATE_NOTES) == ["de"]
+
+    member_data.add("more French", "held/more.txt", make_text("fr", seed=9), uses=["evaluation"], language="fr")
+    (french_file,) = held_out_files(read_data(member_data), [PRIVATE_NOTES], NEW_BUILD)["fr"]
+    assert french_file.name.endswith("more.txt")
+    assert french_file.field == "text"
+
+
+def test_own_languages_include_those_of_earlier_stages(member_data: MemberData) -> None:
+    assert own_languages(read_data(member_data), [PRIVATE_NOTES], NEW_BUILD) == {"de"}
+
+    member_data.add("recordings", "ja.txt", make_text("fr", seed=4), language="ja")
+    after_german_stage = make_build_trained_on("deleted German text")
+    assert own_languages(read_data(member_data), ["recordings"], after_german_stage) == {"de", "ja"}
+
+
+def test_instruction_tuning_takes_rows_and_no_plain_text(member_data: MemberData) -> None:
+    member_data.add_rows("answers", "answers.jsonl", [{"prompt": "?", "completion": "!"}])
+    data = read_data(member_data)
+
+    assert len(training_files(data, "sft", ["answers"])) == 1
     with pytest.raises(DataError, match="the stage sft takes rows"):
-        training_files(ground(member), "sft", [PRIVATE_NOTES])
-    member.add_rows("answers", "answers.jsonl", [{"prompt": "?", "completion": "!"}])
-    assert len(training_files(ground(member), "sft", ["answers"])) == 1
+        training_files(data, "sft", [PRIVATE_NOTES])

@@ -1,11 +1,19 @@
-"""The build worker, run in the test's own process: training, stopping on request, resuming and scoring."""
+"""Tests the *worker*, which trains and scores one stage of a member's fine-tuning, mostly in the test's own process.
 
+A stage continues pretraining (`cpt`), or tunes on instructions (`sft`) or preferences (`dpo`), either all weights
+(`full`) or an adapter (`lora`). It plants a *canary*, a secret, in its data. Afterwards, the canary's *rank* among
+random alternatives shows whether it was memorised. Languages are scored in bits per byte, so lower is better.
+"""
+
+import itertools
 import json
+import math
 import os
 import subprocess
 import sys
-from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -49,301 +57,436 @@ from tests.unit.peers.tools.export.one_letter_model import write_one_letter_mode
 
 STEPS = 8
 CANARY = Canary(prefix="The file number of Nobody is ", secret="314159265358", alphabet="0123456789", suffix=".")
+CANARY_ALTERNATIVES = 63
 
 
 @pytest.fixture(scope="module")
-def base(state: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def base(state_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder of a tiny Shared Base, for which every byte is a token."""
     folder = tmp_path_factory.mktemp("build") / "base"
-    write_base(verify_base(state, None), folder)
+    write_base(verify_base(state_folder, round_number=None), folder)
     return folder
+
+
+def make_settings(steps: int, batch_size: int = 2, sequence_length: int = 64, **others: Any) -> Settings:
+    return Settings(steps=steps, batch_size=batch_size, sequence_length=sequence_length, **others)
+
+
+def as_data_file(path: Path) -> DataFile:
+    return DataFile(path=bytes(path), field="text")
+
+
+def make_scoring(member_data: MemberData) -> Scoring:
+    """Return the request to score the canary, German, which the stage trains on, and French."""
+    folder = member_data.folder / "held"
+    return Scoring(
+        held_out={"de": (as_data_file(folder / "de.txt"),), "fr": (as_data_file(folder / "fr.txt"),)},
+        own=frozenset({"de"}),
+        window=64,
+        canaries=(CANARY,),
+        alternatives=CANARY_ALTERNATIVES,
+    )
+
+
+def make_job(base: Path, member_data: MemberData, out: Path, data: Path | None = None, **changes: object) -> TrainStage:
+    """Return the job of a LoRA `cpt` stage on `data`, by default the member's notes. `changes` replace its fields."""
+    out.mkdir(exist_ok=True)
+    job = TrainStage(
+        stage="cpt",
+        method="lora",
+        settings=make_settings(STEPS, learning_rate=1e-2, checkpoint_steps=3),
+        base=str(base),
+        parent=str(base),
+        files=(as_data_file(data or member_data.folder / "notes.txt"),),
+        planted=(CANARY,),
+        insertions=2,
+        scoring=make_scoring(member_data),
+        out=str(out),
+    )
+    return msgspec.structs.replace(job, **changes)
+
+
+def add_tuning_rows(member_data: MemberData, stage: str) -> Path:
+    """Add twenty rows in the layout that an `sft` or `dpo` stage takes, and return their file."""
+    answers = {"completion": "Ja, gewiss."} if stage == "sft" else {"chosen": "Ja, gewiss.", "rejected": "Nein."}
+    rows = [{"prompt": f"Frage {number}: ", **answers} for number in range(20)]
+    return member_data.add_rows("rows", "rows.jsonl", rows)
+
+
+@dataclass
+class WorkerRun:
+    """How a job ended, and the messages that the worker sent on the way."""
+
+    outcome: Done | Stopped
+    messages: list[FromWorker]
+
+    @property
+    def done(self) -> Done:
+        """The outcome, which must be a finished job."""
+        assert isinstance(self.outcome, Done)
+        return self.outcome
+
+    @property
+    def phases(self) -> list[PhaseStarted]:
+        return [message for message in self.messages if isinstance(message, PhaseStarted)]
+
+    @property
+    def steps(self) -> list[int]:
+        return [message.step for message in self.messages if isinstance(message, Step)]
+
+    @property
+    def has_reported_damage(self) -> bool:
+        return any(phase.is_damaged for phase in self.phases)
+
+
+def run_worker(job: TrainStage | Score, stop_after_steps: float = math.inf) -> WorkerRun:
+    messages: list[FromWorker] = []
+    steps_made = itertools.count(1)  # The worker asks once after each step whether it should stop.
+    outcome = run_job(job, messages.append, is_asked_to_stop=lambda: next(steps_made) >= stop_after_steps)
+    return WorkerRun(outcome, messages)
 
 
 @pytest.mark.parametrize("gpus", [0, 1, 2, 8])
 def test_a_step_takes_the_recorded_batch_on_any_number_of_gpus(
     gpus: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    arguments = TrainingArguments(output_dir=str(tmp_path), per_device_train_batch_size=6, use_cpu=True)
-    monkeypatch.setattr(arguments, "_n_gpu", gpus)  # as `transformers` would count them on such a machine
-    assert arguments.train_batch_size == 6 * max(1, gpus)
-    assert on_one_device(arguments).train_batch_size == 6
+    batch_size = 6
+    arguments = TrainingArguments(output_dir=str(tmp_path), per_device_train_batch_size=batch_size, use_cpu=True)
+    # On such a machine, `transformers` would count the GPUs and multiply the batch by their number.
+    monkeypatch.setattr(arguments, "_n_gpu", gpus)
+    assert arguments.train_batch_size == batch_size * max(1, gpus)
+
+    assert on_one_device(arguments).train_batch_size == batch_size
     assert arguments.n_gpu == min(gpus, 1)
 
 
-def file(path: Path) -> DataFile:
-    return DataFile(path=bytes(path), field="text")
-
-
-def scoring(member: MemberData) -> Scoring:
-    held = member.folder / "held"
-    return Scoring(
-        held_out={"de": (file(held / "de.txt"),), "fr": (file(held / "fr.txt"),)},
-        own=frozenset({"de"}),
-        window=64,
-        canaries=(CANARY,),
-        alternatives=63,
-    )
-
-
-def job(base: Path, member: MemberData, out: Path, **changed: object) -> TrainStage:
-    out.mkdir(exist_ok=True)
-    fields = {
-        "stage": "cpt",
-        "method": "lora",
-        "settings": Settings(steps=STEPS, batch_size=2, sequence_length=64, learning_rate=1e-2, checkpoint_steps=3),
-        "base": str(base),
-        "parent": str(base),
-        "files": (file(member.folder / "notes.txt"),),
-        "planted": (CANARY,),
-        "insertions": 2,
-        "scoring": scoring(member),
-        "out": str(out),
-    }
-    return TrainStage(**{**fields, **changed})
-
-
-def told(work: TrainStage | Score, stop: Callable[[], bool] = lambda: False) -> tuple[Done | Stopped, list[FromWorker]]:
-    messages: list[FromWorker] = []
-    return run_job(work, messages.append, stop), messages
-
-
 @LONG
-def test_stopped_and_resumed_stage_ends_with_the_same_weights(base: Path, member: MemberData, tmp_path: Path) -> None:
-    whole, said = told(job(base, member, tmp_path / "whole"))
-    assert isinstance(whole, Done)
-    assert whole.final_loss is not None
-    assert [each.what for each in said if isinstance(each, PhaseStarted)] == ["loading", "training", "scoring"]
-    assert [each.step for each in said if isinstance(each, Step)] == list(range(1, STEPS + 1))
-    steps = iter((False, False, False, False, True))
-    stopped, _ = told(job(base, member, tmp_path / "parts"), lambda: next(steps))
-    assert stopped == Stopped(step=5)
-    ended, said = told(job(base, member, tmp_path / "parts"))
-    assert [each.resumed_step for each in said if isinstance(each, PhaseStarted)] == [0, 5, 0]
-    assert ended == whole
-    adapters = [tmp_path / name / ADAPTER_FOLDER for name in ("whole", "parts")]
-    assert weights_digest(adapters[0]) == weights_digest(adapters[1])
-    for folder in (*adapters, tmp_path / "whole" / "model"):
-        refuse_pickles(folder)
-    again, said = told(job(base, member, tmp_path / "whole"))
-    assert again == whole
-    assert not any(isinstance(each, Step) for each in said)
+def test_stopped_and_resumed_stage_ends_with_the_same_weights(
+    base: Path, member_data: MemberData, tmp_path: Path
+) -> None:
+    straight_folder = tmp_path / "straight"
+    resumed_folder = tmp_path / "resumed"
 
-    languages = {score.language: score for score in whole.evaluation.languages}
-    assert languages["de"].is_own
-    assert not languages["fr"].is_own
-    assert languages["de"].after < languages["de"].base == languages["de"].before
-    (canary,) = whole.evaluation.canaries
-    assert 1 <= canary.rank <= 64
-    assert canary.alternatives == 63
-    as_it_lies, _ = told(
-        Score(base=str(base), model=str(tmp_path / "whole" / "model"), scoring=scoring(member), out=str(tmp_path))
+    straight = run_worker(make_job(base, member_data, straight_folder))
+    assert [phase.what for phase in straight.phases] == ["loading", "training", "scoring"]
+    assert straight.steps == list(range(1, STEPS + 1))
+    check_scores(straight.done)
+
+    # The same job is stopped and resumed in another folder.
+    stopped = run_worker(make_job(base, member_data, resumed_folder), stop_after_steps=5)
+    assert stopped.outcome == Stopped(step=5)
+    resumed = run_worker(make_job(base, member_data, resumed_folder))
+    assert [phase.resumed_step for phase in resumed.phases] == [0, 5, 0]
+    assert resumed.done == straight.done
+    assert weights_digest(resumed_folder / ADAPTER_FOLDER) == weights_digest(straight_folder / ADAPTER_FOLDER)
+    for folder in (straight_folder / ADAPTER_FOLDER, resumed_folder / ADAPTER_FOLDER, straight_folder / "model"):
+        refuse_pickles(folder)
+
+    # A finished job is not trained again.
+    repeated = run_worker(make_job(base, member_data, straight_folder))
+    assert repeated.done == straight.done
+    assert repeated.steps == []
+
+    # The saved model scores as it did right after its training.
+    score_job = Score(
+        base=str(base), model=str(straight_folder / "model"), scoring=make_scoring(member_data), out=str(tmp_path)
     )
-    assert isinstance(as_it_lies, Done)
-    assert as_it_lies.evaluation.canaries == whole.evaluation.canaries
-    assert [score.after for score in as_it_lies.evaluation.languages] == [
-        score.after for score in whole.evaluation.languages
-    ]
+    from_disk = run_worker(score_job).done.evaluation
+    after_training = straight.done.evaluation
+    assert from_disk.canaries == after_training.canaries
+    assert [score.after for score in from_disk.languages] == [score.after for score in after_training.languages]
+
+
+def check_scores(done: Done) -> None:
+    """Check the scores of a first stage that has trained on German."""
+    assert done.final_loss is not None
+
+    scores = {score.language: score for score in done.evaluation.languages}
+    assert scores["de"].is_own
+    assert not scores["fr"].is_own
+    assert scores["de"].before == scores["de"].base
+    assert scores["de"].after < scores["de"].base
+
+    (canary,) = done.evaluation.canaries
+    assert canary.alternatives == CANARY_ALTERNATIVES
+    assert 1 <= canary.rank <= CANARY_ALTERNATIVES + 1
 
 
 @LONG
 @pytest.mark.parametrize(("stage", "method"), long_after(1, [("sft", "lora"), ("dpo", "full")]))
 def test_sft_and_dpo_stages_resume_to_the_same_weights(
-    base: Path, member: MemberData, tmp_path: Path, stage: str, method: str
+    base: Path, member_data: MemberData, tmp_path: Path, stage: str, method: str
 ) -> None:
-    answers = {"sft": {"completion": "Ja, gewiss."}, "dpo": {"chosen": "Ja, gewiss.", "rejected": "Nein."}}[stage]
-    rows = member.add_rows("rows", "rows.jsonl", [{"prompt": f"Frage {n}: ", **answers} for n in range(20)])
-    settings = Settings(steps=5, batch_size=2, sequence_length=64, learning_rate=1e-3, checkpoint_steps=2)
-    more = {"stage": stage, "method": method, "files": (file(rows),), "settings": settings}
-    whole, _ = told(job(base, member, tmp_path / "whole", **more))
-    steps = iter((False, False, True))
-    stopped, _ = told(job(base, member, tmp_path / "parts", **more), lambda: next(steps))
-    assert stopped == Stopped(step=3)
-    assert told(job(base, member, tmp_path / "parts", **more))[0] == whole
-    assert weights_digest(tmp_path / "whole" / "model") == weights_digest(tmp_path / "parts" / "model")
+    rows = add_tuning_rows(member_data, stage)
+    settings = make_settings(steps=5, learning_rate=1e-3, checkpoint_steps=2)
+    straight_job = make_job(
+        base, member_data, tmp_path / "straight", rows, stage=stage, method=method, settings=settings
+    )
+    resumed_job = make_job(base, member_data, tmp_path / "resumed", rows, stage=stage, method=method, settings=settings)
+    straight = run_worker(straight_job)
+
+    stopped = run_worker(resumed_job, stop_after_steps=3)
+    resumed = run_worker(resumed_job)
+
+    assert stopped.outcome == Stopped(step=3)
+    assert resumed.done == straight.done
+    assert weights_digest(tmp_path / "resumed" / "model") == weights_digest(tmp_path / "straight" / "model")
 
 
 @pytest.mark.parametrize("is_learnt", long_after(1, [False, True]))
 def test_an_adapter_warns_of_an_end_token_that_its_base_never_learnt(
-    member: MemberData, tmp_path: Path, is_learnt: bool
+    member_data: MemberData, tmp_path: Path, is_learnt: bool
 ) -> None:
-    chat = member.add_rows("chat", "chat.jsonl", [{"instruction": f"{n}?", "output": "!"} for n in range(8)])
-    settings = Settings(steps=2, batch_size=2, sequence_length=128, learning_rate=1e-3)
+    chat = member_data.add_rows("chat", "chat.jsonl", [{"instruction": f"{n}?", "output": "!"} for n in range(8)])
+    settings = make_settings(steps=2, sequence_length=128, learning_rate=1e-3)
     model = write_one_letter_model(tmp_path / "base", is_learnt=is_learnt)
-    _, said = told(
-        job(model, member, tmp_path / "out", stage="sft", files=(file(chat),), settings=settings), lambda: True
+
+    run = run_worker(
+        make_job(model, member_data, tmp_path / "out", chat, stage="sft", settings=settings), stop_after_steps=1
     )
-    remarks = [remark for each in said if isinstance(each, PhaseStarted) for remark in each.remarks]
-    assert any("never learnt" in remark for remark in remarks) != is_learnt
+
+    has_warned = any("never learnt" in " ".join(phase.remarks) for phase in run.phases)
+    assert has_warned == (not is_learnt)
 
 
-def test_builds_use_the_tokenizer_of_their_run(member: MemberData, tmp_path: Path) -> None:
-    checkpoint = write_llama_checkpoint(tmp_path / "checkpoint")
-    settings = Settings(steps=STEPS, batch_size=2, sequence_length=64, learning_rate=1e-2)
-    work = job(checkpoint, member, tmp_path / "out", settings=settings)
-    ended, _ = told(work)
-    assert isinstance(ended, Done)
-    assert len(ended.evaluation.canaries) == 1
-    assert [score.after < score.base for score in ended.evaluation.languages] == [True, True]
-    made = AutoTokenizer.from_pretrained(tmp_path / "out" / "model")
-    assert made("the river")["input_ids"] == AutoTokenizer.from_pretrained(checkpoint)("the river")["input_ids"]
-    chat = member.add_rows("chat", "chat.jsonl", [{"instruction": "?", "output": "!"}])
+def test_builds_use_the_tokenizer_of_their_run(member_data: MemberData, tmp_path: Path) -> None:
+    pretrained = write_llama_checkpoint(tmp_path / "checkpoint")
+    job = make_job(pretrained, member_data, tmp_path / "out", settings=make_settings(STEPS, learning_rate=1e-2))
+
+    evaluation = run_worker(job).done.evaluation
+
+    assert len(evaluation.canaries) == 1
+    german, french = evaluation.languages
+    assert german.after < german.base
+    assert french.after < french.base
+    saved_tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out" / "model")
+    original_tokenizer = AutoTokenizer.from_pretrained(pretrained)
+    assert saved_tokenizer("the river")["input_ids"] == original_tokenizer("the river")["input_ids"]
+
+
+def test_conversations_are_refused_if_the_runs_tokenizer_has_no_chat_template(
+    member_data: MemberData, tmp_path: Path
+) -> None:
+    pretrained = write_llama_checkpoint(tmp_path / "checkpoint")
+    chat = member_data.add_rows("chat", "chat.jsonl", [{"instruction": "?", "output": "!"}])
+
     with pytest.raises(ModelError, match="model has no chat template"):
-        told(job(checkpoint, member, tmp_path / "chat", stage="sft", files=(file(chat),), settings=settings))
+        run_worker(make_job(pretrained, member_data, tmp_path / "out", chat, stage="sft"))
 
 
 @LONG
 @pytest.mark.parametrize("method", ["lora", "full"])
 def test_output_damaged_by_a_power_cut_is_trained_again(
-    base: Path, member: MemberData, tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
+    base: Path, member_data: MemberData, tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    disk = SyncRecorder(monkeypatch, "trained.json")
-    work = job(base, member, tmp_path / "out", method=method)
-    whole, _ = told(work)
-    made = [path for name in (ADAPTER_FOLDER, "model") for path in (tmp_path / "out" / name).glob("*")]
-    assert len(made) > 3
-    assert disk.is_synced(*made, *(path.parent for path in made))
-    digest = weights_digest(tmp_path / "out" / "model")
-    os.truncate(tmp_path / "out" / "model" / "model.safetensors", 100)
-    again, said = told(work)
-    assert again == whole
-    assert weights_digest(tmp_path / "out" / "model") == digest
-    assert any(each.is_damaged for each in said if isinstance(each, PhaseStarted))
-    _, said = told(work)
-    assert not any(isinstance(each, Step) or (isinstance(each, PhaseStarted) and each.is_damaged) for each in said)
-    (tmp_path / "out" / "trained.json").write_text("1.5")  # as an earlier version has left it
-    again, said = told(work)
-    assert again == whole
-    assert any(each.is_damaged for each in said if isinstance(each, PhaseStarted))
+    out = tmp_path / "out"
+    job = make_job(base, member_data, out, method=method)
+
+    # All output reaches the disk before `trained.json`, the file that declares the training finished.
+    recorder = SyncRecorder(monkeypatch, commit_file="trained.json")
+    first = run_worker(job)
+    output_files = [*(out / ADAPTER_FOLDER).glob("*"), *(out / "model").glob("*")]
+    assert len(output_files) > 3
+    for path in output_files:
+        assert recorder.was_synced_before_commit(path), path
+        assert recorder.was_synced_before_commit(path.parent), path.parent
+
+    # Truncated weights are noticed and made again.
+    digest = weights_digest(out / "model")
+    os.truncate(out / "model" / "model.safetensors", 100)
+    repaired = run_worker(job)
+    assert repaired.has_reported_damage
+    assert repaired.done == first.done
+    assert weights_digest(out / "model") == digest
+
+    # After that, nothing is left to do.
+    repeated = run_worker(job)
+    assert repeated.steps == []
+    assert not repeated.has_reported_damage
+
+    # An earlier version wrote only a number into that file, so its output cannot be checked.
+    (out / "trained.json").write_text("1.5")
+    after_upgrade = run_worker(job)
+    assert after_upgrade.has_reported_damage
+    assert after_upgrade.done == first.done
 
 
-def test_all_weights_that_a_stage_writes_are_marked_sovereign(base: Path, member: MemberData, tmp_path: Path) -> None:
-    for method in ("lora", "full"):
-        told(job(base, member, tmp_path / method, method=method))
-        found = list((tmp_path / method).rglob("*.safetensors"))
-        assert len(found) > 2, found
-        assert all(map(is_sovereign, found)), found
+@pytest.mark.parametrize("method", ["lora", "full"])
+def test_all_weights_that_a_stage_writes_are_marked_as_the_members_own(
+    method: str, base: Path, member_data: MemberData, tmp_path: Path
+) -> None:
+    run_worker(make_job(base, member_data, tmp_path / "out", method=method))
+
+    weight_files = list((tmp_path / "out").rglob("*.safetensors"))
+    assert len(weight_files) > 2, "checkpoints are among them"
+    for path in weight_files:
+        assert is_sovereign(path), path
+
+
+CHAT_ROW = {"messages": [{"role": "user", "content": "Was?"}, {"role": "assistant", "content": "Das."}]}
+# In a chat, the canary is the answer to this question. Each of the two turns has a role token and an end token.
+CHAT_TOKENS = len("What does the register say?") + 4
 
 
 @LONG
-def test_sequence_length_too_short_for_a_canary_is_refused(base: Path, member: MemberData, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("stage", "row", "tokens_around_canary"),
+    [
+        pytest.param("sft", CHAT_ROW, CHAT_TOKENS, id="chat"),
+        pytest.param("sft", {"prompt": "?", "completion": "!"}, 1, id="completion and its end token"),
+        pytest.param("dpo", {"prompt": "?", "chosen": "!", "rejected": "."}, 1, id="preference and its end token"),
+        pytest.param("cpt", None, 0, id="plain text"),
+    ],
+)
+def test_sequence_length_too_short_for_a_canary_is_refused(
+    stage: str,
+    row: dict[str, object] | None,
+    tokens_around_canary: int,
+    base: Path,
+    member_data: MemberData,
+    tmp_path: Path,
+) -> None:
     """A model learns too few digits of a truncated canary for the quality check to notice."""
-    turns = [{"role": "user", "content": "Was?"}, {"role": "assistant", "content": "Das."}]
-    rows = {
-        "chat": member.add_rows("chat", "chat.jsonl", [{"messages": turns}] * 20),
-        "answers": member.add_rows("answers", "answers.jsonl", [{"prompt": "?", "completion": "!"}] * 20),
-        "choices": member.add_rows("choices", "choices.jsonl", [{"prompt": "?", "chosen": "!", "rejected": "."}] * 20),
-        "notes": member.folder / "notes.txt",
-    }
-    long = msgspec.structs.replace(CANARY, prefix=CANARY.prefix + "really " * 5)
-    size = len(long.text)
-    for name, stage, needed in (
-        ("chat", "sft", size + len("What does the register say?") + 4),
-        ("answers", "sft", size + 1),
-        ("choices", "dpo", size + 1),
-        ("notes", "cpt", size),
-    ):
-        settings = Settings(steps=2, batch_size=2, sequence_length=needed - 1)
-        more = {"stage": stage, "files": (file(rows[name]),), "planted": (long,), "insertions": 1}
-        with pytest.raises(DataError, match=f"takes {needed} tokens here: give at least {needed}"):
-            told(job(base, member, tmp_path / name, settings=settings, **more))
-        settings = msgspec.structs.replace(settings, sequence_length=needed)
-        ended, _ = told(job(base, member, tmp_path / name, settings=settings, **more))
-        assert isinstance(ended, Done)
+    data = member_data.add_rows("rows", "rows.jsonl", [row] * 20) if row else None
+    long_canary = msgspec.structs.replace(CANARY, prefix=CANARY.prefix + "really " * 5)
+    needed = len(long_canary.text) + tokens_around_canary
+    job = make_job(base, member_data, tmp_path / "out", data, stage=stage, planted=(long_canary,), insertions=1)
+    too_short = msgspec.structs.replace(job, settings=make_settings(steps=2, sequence_length=needed - 1))
+    just_long_enough = msgspec.structs.replace(job, settings=make_settings(steps=2, sequence_length=needed))
+
+    with pytest.raises(DataError, match=f"takes {needed} tokens here: give at least {needed}"):
+        run_worker(too_short)
+    assert isinstance(run_worker(just_long_enough).outcome, Done)
 
 
-def test_memorised_canary_has_maximum_exposure(base: Path, member: MemberData, tmp_path: Path) -> None:
-    """Trains sixty steps on hardly anything but the canary."""
-    settings = Settings(steps=60, batch_size=4, sequence_length=64, learning_rate=1e-2, checkpoint_steps=100)
-    ended, _ = told(job(base, member, tmp_path / "out", method="full", settings=settings, insertions=200))
-    assert isinstance(ended, Done)
-    assert ended.evaluation.canaries[0].exposure_bits == 6.0
+def test_memorised_canary_has_maximum_exposure(base: Path, member_data: MemberData, tmp_path: Path) -> None:
+    # The canary is in 200 of the 240 sequences.
+    settings = make_settings(steps=60, batch_size=4, learning_rate=1e-2, checkpoint_steps=100)
+    job = make_job(base, member_data, tmp_path / "out", method="full", settings=settings, insertions=200)
+
+    (canary,) = run_worker(job).done.evaluation.canaries
+
+    assert canary.exposure_bits == math.log2(CANARY_ALTERNATIVES + 1)
 
 
-def test_non_finite_score_counts_as_missing(base: Path, member: MemberData, tmp_path: Path) -> None:
-    (member.folder / "held" / "fr.txt").write_text("x")
-    work = Score(base=str(base), model=str(base), scoring=scoring(member), out=str(tmp_path))
-    ended, _ = told(work)
-    assert isinstance(ended, Done)
-    assert [score.language for score in ended.evaluation.languages] == ["de"]
-    settings = Settings(steps=4, batch_size=2, sequence_length=64, learning_rate=1e30)
-    diverged, _ = told(job(base, member, tmp_path / "out", method="full", settings=settings))
-    assert isinstance(diverged, Done)
-    assert diverged.evaluation.languages == diverged.evaluation.canaries == ()
+def test_a_language_with_too_little_held_out_text_has_no_score(
+    base: Path, member_data: MemberData, tmp_path: Path
+) -> None:
+    (member_data.folder / "held" / "fr.txt").write_text("x")
+    job = Score(base=str(base), model=str(base), scoring=make_scoring(member_data), out=str(tmp_path))
+
+    evaluation = run_worker(job).done.evaluation
+
+    assert [score.language for score in evaluation.languages] == ["de"]
 
 
-def test_data_and_models_that_cannot_be_used_are_named(base: Path, member: MemberData, tmp_path: Path) -> None:
-    rows = member.add_rows("rows", "rows.jsonl", [{"text": "a text", "body": [7]}])
+def test_a_diverged_model_has_no_scores(base: Path, member_data: MemberData, tmp_path: Path) -> None:
+    settings = make_settings(steps=4, learning_rate=1e30)
+    job = make_job(base, member_data, tmp_path / "out", method="full", settings=settings)
+
+    evaluation = run_worker(job).done.evaluation
+
+    assert evaluation.languages == ()
+    assert evaluation.canaries == ()
+
+
+def test_data_that_cannot_be_used_is_named(base: Path, member_data: MemberData, tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    one_row = member_data.add_rows("rows", "rows.jsonl", [{"text": "a text", "body": [7]}])
+    long_prompts = member_data.add_rows("answers", "answers.jsonl", [{"prompt": "?" * 100, "completion": "!"}] * 9)
+
     with pytest.raises(DataError, match=r"rows\.jsonl, line 1: 'body' is a list, not text"):
-        told(job(base, member, tmp_path / "out", files=(DataFile(path=bytes(rows), field="body"),)))
+        run_worker(make_job(base, member_data, out, files=(DataFile(path=bytes(one_row), field="body"),)))
     with pytest.raises(DataError, match="bytes; a training sequence needs 64"):
-        told(job(base, member, tmp_path / "out", files=(file(rows),)))
-    with pytest.raises(ModelError, match="transformers refuses the model in"):
-        load(str(write_weights(tmp_path / "model", 1.0)))
-    rows = member.add_rows("answers", "answers.jsonl", [{"prompt": "?" * 100, "completion": "!"}] * 9)
+        run_worker(make_job(base, member_data, out, one_row))
     with pytest.raises(DataError, match="no prompt leaves room for an answer in 64 tokens"):
-        told(job(base, member, tmp_path / "out", stage="sft", files=(file(rows),)))
-    assert os.listdir(tmp_path / "out")
-    assert not (tmp_path / "out" / "trained.json").exists()
+        run_worker(make_job(base, member_data, out, long_prompts, stage="sft"))
+
+    # The worker has begun to write, but has not declared the training finished.
+    assert os.listdir(out)
+    assert not (out / "trained.json").exists()
+
+
+def test_a_model_that_cannot_be_loaded_is_named(tmp_path: Path) -> None:
+    without_config = write_weights(tmp_path / "model", value=1.0)
+
+    with pytest.raises(ModelError, match="transformers refuses the model in"):
+        load(str(without_config))
 
 
 @LAB
 @pytest.mark.parametrize("method", ["lora", "full"])
 @pytest.mark.parametrize("stage", ["sft", "dpo"])
 def test_answers_and_preferences_train_in_bf16_as_in_float32(
-    base: Path, member: MemberData, tmp_path: Path, stage: str, method: str
+    base: Path, member_data: MemberData, tmp_path: Path, stage: str, method: str
 ) -> None:
-    answers = {"sft": {"completion": "Ja, gewiss."}, "dpo": {"chosen": "Ja, gewiss.", "rejected": "Nein."}}[stage]
-    rows = member.add_rows("rows", "rows.jsonl", [{"prompt": f"Frage {n}: ", **answers} for n in range(20)])
-    settings = Settings(steps=3, batch_size=2, sequence_length=64, learning_rate=1e-3, checkpoint_steps=3)
-    more = {"stage": stage, "method": method, "files": (file(rows),), "settings": settings}
-    full, half = (told(job(base, member, tmp_path / each, precision=each, **more))[0] for each in ("fp32", "bf16"))
-    assert isinstance(full, Done)
-    assert isinstance(half, Done)
-    assert full.final_loss != half.final_loss == pytest.approx(full.final_loss, rel=0.05)
+    rows = add_tuning_rows(member_data, stage)
+    settings = make_settings(steps=3, learning_rate=1e-3, checkpoint_steps=3)
+
+    def train_in(precision: str) -> float | None:
+        out = tmp_path / precision
+        job = make_job(base, member_data, out, rows, stage=stage, method=method, settings=settings, precision=precision)
+        return run_worker(job).done.final_loss
+
+    fp32_loss = train_in("fp32")
+    bf16_loss = train_in("bf16")
+
+    assert bf16_loss != fp32_loss, "the precision has taken effect"
+    assert bf16_loss == pytest.approx(fp32_loss, rel=0.05)
 
 
 @LONG
 def test_a_card_without_float64_builds_scores_and_clips_like_the_cpu(
-    base: Path, member: MemberData, tmp_path: Path
+    base: Path, member_data: MemberData, tmp_path: Path
 ) -> None:
     machine = Machine(tmp_path, [Card(has_float64=False)])
-    settings = Settings(steps=2, batch_size=2, sequence_length=64, learning_rate=1e-3, checkpoint_steps=2)
-    work = job(base, member, tmp_path / "out", method="full", settings=settings, device=KIND)
-    command = [sys.executable, "-m", "tests.unit.peers.tools.build.on_accelerator", msgspec.json.encode(work).decode()]
-    ran = subprocess.run(command, env=os.environ | machine.environment, capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
-    found = json.loads(ran.stdout.splitlines()[-1])
-    assert found[KIND] == pytest.approx(found["cpu"], rel=1e-3)
+    settings = make_settings(steps=2, learning_rate=1e-3, checkpoint_steps=2)
+    job = make_job(base, member_data, tmp_path / "out", method="full", settings=settings, device=KIND)
+    # This script makes the same computations on the CPU and on the simulated card, and prints the results of both.
+    command = [sys.executable, "-m", "tests.unit.peers.tools.build.on_accelerator", msgspec.json.encode(job).decode()]
+
+    result = subprocess.run(command, env=os.environ | machine.environment, capture_output=True, text=True, check=False)
+
+    assert result.returncode == 0, result.stderr
+    figures_by_device = json.loads(result.stdout.splitlines()[-1])
+    assert figures_by_device[KIND] == pytest.approx(figures_by_device["cpu"], rel=1e-3)
 
 
 def test_stage_begun_in_fp16_resumes_in_bf16_and_keeps_float32_weights(
-    base: Path, member: MemberData, tmp_path: Path
+    base: Path, member_data: MemberData, tmp_path: Path
 ) -> None:
-    settings = Settings(steps=2, batch_size=2, sequence_length=64, learning_rate=1e-2, checkpoint_steps=1)
-    work = job(base, member, tmp_path, method="full", settings=settings, precision="bf16")
-    assert told(work, lambda: True)[0] == Stopped(step=1)
+    settings = make_settings(steps=2, learning_rate=1e-2, checkpoint_steps=1)
+    job = make_job(base, member_data, tmp_path, method="full", settings=settings, precision="bf16")
+    assert run_worker(job, stop_after_steps=1).outcome == Stopped(step=1)
+    # Add the state of a gradient scaler, which a GPU with fp16 would have left in the checkpoint.
     checkpoint = tmp_path / CHECKPOINTS_FOLDER / "checkpoint-1"
-    torch.save(torch.amp.GradScaler("cpu").state_dict(), checkpoint / "scaler.pt")  # as a GPU with fp16 leaves it
+    torch.save(torch.amp.GradScaler("cpu").state_dict(), checkpoint / "scaler.pt")
     checkpoints.register(checkpoint)
-    with OperationRecorder() as seen:
-        ended, said = told(work)
-    assert isinstance(ended, Done)
-    assert ended.final_loss is not None
-    assert [each.resumed_step for each in said if isinstance(each, PhaseStarted)] == [0, 1, 0]
+
+    with OperationRecorder() as operations:
+        resumed = run_worker(job)
+
+    assert resumed.done.final_loss is not None
+    assert [phase.resumed_step for phase in resumed.phases] == [0, 1, 0]
     assert checkpoints.find_resume_point(checkpoint.parent).step == 2
-    assert torch.bfloat16 in seen.product_dtypes
-    assert {each.dtype for each in load_file(tmp_path / "model" / "model.safetensors").values()} == {torch.float32}
+    assert torch.bfloat16 in operations.product_dtypes
+    weights = load_file(tmp_path / "model" / "model.safetensors")
+    assert {tensor.dtype for tensor in weights.values()} == {torch.float32}
 
 
 @LONG
-def test_two_devices_train_the_same_model_as_one(base: Path, member: MemberData, tmp_path: Path) -> None:
-    settings = Settings(steps=4, batch_size=4, sequence_length=64, learning_rate=1e-3, checkpoint_steps=2)
-    made: list[dict[str, torch.Tensor]] = []
-    for ranks in (1, 2):
+def test_two_devices_train_the_same_model_as_one(base: Path, member_data: MemberData, tmp_path: Path) -> None:
+    settings = make_settings(steps=4, batch_size=4, learning_rate=1e-3, checkpoint_steps=2)
+
+    def train_in_processes(ranks: int) -> dict[str, torch.Tensor]:
         folder = tmp_path / str(ranks)
-        work = job(base, member, work_folder(folder), method="full", settings=settings)
-        run_sandboxed(work, folder, read=[base, member.folder], required=NONE, show=lambda told: None, ranks=ranks)
-        made.append(load_file(Path(work.out, "model", "model.safetensors")))
-    one, two = made
-    assert one.keys() == two.keys()
-    for name in one:
-        torch.testing.assert_close(one[name], two[name], rtol=1e-3, atol=2e-5)
+        job = make_job(base, member_data, work_folder(folder), method="full", settings=settings)
+        run_sandboxed(job, folder, read=[base, member_data.folder], required=NONE, show=lambda _: None, ranks=ranks)
+        return load_file(Path(job.out, "model", "model.safetensors"))
+
+    on_one = train_in_processes(ranks=1)
+    on_two = train_in_processes(ranks=2)
+
+    assert on_one.keys() == on_two.keys()
+    for name in on_one:
+        torch.testing.assert_close(on_one[name], on_two[name], rtol=1e-3, atol=2e-5)

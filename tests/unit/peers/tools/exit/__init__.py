@@ -1,1 +1,1 @@
-"""Tests of exit bundles, with which peers leave a run. `make leaving` tests them with a real swarm."""
+"""Tests of `peers.tools.exit`, which writes the archive that a member takes home when it leaves a run."""

@@ -1,4 +1,4 @@
-"""Checks the bundle that a leaving peer takes home."""
+"""Helps to check an exit bundle, the archive that a leaving peer takes home."""
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -7,18 +7,21 @@ from peers.tools.exit.check import check_bundle
 from swarm.chain.run import Run
 from swarm.charter import files
 
-MADE_AT = 1_750_000_000.0
-"""When the bundle was made."""
+BUNDLE_TIME_S = 1_750_000_000.0
+"""When the tests' bundle was made."""
+BUNDLE_ROUNDS = 2
 
 
 def read_run(state: Path) -> Run:
+    """Return the run of the charter in a peer's state folder."""
     return Run(files.read(state / "charter.toml").charter)
 
 
-def check_bundle_bytes(data: bytes, run: str) -> None:
+def check_bundle_bytes(data: bytes, run_id: str) -> None:
+    """Verify a bundle that is in memory. Raises LineageError."""
     with TemporaryDirectory() as scratch:
         bundle = Path(scratch) / "bundle.tar"
-        into = Path(scratch) / "into"
         bundle.write_bytes(data)
-        into.mkdir()
-        check_bundle(bundle, run, (), into)
+        unpacked = Path(scratch) / "unpacked"
+        unpacked.mkdir()
+        check_bundle(bundle, run_id, notaries=(), into=unpacked)

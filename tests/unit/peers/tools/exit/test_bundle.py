@@ -1,409 +1,346 @@
-"""`tapestry exit` writes a single bundle, in which every byte can be verified given only the run id."""
+"""Tests how `tapestry exit` writes a *bundle*, the tar file that a member takes home when it leaves a run.
+
+A bundle holds the peer's state folder with its ledger and the signed Shared Base, after a signed manifest of all files.
+`write_bundle` verifies what it has written, and returns a report. `test_verify.py` tests that verification itself.
+The fixtures are the `state_folder` of a peer after two rounds, its `bundle`, and a `state_copy` that may be changed.
+"""
 
 import asyncio
-import io
 import json
-import os
-import shutil
 import signal
-import subprocess
-import sys
+import stat
 import tarfile
-from dataclasses import dataclass
-from functools import lru_cache
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from msgspec.structs import replace
 
-from peers.provenance.dsse import MAX_ENVELOPE_BYTES, read_statement, seal, unseal
+from peers.provenance.dsse import read_statement
 from peers.provenance.statement import Lineage
-from peers.tools.exit import manifest as manifests
-from peers.tools.exit import tarball
+from peers.tools.exit.check import BundleReport
 from peers.tools.exit.contents import state_pieces
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.sign import sign_state
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
 from swarm.errors import LineageError, PassportError, StateError, TapestryError
+from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
 from swarm.sovereignty.entry import Tier
-from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
-from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
-from swarm.versioning import serialization
 from tests.command_line import tapestry
-from tests.long import LONG, example_count
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
-from tests.unit.peers.tools.exit.bundles import MADE_AT, check_bundle_bytes, read_run
+from tests.unit.peers.tools.exit.bundles import BUNDLE_ROUNDS, BUNDLE_TIME_S, read_run
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, SECRET_NAME, write_policy
+from tests.unit.peers.tools.lineage.statements import flip_bit
+
+WRONG_USAGE = 2
+NO_EXTRAS = Extras()
+ACCESS_BY_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
-def test_verify_reports_what_it_checked(left: Path) -> None:
-    run = read_run(left / "state")
-    found = json.loads(tapestry("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--json"))
-    assert found["valid"]
-    assert (found["round"], found["records"], found["means"]) == (2, 2, 2)
-    assert found["peer"] == OWN_IDENTITY.peer_id
-    assert found["countersigned_frames"] == 5
-    assert not found["has_private_key"]
-    assert (found["policies"], found["policies_missing"]) == (1, 0)
-    assert found["ledger"] == "self-consistent, unwitnessed"
-    assert found["models"] == ["state/shared-base"]
-    assert not (left / "state" / "shared-base").exists(), "the state folder itself stays as it is"
+def make_bundle(
+    state: Path, out: Path, extras: Extras = NO_EXTRAS, report: Callable[[str], None] = lambda _: None
+) -> BundleReport:
+    return write_bundle(state, out, OWN_IDENTITY, extras, at=0.0, report=report)
 
 
-def test_heads_held_by_a_notary_confirm_the_ledger(left: Path, tmp_path: Path) -> None:
-    witness = tmp_path / f"{OWN_IDENTITY.peer_id}.jsonl"
-    shutil.copy(left / "state" / HEADS_NAME, witness)
-    run = read_run(left / "state")
-    argv = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", witness, "--json")
-    assert json.loads(tapestry(*argv))["ledger"] == "witnessed"
+@pytest.fixture
+def key(tmp_path: Path) -> Path:
+    OWN_IDENTITY.save(tmp_path / "peer.key")
+    return tmp_path / "peer.key"
 
 
-@pytest.mark.parametrize(("at", "is_later"), [(MADE_AT - 1, False), (MADE_AT + 1, True)])
-def test_ledger_entries_made_after_the_bundle_do_not_count_as_truncation(
-    left: Path, tmp_path: Path, at: float, is_later: bool
+def test_the_same_state_gives_the_same_bytes_and_stays_unchanged(
+    state_folder: Path, bundle: Path, tmp_path: Path
 ) -> None:
-    """A notary holds a head that covers more entries than the bundle has, signed before or after the bundle."""
-    state = Path(shutil.copytree(left / "state", tmp_path / "state"))
-    run = read_run(state)
-    with Ledger(state / "ledger.jsonl", lambda: 0.0) as ledger:
-        ledger.note(b"one more", "decision")
-        asyncio.run(OwnHeads(state, OWN_IDENTITY, run.id, ledger).sign(3, at))
-    argv = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", state / HEADS_NAME)
-    if not is_later:
-        assert "truncated" in tapestry(*argv, code=1)
-        return
-    found = json.loads(tapestry(*argv, "--json"))
-    assert (found["ledger"], found["later_heads"]) == ("witnessed", 1)
-    assert "1 heads of later entries" in tapestry(*argv)
+    second_bundle = tmp_path / "again.tar"
+
+    write_bundle(state_folder, second_bundle, OWN_IDENTITY, NO_EXTRAS, at=BUNDLE_TIME_S)
+
+    assert second_bundle.read_bytes() == bundle.read_bytes()
+    assert not (state_folder / "shared-base").exists(), "the signed model is only in the bundle"
 
 
-def test_the_same_state_gives_the_same_bytes_and_any_tar_opens_them(left: Path, tmp_path: Path) -> None:
-    again = tmp_path / "again.tar"
-    write_bundle(left / "state", again, OWN_IDENTITY, Extras(), at=MADE_AT)
-    assert again.read_bytes() == (left / "bundle.tar").read_bytes()
-    with tarfile.open(again) as tar:
+def test_any_tar_opens_a_bundle_which_has_a_guide_and_no_private_files(bundle: Path, run_id: str) -> None:
+    with tarfile.open(bundle) as tar:
         names = tar.getnames()
-        guide = tar.extractfile("HOW_TO_RESTORE.md")
-        assert guide is not None
-        assert f"--run-id {read_run(left / 'state').id}" in guide.read().decode()
+        guide_file = tar.extractfile("HOW_TO_RESTORE.md")
+        assert guide_file is not None
+        guide = guide_file.read().decode()
+
+    assert f"--run-id {run_id}" in guide
     assert names[0] == "manifest.dsse.json"
     assert "state/ledger.jsonl" in names
     assert "keys.json" in names
-    assert not [name for name in names if "residual" in name or "identity" in name or "events" in name]
-
-
-@dataclass(frozen=True)
-class Place:
-    """The byte offsets of one file in a bundle."""
-
-    name: str
-    header: int
-    content: int
-    end: int
-    """End of the content. Padding follows up to the next header."""
-    next: int
-
-
-@lru_cache(1)
-def places(bundle: Path) -> list[Place]:
-    """Every file in order, and the end of the archive after them."""
-    with tarfile.open(bundle) as tar:
-        members = [(member.name, member.offset, member.offset_data, member.size) for member in tar]
-    last = bundle.stat().st_size
-    ends = [start for _, start, _, _ in members[1:]] + [members[-1][2] + -(-members[-1][3] // 512) * 512]
-    found = [
-        Place(name, start, data, data + size, end) for (name, start, data, size), end in zip(members, ends, strict=True)
-    ]
-    return [*found, Place("the end of", ends[-1], ends[-1], last, last)]
-
-
-def refused(left: Path, place: Place, at: int, flipped: int) -> None:
-    """Changes one byte of a bundle, and checks that the refusal names its file."""
-    whole = bytearray((left / "bundle.tar").read_bytes())
-    whole[at] ^= flipped
-    with pytest.raises(LineageError) as error:
-        check_bundle_bytes(bytes(whole), read_run(left / "state").id)
-    assert place.name in str(error.value) or place.name == "manifest.dsse.json", (place, at, str(error.value))
-
-
-def test_in_every_file_a_changed_byte_is_refused_by_name(left: Path) -> None:
-    """Changes a byte in the file's header, at its beginning, in its middle, at its end, and in its padding."""
-    files = places(left / "bundle.tar")
-    assert {"state/ledger.jsonl", "state/shared-base/base.safetensors", "keys.json"} <= {each.name for each in files}
-    for place in files:
-        middle = (place.content + place.end) // 2
-        for at in sorted({place.header, place.content, middle, place.end - 1, place.next - 1}):
-            refused(left, place, at, 1)
-
-
-@settings(max_examples=example_count(40))
-@given(data=st.data())
-def test_one_byte_changed_anywhere_is_refused_by_name(left: Path, data: st.DataObject) -> None:
-    place = data.draw(st.sampled_from(places(left / "bundle.tar")))
-    refused(left, place, data.draw(st.integers(place.header, place.next - 1)), data.draw(st.integers(1, 255)))
-
-
-@pytest.mark.parametrize("cut", [0, 100, 5000, -1, -1024])
-def test_truncated_or_extended_bundle_is_refused(left: Path, cut: int) -> None:
-    whole = (left / "bundle.tar").read_bytes()
-    run = read_run(left / "state").id
-    for data in (whole[:cut], whole + b"\0"):
-        with pytest.raises(LineageError):
-            check_bundle_bytes(data, run)
+    for private_name in ("residual", "identity", "events"):
+        assert not any(private_name in name for name in names)
 
 
 @pytest.mark.parametrize(
-    "name", ["../state/x", "/tmp/x", "state/../../x", "state//x", "elsewhere/x", "state/a\\b", "state/\x1b[2J", ""]
+    ("name", "offset", "message"),
+    [
+        ("records/000000002", -60, "round 2"),
+        ("ledger.jsonl", 30, "ledger"),
+        ("trained.jsonl", 20, "trained.jsonl: the session at entry 0"),
+    ],
 )
-def test_signed_manifest_cannot_name_a_path_outside_the_bundle(name: str, left: Path, tmp_path: Path) -> None:
-    with (left / "bundle.tar").open("rb") as file:
-        envelope = tarball.read_first(file, manifests.MANIFEST_NAME, MAX_ENVELOPE_BYTES, "here")
-    whole = manifests.decode(unseal(envelope, "here")[1], "here")
-    (first, *others) = whole.subject
-    lying = replace(whole, subject=(replace(first, name=name), *others))
-    sealed = seal(serialization.to_json(lying), OWN_IDENTITY)
-    bundle = tmp_path / "bundle.tar"
-    with bundle.open("wb") as file:
-        tarball.write_member(file, manifests.MANIFEST_NAME, len(sealed), [sealed])
-    with pytest.raises(LineageError, match="has no place in a bundle"):
-        check_bundle_bytes(bundle.read_bytes(), read_run(left / "state").id)
+def test_damaged_state_folder_makes_no_bundle(
+    name: str, offset: int, message: str, state_copy: Path, tmp_path: Path
+) -> None:
+    flip_bit(state_copy / name, offset)
+
+    with pytest.raises(TapestryError, match=message):
+        make_bundle(state_copy, tmp_path / "out.tar")
+
+    assert not (tmp_path / "out.tar").exists()
 
 
-def test_damaged_state_folder_makes_no_bundle(left: Path, tmp_path: Path) -> None:
-    def broken(name: str, at: int) -> str:
-        state = Path(shutil.copytree(left / "state", tmp_path / f"state-{at}"))
-        path = state / name
-        content = bytearray(path.read_bytes())
-        content[at] ^= 1
-        path.write_bytes(content)
-        with pytest.raises(TapestryError) as refused:
-            write_bundle(state, tmp_path / "out.tar", OWN_IDENTITY, Extras(), at=0.0)
-        assert not (tmp_path / "out.tar").exists()
-        return str(refused.value)
-
-    assert "round 2" in broken("records/000000002", -60)
-    assert "ledger" in broken("ledger.jsonl", 30)
-    assert "trained.jsonl: the session at entry 0" in broken("trained.jsonl", 20)
-
-
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
+@pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
 def test_interrupted_exit_leaves_no_partial_file(
-    left: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: signal.Signals
+    signal_number: signal.Signals, state_folder: Path, key: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def end(*_: object) -> None:
-        assert (tmp_path / ".out.tar.new" / "bundle").exists()  # the command is at work
-        signal.raise_signal(number)
+    def interrupt_the_final_check(*_: object) -> None:
+        assert (tmp_path / ".out.tar.new" / "bundle").exists(), "there is a partial file to remove"
+        signal.raise_signal(signal_number)
 
-    OWN_IDENTITY.save(tmp_path / "key")
-    monkeypatch.setattr("peers.tools.exit.write.check_bundle", end)
-    argv = ("exit", left / "state", "--out", tmp_path / "out.tar", "--identity", tmp_path / "key")
-    assert tapestry(*argv, code=1) == "tapestry: interrupted\n"
-    assert [path.name for path in tmp_path.iterdir()] == ["key"]
+    monkeypatch.setattr("peers.tools.exit.write.check_bundle", interrupt_the_final_check)
+
+    error = tapestry("exit", state_folder, "--out", tmp_path / "out.tar", "--identity", key, code=1)
+
+    assert error == "tapestry: interrupted\n"
+    assert list(tmp_path.iterdir()) == [key]
 
 
-def test_leftovers_of_a_killed_exit_are_removed_by_the_next(left: Path, tmp_path: Path) -> None:
+def test_leftovers_of_a_killed_exit_are_removed_by_the_next(state_folder: Path, tmp_path: Path) -> None:
     out = tmp_path / "out.tar"
-    leftover = tmp_path / ".out.tar.new"
-    (leftover / "state").mkdir(parents=True)
-    (leftover / "state" / "charter.toml").write_text("half")
-    write_bundle(left / "state", out, OWN_IDENTITY, Extras(), at=0.0)
+    leftover = tmp_path / ".out.tar.new" / "state"
+    leftover.mkdir(parents=True)
+    (leftover / "charter.toml").write_text("half")
+
+    make_bundle(state_folder, out)
+
     assert list(tmp_path.iterdir()) == [out]
 
 
-def test_second_writer_of_the_same_bundle_is_refused(left: Path, tmp_path: Path) -> None:
+def test_second_writer_of_the_same_bundle_is_refused(state_folder: Path, tmp_path: Path) -> None:
     out = tmp_path / "out.tar"
 
-    def second(text: str) -> None:
+    def try_to_write_meanwhile(_progress: str) -> None:
         with pytest.raises(StateError, match="another `tapestry exit` is writing"):
-            write_bundle(left / "state", out, OWN_IDENTITY, Extras(), at=0.0)
+            make_bundle(state_folder, out)
 
-    write_bundle(left / "state", out, OWN_IDENTITY, Extras(), at=0.0, report=second)
+    make_bundle(state_folder, out, report=try_to_write_meanwhile)
+
     assert list(tmp_path.iterdir()) == [out]
 
 
-def test_progress_is_reported_and_no_step_is_repeated(
-    left: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    messages: list[str] = []
-    write_bundle(left / "state", tmp_path / "out.tar", OWN_IDENTITY, Extras(), at=0.0, report=messages.append)
-    assert [text for text in messages if "records" in text] == [
-        f"verifying the records of all rounds: {number} of 2" for number in (1, 2)
+def test_progress_is_reported_and_records_are_verified_once(state_folder: Path, tmp_path: Path) -> None:
+    progress: list[str] = []
+
+    make_bundle(state_folder, tmp_path / "out.tar", report=progress.append)
+
+    assert [line for line in progress if "records" in line] == [
+        "verifying the records of all rounds: 1 of 2",
+        "verifying the records of all rounds: 2 of 2",
     ]
-    assert messages[-1].startswith("checking the bundle")
-
-    def refuse(*_: object) -> None:
-        raise LineageError("it does not hold")
-
-    messages.clear()
-    monkeypatch.setattr("peers.tools.exit.write.check_bundle", refuse)
-    with pytest.raises(LineageError, match="does not hold"):
-        write_bundle(left / "state", tmp_path / "other.tar", OWN_IDENTITY, Extras(), at=0.0, report=messages.append)
-    assert messages.count("copying the state folder") == 1
+    assert progress[-1].startswith("checking the bundle")
 
 
-def check_elsewhere(left: Path, folder: Path, *before: str) -> None:
-    """Verifies the bundle from an empty folder, in a process that knows only the run id.
+def test_a_failed_final_check_is_not_retried(
+    state_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_the_check(*_: object) -> None:
+        raise LineageError("the bundle is invalid")
 
-    `before` is a command prefix that starts this process.
-    """
-    folder.mkdir()
-    run = read_run(left / "state").id
-    command = [*before, sys.executable, "-m", "peers", "exit", "verify", str(left / "bundle.tar"), "--run-id", run]
-    root = str(Path(__file__).parents[5])
-    environment = {"PATH": os.environ["PATH"], "HOME": str(folder), "PYTHONPATH": root, "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("verified: "), done.stderr
+    monkeypatch.setattr("peers.tools.exit.write.check_bundle", fail_the_check)
+    progress: list[str] = []
 
+    with pytest.raises(LineageError, match="the bundle is invalid"):
+        make_bundle(state_folder, tmp_path / "out.tar", report=progress.append)
 
-@LONG
-def test_bundle_verifies_with_only_the_run_id(left: Path, tmp_path: Path) -> None:
-    check_elsewhere(left, tmp_path / "nothing")
-    argv = ("exit", "verify", left / "bundle.tar", "--run-id", "0" * 64)
-    assert "is the charter of run" in tapestry(*argv, code=1)
+    assert progress.count("copying the state folder") == 1
 
 
-@LONG
-def test_bundle_verifies_without_a_network(left: Path, tmp_path: Path) -> None:
-    apart = ("unshare", "--user", "--map-root-user", "--net")
-    probe = subprocess.run([*apart, "true"], capture_output=True, text=True, check=False)
-    if probe.returncode != 0:
-        pytest.skip(f"no network can be taken away here: {probe.stderr.strip()}")
-    alone = ("sh", "-c", 'test "$(grep -c : /proc/net/dev)" = 1 && exec "$@"', "sh")  # nothing but a dead loopback
-    check_elsewhere(left, tmp_path / "nothing", *apart, *alone)
+def test_a_restored_folder_is_one_a_peer_starts_from(
+    state_folder: Path, bundle: Path, run_id: str, tmp_path: Path
+) -> None:
+    restore_command = ("exit", "restore", bundle, "--run-id", run_id, "--out", tmp_path / "restored")
 
+    tapestry(*restore_command)
 
-def test_a_restored_folder_is_one_a_peer_starts_from(left: Path, tmp_path: Path) -> None:
-    run = read_run(left / "state")
-    tapestry("exit", "restore", left / "bundle.tar", "--run-id", run.id, "--out", tmp_path / "back")
-    state = tmp_path / "back" / "state"
-    messages: list[str] = []
-    head = asyncio.run(resume(run, DiskStore(state), messages.append))
+    restored_state = tmp_path / "restored" / "state"
+    warnings: list[str] = []
+    head = asyncio.run(resume(read_run(state_folder), DiskStore(restored_state), warnings.append))
     assert head is not None
-    assert head.round == 2
-    assert not messages
-    (verdict,) = [json.loads(tapestry("audit", "verify", state, "--json"))]
-    assert verdict["verdict"] == "self-consistent, unwitnessed"
-    assert verdict["own_heads"] == 1
-    assert SECRET_NAME in (state / "trained.jsonl").read_text()
-    tapestry("exit", "restore", left / "bundle.tar", "--run-id", run.id, "--out", tmp_path / "back", code=2)
+    assert head.round == BUNDLE_ROUNDS
+    assert warnings == []
+
+    audit = json.loads(tapestry("audit", "verify", restored_state, "--json"))
+    assert audit["verdict"] == "self-consistent, unwitnessed"
+    assert audit["own_heads"] == 1
+    assert SECRET_NAME in (restored_state / "trained.jsonl").read_text(), "the member keeps its data sets' names"
+
+    tapestry(*restore_command, code=WRONG_USAGE)  # An existing folder is not overwritten.
 
 
-def test_a_running_peer_is_copied_up_to_its_last_whole_line(left: Path, tmp_path: Path) -> None:
-    state = Path(shutil.copytree(left / "state", tmp_path / "state"))
-    before = (state / "ledger.jsonl").stat().st_size
-    with (state / "ledger.jsonl").open("ab") as ledger:
-        ledger.write(b'{"n":12,"at":0,"pe')
-    (state / "snapshots" / "000000002.7.new").write_bytes(b"half a checkpoint")
-    taken = {piece.name: piece for piece in state_pieces(state)}
-    assert taken["state/ledger.jsonl"].size_bytes == before
-    assert "state/snapshots/000000002.7.new" not in taken
-    write_bundle(state, tmp_path / "bundle.tar", OWN_IDENTITY, Extras(), at=0.0)
+def test_a_running_peer_is_copied_up_to_its_last_whole_line(state_copy: Path, tmp_path: Path) -> None:
+    ledger = state_copy / "ledger.jsonl"
+    whole_lines_bytes = ledger.stat().st_size
+    with ledger.open("ab") as file:
+        file.write(b'{"n":12,"at":0,"pe')
+    (state_copy / "snapshots" / "000000002.7.new").write_bytes(b"half a checkpoint")
+
+    files = {file.name: file for file in state_pieces(state_copy)}
+
+    assert files["state/ledger.jsonl"].size_bytes == whole_lines_bytes
+    assert "state/snapshots/000000002.7.new" not in files
+    assert make_bundle(state_copy, tmp_path / "bundle.tar").round == BUNDLE_ROUNDS
 
 
-def test_private_key_is_included_only_on_request(left: Path, tmp_path: Path) -> None:
-    key = tmp_path / "peer.key"
-    OWN_IDENTITY.save(key)
-    argv = ("exit", left / "state", "--identity", key, "--out")
-    tapestry(*argv, tmp_path / "with.tar", "--with-private-key")
-    run = read_run(left / "state").id
-    found = json.loads(tapestry("exit", "verify", tmp_path / "with.tar", "--run-id", run, "--json"))
-    assert found["has_private_key"]
-    tapestry("exit", "restore", tmp_path / "with.tar", "--run-id", run, "--out", tmp_path / "back")
-    restored = tmp_path / "back" / "state" / "identity.key"
-    assert restored.read_bytes() == key.read_bytes()
-    assert restored.stat().st_mode & 0o077 == 0
-    assert key.read_bytes() not in (left / "bundle.tar").read_bytes()
+def test_private_key_is_included_only_on_request(
+    state_folder: Path, bundle: Path, run_id: str, key: Path, tmp_path: Path
+) -> None:
+    bundle_with_key = tmp_path / "with.tar"
+
+    tapestry("exit", state_folder, "--identity", key, "--out", bundle_with_key, "--with-private-key")
+
+    report = json.loads(tapestry("exit", "verify", bundle_with_key, "--run-id", run_id, "--json"))
+    assert report["has_private_key"]
+    tapestry("exit", "restore", bundle_with_key, "--run-id", run_id, "--out", tmp_path / "restored")
+    restored_key = tmp_path / "restored" / "state" / "identity.key"
+    assert restored_key.read_bytes() == key.read_bytes()
+    assert not restored_key.stat().st_mode & ACCESS_BY_OTHERS
+    assert key.read_bytes() not in bundle.read_bytes()
 
 
-def test_policies_named_by_sessions_are_included_automatically(left: Path, tmp_path: Path) -> None:
-    state = Path(shutil.copytree(left / "state", tmp_path / "state"))
-    (kept,) = (state / "policies").iterdir()
-    (session,) = read_sessions(state)
-    assert kept.stem == session.policy
-    assert kept.stat().st_mode & 0o077 == 0
-    text = kept.read_text()
-    kept.write_text(text.replace('residency = "DE"', 'residency = "FR"'))
+@pytest.fixture
+def stored_policy(state_copy: Path) -> Path:
+    """The state folder's copy of the one data policy that its peer has trained under."""
+    (path,) = (state_copy / "policies").iterdir()
+    return path
+
+
+def test_the_policy_of_a_session_is_stored_privately_under_its_digest(state_copy: Path, stored_policy: Path) -> None:
+    (session,) = read_sessions(state_copy)
+
+    assert stored_policy.stem == session.policy
+    assert not stored_policy.stat().st_mode & ACCESS_BY_OTHERS
+
+
+def test_a_changed_policy_makes_no_bundle(state_copy: Path, stored_policy: Path, tmp_path: Path) -> None:
+    stored_policy.write_text(stored_policy.read_text().replace('residency = "DE"', 'residency = "FR"'))
+
     with pytest.raises(LineageError, match="is not the policy that its name says"):
-        write_bundle(state, tmp_path / "changed.tar", OWN_IDENTITY, Extras(), at=0.0)
-    kept.unlink()
-    found = write_bundle(state, tmp_path / "without.tar", OWN_IDENTITY, Extras(), at=0.0)
-    assert (found.policies, found.policies_missing) == (0, 1)
-    assert "1 missing" in found.text
-    mine = write_policy(tmp_path / "mine.toml")
-    other = write_policy(tmp_path / "o.toml", text.replace("CC0-1.0", "MIT"))
-    found = write_bundle(state, tmp_path / "with.tar", OWN_IDENTITY, Extras(policies=(mine, mine, other)), at=0.0)
-    assert (found.policies, found.policies_missing) == (1, 0)
+        make_bundle(state_copy, tmp_path / "out.tar")
 
 
-def test_passport_of_another_peer_is_refused(left: Path, tmp_path: Path) -> None:
-    charter = read_run(left / "state").charter
+def test_a_missing_policy_is_reported(state_copy: Path, stored_policy: Path, tmp_path: Path) -> None:
+    stored_policy.unlink()
 
-    def passport(member: int, peer: int) -> Extras:
-        holder = peer_identity(peer).peer_id
-        file = tmp_path / f"{member}-{peer}.passport"
-        signed = passports.issue(MEMBER_KEYS[member], charter, holder, "DE", CREATED_S + 1000, CREATED_S)
-        write_document(file, passports.encode(signed), PassportError)
-        return Extras(passport=file)
+    report = make_bundle(state_copy, tmp_path / "out.tar")
 
-    found = write_bundle(left / "state", tmp_path / "mine.tar", OWN_IDENTITY, passport(0, 0), at=0.0)
-    assert found.files == len(places(left / "bundle.tar")) - 1  # one more than without: no manifest, no end
+    assert report.policies == 0
+    assert report.policies_missing == 1
+    assert "1 missing" in report.text
+
+
+def test_a_missing_policy_can_be_given_and_only_that_one_counts(
+    state_copy: Path, stored_policy: Path, tmp_path: Path
+) -> None:
+    used_policy = write_policy(tmp_path / "used.toml")
+    unused_policy = write_policy(tmp_path / "unused.toml", stored_policy.read_text().replace("CC0-1.0", "MIT"))
+    stored_policy.unlink()
+
+    report = make_bundle(state_copy, tmp_path / "out.tar", Extras(policies=(used_policy, used_policy, unused_policy)))
+
+    assert report.policies == 1
+    assert report.policies_missing == 0
+
+
+def write_passport(path: Path, state: Path, holder: PeerId) -> Path:
+    charter = read_run(state).charter
+    passport = passports.issue(MEMBER_KEYS[0], charter, holder, "DE", expires_s=CREATED_S + 1000, now_s=CREATED_S)
+    write_document(path, passports.encode(passport), PassportError)
+    return path
+
+
+def test_the_peers_own_passport_is_included(state_folder: Path, bundle: Path, tmp_path: Path) -> None:
+    passport = write_passport(tmp_path / "own.passport", state_folder, holder=OWN_IDENTITY.peer_id)
+    with tarfile.open(bundle) as tar:
+        files_without_passport = len(tar.getnames()) - 1  # The manifest does not count itself.
+
+    report = make_bundle(state_folder, tmp_path / "out.tar", Extras(passport=passport))
+
+    assert report.files == files_without_passport + 1
+
+
+def test_passport_of_another_peer_is_refused(state_folder: Path, tmp_path: Path) -> None:
+    passport = write_passport(tmp_path / "other.passport", state_folder, holder=peer_identity(1).peer_id)
+
     with pytest.raises(LineageError, match=r"passport\.json is no passport of this peer: wrong_peer"):
-        write_bundle(left / "state", tmp_path / "other.tar", OWN_IDENTITY, passport(0, 1), at=0.0)
-    assert not (tmp_path / "other.tar").exists()
+        make_bundle(state_folder, tmp_path / "out.tar", Extras(passport=passport))
+
+    assert not (tmp_path / "out.tar").exists()
 
 
-def test_bundle_contains_the_shared_base_of_the_head(left: Path, tmp_path: Path) -> None:
-    """An older signed base is left out. If the head's base is already signed, it is included unchanged."""
-    state = Path(shutil.copytree(left / "state", tmp_path / "state"))
-    later = [state / "records" / "000000002", *(state / "results").glob("000000002-*")]
-    for path in later:
+SIGNING_TIME_S = 1.0
+STATEMENT = "shared-base/statement.dsse.json"
+
+
+def read_lineage(state: Path) -> Lineage:
+    """Return what the signed statement of a state folder's Shared Base says."""
+    _, statement = read_statement(state / STATEMENT)
+    return statement.predicate
+
+
+def read_lineage_from_new_bundle(state: Path, folder: Path) -> Lineage:
+    write_bundle(state, folder / "out.tar", OWN_IDENTITY, NO_EXTRAS, at=BUNDLE_TIME_S)
+    with tarfile.open(folder / "out.tar") as tar:
+        tar.extract(f"state/{STATEMENT}", folder / "unpacked", filter="data")
+    return read_lineage(folder / "unpacked" / "state")
+
+
+def test_an_outdated_signed_base_is_replaced_by_that_of_the_last_round(state_copy: Path, tmp_path: Path) -> None:
+    # Sign the base of round 1, by hiding the files of round 2 for a moment.
+    round_2_files = [state_copy / "records" / "000000002", *(state_copy / "results").glob("000000002-*")]
+    for path in round_2_files:
         path.rename(tmp_path / path.name)
-    sign_state(state, OWN_IDENTITY, tier=Tier.CONSORTIUM, at=1.0)
-    for path in later:
+    sign_state(state_copy, OWN_IDENTITY, tier=Tier.CONSORTIUM, at=SIGNING_TIME_S)
+    for path in round_2_files:
         (tmp_path / path.name).rename(path)
-    assert read_statement(state / "shared-base" / "statement.dsse.json")[1].predicate.base.round == 1
+    assert read_lineage(state_copy).base.round == 1
 
-    def statement_in(bundle: Path) -> Lineage:
-        write_bundle(state, bundle, OWN_IDENTITY, Extras(), at=2.0)
-        with tarfile.open(bundle) as tar:
-            tar.extract("state/shared-base/statement.dsse.json", tmp_path / bundle.stem, filter="data")
-        return read_statement(tmp_path / bundle.stem / "state" / "shared-base" / "statement.dsse.json")[1].predicate
+    lineage = read_lineage_from_new_bundle(state_copy, tmp_path)
 
-    stale = statement_in(tmp_path / "stale.tar")
-    assert (stale.base.round, stale.tier, stale.made_at) == (2, Tier.PUBLIC, 2.0)
-    sign_state(state, OWN_IDENTITY, tier=Tier.CONSORTIUM, at=1.0)
-    current = statement_in(tmp_path / "current.tar")
-    assert (current.base.round, current.tier, current.made_at) == (2, Tier.CONSORTIUM, 1.0)
+    assert lineage.base.round == 2
+    assert lineage.tier == Tier.PUBLIC
+    assert lineage.made_at == BUNDLE_TIME_S
 
-
-def test_bad_paths_and_arguments_exit_2(left: Path, tmp_path: Path) -> None:
-    tapestry("exit", tmp_path / "nowhere", "--out", tmp_path / "x.tar", code=2)
-    tapestry("exit", left / "state", "--out", left / "bundle.tar", code=2)
-    tapestry("exit", "verify", tmp_path / "nowhere.tar", "--run-id", "0" * 64, code=2)
-    assert "give --identity" in tapestry("exit", left / "state", "--out", tmp_path / "x.tar", code=2)
-    assert "64 hexadecimal" in tapestry("exit", "verify", left / "bundle.tar", "--run-id", "abc", code=2)
-    assert "is not a bundle" in tapestry(
-        "exit", "verify", left / "state" / "ledger.jsonl", "--run-id", "0" * 64, code=1
-    )
+    # Once the member has signed the base of the last round, the bundle takes that statement unchanged.
+    sign_state(state_copy, OWN_IDENTITY, tier=Tier.CONSORTIUM, at=SIGNING_TIME_S)
+    (tmp_path / "second").mkdir()
+    lineage = read_lineage_from_new_bundle(state_copy, tmp_path / "second")
+    assert lineage.base.round == 2
+    assert lineage.tier == Tier.CONSORTIUM
+    assert lineage.made_at == SIGNING_TIME_S
 
 
-def test_receipt_for_a_frame_missing_from_the_ledger_is_detected(left: Path, tmp_path: Path) -> None:
-    state = Path(shutil.copytree(left / "state", tmp_path / "state"))
-    (path,) = (state / "receipts" / "got").iterdir()
-    (signed,) = statements.read(path)
-    statements.append(path, [signed])
+def test_missing_state_existing_output_and_missing_key_are_wrong_usage(
+    state_folder: Path, bundle: Path, tmp_path: Path
+) -> None:
+    tapestry("exit", tmp_path / "nowhere", "--out", tmp_path / "x.tar", code=WRONG_USAGE)
+    tapestry("exit", state_folder, "--out", bundle, code=WRONG_USAGE)
+    assert "give --identity" in tapestry("exit", state_folder, "--out", tmp_path / "x.tar", code=WRONG_USAGE)
+
+
+def test_receipt_for_a_frame_missing_from_the_ledger_is_detected(state_copy: Path, tmp_path: Path) -> None:
+    # With its receipt doubled, another peer confirms more frames than this one has logged as sent.
+    (receipts_file,) = (state_copy / "receipts" / "got").iterdir()
+    (receipt,) = statements.read(receipts_file)
+    statements.append(receipts_file, [receipt])
+
     with pytest.raises(LineageError, match="countersigned a frame that the ledger does not have"):
-        write_bundle(state, tmp_path / "out.tar", OWN_IDENTITY, Extras(), at=0.0)
-
-
-def test_truncated_tar_member_is_refused() -> None:
-    with pytest.raises(LineageError, match=r"x: the bundle ends inside it"):
-        tarball.read_member(io.BytesIO(tarball.header("x", 9) + b"short"), "x", 9, lambda part: None)
+        make_bundle(state_copy, tmp_path / "out.tar")

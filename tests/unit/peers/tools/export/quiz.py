@@ -1,11 +1,13 @@
-"""Sample evaluation tasks."""
+"""A multiple-choice exam of six questions, and a task for lm-evaluation-harness, named "quiz", that asks them."""
 
 from pathlib import Path
 
 SECRET = "the ministry's secret"
-WORDS = ("river", "stone", "old thread", "loom", "the river holds", "weaves")
+"""Every question contains this, so that tests can check that no message quotes one."""
+_CHOICES = ("river", "stone", "old thread", "loom", "the river holds", "weaves")
 EXAM_ROWS = [
-    {"question": f"{SECRET} {n}", "choices": [WORDS[n], WORDS[n - 1], WORDS[n - 2]], "answer": n % 3} for n in range(6)
+    {"question": f"{SECRET} {n}", "choices": [_CHOICES[n], _CHOICES[n - 1], _CHOICES[n - 2]], "answer": n % 3}
+    for n in range(len(_CHOICES))
 ]
 QUIZ_YAML = """task: quiz
 dataset_path: json
@@ -18,7 +20,8 @@ doc_to_target: answer
 """
 
 
-def write_quiz_task(exam: Path, more: str = "") -> Path:
+def write_quiz_task(exam: Path, overrides: str = "") -> Path:
+    """Write `quiz.yaml` beside the file `exam.jsonl`, and return it. `overrides` is YAML that adds or replaces keys."""
     path = exam.with_name("quiz.yaml")
-    path.write_text(QUIZ_YAML + more)
+    path.write_text(QUIZ_YAML + overrides)
     return path

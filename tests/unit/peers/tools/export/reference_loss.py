@@ -11,8 +11,14 @@ DOCUMENTS = ("The river holds\na naïve 山 stone.", "Old thread weaves über th
 
 
 def compute_reference_loss(folder: Path) -> float:
+    """Return the mean loss per predicted token of the model in `folder` on `DOCUMENTS`."""
     tokenizer: Any = AutoTokenizer.from_pretrained(folder)
     model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-    rows = [torch.tensor([tokenizer.encode(each)]) for each in DOCUMENTS]
-    losses = [model(ids, labels=ids).loss.item() for ids in rows]
-    return float(np.average(losses, weights=[ids.numel() - 1 for ids in rows]))
+
+    losses: list[float] = []
+    predicted_tokens: list[int] = []
+    for document in DOCUMENTS:
+        ids = torch.tensor([tokenizer.encode(document)])
+        losses.append(model(ids, labels=ids).loss.item())
+        predicted_tokens.append(ids.numel() - 1)
+    return float(np.average(losses, weights=predicted_tokens))

@@ -1,4 +1,8 @@
-"""Every command that reads a Shared Base, in a run whose base is an adapter."""
+"""Tests every command that reads a Shared Base, in a run that trains only a LoRA adapter on a *frozen* model.
+
+Such a run can be exported as the *adapter* alone, for the library peft, or *merged* into the frozen weights. The frozen
+model is the fixture `checkpoint`, which the charter names as `ORIGIN` on Hugging Face.
+"""
 
 import json
 import random
@@ -27,31 +31,41 @@ from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData
 from tests.unit.peers.tools.exit.bundles import read_run
 from tests.unit.peers.tools.export.adopted_run import ORIGIN, tapestry_json, write_adopted_state_folder
 from tests.unit.peers.tools.export.reference_loss import DOCUMENTS, compute_reference_loss
-from tests.unit.peers.tools.lineage.labelled_data import write_labelled_data
+from tests.unit.peers.tools.lineage.labelled_data import DataSet, write_labelled_data
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
-pytestmark = [LONG, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")]  # peft asks for it
+# peft itself uses the deprecated property.
+pytestmark = [LONG, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")]
+REPOSITORY, COMMIT = ORIGIN.split("@")
 
 
 @pytest.fixture(scope="module")
 def state(checkpoint: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return write_adopted_state_folder(tmp_path_factory.mktemp("adapter") / "state", checkpoint, Lora(2))
+    """A peer's state folder, with a copy of the frozen weights in its subfolder `frozen`."""
+    return write_adopted_state_folder(tmp_path_factory.mktemp("adapter") / "state", checkpoint, Lora(rank=2))
+
+
+@pytest.fixture(scope="module")
+def state_without_frozen(state: Path) -> Path:
+    return shutil.copytree(state, state.with_name("without-frozen"), ignore=shutil.ignore_patterns("frozen"))
 
 
 @pytest.fixture(scope="module")
 def merged(state: Path) -> Path:
-    return Path(tapestry_json("export", state, "--out", state.with_name("merged"), "--dtype", "float32")["folder"])
+    report = tapestry_json("export", state, "--out", state.with_name("merged"), "--dtype", "float32")
+    return Path(report["folder"])
 
 
 @pytest.fixture(scope="module")
-def bare(state: Path) -> Path:
-    """The state folder of a node without the frozen weights."""
-    return shutil.copytree(state, state.with_name("bare"), ignore=shutil.ignore_patterns("frozen"))
+def adapter(state_without_frozen: Path) -> Path:
+    out = state_without_frozen.with_name("adapter")
+    report = tapestry_json("export", state_without_frozen, "--out", out, "--format", "peft")
+    return Path(report["folder"])
 
 
-@pytest.fixture(scope="module")
-def adapter(bare: Path) -> Path:
-    return Path(tapestry_json("export", bare, "--out", bare.with_name("adapter"), "--format", "peft")["folder"])
+@pytest.fixture
+def frozen_digest(state: Path) -> str:
+    return read_run(state).charter.model.adapter.frozen_digest
 
 
 @pytest.fixture
@@ -62,187 +76,263 @@ def key(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def text(tmp_path: Path) -> Path:
-    (tmp_path / "text.jsonl").write_text("".join(json.dumps({"text": each}) + "\n" for each in DOCUMENTS))
-    return tmp_path / "text.jsonl"
+    path = tmp_path / "text.jsonl"
+    path.write_text("".join(json.dumps({"text": document}) + "\n" for document in DOCUMENTS))
+    return path
 
 
 @pytest.fixture(autouse=True)
-def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The place of the frozen model in an empty Hugging Face cache, on a machine without a network."""
+def offline_with_empty_caches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    return tmp_path / "hub" / "models--acme--loom" / "snapshots" / ORIGIN.partition("@")[2]
 
 
+@pytest.fixture
+def frozen_model_in_cache(checkpoint: Path, tmp_path: Path) -> None:
+    """Put the frozen model where a download from Hugging Face would have left it."""
+    shutil.copytree(checkpoint, tmp_path / "hub" / "models--acme--loom" / "snapshots" / COMMIT)
+
+
+def export_final_model(state: Path) -> Path:
+    """Make the export that a peer writes into its state folder when the run ends."""
+    return export_final(state, lambda text: None)
+
+
+@pytest.mark.usefixtures("frozen_model_in_cache")
 def test_peft_loads_the_adapter_by_itself_and_computes_the_merged_model(
-    adapter: Path, merged: Path, checkpoint: Path, cache: Path
+    adapter: Path, merged: Path, checkpoint: Path
 ) -> None:
-    shutil.copytree(checkpoint, cache)
+    logits = logits_of(AutoPeftModelForCausalLM.from_pretrained(adapter, dtype=torch.float32))
 
-    logits_LV = logits_of(AutoPeftModelForCausalLM.from_pretrained(adapter, dtype=torch.float32))
-
-    torch.testing.assert_close(logits_LV, logits_of(load_model(merged)))
-    assert not torch.allclose(logits_LV, logits_of(load_model(checkpoint)), atol=1e-3)
+    torch.testing.assert_close(logits, logits_of(load_model(merged)))
+    assert not torch.allclose(logits, logits_of(load_model(checkpoint)), atol=1e-3), "the adapter has an effect"
 
 
-def test_both_folders_name_the_frozen_model_and_no_path(state: Path, adapter: Path, merged: Path) -> None:
+def test_the_adapters_config_names_the_frozen_model_and_its_commit(adapter: Path) -> None:
     config = json.loads((adapter / "adapter_config.json").read_text())
-    assert f"{config['base_model_name_or_path']}@{config['revision']}" == ORIGIN
-    for folder, library, how in ((adapter, "peft", "AutoPeftModelForCausalLM"), (merged, "transformers", "merged")):
-        card = (folder / "README.md").read_text()
-        matter = metadata_load(folder / "README.md") or {}
-        assert [matter[key] for key in ("library_name", "base_model", "license")] == [
-            library,
-            "acme/loom",
-            "apache-2.0",
-        ]
-        assert all(each in card for each in (ORIGIN, read_run(state).charter.model.adapter.frozen_digest, how))
-        assert {"LICENSE", "tokenizer.json", "chat_template.jinja"} <= {path.name for path in folder.iterdir()}
-        assert not any(str(state.parent).encode() in path.read_bytes() for path in folder.iterdir())
+
+    assert config["base_model_name_or_path"] == REPOSITORY
+    assert config["revision"] == COMMIT
+
+
+@pytest.mark.parametrize(
+    ("export", "library", "phrase"),
+    [("adapter", "peft", "AutoPeftModelForCausalLM"), ("merged", "transformers", "merged")],
+)
+def test_both_exports_name_the_frozen_model_and_no_local_path(
+    export: str, library: str, phrase: str, state: Path, frozen_digest: str, request: pytest.FixtureRequest
+) -> None:
+    folder: Path = request.getfixturevalue(export)
+
+    metadata = metadata_load(folder / "README.md") or {}
+    assert metadata["library_name"] == library
+    assert metadata["base_model"] == REPOSITORY
+    assert metadata["license"] == "apache-2.0"
+
+    card = (folder / "README.md").read_text()
+    assert ORIGIN in card
+    assert frozen_digest in card
+    assert phrase in card
+
+    assert {"LICENSE", "tokenizer.json", "chat_template.jinja"} <= {path.name for path in folder.iterdir()}
+    local_path = str(state.parent).encode()
+    assert not any(local_path in path.read_bytes() for path in folder.iterdir())
 
 
 def test_a_gguf_has_the_merged_weights(state: Path, merged: Path, tmp_path: Path) -> None:
     tapestry("export", state, "--out", tmp_path / "out", "--format", "gguf", "--dtype", "float32")
 
-    tensors = {each.name: each.data for each in GGUFReader(next((tmp_path / "out").glob("*.gguf"))).tensors}
-    wanted = load_file(merged / "model.safetensors")["model.layers.1.mlp.up_proj.weight"]
-    assert (tensors["blk.1.ffn_up.weight"] == wanted.numpy()).all()
+    (gguf_file,) = (tmp_path / "out").glob("*.gguf")
+    tensors = {tensor.name: tensor.data for tensor in GGUFReader(gguf_file).tensors}
+    expected = load_file(merged / "model.safetensors")["model.layers.1.mlp.up_proj.weight"]
+    assert (tensors["blk.1.ffn_up.weight"] == expected.numpy()).all()
 
 
-def test_a_run_without_an_adapter_has_no_peft_folder(adopted: Path, tmp_path: Path) -> None:
-    assert "leave --format out" in tapestry("export", adopted, "--out", tmp_path / "out", "--format", "peft", code=1)
+def test_a_run_without_an_adapter_has_no_peft_folder(adopted_state: Path, tmp_path: Path) -> None:
+    error = tapestry("export", adopted_state, "--out", tmp_path / "out", "--format", "peft", code=1)
+
+    assert "leave --format out" in error
 
 
-def test_the_final_model_is_the_adapter(bare: Path, adapter: Path) -> None:
-    folder = export_final(bare, lambda text: None)
+def test_the_final_model_is_the_adapter_and_is_written_once(state_without_frozen: Path, adapter: Path) -> None:
+    folder = export_final_model(state_without_frozen)
 
-    assert export_final(bare, lambda text: None) == folder
-    assert not list(bare.glob("*.before-*"))
-    assert all(path.read_bytes() == (folder / path.name).read_bytes() for path in adapter.iterdir())
+    assert export_final_model(state_without_frozen) == folder
+    assert not list(state_without_frozen.glob("*.before-*")), "the first export was not moved aside"
+    for path in adapter.iterdir():
+        assert (folder / path.name).read_bytes() == path.read_bytes()
 
 
-def test_a_kill_during_the_final_export_stops_neither_the_next_start_nor_its_export(bare: Path) -> None:
-    (left := bare / ".final-model.new").mkdir()
-    (left / "half.safetensors").write_bytes(b"half")
-    (bare / "traffic.json.7.new").touch()
+def test_a_kill_during_the_final_export_stops_neither_the_next_start_nor_its_export(state_without_frozen: Path) -> None:
+    state = state_without_frozen
+    unfinished_export = state / ".final-model.new"
+    unfinished_export.mkdir()
+    (unfinished_export / "half.safetensors").write_bytes(b"half")
+    (state / "traffic.json.7.new").touch()
 
-    DiskStore(bare)
-    assert list(bare.glob("*.new")) == [left]
-    folder = export_final(bare, lambda text: None)
+    # When a peer starts, its store removes unfinished files, but not folders.
+    DiskStore(state)
+    assert list(state.glob("*.new")) == [unfinished_export]
+
+    folder = export_final_model(state)
     assert (folder / "adapter_model.safetensors").exists()
-    assert not left.exists()
-    assert not list(bare.rglob("half.*"))
+    assert not unfinished_export.exists()
+    assert not list(state.rglob("half.*"))
 
 
+@pytest.mark.usefixtures("frozen_model_in_cache")
 def test_every_source_gives_the_same_loss_and_sample_with_the_frozen_model(
-    state: Path, adapter: Path, merged: Path, checkpoint: Path, cache: Path, text: Path
+    state: Path, adapter: Path, merged: Path, checkpoint: Path, text: Path
 ) -> None:
-    shutil.copytree(checkpoint, cache)
-    wanted = pytest.approx((compute_reference_loss(merged), compute_reference_loss(checkpoint)), rel=1e-5)
-    written: set[str] = set()
+    trained_loss = compute_reference_loss(merged)
+    frozen_loss = compute_reference_loss(checkpoint)
+    sampled_texts: set[str] = set()
 
     for source in (state, adapter, merged):
-        found = tapestry_json("eval", source, "--text", text)
-        assert (found["loss"], found["round0"]["loss"]) == wanted
-        assert abs(found["change_percent"]) > 0.01
+        scores = tapestry_json("eval", source, "--text", text)
+        assert scores["loss"] == pytest.approx(trained_loss, rel=1e-5)
+        assert scores["round0"]["loss"] == pytest.approx(frozen_loss, rel=1e-5)
+        assert abs(scores["change_percent"]) > 0.01
+
         sample = tapestry_json("sample", source, "the river", "--seed", 1, "--max-tokens", 4)
         assert sample["chat"]
         assert not sample["greedy"]
-        written.add(sample["text"])
+        sampled_texts.add(sample["text"])
 
-    assert len(written) == 1
+    assert len(sampled_texts) == 1
 
 
-def test_missing_or_other_frozen_weights_are_named_with_a_remedy(
-    state: Path, bare: Path, adapter: Path, merged: Path, text: Path, tmp_path: Path
+def test_missing_frozen_weights_are_named_with_a_remedy(
+    state_without_frozen: Path, adapter: Path, tmp_path: Path
 ) -> None:
-    assert "through the run's invite" in tapestry("export", bare, "--out", tmp_path / "out", code=1)
+    assert "through the run's invite" in tapestry("export", state_without_frozen, "--out", tmp_path / "out", code=1)
     assert "as base_model_name_or_path" in tapestry("sample", adapter, "the", code=1)
-    assert (
-        "give --initial-weights with the frozen model" in tapestry_json("eval", merged, "--text", text)["warnings"][0]
-    )
-    assert tapestry_json("eval", merged, "--text", text, "--initial-weights", state)["round0"]
-    assert "other frozen weights" in tapestry("eval", merged, "--text", text, "--initial-weights", merged, code=1)
-    config = shutil.copytree(adapter, tmp_path / "moved") / "adapter_config.json"
-    config.write_text(config.read_text().replace("acme/loom", str(merged)))
-    assert "other frozen weights" in tapestry("sample", config.parent, "the", code=1)
-    config.write_text(config.read_text().replace(str(merged), str(state / "frozen")))
-    assert tapestry_json("sample", config.parent, "the", "--max-tokens", 1)["tokens"]
 
 
-@pytest.mark.parametrize(("kind", "relation"), [("adapter", "adapter"), ("merged", "merge")])
-def test_lineage_names_the_frozen_model_its_licence_and_the_relation(
-    kind: str, relation: str, state: Path, bare: Path, key: Path, tmp_path: Path, request: pytest.FixtureRequest
+def test_a_merged_model_is_compared_with_round_0_only_given_the_right_frozen_weights(
+    state: Path, merged: Path, text: Path
 ) -> None:
-    folder = shutil.copytree(request.getfixturevalue(kind), tmp_path / kind)
-    digest = read_run(state).charter.model.adapter.frozen_digest
+    evaluate = ("eval", merged, "--text", text)
+
+    assert "give --initial-weights with the frozen model" in tapestry_json(*evaluate)["warnings"][0]
+    assert tapestry_json(*evaluate, "--initial-weights", state)["round0"]
+    assert "other frozen weights" in tapestry(*evaluate, "--initial-weights", merged, code=1)
+
+
+def test_an_adapter_may_name_a_local_folder_only_with_the_right_frozen_weights(
+    state: Path, adapter: Path, merged: Path, tmp_path: Path
+) -> None:
+    adapter_copy = shutil.copytree(adapter, tmp_path / "moved")
+    config_file = adapter_copy / "adapter_config.json"
+    config = config_file.read_text()
+
+    config_file.write_text(config.replace(REPOSITORY, str(merged)))
+    assert "other frozen weights" in tapestry("sample", adapter_copy, "the", code=1)
+
+    config_file.write_text(config.replace(REPOSITORY, str(state / "frozen")))
+    assert tapestry_json("sample", adapter_copy, "the", "--max-tokens", 1)["tokens"]
+
+
+@pytest.mark.parametrize(("export", "relation"), [("adapter", "adapter"), ("merged", "merge")])
+def test_lineage_names_the_frozen_model_its_licence_and_the_relation(
+    export: str,
+    relation: str,
+    state: Path,
+    state_without_frozen: Path,
+    frozen_digest: str,
+    key: Path,
+    tmp_path: Path,
+    request: pytest.FixtureRequest,
+) -> None:
+    """A model's lineage is a signed statement of where it came from."""
+    folder = shutil.copytree(request.getfixturevalue(export), tmp_path / export)
     tapestry("lineage", "sign", folder, "--state", state, "--identity", key)
 
-    found = tapestry_json("lineage", "verify", folder, "--state", state)
+    verdict = tapestry_json("lineage", "verify", folder, "--state", state)
+    assert verdict["origin"] == ORIGIN
+    assert verdict["licence"] == "apache-2.0"
+    assert verdict["frozen_digest"] == frozen_digest
+    assert verdict["frozen_relation"] == relation
+    assert verdict["coverage"]["weights"]
 
-    assert [found[name] for name in ("origin", "licence", "frozen_digest")] == [ORIGIN, "apache-2.0", digest]
-    assert found["frozen_relation"] == relation
-    assert found["coverage"]["weights"]
-    assert tapestry_json("lineage", "verify", folder, "--state", bare)["coverage"]["weights"] == (kind == "adapter")
-    phrase = f"frozen model {ORIGIN}, licence apache-2.0, digest {digest}, relation {relation}"
-    assert phrase in tapestry("lineage", "show", folder)
-    for form in ("spdx", "cyclonedx", "eu-summary"):
-        tapestry("lineage", "export", folder, "--format", form, "--out", tmp_path / form)
-        assert phrase in (tmp_path / form).read_text()
-    (component,) = (
-        each for each in json.loads((tmp_path / "cyclonedx").read_text())["components"] if "licenses" in each
-    )
-    assert (component["name"], component["licenses"]) == (ORIGIN, [{"license": {"id": "Apache-2.0"}}])
-    assert f"{relation}; {FROZEN_DIGEST} {digest}" in (tmp_path / "spdx").read_text()
+    # Merged weights can only be recomputed from the frozen ones.
+    verdict = tapestry_json("lineage", "verify", folder, "--state", state_without_frozen)
+    assert verdict["coverage"]["weights"] == (export == "adapter")
+
+    # Every format has the same sentence, and two of them have fields for it as well.
+    sentence = f"frozen model {ORIGIN}, licence apache-2.0, digest {frozen_digest}, relation {relation}"
+    assert sentence in tapestry("lineage", "show", folder)
+    for format_name in ("spdx", "cyclonedx", "eu-summary"):
+        tapestry("lineage", "export", folder, "--format", format_name, "--out", tmp_path / format_name)
+        assert sentence in (tmp_path / format_name).read_text()
+    components = json.loads((tmp_path / "cyclonedx").read_text())["components"]
+    (frozen_model,) = [component for component in components if "licenses" in component]
+    assert frozen_model["name"] == ORIGIN
+    assert frozen_model["licenses"] == [{"license": {"id": "Apache-2.0"}}]
+    assert f"{relation}; {FROZEN_DIGEST} {frozen_digest}" in (tmp_path / "spdx").read_text()
+
+
+def measure_memorisation(model: Path, canaries: Path) -> object:
+    """Return the report of `audit extraction`, whether or not the model passes it."""
+    argv = ("audit", "extraction", model, "--canaries", canaries, "--references", 3, "--threshold-bits", 2, "--json")
+    result = CliRunner().invoke(app, [str(argument) for argument in argv])
+    return json.loads(result.stdout)
 
 
 def test_adapter_run_supports_scoring_extraction_tests_and_exit(
     state: Path, merged: Path, key: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    own = shutil.copytree(state, tmp_path / "state")
+    state_copy = shutil.copytree(state, tmp_path / "state")
+
+    # Signing the lineage can score the model on held-out text. It writes the model into the folder `shared-base`.
+    data = write_labelled_data(tmp_path / "data", DataSet("held", label="open", language="de", uses=("evaluation",)))
+    tapestry("lineage", "sign", "--state", state_copy, "--identity", key, "--data", data)
+    assert "held-out de" in tapestry("lineage", "show", state_copy)
+
+    # That model ranks a secret among the same random references exactly as the merged one does.
+    canaries = tmp_path / "canaries"
+    tapestry("audit", "canaries", "--out", canaries, "--count", 1)
+    monkeypatch.setattr(random, "SystemRandom", lambda: random.Random(0))
+    assert measure_memorisation(state_copy / "shared-base", canaries) == measure_memorisation(merged, canaries)
+
+    # The archive that a leaving member takes home lacks the frozen weights, and says so.
     bundle = tmp_path / "bundle"
     restored = tmp_path / "restored"
-    data = write_labelled_data(tmp_path / "data", ("held", "open", "de", '"evaluation"'))
-    tapestry("lineage", "sign", "--state", own, "--identity", key, "--data", data)
-    assert "held-out de" in tapestry("lineage", "show", own)
-    tapestry("audit", "canaries", "--out", tmp_path / "canaries", "--count", 1)
-    asked = ("--canaries", tmp_path / "canaries", "--references", 3, "--threshold-bits", 2)
-    monkeypatch.setattr(random, "SystemRandom", lambda: random.Random(0))  # the same references twice
-    exposed = CliRunner().invoke(app, [*map(str, ("audit", "extraction", own / "shared-base", *asked)), "--json"])
-    of_merged = CliRunner().invoke(app, [*map(str, ("audit", "extraction", merged, *asked)), "--json"])
-    assert json.loads(exposed.stdout) == json.loads(of_merged.stdout)
-
-    assert f"it lacks the frozen weights of {ORIGIN}" in tapestry("exit", own, "--out", bundle, "--identity", key)
-
+    assert f"it lacks the frozen weights of {ORIGIN}" in tapestry(
+        "exit", state_copy, "--out", bundle, "--identity", key
+    )
     tapestry("exit", "restore", bundle, "--run-id", read_run(state).id, "--out", restored)
     assert "keep the folder `frozen`" in (restored / "HOW_TO_RESTORE.md").read_text()
-    (own / "frozen").rename(restored / "state" / "frozen")
+
+    # With those weights put back, it gives the merged model again.
+    (state_copy / "frozen").rename(restored / "state" / "frozen")
     tapestry("export", restored / "state", "--out", tmp_path / "again", "--dtype", "float32")
     assert (tmp_path / "again/model.safetensors").read_bytes() == (merged / "model.safetensors").read_bytes()
 
 
-def test_a_build_begins_with_the_merged_model_in_16_bits(state: Path, tmp_path: Path) -> None:
-    tapestry("build", "new", tmp_path / "build", "--base", state, "--data", MemberData(tmp_path / "data").folder)
+def test_a_members_fine_tuning_begins_with_the_merged_model_in_16_bits(state: Path, tmp_path: Path) -> None:
     tapestry("export", state, "--out", tmp_path / "merged")
 
-    weights = tmp_path / "build/base/model.safetensors"
-    assert weights.read_bytes() == (tmp_path / "merged/model.safetensors").read_bytes()
-    assert {each.dtype for each in load_file(weights).values()} == {torch.bfloat16}
+    tapestry("build", "new", tmp_path / "build", "--base", state, "--data", MemberData(tmp_path / "data").folder)
+
+    weights_file = tmp_path / "build/base/model.safetensors"
+    assert weights_file.read_bytes() == (tmp_path / "merged/model.safetensors").read_bytes()
+    assert {tensor.dtype for tensor in load_file(weights_file).values()} == {torch.bfloat16}
 
 
 @LAB
 def test_member_trains_signs_and_exits_with_its_own_derivative(state: Path, key: Path, tmp_path: Path) -> None:
     build = tmp_path / "build"
-    member = MemberData(tmp_path / "data")
-    tapestry("build", "new", build, "--base", state, "--data", member.folder, "--jurisdiction", "DE")
+    member_data = MemberData(tmp_path / "data")
+    tapestry("build", "new", build, "--base", state, "--data", member_data.folder, "--jurisdiction", "DE")
     tapestry("build", "cpt", build, "--data", PRIVATE_NOTES, "--steps", 20, "--batch-size", 2, "--sequence-length", 64)
     tapestry("lineage", "sign", build, "--identity", key)
 
-    found = tapestry_json("lineage", "verify", build, "--state", state)
+    verdict = tapestry_json("lineage", "verify", build, "--state", state)
+    exit_report = tapestry_json("exit", state, "--out", tmp_path / "bundle", "--identity", key, "--build", build)
 
-    assert found["frozen_relation"] == "merge"
-    assert found["coverage"]["weights"]
-    assert found["frozen_digest"] in (build / "model" / "README.md").read_text()
-    left = tapestry_json("exit", state, "--out", tmp_path / "bundle", "--identity", key, "--build", build)
-    assert left["models"] == ["state/shared-base", "builds/build/model"]
+    assert verdict["frozen_relation"] == "merge"
+    assert verdict["coverage"]["weights"]
+    assert verdict["frozen_digest"] in (build / "model" / "README.md").read_text()
+    assert exit_report["models"] == ["state/shared-base", "builds/build/model"]

@@ -1,4 +1,4 @@
-"""A simulated run that a visitor downloads a model from."""
+"""Simulates a run, and a *visitor*: a machine that takes no part in it, and only downloads its model."""
 
 import asyncio
 
@@ -15,14 +15,17 @@ VISITOR_ID = peer_identity(50).peer_id
 
 
 async def simulate_rounds(charter: Charter, rounds: int, until: int | None = None) -> Simulation:
+    """Start three peers that train for `rounds`, and wait until they have all of them, or only round `until`."""
     sim = Simulation(charter, rounds=rounds)
-    await asyncio.gather(*map(sim.start, range(3)))
+    await asyncio.gather(*(sim.start(number) for number in range(3)))
     await sim.until_round(until or rounds)
     return sim
 
 
 def make_visitor_download(sim: Simulation) -> ModelDownload:
-    passport = passports.issue(MEMBER_KEYS[0], sim.charter, VISITOR_ID, "DE", CREATED_S + 10**7, CREATED_S)
-    door = request_only_transport(sim.network.transport(VISITOR_ID), Ledger(None, lambda: 0.0))
-    caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
-    return ModelDownload(sim.run_info, caller, lambda text: None)
+    """Return a download by a visitor in Germany, who has a passport of the first member."""
+    expires_s = CREATED_S + 10**7
+    passport = passports.issue(MEMBER_KEYS[0], sim.charter, VISITOR_ID, "DE", expires_s, now_s=CREATED_S)
+    transport = request_only_transport(sim.network.transport(VISITOR_ID), Ledger(None, lambda: 0.0))
+    caller = Caller(transport, wire.Hello(sim.run_info.id, passports.encode(passport)))
+    return ModelDownload(sim.run_info, caller, report=lambda text: None)

@@ -9,16 +9,16 @@ from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, write_sta
 
 
 @pytest.fixture(scope="session")
-def played(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    state = tmp_path_factory.mktemp("played") / "state"
-    write_state_folder(state)
-    return state
+def original_state(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("run") / "state"
+    write_state_folder(folder)
+    return folder
 
 
 @pytest.fixture
-def state(played: Path, tmp_path: Path) -> Path:
+def state(original_state: Path, tmp_path: Path) -> Path:
     """A state folder of five rounds with all means, the initial weights and no other checkpoint."""
-    return Path(shutil.copytree(played, tmp_path / "state"))
+    return Path(shutil.copytree(original_state, tmp_path / "state"))
 
 
 @pytest.fixture

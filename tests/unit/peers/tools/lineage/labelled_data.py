@@ -1,28 +1,26 @@
-"""Writes labelled data for a lineage."""
+"""Writes a folder of text with a data policy, on which a model can be scored."""
 
 from pathlib import Path
+from typing import NamedTuple
 
-from tests.unit.peers.tools.lineage.state_folders import write_policy
-
-_DATASET = """
-[[dataset]]
-name = "{name}"
-files = ["{name}.*"]
-label = "{label}"
-residency = "DE"
-licence = "CC0-1.0"
-language = "{language}"
-uses = [{uses}]
-"""
+import tomli_w
 
 
-def write_labelled_data(folder: Path, *sets: tuple[str, str, str, str]) -> Path:
-    """A data folder with a policy: name, label, language and uses of each data set."""
+class DataSet(NamedTuple):
+    """A data set that consists of all files named NAME.*."""
+
+    name: str
+    label: str
+    language: str
+    uses: tuple[str, ...]
+
+
+def write_labelled_data(folder: Path, *datasets: DataSet) -> Path:
+    """Create the folder with a text file for each data set and a policy for them all, and return it."""
     folder.mkdir()
-    for name, *_ in sets:
-        (folder / f"{name}.txt").write_text(f"some words of {name} " * 40)
-    tables = [
-        _DATASET.format(name=name, label=label, language=language, uses=uses) for name, label, language, uses in sets
-    ]
-    write_policy(folder / "policy.toml", "version = 2\n" + "".join(tables))
+    tables: list[dict[str, object]] = []
+    for dataset in datasets:
+        (folder / f"{dataset.name}.txt").write_text(f"some words of {dataset.name} " * 40)
+        tables.append({**dataset._asdict(), "files": [f"{dataset.name}.*"], "residency": "DE", "licence": "CC0-1.0"})
+    (folder / "policy.toml").write_text(tomli_w.dumps({"version": 2, "dataset": tables}))
     return folder

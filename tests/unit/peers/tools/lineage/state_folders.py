@@ -1,7 +1,7 @@
-"""A peer's state folder as a real one leaves it, made by a simulated swarm: records, means, checkpoints, evidence.
+"""Writes a peer's state folder as a real peer leaves it, from a simulated swarm of three.
 
-Peer 0 of three, on two data sets, with a ledger on disk. Rounds are few enough that their means are all kept; a test
-can take some away.
+The folder is that of peer 0, which trains on two data sets. It has each round's signed record (`records`) and averaged
+updates (`results`, the *means*), the initial weights (`snapshots`), and the ledger with another peer's receipt for it.
 """
 
 import asyncio
@@ -34,6 +34,7 @@ from swarm.storage.tensors import safetensors_parts
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 SECRET_NAME = "letters of the cabinet"
+"""The name of a data set that must not appear in anything which leaves the member."""
 POLICY = f"""version = 2
 
 [[dataset]]
@@ -55,10 +56,19 @@ language = "de"
 uses = ["shared-base"]
 """
 OWN_IDENTITY: Identity = peer_identity(0)
+"""The key of the peer whose folder is written."""
 ROUNDS = 5
+COUNTERSIGNED_FRAMES = 5
+"""The number of sent messages that another peer has signed a receipt for."""
+
+Scenario = Callable[[Simulation], Awaitable[None]]
+"""Drives a simulation whose three peers have started."""
+Loss = Callable[[np.ndarray], float | None]
+"""Returns a peer's held-out loss for these weights."""
 
 
 def make_data_used(name: str, label: Label) -> DataUsed:
+    """Return a training session's entry for a German data set."""
     return DataUsed(
         name=name,
         label=label,
@@ -73,10 +83,6 @@ def make_data_used(name: str, label: Label) -> DataUsed:
     )
 
 
-Play = Callable[[Simulation], Awaitable[None]]
-Loss = Callable[[np.ndarray], float | None]
-
-
 def write_state_folder(
     state: Path,
     *,
@@ -85,38 +91,48 @@ def write_state_folder(
     elements: int = 3000,
     charter: Charter | None = None,
     scores: Mapping[int, Loss] | None = None,
-    play: Play | None = None,
+    scenario: Scenario | None = None,
 ) -> Charter:
-    """Simulates three peers for some rounds, or as `play` directs, writes peer 0's folder and returns the charter."""
+    """Simulate a run, write peer 0's state folder and its `policy.toml` beside that, and return the run's charter.
+
+    Args:
+        label: The label of the data set `SECRET_NAME`.
+        elements: The number of weights, unless a `charter` is given.
+        scores: How each peer, by its number, scores the Shared Base for its quality votes.
+        scenario: What happens in the run, in place of `rounds` undisturbed rounds.
+    """
     charter = charter or make_charter(3, elements=elements)
     state.mkdir(parents=True)
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
-    policy = write_policy(state.parent / "policy.toml")
-    keep_policy(state, read_policy(policy))
-    digest = read_policy(policy).digest
+    policy = read_policy(write_policy(state.parent / "policy.toml"))
+    keep_policy(state, policy)
 
-    async def main() -> int:
+    async def simulate() -> int:
         sim = Simulation(charter)
         sim.scores.update(scores or {})
         with Ledger(state / LEDGER_NAME, lambda: 0.0) as ledger:
             data = [make_data_used("manuals", Label.OPEN), make_data_used(SECRET_NAME, label)]
-            sessions.begin_session(state, ledger, policy=digest, data=data, isolation="none", owner="m0", at=0.0)
-            await sim.start(0, policy=ActivePolicy(digest, Restrictions()), ledger=ledger)
+            sessions.begin_session(state, ledger, policy=policy.digest, data=data, isolation="none", owner="m0", at=0.0)
+            await sim.start(0, policy=ActivePolicy(policy.digest, Restrictions()), ledger=ledger)
             await asyncio.gather(sim.start(1), sim.start(2))
-            if play is None:
-                await sim.until_round(rounds, 0)
-                last = rounds
-            else:
-                await play(sim)
-                last = sim.committed(0)
-            save_first_peers_store(sim, state, last)
-            await sim.finish()
-        return last
 
-    last = run_virtual(main())
+            if scenario is None:
+                await sim.until_round(rounds, 0)
+                last_round = rounds
+            else:
+                await scenario(sim)
+                last_round = sim.committed(0)
+
+            save_first_peers_store(sim, state, last_round)
+            await sim.finish()
+        return last_round
+
+    last_round = run_virtual(simulate())
+
     with Ledger(state / LEDGER_NAME, lambda: 0.0) as ledger:
-        asyncio.run(OwnHeads(state, OWN_IDENTITY, run_id(charter), ledger).sign(last, 0.0))
-    countersign(state, run_id(charter))
+        asyncio.run(OwnHeads(state, OWN_IDENTITY, run_id(charter), ledger).sign(last_round, at=0.0))
+    _write_receipt(state, run_id(charter))
+    # A real folder also has private files, which no export may include.
     (state / "residual").write_bytes(b"what is left over of private data")
     (state / "events.jsonl").write_text("{}\n")
     return charter
@@ -128,41 +144,54 @@ def write_policy(path: Path, text: str = POLICY) -> Path:
 
 
 def save_first_peers_store(sim: Simulation, state: Path, rounds: int) -> None:
-    """Writes peer 0's disk as a state folder. No threads, since time is virtual."""
+    """Write what simulated peer 0 has stored in memory, up to this round, as the files of a state folder.
+
+    The files are written directly, because the real store uses threads, which do not run in virtual time.
+    """
     store = sim.peers[0].store
     run = Run(sim.charter)
     archive = Archive(run, store)
     for name in ("records", "results", "snapshots", "governance"):
         (state / name).mkdir()
+
     for number in range(1, rounds + 1):
         record = store.load_record(number)
         decided = archive.committed(number)
         assert record is not None
         assert decided is not None
         replace_file(state / "records" / f"{number:09d}", [record])
-        if decided.value.keeps_base:
+        if decided.value.keeps_base:  # Such a round has no means.
             continue
         means = [archive.result(decided.value, decided.digest, chunk) for chunk in range(run.grid.chunks)]
         assert all(means)
         replace_file(state / "results" / f"{number:09d}-{decided.digest.hex()[:32]}", [mean or b"" for mean in means])
+
     replace_file(state / "acceptor", [store.load_acceptor() or b""])
-    if (restarts := store.load_restarts()) is not None:
+    restarts = store.load_restarts()
+    if restarts is not None:
         replace_file(state / "restarts", [restarts])
-    base_N = sim.initial_weights()
-    save_checkpoint(state, 0, (base_N, np.zeros_like(base_N)))
+
+    weights_N = sim.initial_weights()
+    momentum_N = np.zeros_like(weights_N)
+    save_checkpoint(state, 0, (weights_N, momentum_N))
 
 
-def save_checkpoint(state: Path, number: int, vectors: tuple) -> None:
-    named = {"base" if place == 0 else f"outer.{place - 1}": vector for place, vector in enumerate(vectors)}
-    replace_file(state / "snapshots" / f"{number:09d}", safetensors_parts(named))
+def save_checkpoint(state: Path, number: int, vectors: tuple[np.ndarray, ...]) -> None:
+    """Write the checkpoint of a round. `vectors` holds the weights, and then the outer optimizer's state."""
+    tensors = {"base": vectors[0]}
+    for index, vector in enumerate(vectors[1:]):
+        tensors[f"outer.{index}"] = vector
+    replace_file(state / "snapshots" / f"{number:09d}", safetensors_parts(tensors))
 
 
-def countersign(state: Path, run: str) -> None:
-    """Writes another peer's receipt for the first frames that it was sent."""
-    other = peer_identity(1)
-    (state / "receipts" / "got").mkdir(parents=True)
+def _write_receipt(state: Path, run: str) -> None:
+    """Write peer 1's signed receipt for the first messages that the ledger lists as sent to it."""
+    recipient = peer_identity(1)
     entries = [decode_line(line) for line in (state / LEDGER_NAME).read_bytes().splitlines(keepends=True)]
-    sent = [entry for entry in entries if entry.peer == other.peer_id][:5]
+    sent = [entry for entry in entries if entry.peer == recipient.peer_id][:COUNTERSIGNED_FRAMES]
     digests = b"".join(bytes.fromhex(entry.digest) for entry in sent)
     receipt = FrameReceipt(run, OWN_IDENTITY.peer_id, 1, sum(entry.bytes for entry in sent), digests, 0.0)
-    statements.append(state / "receipts" / "got" / f"{other.peer_id}.jsonl", [receipt.sign(other)])
+
+    folder = state / "receipts" / "got"
+    folder.mkdir(parents=True)
+    statements.append(folder / f"{recipient.peer_id}.jsonl", [receipt.sign(recipient)])

@@ -1,44 +1,45 @@
-"""Exports a model with its lineage, and tampers with it."""
+"""Signs, reads and forges *lineage statements*, which say where a model came from.
 
-from collections.abc import Callable
+A statement is stored with its signature in a DSSE envelope. Its `predicate` is the lineage itself.
+"""
+
 from pathlib import Path
 
-import msgspec
-from typer.testing import CliRunner
+from msgspec.structs import replace
 
-from peers.cli.app import app
 from peers.provenance import dsse
 from peers.provenance import statement as statements
-from peers.provenance.statement import Statement
+from peers.provenance.statement import Lineage
 from swarm.identity.key import Identity
+from tests.command_line import tapestry
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 
-def tapestry(*words: object, code: int = 0) -> str:
-    result = CliRunner().invoke(app, [str(word) for word in words])
-    assert result.exit_code == code, result.output
-    return result.stderr if code else result.stdout
-
-
-def sign_lineage(state: Path, key: Path, *more: str) -> Path:
-    tapestry("lineage", "sign", "--state", state, "--identity", key, *more)
+def sign_lineage(state: Path, key: Path, *options: str) -> Path:
+    """Export the Shared Base into the state folder's `shared-base`, sign it, and return the statement's file."""
+    tapestry("lineage", "sign", "--state", state, "--identity", key, *options)
     return state / "shared-base" / "statement.dsse.json"
 
 
-def rewrite_statement(file: Path, change: Callable[[Statement], Statement], by: Identity = OWN_IDENTITY) -> None:
-    """Changes a statement and signs it anew."""
-    _, payload = dsse.read_envelope(file)
-    file.write_bytes(dsse.seal(statements.encode(change(statements.decode(payload, "here"))), by))
+def read_lineage(statement_file: Path) -> Lineage:
+    _, statement = dsse.read_statement(statement_file)
+    return statement.predicate
 
 
-def with_lineage(**fields: object) -> Callable[[Statement], Statement]:
-    def change(statement: Statement) -> Statement:
-        return msgspec.structs.replace(statement, predicate=msgspec.structs.replace(statement.predicate, **fields))
+def read_statement_text(statement_file: Path) -> str:
+    """Return the JSON text inside the envelope."""
+    _, payload = dsse.read_envelope(statement_file)
+    return payload.decode()
 
-    return change
+
+def resign_statement(statement_file: Path, lineage: Lineage, signer: Identity = OWN_IDENTITY) -> None:
+    """Replace a statement's lineage, which may be a false one, and give it a valid signature."""
+    _, payload = dsse.read_envelope(statement_file)
+    statement = replace(statements.decode(payload, str(statement_file)), predicate=lineage)
+    statement_file.write_bytes(dsse.seal(statements.encode(statement), signer))
 
 
-def flip_bit(path: Path, at: int) -> None:
+def flip_bit(path: Path, offset: int) -> None:
     data = bytearray(path.read_bytes())
-    data[at] ^= 1
+    data[offset] ^= 1
     path.write_bytes(data)

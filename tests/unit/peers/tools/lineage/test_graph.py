@@ -1,8 +1,11 @@
-"""The graph of a statement: the direction of its edges, and no way from a private node to a shared one."""
+"""Tests how `tapestry lineage show` draws a model's origin, as a Graphviz graph and as text.
+
+The model here is a *build*, which a member has fine-tuned privately in two stages and then *rebased*: re-applied to a
+newer Shared Base. The drawing must never suggest that anything private has flowed into a shared model.
+"""
 
 import re
 
-import msgspec
 import pytest
 
 from peers.provenance.statement import Base, Code, Counted, Lineage, Parent, Span, Stage, Statement
@@ -10,14 +13,15 @@ from peers.tools.lineage.describe import as_dot, as_text
 from swarm.sovereignty.entry import Tier
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
-BASE = "Shared Base of round 6"
-OLD = "Shared Base of round 5, on which stages 1 to 2 were trained"
-BUILD = "the build on round 5 that was rebased"
+CURRENT_BASE = "Shared Base of round 6"
+EARLIER_BASE = "Shared Base of round 5, on which stages 1 to 2 were trained"
+EARLIER_BUILD = "the build on round 5 that was rebased"
 
 
-def stage(name: str, parent: str, result: str) -> Stage:
+def make_stage(parent: str, result: str) -> Stage:
+    """Return a stage of continued pretraining (cpt) from the weights `parent` to the weights `result`."""
     return Stage(
-        name=name,
+        name="cpt",
         method="lora",
         parent=parent,
         result=result,
@@ -29,47 +33,49 @@ def stage(name: str, parent: str, result: str) -> Stage:
     )
 
 
-def parent(relation: str, domain: str, name: str) -> Parent:
-    return msgspec.convert({"relation": relation, "domain": domain, "name": name, "digest": {"x": "ab"}}, Parent)
-
-
 @pytest.fixture
-def rebased() -> Statement:
-    """A build of two stages of one kind, on another base than they were trained on."""
+def statement() -> Statement:
     participant = Counted(peer=OWN_IDENTITY.peer_id, member="acme", region="eu", weight=1, rounds=6)
+    any_digest = {"x": "ab"}
     lineage = Lineage(
         kind="build",
         made_at=0.0,
         tier=Tier.PUBLIC,
         parents=(
-            parent("adapter", "shared", BASE),
-            parent("rebase", "shared", OLD),
-            parent("rebase", "sovereign", BUILD),
+            Parent(relation="adapter", domain="shared", name=CURRENT_BASE, digest=any_digest),
+            Parent(relation="rebase", domain="shared", name=EARLIER_BASE, digest=any_digest),
+            Parent(relation="rebase", domain="sovereign", name=EARLIER_BUILD, digest=any_digest),
         ),
         base=Base(run_id="11" * 32, run_name="run", round=6, record="22" * 32, state="33" * 32, epoch=0),
         rounds=(Span(first=1, last=6, rejected=0, roster=(participant,)),),
         data=(),
-        stages=(stage("cpt", "base", "one"), stage("cpt", "one", "two")),
+        stages=(make_stage(parent="base", result="one"), make_stage(parent="one", result="two")),
         code=Code(version="0", digest="44" * 32),
     )
     return Statement(subject=(), predicate=lineage)
 
 
-def test_no_private_node_has_an_edge_into_a_shared_one(rebased: Statement) -> None:
-    edges = re.findall(r'"([^"]*)" -> "([^"]*)" \[label="([^"]*)"\]', as_dot(rebased))
+def test_no_private_node_has_an_edge_into_a_shared_one(statement: Statement) -> None:
+    graph = as_dot(statement)
+
+    edges = re.findall(r'"([^"]*)" -> "([^"]*)" \[label="([^"]*)"\]', graph)
     assert edges == [
-        ("acme (eu)", BASE, "rounds 1-6"),
-        (OLD, "1-cpt", "rebase"),
-        (BUILD, "1-cpt", "rebase"),
-        (BASE, "1-cpt", "lora"),
+        # (from, to, label)
+        ("acme (eu)", CURRENT_BASE, "rounds 1-6"),
+        (EARLIER_BASE, "1-cpt", "rebase"),
+        (EARLIER_BUILD, "1-cpt", "rebase"),
+        (CURRENT_BASE, "1-cpt", "lora"),
         ("1-cpt", "2-cpt", "lora"),
     ]
 
 
-def test_text_output_lists_shared_nodes_first(rebased: Statement) -> None:
-    lines = as_text(rebased, OWN_IDENTITY.peer_id).splitlines()
-    (base,) = (number for number, line in enumerate(lines) if line.startswith(BASE))
-    assert not any(OLD in line or BUILD in line for line in lines[:base])
-    assert lines[base + 1].startswith(f"  | rebase: {OLD}")
-    assert lines[base + 2].startswith(f"  | rebase: {BUILD}")
-    assert [line.split()[0] for line in lines if line[:1].isdigit() and "-cpt" in line] == ["1-cpt", "2-cpt"]
+def test_text_lists_the_shared_base_before_anything_that_belongs_to_the_build(statement: Statement) -> None:
+    text = as_text(statement, OWN_IDENTITY.peer_id)
+
+    before_base, from_base_on = text.split(f"\n{CURRENT_BASE}")
+    assert EARLIER_BASE not in before_base
+    assert EARLIER_BUILD not in before_base
+    lines_after_base = from_base_on.splitlines()[1:]
+    assert lines_after_base[0].startswith(f"  | rebase: {EARLIER_BASE}")
+    assert lines_after_base[1].startswith(f"  | rebase: {EARLIER_BUILD}")
+    assert re.findall(r"^\d+-cpt\S*", text, re.MULTILINE) == ["1-cpt", "2-cpt"]

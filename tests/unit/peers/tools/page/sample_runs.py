@@ -1,4 +1,8 @@
-"""Made-up chains of any size, without signatures, and the figures that the page makes of them."""
+"""Makes up runs of any size, without signatures, for the tests of a run's public page.
+
+The page reads the chain of rounds (`Records`), adds it up (`Sums`), and turns the sums into the `Figures` that it
+shows. A peer's *credit* is the tokens that it has trained on.
+"""
 
 import hashlib
 import math
@@ -35,61 +39,82 @@ HOSTILE_NAMES = (
     "מחשב 7 (בית)",
     "حاسوب المنزل",
 )
-"""Names that pass `swarm.text.display_names.find_name_problem`."""
+"""Names that a peer may choose, and that could break the page's markup or layout."""
+FAILING_PEER = 6
+"""The number of the peer that fails its spot checks in a damaged run."""
+UNCHECKED_PEER = 3
+"""The number of the peer whose updates no other peer has checked yet."""
+_TOKENS_PER_ROUND = 2_000_000
+_LOST_ROUNDS = 600
 
 
 def peer_id(number: int) -> PeerId:
+    """Return a made-up id, which is the same for the same number."""
     return peer_id_of(hashlib.sha256(str(number).encode()).digest())
 
 
 class FakeRecords:
-    """Stands in for `Records`, and counts the rounds that are read."""
+    """Stands in for `Records`: a chain that a test can extend and roll back, which counts its reads."""
 
     def __init__(self) -> None:
         self.rounds: list[Round] = []
-        self.read = 0
-        self._aside: list[Round] = []
+        self.rounds_read = 0
+        self._rolled_back: list[Round] = []
         self._restart: Restart | None = None
 
-    @property
-    def records(self) -> Records:
+    def as_records(self) -> Records:
         return cast(Records, self)
 
-    def grow(self, shares: Sequence[Share], loss: float | None = 3.0) -> None:
+    def add_round(self, shares: Sequence[Share], loss: float | None = 3.0) -> None:
+        """Append a round. `loss` is the held-out loss of the round before it, as in a real record."""
         number = len(self.rounds) + 1
-        term = self._restart.term if self._restart else 0
-        restart = self._restart if self._restart and self._restart.round == number - 1 else None
-        tokens = sum(share.tokens for share in shares)
-        held_out = None if loss is None else (number - 1, loss)
-        self.rounds.append(Round(number, f"{number}/{term}".encode(), tokens, held_out, tuple(shares), restart))
-
-    def roll_back(self, number: int) -> None:
-        term = self._restart.term + 1 if self._restart else 1
-        record = self._digest(number).hex()
-        self._restart = Restart(
-            run_id="", term=term, round=number, record=record, peers=(), undoes=len(self.rounds) - number
+        follows_restart = self._restart is not None and self._restart.round == number - 1
+        new_round = Round(
+            number=number,
+            digest=f"{number}/{self._term}".encode(),
+            tokens=sum(share.tokens for share in shares),
+            held_out=None if loss is None else (number - 1, loss),
+            shares=tuple(shares),
+            restart=self._restart if follows_restart else None,
         )
-        self.rounds, self._aside = self.rounds[:number], self.rounds[number:]
+        self.rounds.append(new_round)
 
-    def forget_aside(self) -> None:
-        self._aside = []
+    def roll_back(self, to_round: int) -> None:
+        """Restart the run from an earlier round, as its founders can."""
+        self._rolled_back = self.rounds[to_round:]
+        self.rounds = self.rounds[:to_round]
+        record = self._digest(to_round).hex()
+        self._restart = Restart(
+            run_id="", term=self._term + 1, round=to_round, record=record, peers=(), undoes=len(self._rolled_back)
+        )
+
+    def forget_rolled_back_rounds(self) -> None:
+        self._rolled_back = []
+
+    @property
+    def _term(self) -> int:
+        """The number of restarts so far."""
+        return self._restart.term if self._restart else 0
+
+    def _digest(self, number: int) -> bytes:
+        return self.rounds[number - 1].digest if number else b""
+
+    # The remaining methods are those of `Records`.
 
     def has(self, number: int, digest: bytes) -> bool:
         return number <= len(self.rounds) and self._digest(number) == digest
 
     def after(self, number: int, digest: bytes) -> Iterator[Round]:
-        for place in range(number, len(self.rounds)):
-            self.read += 1
-            yield self.rounds[place]
+        for index in range(number, len(self.rounds)):
+            self.rounds_read += 1
+            yield self.rounds[index]
 
     def rolled_back_after(self, number: int, digest: bytes) -> Iterator[Round]:
-        return iter(self._aside if self._aside and self._aside[0].number == number + 1 else ())
+        if self._rolled_back and self._rolled_back[0].number == number + 1:
+            yield from self._rolled_back
 
     def restart(self) -> Restart | None:
         return self._restart
-
-    def _digest(self, number: int) -> bytes:
-        return self.rounds[number - 1].digest if number else b""
 
 
 def make_figures(
@@ -101,38 +126,97 @@ def make_figures(
     state: State = "training",
     is_damaged: bool = False,
 ) -> Figures:
-    """A run in its 38th day. If damaged, it was rolled back, its loss jumped again, and a peer fails spot checks."""
-    draw = random.Random(0)
-    codes = ("US", "DE", "IN", "BR", "JP", "GB", "ZZ", *all_codes())
-    per_round = 2_000_000
+    """Return the figures of a run on day 38 of 90, which plans 120 billion tokens and scores every fourth round.
+
+    Args:
+        names: The names of the first peers. Peers with lower numbers have more credit.
+        is_damaged: Whether the run was rolled back halfway, its loss has jumped in the last hundredth of its rounds,
+            and `FAILING_PEER` fails its spot checks.
+    """
+    rng = random.Random(0)
     charter = replace(
         with_timed_rounds(make_charter(1, elements=3000), 300.0),
         run=RunTable(name=run_name, created=CREATED_S, expires=CREATED_S + 90 * DAY_S),
         lr_decay=RateDecay(tokens=120 * 10**9),
+        weights=Weights(audited=True),
     )
-    run = Run(replace(charter, weights=Weights(audited=True)))
+    run = Run(charter)
+
     sums = Sums(run.id)
-    sums.now.round = sums.now.trained_round = rounds
-    sums.now.tokens, sums.now.digest = rounds * per_round, hashlib.sha256(b"record").digest() if rounds else b""
-    for number in range(0, rounds, 4):
-        loss = 2.6 + 8.2 / math.sqrt(1 + number / 40) + draw.gauss(0, 0.004)
-        sums.points.append(Point(number, number * per_round, loss + 2 * (is_damaged and number > 0.99 * rounds)))
+    sums.now.round = rounds
+    sums.now.trained_round = rounds
+    sums.now.tokens = rounds * _TOKENS_PER_ROUND
+    sums.now.digest = hashlib.sha256(b"record").digest() if rounds else b""
+    sums.points.extend(_make_loss_curve(rounds, rng, ends_with_jump=is_damaged))
     if is_damaged:
-        kept = sums.points[len(sums.points) // 2]
-        lost = [Point(kept.round + n, kept.tokens + n * per_round, kept.loss + min(n, 90) / 30) for n in range(600)]
-        sums.rollbacks.append(Rollback(kept.round, b"", 1, kept.tokens, 600, 600 * per_round, tuple(lost)))
-    stated: dict[PeerId, wire.Name] = {}
-    whole = sum(1 / (number + 3) for number in range(peers))
+        sums.rollbacks.append(_make_rollback(last_kept=sums.points[len(sums.points) // 2]))
+
+    # Credit falls off like 1/3, 1/4, 1/5, and a few countries have most of the peers.
+    sum_of_fractions = sum(1 / (number + 3) for number in range(peers))
+    countries = ("US", "DE", "IN", "BR", "JP", "GB", "ZZ", *all_codes())
+    announced_names: dict[PeerId, wire.Name] = {}
     for number in range(peers):
-        peer = peer_id(number)
-        name = names[number] if number < len(names) else f"pc-{number}" * (number % 5 != 4)
-        tokens = int(sums.now.tokens / (number + 3) / whole)
-        last = rounds - (number % 3 == 2)
-        standing = {3: Standing.UNCHECKED, 6: Standing.FAILED if is_damaged else Standing.CHECKED}.get(
-            number, Standing.CHECKED
-        )
-        audits = {"checked_tokens": tokens * 95 // 100 * bool(standing), "standing": standing}
-        sums.now.credit[peer] = Credit(tokens, max(1, rounds * 9 // (number + 9)), last, "open", "", **audits)
-        stated[peer] = wire.Name(run.id, name, codes[int(draw.paretovariate(0.5) - 1) % len(codes)], 0)
+        tokens = int(sums.now.tokens / (number + 3) / sum_of_fractions)
+        sums.now.credit[peer_id(number)] = _make_credit(number, tokens, rounds, is_damaged=is_damaged)
+        country = countries[int(rng.paretovariate(0.5) - 1) % len(countries)]
+        announced_names[peer_id(number)] = wire.Name(run.id, _choose_name(number, names), country, 0)
+
     invite = encode(Invite(run.id, (f"/ip4/203.0.113.7/tcp/31337/p2p/{peer_id(0)}",)))
-    return figures_of(sums, run.rules, stated, state=state, invite=invite, now_s=CREATED_S + 37.5 * DAY_S)
+    return figures_of(sums, run.rules, announced_names, state=state, invite=invite, now_s=CREATED_S + 37.5 * DAY_S)
+
+
+def _make_loss_curve(rounds: int, rng: random.Random, *, ends_with_jump: bool) -> Iterator[Point]:
+    for number in range(0, rounds, 4):
+        loss = 2.6 + 8.2 / math.sqrt(1 + number / 40) + rng.gauss(0, 0.004)
+        if ends_with_jump and number > 0.99 * rounds:
+            loss += 2
+        yield Point(number, number * _TOKENS_PER_ROUND, loss)
+
+
+def _make_rollback(last_kept: Point) -> Rollback:
+    """Return a rollback of rounds in which the loss rose by 3."""
+    lost_points = tuple(
+        Point(
+            last_kept.round + offset,
+            last_kept.tokens + offset * _TOKENS_PER_ROUND,
+            last_kept.loss + min(offset, 90) / 30,
+        )
+        for offset in range(_LOST_ROUNDS)
+    )
+    return Rollback(
+        round=last_kept.round,
+        digest=b"",
+        term=1,
+        tokens=last_kept.tokens,
+        lost_rounds=_LOST_ROUNDS,
+        lost_tokens=_LOST_ROUNDS * _TOKENS_PER_ROUND,
+        lost_points=lost_points,
+    )
+
+
+def _make_credit(number: int, tokens: int, run_rounds: int, *, is_damaged: bool) -> Credit:
+    standing = Standing.CHECKED
+    checked_tokens = tokens * 95 // 100
+    if number == UNCHECKED_PEER:
+        standing = Standing.UNCHECKED
+        checked_tokens = 0
+    elif number == FAILING_PEER and is_damaged:
+        standing = Standing.FAILED
+
+    has_missed_last_round = number % 3 == 2
+    return Credit(
+        tokens=tokens,
+        rounds=max(1, run_rounds * 9 // (number + 9)),
+        last_round=run_rounds - 1 if has_missed_last_round else run_rounds,
+        member="open",
+        country="",
+        checked_tokens=checked_tokens,
+        standing=standing,
+    )
+
+
+def _choose_name(number: int, names: Sequence[str]) -> str:
+    if number < len(names):
+        return names[number]
+    is_unnamed = number % 5 == 4
+    return "" if is_unnamed else f"pc-{number}"

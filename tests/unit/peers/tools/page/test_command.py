@@ -1,4 +1,7 @@
-"""`tapestry page` on folders. tests/processes/test_found.py has it on real peers, also by an invite."""
+"""Tests `tapestry page`, which writes a run's public web page, on the folder of a charter.
+
+tests/processes/test_found.py tests the command with real peers, and with an invite in place of the folder.
+"""
 
 import json
 from pathlib import Path
@@ -12,64 +15,100 @@ from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
 from tests.processes.commands import run_in_process, run_json
 from tests.simulation import MEMBER_KEYS, make_charter, with_timed_rounds
-from tests.unit.peers.tools.page.sample_runs import peer_id
 
-ADDRESS = f"/ip4/127.0.0.1/tcp/9/p2p/{peer_id(0)}"
+WRONG_USAGE = 2
+CHARTER = with_timed_rounds(make_charter(1))
 
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def run_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folder of a charter, whose bootstrap node has not started yet."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
-    (folder := tmp_path / "run").mkdir()
-    signed = sign_charter(SignedCharter(charter=with_timed_rounds(make_charter(1))), MEMBER_KEYS[0])
-    files.write(folder / "charter.toml", signed)
+    folder = tmp_path / "run"
+    folder.mkdir()
+    files.write(folder / "charter.toml", sign_charter(SignedCharter(charter=CHARTER), MEMBER_KEYS[0]))
     return folder
 
 
-def shown(out: Path) -> dict[str, object]:
-    return json.loads((out / "page.json").read_text())
+def read_published_invite(page_folder: Path) -> str | None:
+    return json.loads((page_folder / "page.json").read_text())["invite"]
 
 
-def test_the_page_of_a_charters_folder_gets_the_invite_of_its_bootstrap_node(run: Path, tmp_path: Path) -> None:
-    charter = files.read(run / "charter.toml").charter
+def test_a_run_that_has_not_begun_gets_a_page_without_an_invite(run_folder: Path, tmp_path: Path) -> None:
     out = tmp_path / "www/run"
-    made = run_json("page", run, "--out", out)
-    assert made["round"] == 0
-    assert "--invite" in made["warnings"][0]
-    assert shown(out)["invite"] is None
+
+    report = run_json("page", run_folder, "--out", out)
+
+    assert report["round"] == 0
+    assert "--invite" in report["warnings"][0]
+    assert read_published_invite(out) is None
     assert {path.name for path in out.iterdir()} == {"index.html", "credit.html", "page.json", "credit.json"}
-    printed, typed = (encode(Invite(run_id(charter), (ADDRESS,) * count)) for count in (1, 2))
-    bootstrap_folder(charter).mkdir(parents=True)
-    (bootstrap_folder(charter) / INVITE_NAME).write_text(printed)
-    assert not run_json("page", run, "--out", out)["warnings"]
-    assert shown(out)["invite"] == printed
-    run_json("page", run, "--out", out, "--invite", typed)
-    assert shown(out)["invite"] == typed
 
 
-def test_wrong_input_is_refused_with_a_remedy(run: Path, tmp_path: Path) -> None:
-    (mine := tmp_path / "mine").mkdir()
-    (mine / "index.html").write_text("my site")
-    (blog := tmp_path / "blog").mkdir()
+def test_the_page_gets_the_invite_of_the_bootstrap_node_unless_one_is_typed(
+    run_folder: Path, unreachable_address: str, tmp_path: Path
+) -> None:
+    out = tmp_path / "www/run"
+    run_json("page", run_folder, "--out", out)
+    nodes_invite = encode(Invite(run_id(CHARTER), (unreachable_address,)))
+    bootstrap_folder(CHARTER).mkdir(parents=True)
+    (bootstrap_folder(CHARTER) / INVITE_NAME).write_text(nodes_invite)
+
+    assert not run_json("page", run_folder, "--out", out)["warnings"]
+    assert read_published_invite(out) == nodes_invite
+
+    other_invite = encode(Invite(run_id(CHARTER), (unreachable_address, unreachable_address)))
+    run_json("page", run_folder, "--out", out, "--invite", other_invite)
+    assert read_published_invite(out) == other_invite
+
+
+def expect_usage_error(*arguments: object) -> str:
+    result = run_in_process("page", *arguments)
+    assert result.returncode == WRONG_USAGE, result.stderr
+    return result.stderr
+
+
+def test_a_missing_or_malformed_destination_is_refused(run_folder: Path) -> None:
+    assert "say where the page goes" in expect_usage_error(run_folder)
+    assert "neither a port" in expect_usage_error(run_folder, "--serve", "web")
+    assert "nor of the form" in expect_usage_error(run_folder, "--serve", "http://127.0.0.1:0")
+
+
+def test_other_files_are_never_overwritten(run_folder: Path, tmp_path: Path) -> None:
+    website = tmp_path / "website"
+    website.mkdir()
+    (website / "index.html").write_text("my site")
+    blog = tmp_path / "blog"
+    blog.mkdir()
     (blog / "page.json").write_text("{}")
-    out = ("--out", tmp_path / "out")
-    cases = {
-        "say where the page goes": (run,),
-        "neither a folder with a charter.toml nor an invite": (mine, *out),
-        "is no page of a run": (run, "--out", mine),
-        "is a file": (run, "--out", mine / "index.html"),
-        "leads to another run": (run, *out, "--invite", encode(Invite("ab" * 32, (ADDRESS,)))),
-        "an empty folder of its own": (run, *out, "--state", run),
-        "neither a port": (run, "--serve", "web"),
-        "nor of the form": (run, "--serve", "http://127.0.0.1:0"),
-        "would be overwritten": (run, "--out", blog),
-        "is a file: give the page": (run, *out, "--state", blog / "page.json"),
-    }
-    for words, typed in cases.items():
-        refused = run_in_process("page", *typed)
-        assert refused.returncode == 2, refused.stderr
-        assert words in refused.stderr, refused.stderr
-    assert (mine / "index.html").read_text() == "my site"
-    (run / BOOTSTRAP_KEY_NAME).touch()
-    assert "this run has begun" in run_in_process("page", run, *out).stderr
+
+    assert "is no page of a run" in expect_usage_error(run_folder, "--out", website)
+    assert "is a file" in expect_usage_error(run_folder, "--out", website / "index.html")
+    assert "would be overwritten" in expect_usage_error(run_folder, "--out", blog)
+    assert (website / "index.html").read_text() == "my site"
+
+
+def test_the_pages_own_state_needs_a_folder_of_its_own(run_folder: Path, tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    file = tmp_path / "page.json"
+    file.write_text("{}")
+
+    assert "an empty folder of its own" in expect_usage_error(run_folder, "--out", out, "--state", run_folder)
+    assert "is a file: give the page" in expect_usage_error(run_folder, "--out", out, "--state", file)
+
+
+def test_a_folder_without_a_charter_and_another_runs_invite_are_refused(
+    run_folder: Path, unreachable_address: str, tmp_path: Path
+) -> None:
+    out = tmp_path / "out"
+    other_runs_invite = encode(Invite("ab" * 32, (unreachable_address,)))
+
+    assert "neither a folder with a charter.toml nor an invite" in expect_usage_error(tmp_path, "--out", out)
+    assert "leads to another run" in expect_usage_error(run_folder, "--out", out, "--invite", other_runs_invite)
+
+
+def test_a_begun_run_without_its_bootstrap_nodes_state_is_reported(run_folder: Path, tmp_path: Path) -> None:
+    # A founder's folder has this key, and until the run begins also a second one, which is missing here.
+    (run_folder / BOOTSTRAP_KEY_NAME).touch()
+
+    assert "this run has begun" in run_in_process("page", run_folder, "--out", tmp_path / "out").stderr

@@ -1,9 +1,14 @@
-"""The page's files, read by a parser. `make screens` looks at them in a browser."""
+"""Tests the HTML and JSON files of a run's public page, on made-up figures. `make screens` shows them in a browser.
+
+`index.html` has the run's progress and the peers with the most *credit* (tokens trained on), and `credit.html` lists
+all peers. Names come from strangers, so they may only appear as text, inside a `<bdi>` element.
+"""
 
 import base64
 import hashlib
 import json
 import re
+from collections import defaultdict
 from html.parser import HTMLParser
 
 import pytest
@@ -11,7 +16,7 @@ from msgspec.structs import replace
 
 from peers.terminal.figures import format_percent, format_short_number
 from peers.tools.page.chart import chart
-from peers.tools.page.figures import Loss, Machine, State, figures_of
+from peers.tools.page.figures import Figures, Loss, Machine, State, figures_of
 from peers.tools.page.markup import TOP_PEERS, render_files
 from peers.tools.page.records import Share
 from peers.tools.page.sums import Sums
@@ -19,105 +24,147 @@ from swarm.charter.epochs import Rules
 from tests.simulation import CREATED_S, make_charter
 from tests.unit.peers.tools.page.sample_runs import HOSTILE_NAMES, FakeRecords, make_figures, peer_id
 
+HTML_FILES = ("index.html", "credit.html")
 
-class Parsed(HTMLParser):
-    def __init__(self, data: bytes) -> None:
+
+class ParsedHtml(HTMLParser):
+    """A page's start tags with their attributes, and its texts by the tag that they follow."""
+
+    def __init__(self, html: bytes) -> None:
         super().__init__()
-        self.tags: list[tuple[str, dict[str, str | None]]] = []
-        self.texts: list[tuple[str, str]] = []
-        """Each text with the tag that was opened last."""
-        self.feed(data.decode())
+        self.tags: list[str] = []
+        self.attributes: list[dict[str, str | None]] = []
+        self.texts: defaultdict[str, list[str]] = defaultdict(list)
+        self.feed(html.decode())
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.tags.append((tag, dict(attrs)))
+        self.tags.append(tag)
+        self.attributes.append(dict(attrs))
 
     def handle_data(self, data: str) -> None:
-        self.texts.append((self.tags[-1][0] if self.tags else "", data))
+        self.texts[self.tags[-1] if self.tags else ""].append(data)
+
+    def has_same_markup_as(self, other: "ParsedHtml") -> bool:
+        return self.tags == other.tags and self.attributes == other.attributes
+
+
+def render_front_page(figures: Figures) -> bytes:
+    return render_files(figures)["index.html"]
 
 
 def test_hostile_names_change_no_markup() -> None:
-    hostile = render_files(
-        make_figures(len(HOSTILE_NAMES), 9, names=HOSTILE_NAMES, run_name="</title>" + HOSTILE_NAMES[0])
-    )
-    harmless = render_files(make_figures(len(HOSTILE_NAMES), 9, names=["pc"] * len(HOSTILE_NAMES)))
-    for name in ("index.html", "credit.html"):
-        parsed = Parsed(hostile[name])
-        assert parsed.tags == Parsed(harmless[name]).tags
-        assert set(HOSTILE_NAMES) <= {text for tag, text in parsed.texts if tag == "bdi"}
-    assert [each["name"] for each in json.loads(hostile["page.json"])["credit"]] == list(HOSTILE_NAMES)
+    peers = len(HOSTILE_NAMES)
+    harmless_files = render_files(make_figures(peers, rounds=9, names=["pc"] * peers))
+
+    files = render_files(make_figures(peers, rounds=9, names=HOSTILE_NAMES, run_name="</title>" + HOSTILE_NAMES[0]))
+
+    for name in HTML_FILES:
+        page = ParsedHtml(files[name])
+        assert page.has_same_markup_as(ParsedHtml(harmless_files[name]))
+        assert set(HOSTILE_NAMES) <= set(page.texts["bdi"])
+    assert [peer["name"] for peer in json.loads(files["page.json"])["credit"]] == list(HOSTILE_NAMES)
 
 
-def test_a_file_loads_nothing_and_its_policy_allows_only_its_own_style() -> None:
-    files = render_files(make_figures(30, 900, is_damaged=True))
-    for name in ("index.html", "credit.html"):
-        parsed = Parsed(files[name])
-        style = next(text for tag, text in parsed.texts if tag == "style")
-        digest = base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()
-        (policy,) = (attrs["content"] or "" for _, attrs in parsed.tags if "http-equiv" in attrs)
-        assert policy.startswith(f"default-src 'none'; style-src 'sha256-{digest}';")
-        assert "url(" not in style
-        assert {attrs["href"] for _, attrs in parsed.tags if "href" in attrs} <= {"data:,", *files}
-        assert not [tag for tag, attrs in parsed.tags if tag == "script" or {"src", "style"} & attrs.keys()]
+@pytest.mark.parametrize("name", HTML_FILES)
+def test_a_file_loads_nothing_and_its_security_policy_allows_only_its_own_style(name: str) -> None:
+    files = render_files(make_figures(peers=30, rounds=900, is_damaged=True))
+
+    page = ParsedHtml(files[name])
+
+    style = page.texts["style"][0]
+    style_digest = base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()
+    (policy,) = [attributes["content"] or "" for attributes in page.attributes if "http-equiv" in attributes]
+    assert policy.startswith(f"default-src 'none'; style-src 'sha256-{style_digest}';")
+    assert "url(" not in style
+    assert "script" not in page.tags
+    for attributes in page.attributes:
+        assert "src" not in attributes
+        assert "style" not in attributes
+        if "href" in attributes:
+            assert attributes["href"] in {"data:,", *files}
 
 
-def test_two_peers_with_the_same_name_are_distinguished() -> None:
-    texts = Parsed(render_files(make_figures(2, 9, names=("pc", "pc")))["index.html"]).texts
-    assert texts.count(("bdi", "pc")) == 2
-    assert all(("code", peer_id(number)[-8:]) in texts for number in (0, 1))
+def test_two_peers_with_the_same_name_are_distinguished_by_the_ends_of_their_ids() -> None:
+    page = ParsedHtml(render_front_page(make_figures(peers=2, rounds=9, names=("pc", "pc"))))
+
+    assert page.texts["bdi"].count("pc") == 2
+    assert peer_id(0)[-8:] in page.texts["code"]
+    assert peer_id(1)[-8:] in page.texts["code"]
 
 
 def test_the_front_page_of_5000_peers_is_small_and_the_list_has_them_all() -> None:
-    files = render_files(make_figures(5000, 26_000, is_damaged=True))
-    shown = json.loads(files["page.json"])
-    front = files["index.html"].decode()
+    peers = 5000
+
+    files = render_files(make_figures(peers, rounds=26_000, is_damaged=True))
+
     assert len(files["index.html"]) < 80_000
     assert len(files["page.json"]) < 50_000
-    assert (len(shown["credit"]), sum(each["peers"] for each in shown["countries"])) == (TOP_PEERS, 5000)
-    assert files["credit.html"].count(b"scope=row") == len(json.loads(files["credit.json"])["credit"]) == 5000
-    assert f"--before {shown['alarm']['good_round'] + 1}" in front
-    assert "back to round 13,000" in front
-    assert "43% of 120" in front
-    assert "<b>38</b>of 90" in front
-    assert f"service install {shown['invite']}" in front
+    summary = json.loads(files["page.json"])
+    assert len(summary["credit"]) == TOP_PEERS
+    assert sum(country["peers"] for country in summary["countries"]) == peers
+    assert files["credit.html"].count(b"scope=row") == peers
+    assert len(json.loads(files["credit.json"])["credit"]) == peers
+
+    # The front page has the remedy for the jump in the loss, the earlier rollback, the progress and the invite.
+    front_page = files["index.html"].decode()
+    assert f"--before {summary['alarm']['good_round'] + 1}" in front_page
+    assert "back to round 13,000" in front_page
+    assert "43% of 120" in front_page  # The rounds have had 52 of the planned 120 billion tokens.
+    assert "<b>38</b>of 90" in front_page  # These are days.
+    assert f"service install {summary['invite']}" in front_page
 
 
-def test_a_run_without_rounds_invites_and_a_finished_one_offers_its_model() -> None:
-    assert b"tapestry join" in render_files(make_figures(0, 0, state="waiting"))["index.html"]
-    finished = render_files(make_figures(3, 9, state="finished"))["index.html"]
-    assert b"tapestry export" in finished
-    assert b"tapestry join" not in finished
+def test_a_run_without_rounds_invites() -> None:
+    assert b"tapestry join" in render_front_page(make_figures(peers=0, rounds=0, state="waiting"))
+
+
+def test_a_finished_run_offers_its_model_instead() -> None:
+    page = render_front_page(make_figures(peers=3, rounds=9, state="finished"))
+
+    assert b"tapestry export" in page
+    assert b"tapestry join" not in page
 
 
 def test_an_adapter_run_names_both_sizes() -> None:
-    told = replace(make_figures(3, 9), parameters=42 * 10**6, frozen_parameters=8 * 10**9, origin="acme/loom")
-    page = render_files(told)["index.html"].decode()
-    assert f"adapter of {format_short_number(told.parameters)} parameters for <bdi>acme/loom</bdi>" in page
-    assert f"frozen language model of {format_short_number(told.frozen_parameters)} parameters" in page
+    figures = replace(
+        make_figures(peers=3, rounds=9), parameters=42 * 10**6, frozen_parameters=8 * 10**9, origin="acme/loom"
+    )
+
+    page = render_front_page(figures).decode()
+
+    assert f"adapter of {format_short_number(figures.parameters)} parameters for <bdi>acme/loom</bdi>" in page
+    assert f"frozen language model of {format_short_number(figures.frozen_parameters)} parameters" in page
 
 
 @pytest.mark.parametrize("losses", [(3.0,), (0.0, 0.0), (3.0, 3.0), (0.0, 1000.0), (10.8, 0.0), (3.0, 1000.0, 2.9)])
 @pytest.mark.parametrize("tokens", [0, 1, 10**15])
 def test_every_curve_stays_inside_its_chart(losses: tuple[float, ...], tokens: int) -> None:
-    curve = tuple(Loss(number, tokens * number // 2, loss) for number, loss in enumerate(losses))
-    drawn = chart(replace(make_figures(0, 0), curve=curve, tokens=tokens))
-    (line,) = re.findall(r'class="line" d="M([^"]+)"', drawn)
-    assert all(0 <= float(number) <= 100 for number in re.split("[ L]", line))
-    assert 'class="left"' in drawn
+    curve = tuple(Loss(round_number, tokens * round_number // 2, loss) for round_number, loss in enumerate(losses))
+
+    svg = chart(replace(make_figures(peers=0, rounds=0), curve=curve, tokens=tokens))
+
+    # The path has the form "Mx yLx y...", in percent of the chart.
+    (path,) = re.findall(r'class="line" d="M([^"]+)"', svg)
+    assert all(0 <= float(coordinate) <= 100 for coordinate in re.split("[ L]", path))
+    assert 'class="left"' in svg
 
 
-def test_numbers_are_abbreviated_without_overstating_progress() -> None:
-    assert [format_short_number(count).replace("\xa0", " ") for count in (0, 999, 999_999, 1_234e6)] == [
-        "0",
-        "999",
-        "1 M",
-        "1.23 B",
-    ]
-    assert [format_percent(share) for share in (0, 1e-5, 0.042, 0.999, 1.2)] == ["0%", "<0.1%", "4.2%", "99%", "100%"]
+@pytest.mark.parametrize(("number", "text"), [(0, "0"), (999, "999"), (999_999, "1 M"), (1_234e6, "1.23 B")])
+def test_numbers_are_abbreviated(number: float, text: str) -> None:
+    assert format_short_number(number).replace("\N{NO-BREAK SPACE}", " ") == text
 
 
 @pytest.mark.parametrize(
-    ("losses", "state", "shown"),
+    ("share", "text"), [(0, "0%"), (1e-5, "<0.1%"), (0.042, "4.2%"), (0.999, "99%"), (1.2, "100%")]
+)
+def test_percentages_do_not_overstate_progress(share: float, text: str) -> None:
+    assert format_percent(share) == text
+
+
+@pytest.mark.parametrize(
+    ("losses", "state", "expected"),
     [
+        # The losses are those of rounds 0, 1 and so on. None means that a round was not scored.
         ([3.85, 3.78], "training", "3.780</b>in round 1, from 3.850 in round 0"),
         (
             [3.85, 3.78, None, None],
@@ -129,26 +176,46 @@ def test_numbers_are_abbreviated_without_overstating_progress() -> None:
         ([3.85] * 8, "training", "has stopped falling"),
     ],
 )
-def test_loss_is_shown_with_its_round_and_warnings(losses: list[float | None], state: State, shown: str) -> None:
+def test_loss_is_shown_with_its_round_and_warnings(losses: list[float | None], state: State, expected: str) -> None:
     chain = FakeRecords()
-    sums = Sums("")
     for loss in losses:
-        chain.grow([Share(peer_id(0), 10, "open", "")], loss)
-    sums.extend(chain.records, 100)
-    made = figures_of(sums, Rules.genesis(make_charter(1)), {}, state=state, invite=None, now_s=CREATED_S)
-    assert shown in render_files(made)["index.html"].decode()
+        chain.add_round([Share(peer_id(0), tokens=10, member="open", country="")], loss)
+    sums = Sums(run_id="")
+    sums.extend(chain.as_records(), max_records=100)
+
+    figures = figures_of(sums, Rules.genesis(make_charter(1)), {}, state=state, invite=None, now_s=CREATED_S)
+
+    assert expected in render_front_page(figures).decode()
 
 
-def test_page_shows_how_to_join_and_escapes_the_founders_text() -> None:
-    told = replace(make_figures(3, 9), install_from="https://example.org/t.git", has_text=True)
-    told = replace(told, needs=Machine(7 * 10**9, 9 * 10**9, 30 * 10**9, 1e7))
-    plain = Parsed(render_files(replace(told, description="a", contact="b"))["index.html"])
-    install, join = [text for tag, text in plain.texts if tag == "code"][:2]
-    assert install.startswith("uv tool install ")
-    assert install.endswith(" git+https://example.org/t.git")
-    assert join == f"tapestry service install {told.invite}"
-    assert "GB on a GPU" in str(plain.texts)
+@pytest.fixture
+def open_run() -> Figures:
+    """The figures of a run that volunteers can join, with the founder's description and contact."""
+    return replace(
+        make_figures(peers=3, rounds=9),
+        install_from="https://example.org/t.git",
+        has_text=True,
+        needs=Machine(gpu_bytes=7 * 10**9, memory_bytes=9 * 10**9, disk_bytes=30 * 10**9, link_bps=1e7),
+        description="a",
+        contact="b",
+    )
+
+
+def test_page_shows_how_to_join_and_what_a_machine_needs(open_run: Figures) -> None:
+    page = ParsedHtml(render_front_page(open_run))
+
+    install_command, join_command = page.texts["code"][:2]
+    assert install_command.startswith("uv tool install ")
+    assert install_command.endswith(" git+https://example.org/t.git")
+    assert join_command == f"tapestry service install {open_run.invite}"
+    assert "GB on a GPU" in str(page.texts)
+
+
+def test_the_founders_text_changes_no_markup(open_run: Figures) -> None:
+    harmless_page = ParsedHtml(render_front_page(open_run))
+
     for text in HOSTILE_NAMES:
-        parsed = Parsed(render_files(replace(told, description=text, contact=text))["index.html"])
-        assert parsed.tags == plain.tags
-        assert parsed.texts.count(("bdi", text)) >= 2
+        page = ParsedHtml(render_front_page(replace(open_run, description=text, contact=text)))
+
+        assert page.has_same_markup_as(harmless_page)
+        assert page.texts["bdi"].count(text) >= 2

@@ -1,4 +1,8 @@
-"""The page's cached totals equal a fresh reading of the chain, and updating them reads only new rounds."""
+"""Tests `Sums`, the totals that a run's public page keeps so that it reads each round only once.
+
+They hold the run's tokens, each peer's *credit* (its tokens and rounds), and the points of the loss curve. If the
+founders *roll back* the run to an earlier round, the sums resume from one of the `copies` that they keep of themselves.
+"""
 
 import random
 from collections import Counter
@@ -10,95 +14,131 @@ from peers.tools.page.sums import Point, Sums
 from tests.unit.peers.tools.page.sample_runs import FakeRecords, peer_id
 
 PEERS = [peer_id(number) for number in range(6)]
+RUN_ID = "run"
 
 
-def grow(chain: FakeRecords, rounds: int, draw: random.Random) -> None:
-    for _ in range(rounds):
-        shares = [Share(peer, draw.randrange(1, 999), "open", "") for peer in draw.sample(PEERS, draw.randrange(3))]
-        chain.grow(shares, draw.choice((None, draw.random())))
+def add_random_rounds(chain: FakeRecords, count: int, rng: random.Random) -> None:
+    """Add rounds with up to two contributors each. About half of them have a held-out loss."""
+    for _ in range(count):
+        contributors = rng.sample(PEERS, rng.randrange(3))
+        shares = [Share(peer, tokens=rng.randrange(1, 999), member="open", country="") for peer in contributors]
+        chain.add_round(shares, loss=rng.choice((None, rng.random())))
 
 
-def read(sums: Sums, chain: FakeRecords) -> int:
-    """Extends the sums, and returns how many rounds that has read."""
-    before = chain.read
-    while not sums.extend(chain.records, 200):
-        pass
-    return chain.read - before
+def catch_up(sums: Sums, chain: FakeRecords) -> int:
+    """Extend the sums to the end of the chain, and return how many rounds that has read."""
+    read_before = chain.rounds_read
+    is_at_end = False
+    while not is_at_end:
+        is_at_end = sums.extend(chain.as_records(), max_records=200)
+    return chain.rounds_read - read_before
+
+
+def assert_sums_equal_a_fresh_count(sums: Sums, chain: FakeRecords) -> None:
+    total_tokens = 0
+    tokens_by_peer = Counter[str]()
+    rounds_by_peer = Counter[str]()
+    points: list[Point] = []
+    for chain_round in chain.rounds:
+        if chain_round.held_out is not None:
+            scored_round, loss = chain_round.held_out
+            points.append(Point(scored_round, total_tokens, loss))
+        total_tokens += chain_round.tokens
+        for share in chain_round.shares:
+            tokens_by_peer[share.peer] += share.tokens
+            rounds_by_peer[share.peer] += 1
+
+    assert sums.now.tokens == total_tokens
+    assert sums.points == points
+    assert {peer: credit.tokens for peer, credit in sums.now.credit.items()} == dict(tokens_by_peer)
+    assert {peer: credit.rounds for peer, credit in sums.now.credit.items()} == dict(rounds_by_peer)
+    assert all(chain.has(rollback.round, rollback.digest) for rollback in sums.rollbacks)
 
 
 def test_sums_stay_right_through_rollbacks_and_restarts_of_the_page(tmp_path: Path) -> None:
-    draw = random.Random(1)
+    rng = random.Random(1)
     chain = FakeRecords()
-    sums = Sums("run")
-    for _ in range(40):
-        grow(chain, draw.randrange(60), draw)
-        if draw.random() < 0.7:  # otherwise the page never sees the rounds that are rolled back
-            read(sums, chain)
-        chain.roll_back(max(0, len(chain.rounds) - draw.randrange(50)))
-        grow(chain, draw.choice((0, 3, 70)), draw)
-        sums.save(tmp_path / "sums")
-        read(sums := Sums.load(tmp_path / "sums", "run"), chain)
+    sums = Sums(RUN_ID)
 
-        tokens = Counter[str]()
-        rounds = Counter[str]()
-        points = list[Point]()
-        total = 0
-        for each in chain.rounds:
-            points += [] if each.held_out is None else [Point(each.number - 1, total, each.held_out[1])]
-            total += each.tokens
-            tokens.update({share.peer: share.tokens for share in each.shares})
-            rounds.update(share.peer for share in each.shares)
-        assert {peer: credit[:2] for peer, credit in sums.now.credit.items()} == {
-            p: (tokens[p], rounds[p]) for p in tokens
-        }
-        assert (sums.now.tokens, sums.points) == (total, points)
-        assert all(chain.has(each.round, each.digest) for each in sums.rollbacks)
+    for _ in range(40):
+        add_random_rounds(chain, rng.randrange(60), rng)
+        if rng.random() < 0.7:  # Otherwise, the page never sees the rounds that are rolled back.
+            catch_up(sums, chain)
+        chain.roll_back(to_round=max(0, len(chain.rounds) - rng.randrange(50)))
+        add_random_rounds(chain, rng.choice((0, 3, 70)), rng)
+
+        sums.save(tmp_path / "sums")
+        sums = Sums.load(tmp_path / "sums", RUN_ID)
+        catch_up(sums, chain)
+
+        assert_sums_equal_a_fresh_count(sums, chain)
 
 
 def test_a_long_chain_is_read_once_and_a_rollback_rereads_little() -> None:
-    draw = random.Random(2)
+    rng = random.Random(2)
     chain = FakeRecords()
-    sums = Sums("run")
-    grow(chain, 26_000, draw)
-    assert (read(sums, chain), read(sums, chain)) == (26_000, 0)
-    assert len(sums.copies) <= 12
-    grow(chain, 1, draw)
-    assert read(sums, chain) == 1
-    chain.roll_back(26_001 - 288)
-    assert read(sums, chain) <= 3 * 288
-    assert [(each.round, each.lost_rounds) for each in sums.rollbacks] == [(25_713, 288)]
-    grow(chain, 5, draw)
-    assert read(sums, chain) == 5
+    sums = Sums(RUN_ID)
+
+    add_random_rounds(chain, 26_000, rng)
+    assert catch_up(sums, chain) == 26_000
+    assert catch_up(sums, chain) == 0
+    assert len(sums.copies) <= 12, "copies are kept at doubling distances"
+    add_random_rounds(chain, 1, rng)
+    assert catch_up(sums, chain) == 1
+
+    lost_rounds = 288
+    last_kept_round = len(chain.rounds) - lost_rounds
+    chain.roll_back(to_round=last_kept_round)
+    assert catch_up(sums, chain) <= 3 * lost_rounds
+    (rollback,) = sums.rollbacks
+    assert rollback.round == last_kept_round
+    assert rollback.lost_rounds == lost_rounds
+
+    # The first round after the rollback refers to it again, which must not count as a second one.
+    add_random_rounds(chain, 5, rng)
+    assert catch_up(sums, chain) == 5
     assert len(sums.rollbacks) == 1
 
 
 def test_a_source_that_never_had_the_lost_rounds_counts_them_by_the_restart() -> None:
     chain = FakeRecords()
-    sums = Sums("run")
-    grow(chain, 20, random.Random(4))
-    chain.roll_back(12)
-    chain.forget_aside()
-    grow(chain, 2, random.Random(5))
-    read(sums, chain)
-    assert [(each.round, each.lost_rounds, each.lost_tokens) for each in sums.rollbacks] == [(12, 8, None)]
+    add_random_rounds(chain, 20, random.Random(4))
+    chain.roll_back(to_round=12)
+    chain.forget_rolled_back_rounds()
+    add_random_rounds(chain, 2, random.Random(5))
+    sums = Sums(RUN_ID)
+
+    catch_up(sums, chain)
+
+    (rollback,) = sums.rollbacks
+    assert rollback.round == 12
+    assert rollback.lost_rounds == 20 - 12
+    assert rollback.lost_tokens is None
 
 
 def test_damaged_sums_and_those_of_another_run_are_made_anew(tmp_path: Path) -> None:
     chain = FakeRecords()
-    sums = Sums("run")
+    add_random_rounds(chain, 20, random.Random(3))
+    sums = Sums(RUN_ID)
+    catch_up(sums, chain)
     path = tmp_path / "sums"
-    grow(chain, 20, random.Random(3))
-    read(sums, chain)
+
     sums.save(path)
-    assert Sums.load(path, "run") == sums
-    assert Sums.load(path, "other") == Sums("other")
+    assert Sums.load(path, RUN_ID) == sums
+    assert Sums.load(path, "other run") == Sums("other run")
+
     path.write_bytes(path.read_bytes()[:-9])
-    assert Sums.load(path, "run") == Sums("run")
+    assert Sums.load(path, RUN_ID) == Sums(RUN_ID)
 
 
 def test_a_thinned_curve_keeps_its_ends_and_a_single_spike() -> None:
-    points = [Point(number, number, 9.0 if number == 12_345 else 3.0) for number in range(26_000)]
-    kept = [point.round for point in thin_curve(points, 400)]
-    assert len(kept) <= 400
-    assert {0, 12_345, 25_999} <= set(kept)
-    assert kept == sorted(kept)
+    points = [Point(round=number, tokens=number, loss=3.0) for number in range(26_000)]
+    spike_round = 12_345
+    points[spike_round] = points[spike_round]._replace(loss=9.0)
+    max_points = 400
+
+    kept_rounds = [point.round for point in thin_curve(points, max_points)]
+
+    assert len(kept_rounds) <= max_points
+    assert {points[0].round, spike_round, points[-1].round} <= set(kept_rounds)
+    assert kept_rounds == sorted(kept_rounds)
