@@ -68,7 +68,7 @@ def _corpus(folder: Path, shards: int) -> CorpusFolder:
     return CorpusFolder.begin(folder, encode(contents_of(folder, [], names)))
 
 
-async def reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
+async def count_reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
     """How often each token was read, as [shards, tokens]. A PC that comes back starts its trainer anew."""
     source = _corpus(folder / "source", shards)
     town = CorpusSwarm(source)
@@ -117,7 +117,7 @@ async def reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
 def main() -> None:
     for name, (shards, swarm) in SWARMS.items():
         with tempfile.TemporaryDirectory() as folder:
-            is_unread_ST = run_virtual(reads(Path(folder), shards, swarm)) == 0
+            is_unread_ST = run_virtual(count_reads(Path(folder), shards, swarm)) == 0
         unread = f"{is_unread_ST.all(axis=1).mean():.1%} of the shards and {is_unread_ST.mean():.1%} of the tokens"
         print(f"{name}, {shards} shards: {unread} are unread", flush=True)
 

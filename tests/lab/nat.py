@@ -25,16 +25,16 @@ from tests.processes.credentials import Credentials
 _MBIT = 1_000_000
 _PORT = 31337
 LISTEN = f"/ip4/0.0.0.0/tcp/{_PORT}"
-BOOTSTRAP, PUBLIC, *GUESTS = range(4)
+BOOTSTRAP, PUBLIC, *BEHIND_NAT = range(4)
 """Hosts: the bootstrap node's, the public peer's, and two behind NATs."""
-NAMES = {PUBLIC: "ada", GUESTS[0]: "bo", GUESTS[1]: "cy"}
+NAMES = {PUBLIC: "ada", BEHIND_NAT[0]: "bo", BEHIND_NAT[1]: "cy"}
 TOPOLOGY = Topology(
-    hosts=tuple(Host(rate_bps=100 * _MBIT, nat=index in GUESTS, silent=index in GUESTS) for index in range(4)),
+    hosts=tuple(Host(rate_bps=100 * _MBIT, nat=index in BEHIND_NAT, silent=index in BEHIND_NAT) for index in range(4)),
     round_trip_s=0.04,
 )
 
 
-class Natted:
+class NatFleet:
     """The running crew."""
 
     def __init__(self, built: Lab, credentials: Credentials, folder: Path) -> None:
@@ -82,10 +82,10 @@ class Natted:
 
 
 @contextlib.contextmanager
-def natted(folder: Path, *more: str) -> Generator[Natted]:
+def start_nat_fleet(folder: Path, *more: str) -> Generator[NatFleet]:
     """Peers with `more` options, until the block ends. Raises BenchError where no network can be built."""
     with lab.start_lab(TOPOLOGY) as built:
-        fleet = Natted(built, Credentials(folder / "papers"), folder)
+        fleet = NatFleet(built, Credentials(folder / "papers"), folder)
         try:
             fleet.start_all(*more)
             yield fleet
@@ -93,7 +93,7 @@ def natted(folder: Path, *more: str) -> Generator[Natted]:
             fleet.end()
 
 
-def together(fleet: Natted) -> list[events.RoundCommitted]:
+def rounds_with_all_peers(fleet: NatFleet) -> list[events.RoundCommitted]:
     """Rounds of the public peer that all three contributed to, so far."""
     everybody = {peer.id for peer in fleet.peers.values()}
     committed = fleet.peers[PUBLIC].events_of(events.RoundCommitted)
@@ -111,10 +111,10 @@ def main() -> None:
 
 def play(rounds: int) -> None:
     """Prints the reports of the three. Raises TapestryError if no network can be built, AssertionError if they hang."""
-    with tempfile.TemporaryDirectory() as folder, natted(Path(folder)) as fleet:
+    with tempfile.TemporaryDirectory() as folder, start_nat_fleet(Path(folder)) as fleet:
         for peer in fleet.peers.values():
             peer.wait_for(events.StateReady)
-        wait_for(f"{rounds} rounds", lambda: len(together(fleet)) >= rounds)
+        wait_for(f"{rounds} rounds", lambda: len(rounds_with_all_peers(fleet)) >= rounds)
         for peer in fleet.peers.values():
             reachable = peer.events_of(events.Reachable)[-1]
             sent = peer.events_of(events.BytesOut)[-1].by_kind
@@ -122,7 +122,7 @@ def play(rounds: int) -> None:
                 f" through {', '.join(f'…{relay[-8:]}' for relay in reachable.relays)}" if reachable.relays else ""
             )
             print(f"{peer.state.name}: {reachable.how}{through}, seen at {reachable.host}; {sent}")
-        for event in together(fleet):
+        for event in rounds_with_all_peers(fleet):
             print(f"round {event.round}: {len(event.contributors)} contributed, {event.seconds:.2f} s")
 
 

@@ -19,7 +19,7 @@ from typing import Any
 from benchmarks.harness import fingerprint
 from swarm import events
 from tests.faulty_owner import RealOwnerFault
-from tests.lab.continued.peers import typed
+from tests.lab.continued.peers import run_tapestry
 from tests.lab.continued.texts import LICENCES, write_texts
 from tests.processes.commands import Peer, run_as_process, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
@@ -73,7 +73,7 @@ class Story:
 
     def unseen_loss(self, name: str) -> float:
         """Of the newest model, exported by the invite."""
-        typed("export", self.invite, "--out", name)
+        run_tapestry("export", self.invite, "--out", name)
         return score(name)
 
 
@@ -82,7 +82,7 @@ def said(peer: Peer) -> str:
 
 
 def score(model: str) -> float:
-    return round(typed("eval", model, "--text", "unseen-german", "--max-tokens", 8192)["loss"], 3)
+    return round(run_tapestry("eval", model, "--text", "unseen-german", "--max-tokens", 8192)["loss"], 3)
 
 
 def play(story: Story) -> dict[str, Any]:
@@ -96,23 +96,23 @@ def play(story: Story) -> dict[str, Any]:
     )
 
     story.fault.set(-1)
-    banned = typed(*story.await_line("ban"))["banned"]
+    banned = run_tapestry(*story.await_line("ban"))["banned"]
     faulty_exit = story.faulty.end(limit_s=LIMIT_S)
 
-    rises = [typed("run", "set", story.invite, "--identity", KEY, "--inner-lr", rate) for rate in RATES]
+    rises = [run_tapestry("run", "set", story.invite, "--identity", KEY, "--inner-lr", rate) for rate in RATES]
     going_back = story.await_line("rollback")
     (jump,) = story.server.events_of(events.LossJumped)
     watched = " ".join(run_as_process("watch", story.invite, "--once").stdout.split())
-    typed("page", story.invite, "--out", "site", "--state", "page")
+    run_tapestry("page", story.invite, "--out", "site", "--state", "page")
     unseen = {"damaged": story.unseen_loss("damaged")}
 
-    back = typed(*going_back)
+    back = run_tapestry(*going_back)
     for peer in staying:
         peer.wait_for(events.LossRecovered)
-    typed("export", story.server.state, "--round", back["round"], "--out", "restored")
+    run_tapestry("export", story.server.state, "--round", back["round"], "--out", "restored")
     unseen["restored"] = score("restored")
 
-    last = typed("run", "finish", story.invite, "--identity", KEY, "--rounds", 12)["last_round"]
+    last = run_tapestry("run", "finish", story.invite, "--identity", KEY, "--rounds", 12)["last_round"]
     exits = [peer.end(limit_s=LIMIT_S) for peer in staying]
     again = story.start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
     story.invite = wait_for_bootstrap(again)["invite"]
@@ -147,8 +147,12 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch), ExitStack() as stack:
         write_texts(Path.cwd())
         Path("model.json").write_text(json.dumps(MODEL))
-        typed("corpus", "pack", "german", "--out", "packed", "--vocabulary", 1024, "--licence", LICENCES["german"])
-        found = typed("found", "run", "--name", "German", "--corpus", "packed", "--open", "--config", "model.json")
+        run_tapestry(
+            "corpus", "pack", "german", "--out", "packed", "--vocabulary", 1024, "--licence", LICENCES["german"]
+        )
+        found = run_tapestry(
+            "found", "run", "--name", "German", "--corpus", "packed", "--open", "--config", "model.json"
+        )
         result |= {"parameters": found["parameters"], **play(Story(stack))}
     return report_bars(options.out, result)
 

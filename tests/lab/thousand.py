@@ -18,7 +18,7 @@ from tests.hash_seed import hold_hash_seed
 BARS = ("full_rounds", "counted_share", "leader_bytes_per_round", "forks", "errors")
 
 
-def played(peers: int, days: float) -> Document:
+def simulate_public_run(peers: int, days: float) -> Document:
     """The public run with more PCs, as `tapestry bench home --peers N --days D` plays it."""
     charter = charters.founded_charter(10**9, 20)
     links = {"up_mbit": 20.0, "down_mbit": 100.0, "server_mbit": 1000.0, "nat_share": 0.8, "night_share": 0.8}
@@ -31,7 +31,7 @@ def main() -> int:
     parser.add_argument("--days", type=float, default=0.039, help="0.06 adds power cuts, and the loss of a server")
     parser.add_argument("--out", type=Path, help="write the result to this file")
     given = parser.parse_args()
-    document = played(1000, given.days)
+    document = simulate_public_run(1000, given.days)
     if given.out is not None:
         given.out.write_text(to_json(document) + "\n", encoding="utf-8")
     print(report.title(document))

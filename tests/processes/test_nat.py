@@ -10,7 +10,7 @@ import msgspec
 
 from swarm import events
 from swarm.telemetry.view import View
-from tests.lab.nat import GUESTS, PUBLIC, Natted, natted, together
+from tests.lab.nat import BEHIND_NAT, PUBLIC, NatFleet, rounds_with_all_peers, start_nat_fleet
 from tests.processes.commands import STAND_IN_TRAINER, Peer, wait_for
 from tests.processes.namespace_support import refusal_expected_where_impossible
 
@@ -32,7 +32,7 @@ def relayed_bytes(peer: Peer) -> int:
     return sum(entry["bytes"] for entry in peer.ledger() if entry["kind"] == "relayed")
 
 
-def assert_observer_sees_all_peers(fleet: Natted) -> None:
+def assert_observer_sees_all_peers(fleet: NatFleet) -> None:
     """Check that an observer gets every peer's figures, through relays where needed, and that no peer refuses it."""
     observer = fleet.watch(len(fleet.peers))
     assert observer.end() == 0, observer.stderr
@@ -48,12 +48,12 @@ def assert_observer_sees_all_peers(fleet: Natted) -> None:
 
 
 def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Path) -> None:
-    with refusal_expected_where_impossible(nat=True), natted(tmp_path, *STAND_IN_TRAINER) as fleet:
+    with refusal_expected_where_impossible(nat=True), start_nat_fleet(tmp_path, *STAND_IN_TRAINER) as fleet:
         public_peer = fleet.peers[PUBLIC]
-        peers_behind_nat = [fleet.peers[host] for host in GUESTS]
+        peers_behind_nat = [fleet.peers[host] for host in BEHIND_NAT]
         for peer in fleet.peers.values():
             peer.wait_for(events.StateReady)
-        wait_for(f"{ROUNDS} rounds with updates of all three", lambda: len(together(fleet)) >= ROUNDS)
+        wait_for(f"{ROUNDS} rounds with updates of all three", lambda: len(rounds_with_all_peers(fleet)) >= ROUNDS)
 
         # Each peer has found out how others can reach it.
         reachable = public_peer.events_of(events.Reachable)[-1]
@@ -65,7 +65,7 @@ def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Pat
             assert reachable.relays
 
         # All hold the same state, and only the peer that can be dialled has done the averaging.
-        shared_round = together(fleet)[ROUNDS - 1].round
+        shared_round = rounds_with_all_peers(fleet)[ROUNDS - 1].round
         assert len({state_digest_of(peer, shared_round) for peer in fleet.peers.values()}) == 1
         assert has_sent_results(public_peer)
         assert not any(has_sent_results(peer) for peer in peers_behind_nat)

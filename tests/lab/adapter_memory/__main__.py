@@ -46,9 +46,9 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as folder:
             # Float32 files are the hardest to load. They also make the 16-bit weights the process's own memory.
             real.write_checkpoint(row, checkpoint := Path(folder, "model"), torch.float32)
-            note("founder", row.like, peak=real.of_founder(checkpoint))
+            note("founder", row.like, peak=real.measure_founder(checkpoint))
             for case in (Case(row, "nf4", precision), Case(row, "bf16", precision)):
-                loading, step = real.of_trainer(checkpoint, case)
+                loading, step = real.measure_trainer(checkpoint, case)
                 note("trainer", row.like, form=case.form, precision=precision, loading=loading, step=step)
                 is_right &= abs(case.needs(on_accelerator=False).trainer_bytes / step.own_bytes - 1) <= PROMISED
     write_summary(out, machine, "make lab NAME=frozen", {"rank": RANK, "sequence_length": LENGTH, **figures})

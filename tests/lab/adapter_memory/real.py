@@ -56,13 +56,13 @@ def write_checkpoint(row: Row, folder: Path, dtype: torch.dtype) -> None:
     PreTrainedTokenizerFast(tokenizer_object=words, bos_token="<s>", eos_token="</s>").save_pretrained(folder)
 
 
-def of_founder(checkpoint: Path) -> Peak:
+def measure_founder(checkpoint: Path) -> Peak:
     run = checkpoint.with_name(f"{checkpoint.name}-run")
     words = ("found", run, "--name", "x", "--open", "--adopt", checkpoint, "--lora", RANK)
     return _watch([Path(sys.executable).with_name("tapestry"), *words], checkpoint / _LOADED)[1]
 
 
-def of_trainer(checkpoint: Path, case: Case) -> tuple[Peak, Peak]:
+def measure_trainer(checkpoint: Path, case: Case) -> tuple[Peak, Peak]:
     """The peaks until the weights are in place, and until the end of the first step."""
     (checkpoint / _LOADED).unlink(missing_ok=True)
     return _watch(

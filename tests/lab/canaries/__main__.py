@@ -18,7 +18,7 @@ from peers.privacy.extraction import Canary, new_canaries, write_canaries
 from swarm import events
 from tests.lab.canaries.overfit import overfit
 from tests.lab.canaries.search import search
-from tests.lab.canaries.tapped import NAMES, Tapped, everything_in, export_all, tapped
+from tests.lab.canaries.tapped import NAMES, TappedFleet, export_all, read_all_files, start_tapped_fleet
 from tests.processes.commands import run_as_process
 
 _CANARIES = 9
@@ -33,7 +33,7 @@ def main() -> None:
         file = folder / "canaries.json"
         write_canaries(file, canaries)
         (folder / "exports").mkdir()
-        with tapped(folder, canaries) as fleet:
+        with start_tapped_fleet(folder, canaries) as fleet:
             for peer in NAMES:
                 fleet.start(peer)
             for peer in fleet.peers.values():
@@ -47,12 +47,12 @@ def main() -> None:
     print("canaries: all is as it should be")
 
 
-def nothing_left(fleet: Tapped, canaries: tuple[Canary, ...]) -> None:
+def nothing_left(fleet: TappedFleet, canaries: tuple[Canary, ...]) -> None:
     """Checks that no canary is anywhere, and that there was something to search."""
     secrets = [canary.secret for canary in canaries]
     for place in (*NAMES, "bootstrap", "exports"):
         searched_bytes = 0
-        for name, data in everything_in(fleet.folder / place):
+        for name, data in read_all_files(fleet.folder / place):
             found = search(data, secrets)
             assert not found, f"{place}/{name}: {found}"
             searched_bytes += len(data)
@@ -69,7 +69,7 @@ def nothing_left(fleet: Tapped, canaries: tuple[Canary, ...]) -> None:
         _say(f"wire of host {host}: nothing in {len(data):,} bytes")
 
 
-def a_leak_is_noticed(fleet: Tapped, canary: Canary) -> None:
+def a_leak_is_noticed(fleet: TappedFleet, canary: Canary) -> None:
     """The negative control: the leak is found in frames, in a log and in a packet."""
     leaker = NAMES[-1]
     for name in NAMES:

@@ -32,7 +32,7 @@ _DECOYS = 700
 """With these, five rounds are about one epoch. Without other digits, a model would learn the canaries' by heart."""
 
 
-class Tapped:
+class TappedFleet:
     """The crew, started."""
 
     def __init__(self, built: Lab, folder: Path, canaries: tuple[Canary, ...]) -> None:
@@ -126,10 +126,10 @@ def _as_rows(data: Path) -> None:
 
 
 @contextlib.contextmanager
-def tapped(folder: Path, canaries: tuple[Canary, ...]) -> Generator[Tapped]:
+def start_tapped_fleet(folder: Path, canaries: tuple[Canary, ...]) -> Generator[TappedFleet]:
     """The crew with its bootstrap node; gone when the block ends. Raises BenchError where no network can be built."""
     with lab.start_lab(TOPOLOGY) as built:
-        fleet = Tapped(built, folder, canaries)
+        fleet = TappedFleet(built, folder, canaries)
         try:
             yield fleet
         finally:
@@ -144,7 +144,7 @@ def export_all(state: Path, out: Path) -> None:
         assert done.returncode == 0, done.stderr
 
 
-def everything_in(folder: Path) -> Generator[tuple[str, bytes]]:
+def read_all_files(folder: Path) -> Generator[tuple[str, bytes]]:
     """Every file under a folder, by its name; sockets and links are passed over."""
     for path in sorted(folder.rglob("*")):
         if path.is_file() and not path.is_symlink() and os.access(path, os.R_OK):

@@ -18,7 +18,7 @@ from swarm.charter import files
 from tests.lab.consortium import fourth_member, plain, shared
 from tests.lab.consortium.conversations import MEMBERS, fetch_conversations, write_rows
 from tests.lab.consortium.machines import HOMES
-from tests.lab.consortium.parts import kept
+from tests.lab.consortium.parts import load_or_compute
 from tests.lab.consortium.tutorial import MODEL, Tutorial
 
 _CORES = 2
@@ -28,7 +28,7 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
     changed: dict[str, object] = {"--adopt": model, "--max-tokens": 10**6}
     tutorial = Tutorial(changed | ({"--rounds": rounds, "--max-rounds": rounds} if rounds else {}))
     os.chdir(folder)
-    run = kept(folder / "swarm.json", shared.train, tutorial, model)
+    run = load_or_compute(folder / "swarm.json", shared.train, tutorial, model)
     os.chdir(folder / tutorial.folder)
     charter = files.read(Path("berlin/charter.toml")).charter
     texts = fetch_conversations()
@@ -43,15 +43,17 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
     with ProcessPoolExecutor(_CORES, multiprocessing.get_context("spawn")) as pool:
 
         def begin(name: str, *work: Any) -> Any:
-            return pool.submit(kept, folder / f"{name}.json", *work)
+            return pool.submit(load_or_compute, folder / f"{name}.json", *work)
 
         used = begin("commands", shared.use, tutorial)
-        parts = {name: begin(name, plain.tuned, model, charter, *each, held_out) for name, each in rivals.items()}
-        parts["open model"] = begin("open model", plain.scored, model, held_out)
+        parts = {
+            name: begin(name, plain.tune_and_score, model, charter, *each, held_out) for name, each in rivals.items()
+        }
+        parts["open model"] = begin("open model", plain.score_saved_model, model, held_out)
         commands = used.result()
-        parts["shared"] = begin("shared", plain.scored, "model", held_out)
+        parts["shared"] = begin("shared", plain.score_saved_model, "model", held_out)
         models = {name: part.result() for name, part in parts.items()}
-        fourth = begin("fourth member", fourth_member.go_on_from, HOMES, tutorial).result()
+        fourth = begin("fourth member", fourth_member.continue_with_fourth_member, HOMES, tutorial).result()
     training = charter.training
     return {
         "origin": charter.model.origin,

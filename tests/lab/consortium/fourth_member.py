@@ -98,7 +98,7 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
     return {"counted_in_round": counted.round, "left_after_round": rome.round, "last_round": peers[0].round}
 
 
-def go_on_from(homes: Path, tutorial: Tutorial) -> dict[str, Any]:
+def continue_with_fourth_member(homes: Path, tutorial: Tutorial) -> dict[str, Any]:
     """Adds the member to a copy of the run that has ended in `homes`. This thread leaves its network namespace."""
     shutil.rmtree(folder := Path("fourth"), ignore_errors=True)
     shutil.copytree("text", folder / "text")

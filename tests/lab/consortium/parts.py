@@ -9,7 +9,7 @@ from typing import Any
 from benchmarks.harness import current_commit, print_progress
 
 
-def kept(file: Path, work: Callable[..., dict[str, Any]], *arguments: object) -> dict[str, Any]:
+def load_or_compute(file: Path, work: Callable[..., dict[str, Any]], *arguments: object) -> dict[str, Any]:
     """The result of a part, which is made unless `file` has it."""
     if not file.exists():
         print_progress(f"{file.stem} begins")

@@ -27,12 +27,12 @@ Example = tuple[list[int], list[int]]
 """A conversation's tokens, and their labels."""
 
 
-def scored(name: str, held_out: Mapping[str, Sequence[Pair]]) -> dict[str, Any]:
+def score_saved_model(name: str, held_out: Mapping[str, Sequence[Pair]]) -> dict[str, Any]:
     """The loss of a saved model on the answers, by member and together."""
     return _scores(*_load(name), held_out)
 
 
-def tuned(
+def tune_and_score(
     name: str, charter: Charter, pairs: Sequence[Pair], tokens: int, batch: int, held_out: Mapping[str, Sequence[Pair]]
 ) -> dict[str, Any]:
     """Trains the charter's adapter on so many tokens, in steps of `batch` sequences, and scores it."""

@@ -19,8 +19,8 @@ from transformers import AutoTokenizer
 
 from benchmarks.harness import fingerprint, to_json
 from tests import llama_cpp
-from tests.lab.continued.peers import typed
-from tests.lab.continued.scores import QUESTIONS, TOKENS, judged
+from tests.lab.continued.peers import run_tapestry
+from tests.lab.continued.scores import QUESTIONS, TOKENS, evaluate_model
 from tests.lab.continued.texts import LICENCES, write_texts
 
 ROOT = Path(__file__).parents[3]
@@ -32,18 +32,18 @@ def play(model: str, tokens: int, scored: list[str] | None, scored_tokens: int, 
     """Does the whole job in the current folder."""
     unseen = {kind: texts for kind, texts in write_texts(Path.cwd()).items() if not scored or kind in scored}
     for name, licence in LICENCES.items():
-        typed("corpus", "pack", name, "--out", f"packed-{name}", "--tokenizer", model, "--licence", licence)
+        run_tapestry("corpus", "pack", name, "--out", f"packed-{name}", "--tokenizer", model, "--licence", licence)
     corpora = ("--corpus", "packed-german", *(("--replay", "packed-english") if replays else ()))
-    found = typed("found", "run", "--name", "Deutsch", "--adopt", model, *corpora, "--open", *SMALL)
+    found = run_tapestry("found", "run", "--name", "Deutsch", "--adopt", model, *corpora, "--open", *SMALL)
     began_s = time.monotonic()
     environment = os.environ | {"PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(Path("states").absolute())}
     alone = ("unshare", "--net", *(("--map-root-user",) if os.geteuid() else ()))
     command = (*alone, sys.executable, "-m", "tests.lab.continued.peers", str(tokens))
     run = json.loads(subprocess.check_output(command, env=environment)) | {"seconds": round(time.monotonic() - began_s)}
-    typed("export", "has-nothing", "--out", "gguf", "--format", "gguf")
+    run_tapestry("export", "has-nothing", "--out", "gguf", "--format", "gguf")
     print("scoring the original and the export with transformers", file=sys.stderr)
-    before = judged(model, unseen, scored_tokens)
-    after = judged("model", unseen, scored_tokens)
+    before = evaluate_model(model, unseen, scored_tokens)
+    after = evaluate_model("model", unseen, scored_tokens)
     (gguf,) = Path("gguf").absolute().glob("*.gguf")
     return {key: found[key] for key in ("origin", "recipe", "warnings")} | {
         "run": run,

@@ -23,7 +23,7 @@ _SIOCSIFFLAGS = 0x8914
 _IFF_UP = 1
 
 
-def typed(*words: object) -> dict[str, Any]:
+def run_tapestry(*words: object) -> dict[str, Any]:
     """The document of a command that must succeed."""
     print("$ tapestry", *words, file=sys.stderr, flush=True)
     return run_json(*words)
@@ -47,7 +47,7 @@ def train(tokens: int) -> dict[str, Any]:
         for peer in peers:
             stack.callback(peer.kill)
         _await_tokens(peers, tokens)
-        exported = typed("export", invite, "--out", "model")
+        exported = run_tapestry("export", invite, "--out", "model")
         for peer in peers:
             peer.process.send_signal(signal.SIGINT)
         assert [peer.end() for peer in peers] == [0, 0], [peer.stderr for peer in peers]

@@ -20,7 +20,7 @@ QUESTIONS = {
 
 
 @torch.no_grad()
-def judged(name: str, unseen: Mapping[str, Sequence[str]], tokens: int = TOKENS) -> dict[str, Any]:
+def evaluate_model(name: str, unseen: Mapping[str, Sequence[str]], tokens: int = TOKENS) -> dict[str, Any]:
     """The loss on so many tokens of each kind of documents, and a chat model's answers."""
     logging.disable_progress_bar()
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)

@@ -22,7 +22,7 @@ from typing import Any
 from benchmarks.harness import fingerprint, to_json
 from peers.machine.memory_plan import choose_memory_mode
 from tests.lab.cuda import cards, driverless
-from tests.lab.cuda.speeds import choices_of, predicted, settled
+from tests.lab.cuda.speeds import find_fitting_case, predict_speed, trainer_setup_for
 from tests.lab.cuda.steps import Case, count
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -63,9 +63,9 @@ def checked(case: Case) -> dict[str, Any]:
 def speeds(run: str, card: cards.Card) -> Iterator[dict[str, Any]]:
     """Without the streamed mode, which does the work of a checkpointed, uncompiled lean mode and copies besides."""
     for memory_mode in ("float32", "lean"):
-        if case := settled(run, card, memory_mode):
-            row = predicted(case, card) | {
-                "is_chosen": memory_mode == choose_memory_mode(cards.RUNS[run], choices_of(card))
+        if case := find_fitting_case(run, card, memory_mode):
+            row = predict_speed(case, card) | {
+                "is_chosen": memory_mode == choose_memory_mode(cards.RUNS[run], trainer_setup_for(card))
             }
             print(row, file=sys.stderr)
             yield row
@@ -78,7 +78,7 @@ def measure(folder: Path) -> dict[str, Any]:
     result["cards"] = [each._asdict() for each in cards.CARDS]
     result["speeds"] = [row for run, card in product(cards.RUNS, cards.CARDS) for row in speeds(run, card)]
     result["micro_batches"] = [
-        predicted(Case(setting=(rows, False), is_compiled=True), cards.RTX_4090) for rows in (1, 2, 4)
+        predict_speed(Case(setting=(rows, False), is_compiled=True), cards.RTX_4090) for rows in (1, 2, 4)
     ]
     return result | {"bars": {"of_peak": OF_PEAK_BARS, "slower": SLOWER_BAR}}
 

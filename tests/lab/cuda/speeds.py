@@ -32,7 +32,7 @@ def peak_bytes(case: Case) -> float:
     return _at_full_depth(case, lambda counts: {"peak": counts.peak_bytes})["peak"]
 
 
-def choices_of(card: Card) -> TrainerSetup:
+def trainer_setup_for(card: Card) -> TrainerSetup:
     """A volunteer's PC whose card is empty."""
     host_bytes = int(0.8 * card.host_gib * 2**30)
     return TrainerSetup(on_accelerator=True, device_bytes=card.memory_bytes, memory_bytes=host_bytes, is_shared=True)
@@ -54,9 +54,9 @@ def _chosen_loss(case: Case) -> Any:
     return loss
 
 
-def settled(run: str, card: Card, memory_mode: MemoryMode) -> Case | None:
+def find_fitting_case(run: str, card: Card, memory_mode: MemoryMode) -> Case | None:
     """Follows the trainer's search for a micro-batch; None if nothing fits."""
-    headroom_bytes = spare_memory.headroom_bytes(RUNS[run], replace(choices_of(card), memory_mode=memory_mode))
+    headroom_bytes = spare_memory.headroom_bytes(RUNS[run], replace(trainer_setup_for(card), memory_mode=memory_mode))
     room_bytes = card.memory_bytes - DRIVER_BYTES - headroom_bytes
     with step_of(Case(run=run, memory_mode=memory_mode, layers=1)) as step:
         most = step.accumulator.micro_batch
@@ -69,7 +69,7 @@ def settled(run: str, card: Card, memory_mode: MemoryMode) -> Case | None:
     return None
 
 
-def predicted(case: Case, card: Card) -> dict[str, Any]:
+def predict_speed(case: Case, card: Card) -> dict[str, Any]:
     run = RUNS[case.run]
     tokens = run.training.batch_size * run.training.sequence_length
     passes = run.training.batch_size // case.setting[0]

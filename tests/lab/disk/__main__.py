@@ -92,11 +92,11 @@ def compare(charter_path: Path, kinds: dict[str, dict[str, Any]]) -> None:
     """Adds the figures of `bench home`. Its PCs save an inner optimizer, so a stand-in's writes are not judged."""
     charter = files.read(charter_path).charter
     seconds = 60 + (2 * ROUNDS + 2) * charter.training.round_seconds
-    usual = steady.usual(charter, pcs=DIALABLE + BEHIND_NAT, dialable=DIALABLE, seconds=seconds)
+    usual = steady.simulate_typical_costs(charter, pcs=DIALABLE + BEHIND_NAT, dialable=DIALABLE, seconds=seconds)
     for kind, found in kinds.items():
         found["simulated"] = getattr(usual, kind).simulated
-        found["stated_over_measured"] = steady.ratios(found["stated"], found["measured"])
-        found["simulated_over_measured"] = steady.ratios(found["simulated"], found["measured"])
+        found["stated_over_measured"] = steady.cost_ratios(found["stated"], found["measured"])
+        found["simulated_over_measured"] = steady.cost_ratios(found["simulated"], found["measured"])
         if not found["has_built_in_trainer"]:
             del found["simulated_over_measured"]["written_bytes"]
 

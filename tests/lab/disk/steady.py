@@ -12,7 +12,7 @@ from swarm.charter.manifest import Charter
 TOLERANCE = 0.2
 
 
-def usual(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> TypicalCosts:
+def simulate_typical_costs(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> TypicalCosts:
     """Raises AssertionError if the PCs do not all take part."""
     links = {"up_mbit": 20, "down_mbit": 100, "server_mbit": 1000}
     setup = day.Setup(peers=pcs, days=seconds / day.DAY_S, seed=0, nat_share=1 - dialable / pcs, night_share=0, **links)
@@ -24,5 +24,5 @@ def usual(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> Typic
     return played.typical_costs
 
 
-def ratios(predicted: DailyCosts, found: DailyCosts) -> dict[str, float]:
+def cost_ratios(predicted: DailyCosts, found: DailyCosts) -> dict[str, float]:
     return {name: round(getattr(predicted, name) / getattr(found, name), 3) for name in DailyCosts.__struct_fields__}

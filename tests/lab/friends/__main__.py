@@ -15,8 +15,8 @@ from benchmarks.harness import fingerprint, to_json
 from benchmarks.wan import lab
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from swarm.charter import files
-from tests.lab.continued.peers import typed
-from tests.lab.continued.scores import judged
+from tests.lab.continued.peers import run_tapestry
+from tests.lab.continued.scores import evaluate_model
 from tests.lab.continued.texts import LICENCES, write_texts
 from tests.lab.friends import story
 from tests.lab.friends.machines import TOPOLOGY, Machines
@@ -27,12 +27,16 @@ MODEL = "EleutherAI/pythia-14m"
 def measure(of_found: list[str]) -> dict[str, Any]:
     """Does the whole job in the current folder."""
     unseen = {"german": write_texts(Path.cwd())["german"]}
-    typed("corpus", "pack", "german", "--out", "packed", "--tokenizer", MODEL, "--licence", LICENCES["german"])
-    found = typed("found", "run", "--name", "friends", "--corpus", "packed", "--open", "--adopt", MODEL, *of_found)
+    run_tapestry("corpus", "pack", "german", "--out", "packed", "--tokenizer", MODEL, "--licence", LICENCES["german"])
+    found = run_tapestry(
+        "found", "run", "--name", "friends", "--corpus", "packed", "--open", "--adopt", MODEL, *of_found
+    )
     round_s = files.read(Path(found["charter"])).charter.training.round_seconds
     with lab.start_lab(TOPOLOGY) as built, ExitStack() as stack:
         run = story.play(Machines(built, stack), round_s)
-    losses = {when: judged(model, unseen)["loss"]["german"] for when, model in (("before", MODEL), ("after", "model"))}
+    losses = {
+        when: evaluate_model(model, unseen)["loss"]["german"] for when, model in (("before", MODEL), ("after", "model"))
+    }
     return {"origin": found["origin"], "recipe": found["recipe"], "network": TOPOLOGY, **run, "unseen_loss": losses}
 
 

@@ -28,7 +28,7 @@ def measure(folder: Path) -> dict[str, Any]:
         note("network", world.lab.topology)
         note("server_without_the_right", scenes.found_on_443(world))
         note("refusals", scenes.refusals(world))
-        cast = scenes.Cast(world)
+        cast = scenes.Volunteers(world)
         note("rounds", cast.train())
         note("visitors", cast.visit())
         note("idle_tunnels_cut", cast.cut_idle_tunnels())

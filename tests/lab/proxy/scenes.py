@@ -87,7 +87,7 @@ def refusals(world: World) -> dict[str, str]:
     return seen
 
 
-class Cast:
+class Volunteers:
     """Four volunteers. Ada has the built-in trainer, and trains on the text that the run brings."""
 
     def __init__(self, world: World) -> None:

@@ -20,13 +20,13 @@ from tests.lab.race.verdict import Row
 
 def race(course: Course, tried: list[Row], folder: Path) -> Row:
     """All contestants of a link run at the same time, so they meet the same load."""
-    best = verdict.best(tried, course.link_mbit)
+    best = verdict.best_settings(tried, course.link_mbit)
     settings = {verdict.OURS: None} | {name: msgspec.convert(one, Setting) for name, one in best.items()}
     results = heat.run([(course, one) for one in settings.values()], folder)
     heats = {name: {"setting": best.get(name), **one} for name, one in zip(settings, results, strict=True)}
     charter = course.charter
     rules = {"training": charter.training, "outer": charter.outer, "reduce": charter.reduce}
-    return {"link_mbit": course.link_mbit, "network": course.topology, "charter": rules, **verdict.judged(heats)}
+    return {"link_mbit": course.link_mbit, "network": course.topology, "charter": rules, **verdict.judge_race(heats)}
 
 
 def main() -> int:

@@ -19,7 +19,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
 from swarm.identity.key import Identity
 from tests.initial_weights import write_initial_weights
-from tests.lab.continued.peers import typed
+from tests.lab.continued.peers import run_tapestry
 from tests.lab.continued.texts import write_texts
 
 PEERS = 4
@@ -109,7 +109,7 @@ def _found(run: Path, link_mbit: int) -> Charter:
     path = run / "charter.toml"
     config.write_text(json.dumps(_CONFIG))
     sizes = "--batch-size", BATCH, "--sequence-length", LENGTH, "--tokens", PEERS * STEPS * BATCH * LENGTH
-    found = typed("found", run, "--name", "race", "--open", "--config", config, *sizes)
+    found = run_tapestry("found", run, "--name", "race", "--open", "--config", config, *sizes)
     charter = with_scaled_rounds(files.read(path).charter, link_mbit)
     state = initial_state(charter.model.config_json, 0, charter.outer, charter.reduce)
     charter = replace(charter, model=replace(charter.model, state_digest=state.state_digest))

@@ -23,7 +23,7 @@ def seconds_to(target: float, curve: Sequence[Sequence[float]]) -> float | None:
     return None
 
 
-def best(tried: Iterable[Row], link_mbit: int) -> dict[str, Row]:
+def best_settings(tried: Iterable[Row], link_mbit: int) -> dict[str, Row]:
     """The tried settings with the lowest final loss on a link, as released and patched."""
     rows = [row for row in tried if row["setting"]["link_mbit"] == link_mbit and row["bits_per_byte"] is not None]
     found: dict[str, Row] = {}
@@ -32,7 +32,7 @@ def best(tried: Iterable[Row], link_mbit: int) -> dict[str, Row]:
     return dict(sorted(found.items()))
 
 
-def judged(heats: dict[str, Row]) -> Row:
+def judge_race(heats: dict[str, Row]) -> Row:
     """The race on one link, from each contestant's figures."""
     target = max(heats[name]["bits_per_byte"] for name in (OURS, THEIRS))
     seconds = {name: seconds_to(target, heat["curve"]) for name, heat in heats.items()}

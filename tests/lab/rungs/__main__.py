@@ -19,26 +19,26 @@ from benchmarks.harness import fingerprint
 from benchmarks.scaling.continued_task import fetch_fortunes
 from tests.lab.rungs.cases import OPEN_MODEL, Case, cases
 from tests.lab.rungs.products import quick_bfloat16
-from tests.lab.rungs.trainers import CONTROL, RESIDUAL, Way, bases_of, held_out_loss, idle_updates
+from tests.lab.rungs.trainers import CONTROL, RESIDUAL, Variant, held_out_loss, idle_updates, train_bases
 from tests.summary import write_summary
 
 BAR = 0.95
 NAMES = ("scratch", "open", "micro", "muon")
-_MEMORY_MODES: tuple[Way, ...] = ("lean", "streamed")
+_MEMORY_MODES: tuple[Variant, ...] = ("lean", "streamed")
 
 
-def _measure(case: Case, memory_modes: tuple[Way, ...]) -> dict[str, Any]:
+def _measure(case: Case, memory_modes: tuple[Variant, ...]) -> dict[str, Any]:
     training = case.training
     is_open = case.model == OPEN_MODEL
     idle = dataclasses.replace(case, training=replace(training, inner_lr=0.0, inner_steps=2))
     before = held_out_loss(case, case.start.base_N)
     rows = list[dict[str, Any]]()
-    ways: tuple[Way, ...] = ("float32", *memory_modes, CONTROL) if is_open else ("float32", *memory_modes)
+    ways: tuple[Variant, ...] = ("float32", *memory_modes, CONTROL) if is_open else ("float32", *memory_modes)
     trained_N = case.start.base_N
     first = before
     for way in ways:
         began_s = time.process_time()
-        bases = bases_of(case, way)
+        bases = train_bases(case, way)
         loss = held_out_loss(case, bases[-1])
         if way == "float32":
             trained_N = bases[-1]

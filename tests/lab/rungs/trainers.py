@@ -24,12 +24,12 @@ CONTROL = "plain bf16"
 """The float32 mode's code with bfloat16 matrices: no correction, and torch's own optimizer."""
 RESIDUAL = "bf16 residual"
 """The float32 mode with the residual stream of an NVIDIA card's compiled passes. Here it is rounded more often."""
-Way = MemoryMode | Literal["plain bf16", "bf16 residual"]
+Variant = MemoryMode | Literal["plain bf16", "bf16 residual"]
 _DEVICE = Device("cpu", "a CPU that computes in bf16", 2**33, ("bf16", "fp32"))
 _SCORED_TOKENS = 512
 
 
-def bases_of(case: Case, way: Way) -> list[Vector]:
+def train_bases(case: Case, way: Variant) -> list[Vector]:
     """The Shared Base after each round."""
     rule = outer_rule(case.outer)
     bases = list[Vector]()
@@ -44,7 +44,7 @@ def bases_of(case: Case, way: Way) -> list[Vector]:
     return bases
 
 
-def idle_updates(case: Case, way: Way, base_N: Vector) -> dict[str, float]:
+def idle_updates(case: Case, way: Variant, base_N: Vector) -> dict[str, float]:
     """The largest element of an update after no step, and after a round's steps at a rate of zero."""
     found: dict[str, float] = {}
 
@@ -74,7 +74,7 @@ def _loss(logits_BLV: torch.Tensor, targets_BL: torch.Tensor) -> torch.Tensor:
     return torch.nn.functional.cross_entropy(logits_BLV.flatten(0, 1), targets_BL.flatten())
 
 
-def _train(case: Case, way: Way, play: Callable[[FakeNode], object]) -> None:
+def _train(case: Case, way: Variant, play: Callable[[FakeNode], object]) -> None:
     step = _inner_step(case, way)
     batches = iter(case.batches_SBL)
     node = FakeNode(case.start.base_N.size)
@@ -98,7 +98,7 @@ def _train(case: Case, way: Way, play: Callable[[FakeNode], object]) -> None:
     assert step.accumulator.micro_batch == case.micro_batch
 
 
-def _inner_step(case: Case, way: Way) -> InnerStep:
+def _inner_step(case: Case, way: Variant) -> InnerStep:
     if way == CONTROL:
         memory_mode = "float32"
         model = build(case.start.config_json)

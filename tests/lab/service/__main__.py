@@ -21,7 +21,7 @@ import psutil
 
 from benchmarks.harness import fingerprint, print_progress, to_json
 from swarm import events
-from tests.lab.service.container import UID, USER, Container, Done, call
+from tests.lab.service.container import UID, USER, CommandResult, Container, call
 from tests.paths import ROOT
 from tests.processes.commands import COMMAND, Peer, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
@@ -59,7 +59,7 @@ def found(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
     return server, (folder / "site/index.html").read_text()
 
 
-def told(done: Done, *, fails: bool = False) -> str:
+def told(done: CommandResult, *, fails: bool = False) -> str:
     text = (done.stdout + done.stderr).strip()
     print_progress(text[-2500:])
     assert bool(done.returncode) == fails, text

@@ -40,7 +40,7 @@ class _NoModules(nullcontext[None]):
     def clear_user_hooks(self) -> None: ...
 
 
-def tracked(charter: Charter, memory_mode: MemoryMode, card_bytes: int) -> Tracked:
+def track_step(charter: Charter, memory_mode: MemoryMode, card_bytes: int) -> Tracked:
     """The peak of a whole step with its optimizer, one sequence at a time, and of the scoring after it."""
     model = model_for(charter.model.config_json, memory_mode=memory_mode)
     assert sum(each.numel() for each in model.parameters()) == charter.model.parameters

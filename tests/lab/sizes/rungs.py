@@ -10,7 +10,7 @@ from pathlib import Path
 from benchmarks.harness import fingerprint
 from tests.lab.sizes.cases import CASES
 from tests.lab.sizes.rows import LENGTH, TOLERANCE
-from tests.lab.sizes.rung_tracker import tracked
+from tests.lab.sizes.rung_tracker import track_step
 from tests.summary import write_summary
 
 
@@ -22,7 +22,7 @@ def main() -> int:
     rows: list[dict[str, object]] = []
     worst = 0.0
     for case in CASES:
-        found = tracked(case.charter, case.memory_mode, case.gpu_gb * 10**9)
+        found = track_step(case.charter, case.memory_mode, case.gpu_gb * 10**9)
         row: dict[str, object] = {"like": case.like, "optimizer": case.optimizer, "rung": case.memory_mode}
         for place, counted, predicted in zip(
             ("device", "host"), found, (case.device_bytes, case.host_bytes), strict=True

@@ -69,7 +69,7 @@ def usage(pid: int) -> Usage | None:
     return Usage(1024 * held, descriptors) if held else None
 
 
-def beyond(kept: Sequence[tuple[float, float]], due: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
+def excess_over(kept: Sequence[tuple[float, float]], due: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
     """How far each value of `kept` is above the value due at that time, at least 0. Both are in order of time."""
     instants = [at for at, _ in due]
     found: list[tuple[float, float]] = []

@@ -11,9 +11,9 @@ from tests.lab.soak.attribution import Attribution
 from tests.lab.soak.credentials import Credentials
 from tests.lab.soak.fleet import Fleet
 from tests.lab.soak.goodput import Goodput, goodput, longest_gap_s, overlap_s
-from tests.lab.soak.growth import beyond, usage
+from tests.lab.soak.growth import excess_over, usage
 from tests.lab.soak.outcome import DESCRIPTORS, KEPT, MEMORY, RECORDS, Outcome, Plan, growth
-from tests.lab.soak.schedule import PARTS, Join, Kill, Stand, crowded, decide, majority, pause_s
+from tests.lab.soak.schedule import PARTS, Join, Kill, SwarmState, decide, pause_s, pick_majority, pick_replaceable_peer
 from tests.lab.soak.watch import Watch
 
 ELDERS = 2
@@ -86,7 +86,7 @@ class Soak:
             for name in sorted(self._elders):
                 kept = [(at, float(records)) for at, records in self._watch.records.get(name, ())]
                 self._samples[name, KEPT] = kept
-                self._samples[name, RECORDS] = beyond(kept, self._due)
+                self._samples[name, RECORDS] = excess_over(kept, self._due)
             return Outcome(
                 calm=calm,
                 churn=churn,
@@ -203,7 +203,7 @@ class Soak:
             stand = self._stand()
             if stand.electors != stand.alive:
                 continue  # votes cast before may still commit the next round, whose roster votes after it
-            doomed = majority(self._draw, stand)
+            doomed = pick_majority(self._draw, stand)
             if doomed is not None:
                 return doomed
             self._exchange(stand)
@@ -211,9 +211,9 @@ class Soak:
             f"not within {GATHER_S:.0f} s: a roster of everybody whose majority is not the elders: {self._stand()}"
         )
 
-    def _exchange(self, stand: Stand) -> None:
+    def _exchange(self, stand: SwarmState) -> None:
         """Replaces a peer, so that another member takes part: with too few, elders and witness are a majority."""
-        victim = crowded(stand)
+        victim = pick_replaceable_peer(stand)
         if victim is not None:
             self._fleet.kill(victim)
             self._kills["to make room"] += 1
@@ -244,10 +244,10 @@ class Soak:
         self._watch.ready.discard(name)
         self._fleet.start(name, restart)
 
-    def _stand(self) -> Stand:
+    def _stand(self) -> SwarmState:
         last = self._watch.commits[self._watch.front]
         names = self._credentials.names
-        return Stand(
+        return SwarmState(
             alive=set(self._fleet.pids),
             dead=self._fleet.dead,
             elders=self._elders,

@@ -26,7 +26,7 @@ WITNESS = PeerId("the bootstrap node")
 
 
 @dataclass(frozen=True)
-class Stand:
+class SwarmState:
     """The state of all peers, by name."""
 
     alive: Set[str]
@@ -77,7 +77,7 @@ def pause_s(draw: random.Random) -> float:
     return draw.uniform(SHORTEST_PAUSE_S, LONGEST_PAUSE_S)
 
 
-def decide(draw: random.Random, stand: Stand) -> Join | Kill | None:
+def decide(draw: random.Random, stand: SwarmState) -> Join | Kill | None:
     """The next thing to happen; None if nobody can join and nobody can be spared."""
     wants_join = draw.random() < JOIN_SHARE
     # Drawn in any case, so that later values of the stream do not depend on what is possible now.
@@ -99,7 +99,7 @@ def decide(draw: random.Random, stand: Stand) -> Join | Kill | None:
     return Kill(victim, None if how < WHOLE_SHARE or victim not in stand.ready else part)
 
 
-def majority(draw: random.Random, stand: Stand) -> list[str] | None:
+def pick_majority(draw: random.Random, stand: SwarmState) -> list[str] | None:
     """Electors whose death leaves no quorum, each of them needed for that; None if an elder would have to die."""
     left = stand.electors & stand.alive
     if not stand.has_quorum(left):
@@ -117,7 +117,7 @@ def majority(draw: random.Random, stand: Stand) -> list[str] | None:
     return doomed
 
 
-def crowded(stand: Stand) -> str | None:
+def pick_replaceable_peer(stand: SwarmState) -> str | None:
     """A peer that can be spared, is no elder, and whose member has most peers; None if no peer can be spared."""
     sizes = Counter(stand.members[name] for name in stand.alive)
     return max(stand.unneeded - stand.elders, key=lambda name: (sizes[stand.members[name]], name), default=None)

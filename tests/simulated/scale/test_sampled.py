@@ -7,7 +7,7 @@ from benchmarks.home.measure import longest_streak
 from benchmarks.home.network import HomeDHT
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
-from tests.lab.thousand import played
+from tests.lab.thousand import simulate_public_run
 from tests.long import LONG
 
 PCS = MAX_SAMPLE_ENTRIES + 8
@@ -25,7 +25,7 @@ def test_peers_that_sample_the_dht_find_their_owners_and_keep_rounds_on_time(mon
 
     monkeypatch.setattr(HomeDHT, "announcements", noted)
     monkeypatch.setattr(day, "MAX_DOWNLOADING", MAX_SAMPLE_ENTRIES)
-    found = played(PCS, 20 * 60 / day.DAY_S)
+    found = simulate_public_run(PCS, 20 * 60 / day.DAY_S)
     assert (found.full_rounds, found.forks, found.errors) == (3, 0, [])
     assert found.counted_share is not None
     assert found.counted_share > 0.99

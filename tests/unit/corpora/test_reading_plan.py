@@ -11,7 +11,7 @@ from swarm.chain.run import Run
 from swarm.corpora.portions import ShardQueue
 from swarm.identity.peer_id import PeerId
 from swarm.storage.tokens import Claims, read_claims
-from tests.lab.epochs import SWARMS, reads
+from tests.lab.epochs import SWARMS, count_reads
 from tests.long import LONG
 from tests.unit.chain.samples import make_chain, small_charter
 
@@ -45,7 +45,7 @@ def test_every_token_is_read_once_when_peers_change_in_the_middle(after: dict[Pe
 
 @LONG
 def test_real_supplies_and_samplers_leave_little_unread(tmp_path: Path) -> None:
-    reads_ST = run_virtual(reads(tmp_path, *SWARMS["3 unequal PCs"]))
+    reads_ST = run_virtual(count_reads(tmp_path, *SWARMS["3 unequal PCs"]))
     assert reads_ST.any(axis=1).all()
     assert (reads_ST == 0).mean() < 0.03
 

@@ -10,7 +10,7 @@ from benchmarks.home.charters import founded_charter
 from benchmarks.wan import plan
 from peers.founding.throughput import step_seconds
 from tests.lab.race.course import STEP_S, scaled_links, with_scaled_rounds
-from tests.lab.race.verdict import OURS, PATCHED, THEIRS, Row, best, judged, seconds_to
+from tests.lab.race.verdict import OURS, PATCHED, THEIRS, Row, best_settings, judge_race, seconds_to
 
 LARGE_PARAMETERS = 10**9
 SMALL_PARAMETERS = 250_000
@@ -50,7 +50,7 @@ def test_the_target_is_the_worse_final_loss_of_tapestry_and_released_hivemind() 
         PATCHED: result_with_losses(4.0, 3.5),
     }
 
-    verdict = judged(results)
+    verdict = judge_race(results)
 
     # The target is 3.0, which Tapestry reaches halfway between its two points.
     seconds = {contestant["name"]: contestant["seconds_to_target"] for contestant in verdict["contestants"]}
@@ -60,7 +60,7 @@ def test_the_target_is_the_worse_final_loss_of_tapestry_and_released_hivemind() 
 
 @pytest.mark.parametrize("their_final_loss", [2.0, 3.0], ids=["hivemind is sooner", "a tie"])
 def test_tapestry_wins_only_if_it_is_strictly_sooner(their_final_loss: float) -> None:
-    verdict = judged({OURS: result_with_losses(4.0, 3.0), THEIRS: result_with_losses(4.0, their_final_loss)})
+    verdict = judge_race({OURS: result_with_losses(4.0, 3.0), THEIRS: result_with_losses(4.0, their_final_loss)})
 
     assert not verdict["is_sooner"]
 
@@ -72,7 +72,7 @@ def test_hivemind_races_with_the_best_settings_of_each_link() -> None:
     best_patched = trial(link_mbit=20, patched=True, epoch_steps=3, loss=2.8)
     on_another_link = trial(link_mbit=100, patched=False, epoch_steps=4, loss=2.7)
 
-    settings = best([failed, worse_as_released, best_as_released, best_patched, on_another_link], link_mbit=20)
+    settings = best_settings([failed, worse_as_released, best_as_released, best_patched, on_another_link], link_mbit=20)
 
     assert settings == {THEIRS: best_as_released["setting"], PATCHED: best_patched["setting"]}
 

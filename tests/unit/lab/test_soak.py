@@ -12,8 +12,8 @@ import pytest
 
 from swarm import events
 from tests.lab.soak.goodput import goodput, longest_gap_s
-from tests.lab.soak.growth import Bound, beyond, trend
-from tests.lab.soak.schedule import Join, Kill, Stand, crowded, decide, majority
+from tests.lab.soak.growth import Bound, excess_over, trend
+from tests.lab.soak.schedule import Join, Kill, SwarmState, decide, pick_majority, pick_replaceable_peer
 from tests.lab.soak.watch import DivergedError, Watch
 
 PEERS = [f"p{number}" for number in range(8)]
@@ -26,8 +26,8 @@ TWO_PEERS_PER_MEMBER = {name: f"member {number // 2}" for number, name in enumer
 # --- choosing the next action -----------------------------------------------------------------------------------------
 
 
-def swarm_with(*, alive: list[str], voting: list[str], members: dict[str, str] = ONE_MEMBER_PER_PEER) -> Stand:
-    return Stand(
+def swarm_with(*, alive: list[str], voting: list[str], members: dict[str, str] = ONE_MEMBER_PER_PEER) -> SwarmState:
+    return SwarmState(
         alive=set(alive),
         dead=set(PEERS) - set(alive),
         elders=ELDERS,
@@ -38,7 +38,7 @@ def swarm_with(*, alive: list[str], voting: list[str], members: dict[str, str] =
     )
 
 
-def draw_many_actions(swarm: Stand) -> list[Join | Kill | None]:
+def draw_many_actions(swarm: SwarmState) -> list[Join | Kill | None]:
     rng = random.Random(1)
     return [decide(rng, swarm) for _ in range(500)]
 
@@ -81,7 +81,7 @@ def test_a_swarm_with_a_bare_quorum_can_lose_a_peer_that_does_not_vote() -> None
 
 
 def test_majority_kill_picks_enough_peers_to_lose_the_quorum() -> None:
-    victims = majority(random.Random(1), swarm_with(alive=PEERS, voting=PEERS[:7]))
+    victims = pick_majority(random.Random(1), swarm_with(alive=PEERS, voting=PEERS[:7]))
 
     assert victims is not None
     assert len(victims) == 4, "of eight votes, the four that remain are one too few"
@@ -89,22 +89,22 @@ def test_majority_kill_picks_enough_peers_to_lose_the_quorum() -> None:
 
 
 def test_majority_kill_is_impossible_if_the_elders_and_the_witness_are_a_quorum() -> None:
-    assert majority(random.Random(1), swarm_with(alive=PEERS[:3], voting=PEERS[:3])) is None
+    assert pick_majority(random.Random(1), swarm_with(alive=PEERS[:3], voting=PEERS[:3])) is None
 
 
 def test_peer_of_a_crowded_member_is_picked_if_the_elders_are_a_majority() -> None:
-    """`crowded` picks a peer of the member that has the most peers, and the last by name if there is a tie."""
+    """`pick_replaceable_peer` picks a peer of the member that has the most peers, and the last by name if there is a tie."""
     members = {name: "first" if name in PEERS[:3] else "second" for name in PEERS}
     three_peers_each = swarm_with(alive=PEERS[:6], voting=PEERS[:6], members=members)
     only_elders = swarm_with(alive=PEERS[:2], voting=PEERS[:2], members=members)
 
-    assert majority(random.Random(1), three_peers_each) is None
-    assert crowded(three_peers_each) == "p5"
-    assert crowded(only_elders) is None
+    assert pick_majority(random.Random(1), three_peers_each) is None
+    assert pick_replaceable_peer(three_peers_each) == "p5"
+    assert pick_replaceable_peer(only_elders) is None
 
 
 def test_majority_kill_counts_votes_by_member_and_not_by_peer() -> None:
-    victims = majority(random.Random(1), swarm_with(alive=PEERS, voting=PEERS, members=TWO_PEERS_PER_MEMBER))
+    victims = pick_majority(random.Random(1), swarm_with(alive=PEERS, voting=PEERS, members=TWO_PEERS_PER_MEMBER))
 
     # Four members and the witness have five votes, and each peer has half a vote.
     assert victims is not None
@@ -222,7 +222,7 @@ def test_each_sample_is_compared_with_the_allowance_of_its_time() -> None:
     allowances = [(10.0, 4.0), (20.0, 12.0), (30.0, 6.0)]  # each holds until the next, and before the first it is 0
     samples = [(5.0, 1.0), (12.0, 4.0), (19.0, 9.0), (25.0, 12.0), (31.0, 30.0)]
 
-    excess = beyond(samples, allowances)
+    excess = excess_over(samples, allowances)
 
     assert excess == [(5.0, 1 - 0), (12.0, 4 - 4), (19.0, 9 - 4), (25.0, 12 - 12), (31.0, 30 - 6)]
 

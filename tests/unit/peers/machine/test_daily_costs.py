@@ -12,7 +12,7 @@ from peers.machine.peer_role import RunPeers
 from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.doctor.needs import ASSUMED_PEERS, daily_findings
 from swarm.charter.manifest import Charter
-from tests.lab.disk.steady import TOLERANCE, ratios, usual
+from tests.lab.disk.steady import TOLERANCE, cost_ratios, simulate_typical_costs
 from tests.long import LAB, LONG
 from tests.unit.peers.machine.charters import change_training
 
@@ -38,11 +38,11 @@ def test_prediction_is_within_a_fifth_of_the_simulation(
     charter: Charter, pcs: int, dialable_pcs: int, simulated_s: float, compared_costs: tuple[str, ...]
 ) -> None:
     """The simulation is that of `tapestry bench home`."""
-    typical = usual(charter, pcs=pcs, dialable=dialable_pcs, seconds=simulated_s)
+    typical = simulate_typical_costs(charter, pcs=pcs, dialable=dialable_pcs, seconds=simulated_s)
 
     for costs in (typical.dialable, typical.behind_nat):
         assert costs is not None
-        predicted_over_simulated = ratios(costs.stated, costs.simulated)
+        predicted_over_simulated = cost_ratios(costs.stated, costs.simulated)
         for name in compared_costs:
             assert predicted_over_simulated[name] == pytest.approx(1, abs=TOLERANCE), name
 
