@@ -255,7 +255,7 @@ def out_of_memory(found: Device) -> dict[str, Any]:
 def rounds(found: Device) -> dict[str, Any]:
     """Two peers with the built-in trainer share all devices. With several, one has replicas and one FSDP."""
     from swarm import events
-    from tests.lab.gpu.papers import LargeRun
+    from tests.lab.gpu.large_run import LargeRun
     from tests.processes.commands import digests_by_round
 
     names = ("ada", "bo")
@@ -323,7 +323,7 @@ def _training(found: Device) -> Training:
 
 def _config(millions: int, length: int) -> dict[str, object]:
     from benchmarks.device.measure import VOCABULARY_SIZE
-    from tests.lab.gpu.papers import config_of
+    from tests.lab.gpu.large_run import config_of
 
     config = config_of(millions) | {"max_position_embeddings": length, "vocab_size": VOCABULARY_SIZE}
     return config | {"num_key_value_heads": 2}  # grouped queries, which need a kernel of their own on older cards

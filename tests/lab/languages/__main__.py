@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.harness import fingerprint, to_json
 from swarm.charter.manifest import Reduce
-from tests.lab.languages.crews import Row, rows
+from tests.lab.languages.guarded_groups import Row, rows
 from tests.lab.languages.updates import MODEL, Training, updates
 
 TRAININGS = (Training(3e-5), Training(1e-4), Training(1e-4, is_tied=True))

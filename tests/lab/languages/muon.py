@@ -27,7 +27,7 @@ from swarm.chain.lengths import MAX_REACHES, MAX_TIMES_RECENT
 from swarm.charter import manifest
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Grid, Vector
-from tests.lab.languages.crews import rows
+from tests.lab.languages.guarded_groups import rows
 from tests.lab.languages.updates import LANGUAGES, Training, fortunes
 from tests.summary import write_summary
 

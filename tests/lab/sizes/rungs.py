@@ -9,8 +9,8 @@ from pathlib import Path
 
 from benchmarks.harness import fingerprint
 from tests.lab.sizes.cases import CASES
+from tests.lab.sizes.mode_tracker import track_step
 from tests.lab.sizes.rows import LENGTH, TOLERANCE
-from tests.lab.sizes.rung_tracker import track_step
 from tests.summary import write_summary
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from peers.machine.accelerator import MemoryMode
 from peers.machine.trainer_memory import DRIVER_BYTES
-from tests.lab.sizes import rung_tracker
+from tests.lab.sizes import mode_tracker
 from tests.lab.sizes.cases import Case
 from tests.lab.sizes.rows import MODELS, ROWS, TOLERANCE, Row
 from tests.lab.sizes.tracker import peak_bytes
@@ -42,7 +42,7 @@ def test_the_lower_memory_modes_take_the_predicted_memory(
     monkeypatch.setitem(MODELS, "shallow", replace(MODELS["Llama-3.2-1B"], layers=2, words=65_536))
     prediction = Case("shallow", gpu_gb=12, memory_gb=16, memory_mode=memory_mode)
 
-    device_bytes, host_bytes = rung_tracker.track_step(prediction.charter, memory_mode, prediction.gpu_gb * GB)
+    device_bytes, host_bytes = mode_tracker.track_step(prediction.charter, memory_mode, prediction.gpu_gb * GB)
 
     assert prediction.device_bytes == pytest.approx(device_bytes, rel=TOLERANCE)
     assert prediction.host_bytes == pytest.approx(host_bytes, rel=TOLERANCE)
