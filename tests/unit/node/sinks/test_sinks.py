@@ -399,7 +399,7 @@ async def test_a_service_that_refuses_is_asked_once() -> None:
     for round_number in range(3):
         reporter.send_figures(make_figures(round_number))
         await asyncio.sleep(1)
-    assert not reporting.done(), "the reporters of other services would end with this task"
+    assert not reporting.done(), "a refusal must not make the task fail"
     reporting.cancel()
     await reporter.end()
 
