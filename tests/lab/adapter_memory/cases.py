@@ -52,6 +52,6 @@ class Case:
 
 TRACKED = (Case(LARGE, "nf4"), Case(LARGE, "nf4", "fp32"), Case(LARGE, "bf16"))
 MEASURED = (SMALL, MIDDLE)
-_QWEN = changed(LARGE, like="Qwen3-14B", words=151936, width=5120, inner_width=17408, layers=40, heads=40)
+_QWEN = changed(LARGE, like="Qwen3-14B", vocabulary_size=151936, width=5120, inner_width=17408, layers=40, heads=40)
 HELD = (MIDDLE, ROWS[2], LARGE, _QWEN, changed(_QWEN, like="Qwen3-32B", inner_width=25600, layers=64, heads=64))
 """The models of the table of cards."""

@@ -26,7 +26,7 @@ class Row:
 
     like: str
     kind: str = "llama"
-    words: int
+    vocabulary_size: int
     width: int
     inner_width: int
     layers: int
@@ -42,13 +42,13 @@ class Row:
         biases = self.heads + 2 * self.key_heads
         norms = self.heads + self.key_heads
         of_layer += self.head_width * {"qwen2": biases, "olmo2": norms}.get(self.kind, 0)
-        return (1 if self.is_tied else 2) * self.words * self.width + self.layers * of_layer + self.width
+        return (1 if self.is_tied else 2) * self.vocabulary_size * self.width + self.layers * of_layer + self.width
 
     @property
     def config_json(self) -> str:
         config = {
             "model_type": self.kind,
-            "vocab_size": self.words,
+            "vocab_size": self.vocabulary_size,
             "hidden_size": self.width,
             "intermediate_size": self.inner_width,
             "num_hidden_layers": self.layers,

@@ -74,10 +74,10 @@ class Credentials:
         self._peers[name] = Identity.generate()
         self._write(name)
 
-    def restart(self, state: Path, electors: Sequence[str]) -> Path:
+    def restart(self, state: Path, voting_peers: Sequence[str]) -> Path:
         """The founder's signed restart from the last record in a state folder, by the commands a person types."""
         document = self._folder / "restart.json"
-        voters = [word for name in electors for word in ("--peer", self.id(name))]
+        voters = [word for name in voting_peers for word in ("--peer", self.id(name))]
         words = ("--charter", self.charter_path)
         made = [
             run_as_process(

@@ -47,14 +47,14 @@ class Trend:
 class Bound:
     """How much a quantity may grow."""
 
-    least: float
+    noise_floor: float
     """Less than this from the first fifth to the last is noise, whatever the line says."""
     share: float
     """Share of the first fifth's median. More than this, and more than `least`, is growth."""
 
     def is_broken(self, trend: Trend) -> bool:
         """Whether both the line and the difference of its ends say that it grows."""
-        return trend.per_minute > 0 and trend.last - trend.first > max(self.least, self.share * trend.first)
+        return trend.per_minute > 0 and trend.last - trend.first > max(self.noise_floor, self.share * trend.first)
 
 
 def usage(pid: int) -> Usage | None:

@@ -158,13 +158,13 @@ class Soak:
         for name in doomed:
             self._fleet.kill(name)
             self._kills["in the majority"] += 1
-        electors = len(self._watch.commits[self._watch.front].peers) + 1
+        voting_peers = len(self._watch.commits[self._watch.front].peers) + 1
         died_s = time.monotonic()
         self._tick_for(LAST_VOTES_S)
         last = self._watch.front
         self._tick_for(OUTAGE_S)
         if self._watch.front > last:
-            raise SoakError(f"round {self._watch.front} was committed while {len(doomed)} of {electors} were dead")
+            raise SoakError(f"round {self._watch.front} was committed while {len(doomed)} of {voting_peers} were dead")
         self._until(lambda: self._fleet.dead >= set(doomed), DEATH_S, "the end of those killed")
         self._fleet.forget(doomed)
         restarted_s = time.monotonic()
@@ -172,7 +172,7 @@ class Soak:
         self._until_round_after(last, f"a round after {last}, the founders having restarted the run")
         now_s = time.monotonic()
         return (
-            f"{len(doomed)} of {electors} voters died for good after round {last}; no round for "
+            f"{len(doomed)} of {voting_peers} voters died for good after round {last}; no round for "
             f"{restarted_s - died_s:.0f} s; the next {now_s - restarted_s:.1f} s after the founders' restart"
         )
 
@@ -201,7 +201,7 @@ class Soak:
         while self._undisturbed_s(began) < GATHER_S:
             self._until_round_after(self._watch.front, "a commit before a majority dies")
             stand = self._stand()
-            if stand.electors != stand.alive:
+            if stand.voting_peers != stand.alive:
                 continue  # votes cast before may still commit the next round, whose roster votes after it
             doomed = pick_majority(self._draw, stand)
             if doomed is not None:
@@ -251,10 +251,10 @@ class Soak:
             alive=set(self._fleet.pids),
             dead=self._fleet.dead,
             elders=self._elders,
-            electors={names[peer] for peer in last.peers},
+            voting_peers={names[peer] for peer in last.peers},
             ready=self._watch.ready & set(self._fleet.pids),
             members=self._credentials.member_of,
-            most=self._plan.nodes,
+            max_peers=self._plan.nodes,
         )
 
     def _tick_for(self, seconds: float) -> None:

@@ -33,29 +33,29 @@ class SwarmState:
     dead: Set[str]
     """Peers that were here before and can come back."""
     elders: Set[str]
-    electors: Set[str]
+    voting_peers: Set[str]
     """Peers of the last committed roster."""
     ready: Set[str]
     """Living peers that hold a verified state."""
     members: Mapping[str, str]
     """The member of each peer."""
-    most: int
+    max_peers: int
     """Most peers at a time."""
 
     @property
     def unneeded(self) -> Set[str]:
         """Living peers, electors and others, whose death alone leaves a quorum."""
-        left = self.electors & self.alive & self.ready
-        return {name for name in self.alive if name not in self.electors or self.has_quorum(left - {name})}
+        left = self.voting_peers & self.alive & self.ready
+        return {name for name in self.alive if name not in self.voting_peers or self.has_quorum(left - {name})}
 
     @property
     def is_thin(self) -> bool:
         """Whether no elector can be spared."""
-        return not self.unneeded & self.electors & self.ready
+        return not self.unneeded & self.voting_peers & self.ready
 
     def has_quorum(self, left: Set[str]) -> bool:
         """Whether these electors commit, with the witness that is always there."""
-        peers = [PeerId(name) for name in self.electors]
+        peers = [PeerId(name) for name in self.voting_peers]
         counted = assign_vote_weights(peers, [WITNESS], {PeerId(name): member for name, member in self.members.items()})
         return counted.is_majority({*(PeerId(name) for name in left), WITNESS})
 
@@ -84,10 +84,10 @@ def decide(draw: random.Random, stand: SwarmState) -> Join | Kill | None:
     who = draw.random()
     how = draw.random()
     part = draw.choice(PARTS)
-    can_join = len(stand.alive) < stand.most
+    can_join = len(stand.alive) < stand.max_peers
     victims = stand.unneeded - stand.elders
     if can_join and (wants_join or not victims):
-        back = _pick(stand.dead & stand.electors if stand.is_thin else stand.dead, who)
+        back = _pick(stand.dead & stand.voting_peers if stand.is_thin else stand.dead, who)
         must_return = stand.is_thin and back is not None
         return Join(back if must_return or how < RETURN_SHARE else None)
     if not victims:
@@ -101,7 +101,7 @@ def decide(draw: random.Random, stand: SwarmState) -> Join | Kill | None:
 
 def pick_majority(draw: random.Random, stand: SwarmState) -> list[str] | None:
     """Electors whose death leaves no quorum, each of them needed for that; None if an elder would have to die."""
-    left = stand.electors & stand.alive
+    left = stand.voting_peers & stand.alive
     if not stand.has_quorum(left):
         return None
     order = sorted(left - stand.elders)

@@ -39,7 +39,7 @@ def test_the_lower_memory_modes_take_the_predicted_memory(
     memory_mode: MemoryMode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To be quick, this uses two layers of Llama-3.2-1B and a smaller vocabulary. The lab tracks whole models."""
-    monkeypatch.setitem(MODELS, "shallow", replace(MODELS["Llama-3.2-1B"], layers=2, words=65_536))
+    monkeypatch.setitem(MODELS, "shallow", replace(MODELS["Llama-3.2-1B"], layers=2, vocabulary_size=65_536))
     prediction = Case("shallow", gpu_gb=12, memory_gb=16, memory_mode=memory_mode)
 
     device_bytes, host_bytes = mode_tracker.track_step(prediction.charter, memory_mode, prediction.gpu_gb * GB)

@@ -31,10 +31,10 @@ def swarm_with(*, alive: list[str], voting: list[str], members: dict[str, str] =
         alive=set(alive),
         dead=set(PEERS) - set(alive),
         elders=ELDERS,
-        electors=set(voting),
+        voting_peers=set(voting),
         ready=set(alive),
         members=members,
-        most=len(PEERS),
+        max_peers=len(PEERS),
     )
 
 
@@ -210,7 +210,7 @@ def test_partial_line_is_skipped_until_it_is_complete(watch: Watch, tmp_path: Pa
 
 # --- finding leaks in samples of (seconds, value) ---------------------------------------------------------------------
 
-GROWTH_BOUND = Bound(least=8.0, share=0.1)
+GROWTH_BOUND = Bound(noise_floor=8.0, share=0.1)
 
 
 def noisy_samples_around_100() -> list[tuple[float, float]]:
