@@ -26,7 +26,9 @@ ROUNDS = 5
 TESTS = (
     "tests/unit/project/test_installing.py",
     "tests/unit/project/test_source_rules.py",
-    "tests/unit/state",  # reference counts decide whether a step may overwrite a vector
+    "tests/unit/chain",
+    "tests/unit/storage",  # reference counts decide whether a step may overwrite a vector
+    "tests/unit/sync",
     "tests/unit/vector",
     "tests/unit/net",  # asyncio and uvloop
     "tests/unit/charter",  # msgspec reads annotations, which 3.14 evaluates late

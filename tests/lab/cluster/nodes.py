@@ -50,7 +50,7 @@ _TIMED_ROUNDS = 3
 _WITHOUT_A_MODEL = """
 from peers.cli import main
 from peers.machine import trainer_memory
-trainer_memory.in_float32 = lambda *_, **__: trainer_memory.Taken(0, 0)
+trainer_memory.float32_peak = lambda *_, **__: trainer_memory.PeakMemory(0, 0)
 main()
 """
 """A peer would else leave room for its trainer's model, and the stand-in has none."""

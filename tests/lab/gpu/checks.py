@@ -182,7 +182,7 @@ def adapter(found: Device) -> dict[str, Any]:
     from tests.lab.sizes.rows import LENGTH, TOLERANCE
 
     is_slow = found.kind in _SLOW
-    row, length = (dataclasses.replace(SMALL, layers=1, words=512), 32) if is_slow else (SMALL, LENGTH)
+    row, length = (dataclasses.replace(SMALL, layers=1, vocabulary_size=512), 32) if is_slow else (SMALL, LENGTH)
     results: dict[str, Any] = {"parameters": row.parameters}
     with tempfile.TemporaryDirectory() as folder:
         write_checkpoint(row, checkpoint := Path(folder, "model"), torch.bfloat16)

@@ -88,7 +88,7 @@ class Row:
 
 
 def _row(like: str, sizes: tuple[int, ...], *, is_tied: bool, devices: int = 1, kind: str = "llama") -> Row:
-    names = ("words", "width", "inner_width", "layers", "heads", "key_heads", "head_width")
+    names = ("vocabulary_size", "width", "inner_width", "layers", "heads", "key_heads", "head_width")
     return Row(like=like, **dict(zip(names, sizes, strict=True)), is_tied=is_tied, devices=devices, kind=kind)
 
 
