@@ -126,9 +126,9 @@ class AuthorCache(Generic[R]):
         """Create a cache.
 
         Args:
-            judge: The function, which receives the arguments after the author. Its errors are not cached.
-            authors: The most authors to remember. The least recently used one is forgotten first.
-            each: The most results to keep for one author.
+            function: The function, which receives the arguments after the author. Its errors are not cached.
+            max_authors: The most authors to remember. The least recently used one is forgotten first.
+            results_per_author: The most results to keep for one author.
         """
         self._judge = function
         self._max_authors = max_authors

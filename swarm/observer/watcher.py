@@ -4,10 +4,10 @@ Everything that the watcher learns goes to one callback as *observations*, the i
 the display are observations too, called *remarks*. Each has a subject, and an empty text withdraws the earlier remark
 on that subject. The watcher works on any transport and DHT, and `observer.py` gives it libp2p.
 
-It announces nothing and stores nothing for other peers. It only sends `Observe`, and requests for amendments and
 Peers publish signed *announcements* in the DHT. A peer's *summary* has its own figures, such as its speed and its loss.
 The *chain* is the sequence of the rounds' commit records.
 
+The watcher announces and stores nothing for other peers. It only sends `Observe`, and requests for amendments and
 revocations (*documents*), which are as public as the charter. So no update, mean or state can reach it.
 """
 

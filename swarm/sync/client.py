@@ -41,7 +41,7 @@ class ChainClient:
         progress: Callable[[str], None] = lambda text: None,
         notify: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """Create a client. `progress` receives a line whenever the chain grows, and `say` receives peers' faults."""
+        """Create a client. `progress` receives a line whenever the chain grows, and `notify` gets peers' faults."""
         self.stored = chain
         self.received_bytes = 0
         """The size of all records that were added."""

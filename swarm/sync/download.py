@@ -126,7 +126,7 @@ class Download(PieceDownload):
 
     async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
         limit_bytes = FLOAT32.itemsize * self._run.grid.chunk_elements + wire.MAX_CHUNK_OVERHEAD_BYTES
-        # `coarseness` is this run's chunk size as a multiple of the default, for which the stall limit is meant.
+        # The stall limit is meant for chunks of the default size, and this run's are `chunk_size_ratio` times as large.
         async with asyncio.timeout(STALL_LIMIT_S * self._run.chunk_size_ratio + self._run.chunk_transfer_s):
             answer = await stream.receive(wire.StateChunk | wire.Waiting | wire.Missing, limit_bytes)
         return (answer.index, answer.data) if isinstance(answer, wire.StateChunk) else answer

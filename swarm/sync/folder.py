@@ -52,7 +52,7 @@ class _CollectingChain(StoredChain):
 def folder_source(state: Path, until: int, on_progress: Callable[[str], None] = lambda text: None) -> RecordSource:
     """Return a source of a state folder's records, up to round `until` or the first gap. It may raise StateError.
 
-    `say` is called with a line of progress after each record.
+    `on_progress` is called with a line of progress after each record.
     """
 
     async def records(first: int) -> AsyncGenerator[bytes]:

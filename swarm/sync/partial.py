@@ -61,7 +61,7 @@ class DownloadStore:
     ) -> None:
         """Create a store whose file is in `folder`. If that is None, the download does not outlive the process.
 
-        `say` reports a message to the user, and `chunks` provides the space for the vectors.
+        `notify` reports a message to the user, and `chunks` provides the space for the vectors.
         """
         self._run = run
         self._file = None if folder is None else DownloadFile(folder, run.grid, run.outer_optimizer.dtypes)

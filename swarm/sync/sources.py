@@ -84,7 +84,7 @@ class PieceDownload(ABC):
         self.received_bytes = 0
         """The bytes of all pieces that arrived, including second copies and wrong pieces."""
         self._poll_interval_s = 0.0
-        """The run's polling interval (`Run.beat_s`), if a subclass knows it, so that long downloads poll less often."""
+        """The run's `min_heartbeat_s`, if a subclass knows it, so that long downloads poll less often."""
         self.is_refused = False
         """Whether a source answered that it lacks the data, or stayed busy for `_BUSY_PATIENCE_S`."""
         self.is_queued = False

@@ -1,8 +1,8 @@
 """Defines the *observations*, which are everything that can be learnt about a swarm and the input of `facts.py`.
 
-Local event logs produce `LoggedEvent`, and an observer on the network produces the others. Each observation is either true
-for good, or has the time `at` at which it was true, in Unix seconds on its author's clock. Their order therefore does
-not matter. Nothing is verified here, because the code that makes an observation has already done that.
+Local event logs produce `LoggedEvent`, and an observer on the network produces the others. Each observation is either
+true for good, or has the time `at` at which it was true, in Unix seconds on its author's clock. Their order therefore
+does not matter. Nothing is verified here, because the code that makes an observation has already done that.
 """
 
 import msgspec

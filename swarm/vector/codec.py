@@ -7,7 +7,7 @@ whereas long ones let an outlier spoil more values. To add a codec:
 1. Subclass `BlockCodec`, or `FewBitCodec` for two or three bits, and add it to `_BLOCKS`.
 2. In `swarm.charter`, extend `Codec`, `Reduce.result_codec` and `BLOCK_ELEMENTS` (manifest.py), `_encoded_bytes`
    (sizes.py), and any limits on block sizes (rules.py). The option `--codec` and a charter's `needs` follow from these.
-3. If it lengthens Gaussian vectors by more than 5 %, add it to `_GAINS` in `swarm.chain.run`.
+3. If it lengthens Gaussian vectors by more than 5 %, add it to `_NORM_GROWTH` in `swarm.chain.run`.
 4. List it in the tests test_codec.py, test_codec_properties.py and test_bench_quantise.py, and in
    `benchmarks.quantise.contestants`. Then compare it with `tapestry bench quantise`.
 """

@@ -37,7 +37,7 @@ class Trainer(Protocol):
 
         Args:
             seconds: How long to train, or None for the charter's number of steps.
-            keeps: Whether the steps since the last update are reapplied to the new base, and go into this update.
+            keeps_steps: Whether the steps since the last update are reapplied to the new base, and go into this update.
             is_fresh: Whether the inner optimizer forgets its state, because its steps led nowhere.
         """
         ...
