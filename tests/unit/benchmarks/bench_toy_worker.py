@@ -1,8 +1,15 @@
-"""An engine for the harness's own tests: averages through files in the rendezvous folder.
+"""A toy *engine*, a system under test, for the tests of the benchmark harness.
 
-Its codec names its behaviour: `honest` averages; `loner` averages with nobody and says so; `liar` averages
-with nobody and claims a full group; `raiser` raises in its first round; `crasher` dies in it; `silent` never
-ends it; `parent` starts a process that would run for ever and tells a FIFO; `hoarder` fills eight bytes an element.
+The plan's `codec` chooses how it behaves in a round:
+
+    honest    averages its vector with the others', through files in the rendezvous folder
+    loner     averages with nobody, and says so
+    liar      averages with nobody, but claims a full group
+    raiser    raises an error
+    crasher   dies
+    silent    never ends the round
+    parent    is silent too, and has started an endless child process, which holds a FIFO open
+    hoarder   allocates eight bytes for each element
 """
 
 import asyncio
@@ -16,43 +23,48 @@ import torch
 
 from benchmarks.workers.interface import RoundFigures, WorkerContext
 
-_SEEN_S = 0.3
-"""The harness looks at memory every 50 ms."""
+TOY_WORKER = "tests.unit.benchmarks.bench_toy_worker:ToyWorker"
+FORM_S = 0.25
+DATA_S = 0.5
+"""The durations that the engine reports for forming a group and for exchanging data."""
+_HOARD_S = 0.3
+"""Long enough for the harness, which looks at memory every 50 ms."""
+
+
+def _start_endless_child() -> None:
+    fifo = os.open(os.environ["BENCH_TOY_FIFO"], os.O_WRONLY)
+    subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"], pass_fds=(fifo,))
+    os.write(fifo, b"up\n")
+    os.close(fifo)  # from here on, only the child holds it open
 
 
 class ToyWorker:
-    participant: WorkerContext
+    context: WorkerContext
     rounds = 0
 
-    async def prepare(self, participant: WorkerContext) -> None:
-        self.participant = participant
-        if participant.plan.codec == "parent":
-            fifo = os.open(os.environ["BENCH_TOY_FIFO"], os.O_WRONLY)
-            endless = "import signal; signal.pause()"
-            command = [sys.executable, "-c", endless]
-            subprocess.Popen(command, pass_fds=(fifo,))  # noqa: ASYNC220 (nothing else is on this loop yet)
-            os.write(fifo, b"up\n")
-            os.close(fifo)  # from here on only the endless process holds it open
+    async def prepare(self, context: WorkerContext) -> None:
+        self.context = context
+        if context.plan.codec == "parent":
+            _start_endless_child()
 
     async def round(self) -> RoundFigures:
         self.rounds += 1
-        match self.participant.plan.codec:
-            case "raiser":
-                raise RuntimeError("out of luck\nsecond line")
-            case "crasher":
-                os.kill(os.getpid(), signal.SIGKILL)
-            case "silent" | "parent":
-                await asyncio.Event().wait()
-            case "honest":
-                await self._average()
-            case "hoarder":
-                hoard_N = torch.ones(self.participant.vector.numel(), dtype=torch.float64)
-                await asyncio.sleep(_SEEN_S)
-                del hoard_N
-            case _:
-                pass
-        alone = self.participant.plan.codec == "loner"
-        return RoundFigures(form_s=0.25, data_s=0.5, group_size=1 if alone else self.participant.world_size)
+        behaviour = self.context.plan.codec
+        if behaviour == "raiser":
+            raise RuntimeError("out of luck\nsecond line")
+        if behaviour == "crasher":
+            os.kill(os.getpid(), signal.SIGKILL)
+        elif behaviour in ("silent", "parent"):
+            await asyncio.Event().wait()
+        elif behaviour == "honest":
+            await self._average()
+        elif behaviour == "hoarder":
+            hoard = torch.ones(self.context.vector.numel(), dtype=torch.float64)
+            await asyncio.sleep(_HOARD_S)
+            del hoard
+
+        group_size = 1 if behaviour == "loner" else self.context.world_size
+        return RoundFigures(form_s=FORM_S, data_s=DATA_S, group_size=group_size)
 
     async def collect(self) -> None:
         """The average is in place already."""
@@ -61,7 +73,7 @@ class ToyWorker:
         pass
 
     async def _average(self) -> None:
-        place = self.participant.rendezvous
-        place.publish(f"{self.rounds}-{self.participant.rank}", json.dumps(self.participant.vector.tolist()))
-        texts = [await place.read(f"{self.rounds}-{rank}") for rank in range(self.participant.world_size)]
-        self.participant.vector.copy_(torch.tensor([json.loads(text) for text in texts]).mean(dim=0))
+        rendezvous = self.context.rendezvous
+        rendezvous.publish(f"{self.rounds}-{self.context.rank}", json.dumps(self.context.vector.tolist()))
+        texts = [await rendezvous.read(f"{self.rounds}-{rank}") for rank in range(self.context.world_size)]
+        self.context.vector.copy_(torch.tensor([json.loads(text) for text in texts]).mean(dim=0))

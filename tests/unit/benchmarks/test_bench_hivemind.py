@@ -9,10 +9,14 @@ from benchmarks.engines.hivemind_baseline import HivemindWorker
 
 
 def test_all_reduce_between_two_polls_still_has_a_duration() -> None:
+    # At the first poll, hivemind is still looking for a group. At the second, two peers have finished averaging.
     control = Mock(spec=StepControl, stage=AveragingStage.LOOKING_FOR_GROUP)
-    control.done.side_effect, control.result.return_value = [False, True], {"one": None, "other": None}
+    control.done.side_effect = [False, True]
+    control.result.return_value = {"one": None, "other": None}
     worker = HivemindWorker()
     worker._averager = Mock(step=Mock(return_value=control))
+
     figures = asyncio.run(worker.round())
+
     assert figures.data_s > 0
     assert figures.group_size == 2

@@ -1,7 +1,12 @@
-"""`tapestry bench home`: the timing of its simulated links, and its targets ("bars"), which a small run meets."""
+"""`tapestry bench home` simulates a run of home PCs: the timing of its links, and its targets.
+
+The report calls a target a *bar*, which is met, missed, or not judged (None) if the simulation was too short. A
+*session* is one period in which a PC is on, and the PC is *counted* once a committed round includes its update.
+"""
 
 import asyncio
 import json
+from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -23,126 +28,171 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from tests.long import LAB, LONG
-from tests.unit.benchmarks.home_runs import CHARTER, HIDDEN, OPEN, OTHER, PIECE, PIECE_S, PUBLIC, bench, three_pcs
+from tests.unit.benchmarks.home_runs import (
+    CHARTER,
+    DIALABLE_PC,
+    NAT_PC,
+    OTHER_NAT_PC,
+    PUBLIC_RUN,
+    STATE_PIECE,
+    STATE_PIECE_S,
+    connect_three_pcs,
+    run_bench_home,
+)
 
-OF_A_DAY = ("other_disk_bytes_per_day", "owner_disk_bytes_per_day", "written_bytes_per_day")
+BARS_THAT_NEED_A_DAY = ["other_disk_bytes_per_day", "owner_disk_bytes_per_day", "written_bytes_per_day", "decay_day"]
 
 
 @pytest.mark.parametrize(
-    ("ways", "pieces"),
+    ("routes", "pieces_on_busiest_uplink", "is_relayed"),
     [
-        ([(OPEN, HIDDEN)], 1),
-        ([(OPEN, HIDDEN), (OPEN, OTHER)], 2),
-        ([(HIDDEN, OPEN), (OTHER, OPEN)], 1),
-        ([(HIDDEN, OTHER), (OTHER, HIDDEN)], 2),
+        pytest.param([(DIALABLE_PC, NAT_PC)], 1, False, id="one piece"),
+        pytest.param([(DIALABLE_PC, NAT_PC), (DIALABLE_PC, OTHER_NAT_PC)], 2, False, id="one sender"),
+        pytest.param([(NAT_PC, DIALABLE_PC), (OTHER_NAT_PC, DIALABLE_PC)], 1, False, id="two senders"),
+        pytest.param([(NAT_PC, OTHER_NAT_PC), (OTHER_NAT_PC, NAT_PC)], 2, True, id="one relay"),
     ],
 )
-def test_frames_share_the_uplinks_of_senders_and_relays(ways: list[tuple[PeerId, PeerId]], pieces: int) -> None:
-    async def main() -> None:
-        network = await three_pcs(arrivals_s := [])
-        await asyncio.gather(*[(await network.connect(*way)).send(PIECE) for way in ways])
-        await asyncio.sleep(1)
-        assert arrivals_s == pytest.approx([pieces * PIECE_S] * len(ways), abs=0.3)
-        assert bool(network.links[OPEN].sent_bytes[RELAYED]) == (OPEN not in ways[0])
+def test_frames_share_the_uplinks_of_senders_and_relays(
+    routes: list[tuple[PeerId, PeerId]], pieces_on_busiest_uplink: int, is_relayed: bool
+) -> None:
+    async def scenario() -> None:
+        arrivals_s: list[float] = []
+        network = await connect_three_pcs(arrivals_s)
+        streams = [await network.connect(sender, recipient) for sender, recipient in routes]
 
-    run_virtual(main())
+        await asyncio.gather(*(stream.send(STATE_PIECE) for stream in streams))
+        await asyncio.sleep(1)
+
+        assert arrivals_s == pytest.approx([pieces_on_busiest_uplink * STATE_PIECE_S] * len(routes), abs=0.3)
+        assert bool(network.links[DIALABLE_PC].sent_bytes[RELAYED]) == is_relayed
+
+    run_virtual(scenario())
 
 
 def test_short_frames_delay_long_ones_on_the_same_link() -> None:
-    async def main() -> None:
-        network = await three_pcs(arrivals_s := [])
-        sending = asyncio.create_task((await network.connect(OPEN, HIDDEN)).send(PIECE))
-        chatty = await network.connect(OPEN, OTHER)
+    one_millisecond_frame = wire.encode(wire.CharterIs(bytes(2200)))
+
+    async def scenario() -> None:
+        arrivals_s: list[float] = []
+        network = await connect_three_pcs(arrivals_s)
+        slow_stream = await network.connect(DIALABLE_PC, NAT_PC)
+        sending = asyncio.create_task(slow_stream.send(STATE_PIECE))
+
+        chatty_stream = await network.connect(DIALABLE_PC, OTHER_NAT_PC)
         for _ in range(1000):
-            await chatty.send(wire.encode(wire.CharterIs(bytes(2200))))  # a millisecond each
+            await chatty_stream.send(one_millisecond_frame)
         await sending
         await asyncio.sleep(1)
-        assert arrivals_s[-1] == pytest.approx(PIECE_S + 1, abs=0.2)
 
-    run_virtual(main())
+        assert arrivals_s[-1] == pytest.approx(STATE_PIECE_S + 1, abs=0.2)
+
+    run_virtual(scenario())
 
 
-@pytest.mark.parametrize(("is_silent", "noticed_s"), [(False, 0), (True, 60)])
-def test_a_machine_without_power_closes_no_stream(is_silent: bool, noticed_s: float) -> None:
-    async def main() -> None:
-        network = await three_pcs([])
-        stream = await network.connect(HIDDEN, OPEN)
+@pytest.mark.parametrize(("loses_power", "noticed_after_s"), [(False, 0), (True, 60)])
+def test_a_machine_without_power_closes_no_stream(loses_power: bool, noticed_after_s: float) -> None:
+    async def scenario() -> None:
+        network = await connect_three_pcs(arrivals_s=[])
+        stream = await network.connect(NAT_PC, DIALABLE_PC)
         await asyncio.sleep(0)
-        network.unplug(OPEN, is_silent=is_silent)
+
+        network.unplug(DIALABLE_PC, is_silent=loses_power)
+
         with pytest.raises(StreamLostError):
             await stream.receive(1)
-        assert monotonic_s() == pytest.approx(noticed_s, abs=0.2)
+        assert monotonic_s() == pytest.approx(noticed_after_s, abs=0.2)
 
-    run_virtual(main())
+    run_virtual(scenario())
 
 
 def test_the_default_machines_are_those_of_the_public_run() -> None:
-    _, *pcs = day.hosts(PUBLIC)
-    nightly = [pc for pc in pcs if pc.kind == "night"]
-    assert (len(pcs), len(nightly), sum(pc.is_dialable for pc in pcs)) == (50, 40, 10)
-    assert sum(pc.is_dialable for pc in pcs if pc.kind == "steady") == 2
-    assert {stay.says_goodbye for pc in nightly for stay in pc.stays} == {True, False}
+    """Of 50 PCs, 80 % are on only at night, and 80 % of either kind are behind NAT."""
+    _server, *pcs = day.hosts(PUBLIC_RUN)
+
+    night_pcs = [pc for pc in pcs if pc.kind == "night"]
+    dialable_pcs = [pc for pc in pcs if pc.is_dialable]
+    assert (len(pcs), len(night_pcs), len(dialable_pcs)) == (50, 40, 10)
+    assert [pc.kind for pc in dialable_pcs].count("steady") == 2
+    night_stays = chain.from_iterable(pc.stays for pc in night_pcs)
+    assert {stay.says_goodbye for stay in night_stays} == {True, False}, "some leave cleanly, and some lose power"
 
 
 @pytest.mark.parametrize(
-    ("counted_s", "end_s", "verdict"), [(50.0, 500, True), (200.0, 500, False), (None, 500, False), (None, 50, None)]
+    ("counted_s", "end_s", "is_met"),
+    [(50.0, 500, True), (200.0, 500, False), (None, 500, False), (None, 50, None)],
+    ids=["in time", "late", "never", "too early to tell"],
 )
-def test_pc_that_is_never_counted_misses_the_target(
-    counted_s: float | None, end_s: float, verdict: bool | None
-) -> None:
+def test_every_pc_must_be_counted_in_time(counted_s: float | None, end_s: float, is_met: bool | None) -> None:
+    limit_s = 100.0
     sessions = [Session(1, 0.0, counted_s=10.0), Session(2, 0.0, counted_s=counted_s)]
-    assert are_counted_within(sessions, 100.0, end_s) is verdict
+
+    assert are_counted_within(sessions, limit_s, end_s) is is_met
+
+
+def make_record(history: bytes) -> SimpleNamespace:
+    """Return a record whose digest has one letter for each round, so that b"ab" follows b"a"."""
+    roster = SimpleNamespace(participants=(), ballot=SimpleNamespace(leader=DIALABLE_PC))
+    value = SimpleNamespace(previous=history[:-1], round=len(history), contributors=())
+    return SimpleNamespace(digest=history, value=value, roster=roster)
 
 
 def test_two_records_after_the_same_one_are_a_fork() -> None:
-    async def main() -> None:
+    async def scenario() -> None:
         log = Log({})
-        roster = SimpleNamespace(participants=(), ballot=SimpleNamespace(leader=OPEN))
-        for digest, forks in ((b"a", 0), (b"ab", 0), (b"ab", 0), (b"ac", 1), (b"acd", 1)):
-            value = SimpleNamespace(previous=digest[:-1], round=len(digest), contributors=())
-            log.add_record(SimpleNamespace(digest=digest, value=value, roster=roster), None)
-            assert log.forks == forks
+        for history, forks_so_far in [(b"a", 0), (b"ab", 0), (b"ab", 0), (b"ac", 1), (b"acd", 1)]:
+            log.add_record(make_record(history), None)
+            assert log.forks == forks_so_far
 
-    run_virtual(main())
+    run_virtual(scenario())
 
 
 @pytest.mark.parametrize(("days", "unjudged"), [(0.06, ["outage_pause_s"]), pytest.param(0.2, [], marks=LAB)])
 @LONG
 def test_small_run_of_a_founders_charter_meets_the_targets(tmp_path: Path, days: float, unjudged: list[str]) -> None:
-    charter = replace(CHARTER, training=replace(CHARTER.training, round_seconds=400.0))
+    round_s = 400.0
+    charter = replace(CHARTER, training=replace(CHARTER.training, round_seconds=round_s))
     files.write(tmp_path / "charter.toml", SignedCharter(charter=charter))
-    options = f"--peers 4 --days {days} --nat-share 0.5 --night-share 0.25 --json"
-    done = bench(*options.split(), "--charter", str(tmp_path / "charter.toml"), "--out", str(tmp_path))
-    found = json.loads(done.stdout)
-    assert {bar["name"]: bar["met"] for bar in found["bars"] if not bar["met"]} == dict.fromkeys(
-        [*unjudged, *OF_A_DAY, "decay_day"]
-    ), found
-    assert found["newcomer_s"] > 8 * 4e9 / 100e6, "the state has to pass a downlink"
-    assert found["counted_share"] <= 1, "no token counts twice"
-    assert found["longest_pause_s"] >= 400
-    assert found["largest_owner_share"] <= 0.5
-    assert 0 < found["leader_bytes_per_round"] < found["disk_bytes_per_day"] < found["written_bytes_per_day"]
-    assert 0 < found["other_disk_bytes_per_day"] < found["owner_disk_bytes_per_day"] == found["disk_bytes_per_day"]
-    assert found["dht_bytes_per_day"] < 20e6, "peers use the DHT once a minute"
-    on = found["on"]
-    assert 1 < on["pcs"]["mean"] < on["pcs"]["peak"] == 4 < on["gpus"]["peak"] <= 40
-    assert 4 < found["decay_day"] < 72, "the charter is planned for a smaller swarm"
-    assert found["enough"]["gpus"] == predict_useful_size(charter).gpus
+    options = f"--peers 4 --days {days} --nat-share 0.5 --night-share 0.25 --json".split()
+
+    outcome = run_bench_home(*options, "--charter", str(tmp_path / "charter.toml"), "--out", str(tmp_path))
+
+    result = json.loads(outcome.stdout)
+    bars_not_met = {bar["name"]: bar["met"] for bar in result["bars"] if not bar["met"]}
+    assert bars_not_met == dict.fromkeys(unjudged + BARS_THAT_NEED_A_DAY, None), result
     assert (tmp_path / "home.png").read_bytes().startswith(b"\x89PNG")
 
+    # The figures on time and traffic are plausible.
+    assert result["newcomer_s"] > 8 * 4e9 / 100e6, "4 GB of weights have to pass a downlink of 100 Mbit/s"
+    assert result["counted_share"] <= 1, "no token counts twice"
+    assert result["longest_pause_s"] >= round_s
+    assert result["largest_owner_share"] <= 0.5
+    assert 0 < result["leader_bytes_per_round"] < result["disk_bytes_per_day"] < result["written_bytes_per_day"]
+    assert 0 < result["other_disk_bytes_per_day"] < result["owner_disk_bytes_per_day"] == result["disk_bytes_per_day"]
+    assert result["dht_bytes_per_day"] < 20e6, "peers use the DHT once a minute"
 
-@pytest.mark.parametrize(("parameters", "is_filed"), [(10**9, False), (3 * 10**9, True)])
-def test_disk_writes_include_the_state_if_it_is_stored_in_files(parameters: int, is_filed: bool) -> None:
+    # So are those on the swarm's size: the PCs that were on, and their speed in typical GPUs.
+    pcs = result["on"]["pcs"]
+    assert 1 < pcs["mean"] < pcs["peak"] == 4
+    assert 4 < result["on"]["gpus"]["peak"] <= 40
+    assert 4 < result["decay_day"] < 72, "the charter is planned for a smaller swarm"
+    assert result["enough"]["gpus"] == predict_useful_size(charter).gpus
+
+
+@pytest.mark.parametrize(("parameters", "is_in_files"), [(10**9, False), (3 * 10**9, True)])
+def test_disk_writes_include_the_state_if_it_is_stored_in_files(parameters: int, is_in_files: bool) -> None:
     scale = Scale(charters.founded_charter(parameters, 20), 4)
     disk = Disk(scale, {}, print)
+
     run_virtual(disk.save_results(1, b"", []))
+
+    fragment_bytes = scale.real.state_bytes / scale.real.fragments.count
     results_bytes = scale.real.of_round(1).encoded_bytes_total
-    in_files = scale.real.state_bytes / scale.real.fragments.count + results_bytes
-    assert disk.written_bytes == pytest.approx(is_filed * in_files, rel=1e-3)
+    assert disk.written_bytes == pytest.approx(fragment_bytes + results_bytes if is_in_files else 0, rel=1e-3)
 
 
-def test_the_rules_of_0_8_keep_the_first_gpu_waiting() -> None:
-    lines = bench("--rules", "0.8", "--days", "0.002").stdout.splitlines()
+def test_the_rules_of_release_0_8_keep_the_first_gpu_waiting() -> None:
+    lines = run_bench_home("--rules", "0.8", "--days", "0.002").stdout.splitlines()
+
     assert any("GPUs compute" in line and "missed" in line for line in lines)
     assert any("night PCs" in line and "not judged" in line for line in lines)
     assert any("PCs on at once" in line for line in lines)
@@ -150,7 +200,7 @@ def test_the_rules_of_0_8_keep_the_first_gpu_waiting() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("options", "message"),
     [
         (["--days", "nan"], "--days"),
         (["--parameters", "many"], "is no count"),
@@ -159,7 +209,8 @@ def test_the_rules_of_0_8_keep_the_first_gpu_waiting() -> None:
         (["--out", f"{__file__}/plots"], "name another folder"),
     ],
 )
-def test_bad_options_are_refused_before_the_simulation(words: list[str], said: str) -> None:
-    done = bench(*words)
-    assert done.exit_code == 2
-    assert said in " ".join(done.stderr.split())
+def test_bad_options_are_refused_before_the_simulation(options: list[str], message: str) -> None:
+    outcome = run_bench_home(*options)
+
+    assert outcome.exit_code == 2
+    assert message in " ".join(outcome.stderr.split())

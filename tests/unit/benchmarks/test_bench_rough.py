@@ -1,8 +1,12 @@
-"""`tapestry bench home --rough`: its faults happen, its updates are real, and each target can be met and missed."""
+"""`tapestry bench home --rough` simulates a run of home PCs with bad links, outages and broken PCs.
+
+`Conduct` compares what each PC really did with how the run treated it. A PC is *named* when a message objects to its
+work, and its *credit* is the tokens attributed to it. The report's targets are called *bars*.
+"""
 
 import asyncio
+import dataclasses
 import json
-from dataclasses import replace as changed
 from typing import Any
 
 import msgspec
@@ -26,149 +30,211 @@ from swarm.net import wire
 from swarm.net.transport import Stream, StreamLostError
 from swarm.reduce.judge import Agreement, Judge
 from swarm.telemetry import warnings
-from tests.unit.benchmarks.home_runs import CHARTER, HIDDEN, OPEN, OTHER, PIECE, PIECE_S, PUBLIC, bench, three_pcs
-from tests.unit.benchmarks.stored_results import STORED
+from tests.unit.benchmarks.home_runs import (
+    CHARTER,
+    DIALABLE_PC,
+    NAT_PC,
+    OTHER_NAT_PC,
+    PUBLIC_RUN,
+    STATE_PIECE,
+    STATE_PIECE_S,
+    STORED_RESULT,
+    connect_three_pcs,
+    run_bench_home,
+)
 
-ROUGH = replace(PUBLIC, rough=True, servers=2)
-PC = day.Host(kind="steady", up_bps=20e6, down_bps=100e6)
+ROUGH_RUN = replace(PUBLIC_RUN, rough=True, servers=2)
 SCALE = Scale(CHARTER, 3, min_elements=learning.PARAMETERS)
-SOUND = "12D3sound-pc"
-BROKEN = "12D3broken-pc"
+HONEST_PC = "12D3sound-pc"
+BROKEN_PC = "12D3broken-pc"
 
 
-def conduct_of_two() -> Conduct:
-    return Conduct(SCALE.run, {SOUND: HostLink(PC), BROKEN: HostLink(changed(PC, fault="noise"))})
+def make_pc(**changes: Any) -> day.Host:
+    return dataclasses.replace(day.Host(kind="steady", up_bps=20e6, down_bps=100e6), **changes)
+
+
+def make_conduct() -> Conduct:
+    """Watch `HONEST_PC` as machine 0, and `BROKEN_PC` as machine 1."""
+    return Conduct(SCALE.run, {HONEST_PC: HostLink(make_pc()), BROKEN_PC: HostLink(make_pc(fault="noise"))})
+
+
+def is_on(host: day.Host, hour: float) -> bool:
+    return any(stay.from_s <= hour * day.HOUR_S < stay.to_s for stay in host.stays)
 
 
 def test_simulated_machines_have_every_kind_of_fault() -> None:
-    first, second, *pcs = day.hosts(ROUGH)
+    first_server, second_server, *pcs = day.hosts(ROUGH_RUN)
 
-    def is_on(host: day.Host, hours: float) -> bool:
-        return any(stay.from_s <= hours * day.HOUR_S < stay.to_s for stay in host.stays)
+    # Forty PCs arrive at once. The first server fails three times, and during its last outage two PCs are off too.
+    assert sum(is_on(pc, hour=1.1) and not is_on(pc, hour=0.9) for pc in pcs) == 40
+    for hour in (0.9, 2.6, 4.5):
+        assert not is_on(first_server, hour)
+        assert is_on(second_server, hour)
+    assert [is_on(pc, hour=4.5) for pc in pcs[:3]] == [False, False, True]
+    assert all(is_on(pc, hour=5.1) for pc in pcs[:3])
 
-    assert sum(is_on(pc, 1.1) and not is_on(pc, 0.9) for pc in pcs) == 40
-    assert all(is_on(second, hours) and not is_on(first, hours) for hours in (0.9, 2.6, 4.5))
-    assert [is_on(pc, hours) for hours in (4.5, 5.1) for pc in pcs[:3]] == [False, False, True, True, True, True]
-    assert [(pc.kind, pc.fault) for pc in pcs if pc.fault] == [("steady", one) for one in ("noise", "repeats", "idle")]
+    broken_pcs = [pc for pc in pcs if pc.fault]
+    assert [pc.fault for pc in broken_pcs] == ["noise", "repeats", "idle"]
+    assert {pc.kind for pc in broken_pcs} == {"steady"}
+
+    # Ten links lose packets, and five pairs of PCs share a household's link.
     assert sorted(pc.loss for pc in pcs if pc.loss) == [0.001] * 5 + [0.01] * 5
     assert len({pc.up_bps for pc in pcs}) == len({pc.new_addresses_s for pc in pcs}) == 45
     assert sum(pc.is_dialable for pc in pcs) == 10
 
 
+LOSS_SLOWDOWN = 19.1 / 0.9
+"""The Mbit/s of a real connection without packet loss, and with 1 %."""
+CHUNK_RESULT = wire.encode(wire.ChunkResult(0, b"", memoryview(bytes(100))))
+
+
 @pytest.mark.parametrize(
-    ("trouble", "frame", "seconds"),
+    ("trouble", "frame", "expected_s"),
     [
-        ({"household": 1}, PIECE, 2 * PIECE_S),
-        ({"loss": 0.01}, PIECE, PIECE_S * 19.1 / 0.9),  # the Mbit/s of a real connection, without and with that loss
-        ({"loss": 0.01, "trouble_from_s": 100}, PIECE, PIECE_S),
-        ({"up_bps": 1e12, "cores": 1}, wire.encode(wire.ChunkResult(0, b"", memoryview(bytes(100)))), 0.056),
+        pytest.param({"household": 1}, STATE_PIECE, 2 * STATE_PIECE_S, id="shared uplink"),
+        pytest.param({"loss": 0.01}, STATE_PIECE, LOSS_SLOWDOWN * STATE_PIECE_S, id="loss"),
+        pytest.param({"loss": 0.01, "trouble_from_s": 100}, STATE_PIECE, STATE_PIECE_S, id="later loss"),
+        pytest.param({"up_bps": 1e12, "cores": 1}, CHUNK_RESULT, 0.056, id="limited by the processor"),
     ],
-    ids=["household", "loss", "later loss", "processor"],
 )
 def test_link_trouble_slows_two_senders_by_the_expected_time(
-    trouble: dict[str, Any], frame: bytes, seconds: float
+    trouble: dict[str, Any], frame: bytes, expected_s: float
 ) -> None:
-    async def listen(stream: Stream) -> None:
+    async def receive_one_frame(stream: Stream) -> None:
         await stream.receive(wire.MAX_CONTROL_BYTES)
 
-    async def main() -> None:
-        hosts = {OPEN: changed(PC, down_bps=1e12), HIDDEN: changed(PC, **trouble), OTHER: changed(PC, **trouble)}
+    async def scenario() -> None:
+        hosts = {DIALABLE_PC: make_pc(down_bps=1e12), NAT_PC: make_pc(**trouble), OTHER_NAT_PC: make_pc(**trouble)}
         network = HomeNetwork(0, Scale(CHARTER, 3), {peer: HostLink(host) for peer, host in hosts.items()})
         network.latency_s = lambda: 0.03
         for peer in hosts:
-            await network.plug_in(peer).serve(listen)
-        streams = [await network.connect(peer, OPEN) for peer in (HIDDEN, OTHER)]
+            await network.plug_in(peer).serve(receive_one_frame)
+        streams = [await network.connect(sender, DIALABLE_PC) for sender in (NAT_PC, OTHER_NAT_PC)]
+
         began_s = monotonic_s()
         await asyncio.gather(*(stream.send(frame) for stream in streams))
-        assert monotonic_s() - began_s == pytest.approx(seconds, rel=0.05)
 
-    run_virtual(main())
+        assert monotonic_s() - began_s == pytest.approx(expected_s, rel=0.05)
+
+    run_virtual(scenario())
 
 
 def test_a_new_address_breaks_streams_and_is_found_a_minute_later() -> None:
-    async def main() -> None:
-        network = await three_pcs([])
-        stream = await network.connect(HIDDEN, OPEN)
-        network.change_address(OPEN)
+    async def scenario() -> None:
+        network = await connect_three_pcs(arrivals_s=[])
+        stream = await network.connect(NAT_PC, DIALABLE_PC)
+
+        network.change_address(DIALABLE_PC)
+
         with pytest.raises(StreamLostError, match="old address"):
-            await network.connect(OTHER, OPEN)
+            await network.connect(OTHER_NAT_PC, DIALABLE_PC)
         with pytest.raises(StreamLostError):
             await stream.receive(1)
-        await network.connect(OTHER, OPEN)
+        await network.connect(OTHER_NAT_PC, DIALABLE_PC)
         assert monotonic_s() == pytest.approx(60, abs=0.2)
 
-    run_virtual(main())
+    run_virtual(scenario())
+
+
+def correlate_with_text(update_F: np.ndarray, *, pc: int, round_number: int, steps: int) -> float:
+    """Return how well an update of the first fragment follows the gradient of a PC's text in one round."""
+    text = learning.batches(pc, round_number, steps).flatten(0, 1)
+    gradient_N = learning.gradient(torch.as_tensor(SCALE.base_N), text).numpy()
+    gradient_F = np.concatenate([gradient_N[in_vector] for in_vector, _ in SCALE.run.fragments.chunk_slices(0)])
+    return np.corrcoef(gradient_F, update_F)[0, 1]
 
 
 @pytest.mark.parametrize("fault", ["", "noise", "repeats", "idle"])
-def test_only_a_sound_update_follows_the_text_that_it_claims(fault: day.Fault) -> None:
-    async def main() -> None:
-        conduct = conduct_of_two()
-        base_N = SCALE.base_N
-        learner = learning.Learner(SCALE.run, conduct, 1, changed(PC, fault=fault))
-        # These steps claim 32 sequences, as many as a spot check compares. With only a few, luck decides the result.
-        steps = 64
-        learner.make_update(1, base_N, steps)
-        update_F, claimed = learner.make_update(5, base_N, steps)
-        texts = [learning.batches(pc, 5, steps).flatten(0, 1) for pc in range(1, 21)]
-        gradients = [learning.gradient(torch.as_tensor(base_N), tokens_BL) for tokens_BL in texts]
-        places = np.r_[tuple(there for there, _ in SCALE.run.fragments.chunk_slices(0))]
-        own, *others = (np.corrcoef(each.numpy()[places], update_F)[0, 1] for each in gradients)
-        assert (own > np.mean(others) + 4 * np.std(others)) == (not fault) == (not conduct.broken)
-        assert update_F.any()
-        assert claimed == (16 * steps if fault == "idle" else steps)
+def test_only_an_honest_update_follows_the_text_that_it_claims(fault: day.Fault) -> None:
+    # These steps claim 32 sequences, as many as a spot check compares. With only a few, luck decides the result.
+    steps = 64
 
-    run_virtual(main())
+    async def scenario() -> None:
+        conduct = make_conduct()
+        learner = learning.Learner(SCALE.run, conduct, 1, make_pc(fault=fault))
+
+        learner.make_update(1, SCALE.base_N, steps)  # rounds 1 and 5 both average the first fragment
+        update_F, claimed_steps = learner.make_update(5, SCALE.base_N, steps)
+
+        own, *others = [correlate_with_text(update_F, pc=pc, round_number=5, steps=steps) for pc in range(1, 21)]
+        follows_own_text = own > np.mean(others) + 4 * np.std(others)
+        assert follows_own_text == (not fault)
+        assert bool(conduct.broken) == bool(fault)
+        assert update_F.any()
+        assert claimed_steps == (16 * steps if fault == "idle" else steps)
+
+    run_virtual(scenario())
 
 
 def test_guard_warnings_count_as_naming_a_pc_but_connection_notes_do_not() -> None:
-    async def main() -> None:
-        conduct = conduct_of_two()
+    async def scenario() -> None:
+        conduct = make_conduct()
         judge = Judge(lambda text: conduct.add_event(events.Note(text=text)))
-        judge.observe_length(SOUND, 5, 2)
+
+        # Three messages object to the honest PC: its update is too long, it disagrees with the others, it is useless.
+        judge.observe_length(HONEST_PC, 5, 2)
         for agreement in (-1, 1, 1):  # it is left out, and then pardoned
-            judge.observe_chunk({SOUND: Agreement(agreement, 1)}, {})
-        conduct.add_event(events.Note(text=warnings.useless_updates(1, [SOUND], 2)))
-        conduct.add_event(events.Note(text=f"{BROKEN} announces addresses that do not work"))
-        assert [(case.host, case.messages) for case in conduct.honest_named.values()] == [(0, 3)]
+            judge.observe_chunk({HONEST_PC: Agreement(agreement, 1)}, {})
+        conduct.add_event(events.Note(text=warnings.useless_updates(1, [HONEST_PC], 2)))
+        conduct.add_event(events.Note(text=f"{BROKEN_PC} announces addresses that do not work"))
 
-    run_virtual(main())
+        (case,) = conduct.honest_named.values()
+        assert (case.host, case.messages) == (0, 3)
+
+    run_virtual(scenario())
 
 
-@pytest.mark.parametrize(("hours", "acts_s", "met"), [(4, 5000, True), (4, 7300, False), (4, 0, False), (1.5, 0, None)])
-def test_naming_and_arrival_are_judged_by_their_time(hours: float, acts_s: int, met: bool | None) -> None:
-    async def main() -> None:
-        conduct = conduct_of_two()
+@pytest.mark.parametrize(
+    ("hours", "reaction_s", "is_met"),
+    [(4, 5000, True), (4, 7300, False), (4, None, False), (1.5, None, None)],
+    ids=["in time", "late", "never", "too early to tell"],
+)
+def test_naming_and_arrival_are_judged_by_their_time(hours: float, reaction_s: int | None, is_met: bool | None) -> None:
+    """After `reaction_s`, the run names a broken PC, and counts a newcomer. Otherwise it names the wrong PC."""
+    does_react = reaction_s is not None
+    arrival_s = 3600
+    newcomer = Session(0, arrival_s, counted_s=arrival_s + reaction_s if does_react else None)
+    document = msgspec.json.decode(STORED_RESULT.read_bytes(), type=Document)
+    document = replace(document, setup=replace(ROUGH_RUN, days=hours / 24))
+
+    async def scenario() -> None:
+        conduct = make_conduct()
         conduct.add_broken_update(1, 1)
-        await asyncio.sleep(acts_s)
-        conduct.add_event(events.OwnerBarred(round=2, peer=BROKEN if acts_s else SOUND, rounds=1))
-        plain = replace(msgspec.json.decode(STORED.read_bytes(), type=Document), setup=replace(ROUGH, days=hours / 24))
-        found = with_rough_bars(plain, conduct, [Session(0, 3600, counted_s=3600 + acts_s if acts_s else None)])
-        bars = {bar.name: bar.met for bar in found.bars}
-        assert (bars["broken_named_s"], bars["outage_arrival_s"], bars["honest_named"]) == (met, met, bool(acts_s))
-        assert ("broken machine 1 (noise): never named" in report.lines(found)) == (not acts_s)
+        await asyncio.sleep(reaction_s or 0)
+        conduct.add_event(events.OwnerBarred(round=2, peer=BROKEN_PC if does_react else HONEST_PC, rounds=1))
 
-    run_virtual(main())
+        result = with_rough_bars(document, conduct, [newcomer])
+
+        bars = {bar.name: bar.met for bar in result.bars}
+        assert bars["broken_named_s"] == is_met
+        assert bars["outage_arrival_s"] == is_met
+        assert bars["honest_named"] == does_react, "this bar is met if no honest PC was named"
+        assert ("broken machine 1 (noise): never named" in report.lines(result)) == (not does_react)
+
+    run_virtual(scenario())
 
 
 def test_a_short_run_judges_the_credit_of_an_idle_pc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(day, "_FAULT_BY_PC", {1: "idle"})
     monkeypatch.setattr(day, "_HOUSEMATE_LAST_DIGIT", None)
     options = "--rough --peers 2 --night-share 0 --down-mbit 1000 --days 0.02 --json"
-    found = json.loads(bench(*options.split()).stdout)
-    bars = {bar["name"]: bar["met"] for bar in found["bars"]}
-    assert found["setup"]["servers"] == 2
-    assert found["cases"][0]["fault"] == "idle"
-    assert bars["forks"]
-    assert bars["errors"]
-    assert bars["longest_pause_s"]
-    assert bars.keys() <= report.ROUGH_FIGURES.keys()
-    assert 0.9 < found["counted_share"] <= 1, "its claims are not among the honest tokens"
-    assert 0 < found["unearned_credit_share"] < 1
-    assert bars["unearned_credit_share"] is False
+
+    result = json.loads(run_bench_home(*options.split()).stdout)
+
+    assert result["setup"]["servers"] == 2
+    assert result["cases"][0]["fault"] == "idle"
+    assert 0.9 < result["counted_share"] <= 1, "its claims are not among the honest tokens"
+    assert 0 < result["unearned_credit_share"] < 1
+    is_met = {bar["name"]: bar["met"] for bar in result["bars"]}
+    assert is_met.keys() <= report.ROUGH_FIGURES.keys()
+    assert is_met["forks"]
+    assert is_met["errors"]
+    assert is_met["longest_pause_s"]
+    assert is_met["unearned_credit_share"] is False
 
 
 def test_too_many_pcs_are_refused() -> None:
-    done = bench("--rough", "--peers", "101")
-    assert done.exit_code == 2
-    assert "--peers 100" in " ".join(done.stderr.split())
+    outcome = run_bench_home("--rough", "--peers", "101")
+
+    assert outcome.exit_code == 2
+    assert "--peers 100" in " ".join(outcome.stderr.split())

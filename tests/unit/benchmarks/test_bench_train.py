@@ -1,4 +1,4 @@
-"""`tapestry bench train`: both loops make the same steps, and the document has the names that programs read."""
+"""`tapestry bench train` compares the speed of Tapestry's trainer with that of a plain PyTorch loop."""
 
 import json
 
@@ -11,21 +11,25 @@ from tests.long import LONG
 
 @LONG
 def test_both_loops_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("torch.compile", lambda loss, **_: loss)  # which takes a minute
-    result = CliRunner().invoke(app, ["train", "--device", "cpu", "--steps", "2", "--pairs", "1", "--json"])
-    assert result.exit_code == 0, result.output
-    document = json.loads(result.stdout)
-    assert [each["engine"] for each in document["results"]] == ["tapestry", "plain"]
-    for each in document["results"]:
-        assert each["tokens_per_s"] > 0
-        assert 0 < each["mfu"] < 10
-        assert 0 <= each["waiting_share"] < 1
-    assert sum(document["time"].values()) == pytest.approx(1, abs=0.01)
-    assert document["time"]["gradients"] > 0
-    ours, plain = (each["tokens_per_s"] for each in document["results"])
-    assert document["share_of_plain"] == pytest.approx(ours / plain)
-    ours, plain = (each["tokens_per_cpu_s"] for each in document["results"])
-    assert document["shares_by_cpu"] == [pytest.approx(ours / plain, abs=1e-4)]
+    monkeypatch.setattr("torch.compile", lambda loss, **_: loss)  # compiling would take a minute
+
+    outcome = CliRunner().invoke(app, ["train", "--device", "cpu", "--steps", "2", "--pairs", "1", "--json"])
+
+    assert outcome.exit_code == 0, outcome.output
+    document = json.loads(outcome.stdout)
+    ours, plain = document["results"]
+    assert (ours["engine"], plain["engine"]) == ("tapestry", "plain")
+    for result in (ours, plain):
+        assert result["tokens_per_s"] > 0
+        assert 0 < result["mfu"] < 10
+        assert 0 <= result["waiting_share"] < 1
+    assert document["share_of_plain"] == pytest.approx(ours["tokens_per_s"] / plain["tokens_per_s"])
+    assert document["shares_by_cpu"] == [pytest.approx(ours["tokens_per_cpu_s"] / plain["tokens_per_cpu_s"], abs=1e-4)]
+
+    time_shares = document["time"]
+    assert sum(time_shares.values()) == pytest.approx(1, abs=0.01)
+    assert time_shares["gradients"] > 0
+
     assert document["commit"]
     assert document["optimizer"] == "muon"
     assert document["steps"] == 2

@@ -1,4 +1,4 @@
-"""`tapestry bench home` counts the PCs that were on, and judges the day of the decay."""
+"""`tapestry bench home` reports how many PCs were on, and whether the learning rate's decay would begin on time."""
 
 import msgspec
 import pytest
@@ -10,32 +10,48 @@ from benchmarks.home.figures import Document, Level, SwarmSize
 from benchmarks.home.log import Session
 from benchmarks.home.measure import swarm_size
 from peers.founding.useful_size import predict_useful_size
-from tests.unit.benchmarks.stored_results import STORED
+from tests.unit.benchmarks.home_runs import STORED_RESULT
 
-ENOUGH = replace(
+USEFUL_SIZE = replace(
     predict_useful_size(charters.founded_charter(10**9, 20)), gpus=80, peers_by_batch=80, gpus_by_outer_steps=800
 )
 
 
 def test_pcs_that_take_turns_are_not_on_at_once() -> None:
+    # Of 100 s, machine 1 is on all the time, machine 2 in the first quarter, and machine 3 in the second.
     sessions = [Session(1, 0.0), Session(2, 0.0, to_s=25.0), Session(3, 25.0, to_s=50.0)]
-    assert swarm_size(sessions, [0, 1, 2, 10], 100) == SwarmSize(pcs=Level(1.5, 2), gpus=Level(4, 11))
-    assert swarm_size([], [0], 100) == SwarmSize(Level(0, 0), Level(0, 0))
+    gpus_by_machine = [0, 1, 2, 10]
+
+    size = swarm_size(sessions, gpus_by_machine, 100)
+
+    assert size.pcs == Level(mean=1.5, peak=2)
+    assert size.gpus == Level(mean=1 + 2 / 4 + 10 / 4, peak=1 + 10)
+
+
+def test_a_run_without_sessions_has_size_zero() -> None:
+    assert swarm_size([], [0], 100) == SwarmSize(pcs=Level(0, 0), gpus=Level(0, 0))
 
 
 def test_a_result_is_read_and_shown_with_and_without_the_swarms_size() -> None:
-    fields = {name: value for name, value in msgspec.json.decode(STORED.read_bytes()).items() if name != "on"}
-    older = msgspec.convert(fields, Document)
-    newer = replace(older, swarm_size=SwarmSize(Level(90, 100), Level(360, 400)), useful_size=ENOUGH)
-    before = report.lines(older)
-    (size,) = (line for line in report.lines(newer) if isinstance(line, str) and line not in before)
-    assert "90 on average, 100 at the peak" in size
-    assert "360 and 400" in size
+    fields = msgspec.json.decode(STORED_RESULT.read_bytes())
+    fields.pop("on", None)  # this is the stored name of the swarm's size
+    without_size = msgspec.convert(fields, Document)
+    size = SwarmSize(pcs=Level(mean=90, peak=100), gpus=Level(mean=360, peak=400))
+    with_size = replace(without_size, swarm_size=size, useful_size=USEFUL_SIZE)
+
+    old_lines = report.lines(without_size)
+    (added_line,) = [line for line in report.lines(with_size) if isinstance(line, str) and line not in old_lines]
+
+    assert "90 on average, 100 at the peak" in added_line
+    assert "360 and 400" in added_line
 
 
 @pytest.mark.parametrize(
-    ("days", "decay_day", "met"), [(1, 2.5, False), (1, 71.9, False), (1, 75, True), (1, 90, False), (0.2, 75, None)]
+    ("simulated_days", "decay_day", "is_met"),
+    [(1, 2.5, False), (1, 71.9, False), (1, 75, True), (1, 90, False), (0.2, 75, None)],
 )
-def test_the_decay_must_begin_in_the_last_fifth(days: float, decay_day: float, met: bool | None) -> None:
-    setup = replace(msgspec.json.decode(STORED.read_bytes(), type=Document).setup, days=days)
-    assert judge_decay(decay_day, 90, setup).met is met
+def test_the_decay_must_begin_in_the_last_fifth(simulated_days: float, decay_day: float, is_met: bool | None) -> None:
+    planned_days = 90
+    setup = replace(msgspec.json.decode(STORED_RESULT.read_bytes(), type=Document).setup, days=simulated_days)
+
+    assert judge_decay(decay_day, planned_days, setup).met is is_met

@@ -1,4 +1,4 @@
-"""Ctrl+C is deferred until clean-up has finished."""
+"""While a benchmark cleans up, Ctrl+C is deferred until it has finished."""
 
 import signal
 from collections.abc import Iterator
@@ -19,9 +19,11 @@ def _ctrl_c_interrupts() -> Iterator[None]:
 @pytest.mark.usefixtures("_ctrl_c_interrupts")
 def test_ctrl_c_waits_for_the_end_of_the_block() -> None:
     steps: list[str] = []
+
     with pytest.raises(KeyboardInterrupt), defer_ctrl_c():
         signal.raise_signal(signal.SIGINT)
-        steps.append("clean")
+        steps.append("first step")
         signal.raise_signal(signal.SIGINT)
-        steps.append("gone")
-    assert steps == ["clean", "gone"]
+        steps.append("second step")
+
+    assert steps == ["first step", "second step"]

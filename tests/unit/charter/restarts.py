@@ -1,4 +1,4 @@
-"""Sample restart documents."""
+"""Sample restart documents, with which the founders give a stalled run new voters, from a round that they name."""
 
 from swarm.charter.restart import Restart, SignedRestart, sign_restart
 from swarm.charter.signing import run_id
@@ -11,7 +11,8 @@ VALID_RESTART = Restart(
 
 
 def signed_restart(payload: Restart = VALID_RESTART, signers: int = 2) -> SignedRestart:
-    made = SignedRestart(restart=payload)
+    """Return a restart with the signatures of this many founders. The sample charter asks for two."""
+    signed = SignedRestart(restart=payload)
     for founder in samples.FOUNDERS[:signers]:
-        made = sign_restart(made, CHARTER, founder)
-    return made
+        signed = sign_restart(signed, CHARTER, founder)
+    return signed

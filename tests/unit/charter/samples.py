@@ -1,4 +1,4 @@
-"""A small valid charter and its keys. Each charter test changes it in one place."""
+"""A small valid charter, and the keys of its members (`ADA`, `BO` and `CY`), its founders and its first peers."""
 
 from swarm.charter.manifest import Charter, Founders, Genesis, Member, Reduce, Region, RunTable
 from swarm.charter.model import Model
@@ -11,7 +11,7 @@ NOW_S = float(CREATED_S + 60)
 
 
 def identity(number: int) -> Identity:
-    """The same key for the same number, in every test."""
+    """Return the same key for the same number, in every test."""
     return Identity.from_seed(number.to_bytes(32, "big"))
 
 
@@ -24,7 +24,7 @@ STRANGER = identity(99)
 
 
 def charter() -> Charter:
-    """Three members in two regions; two of three founders must sign."""
+    """Return a charter with three members and two regions, which two of its three founders must sign."""
     return Charter(
         run=RunTable(name="spring", created=CREATED_S, expires=EXPIRES_S),
         model=Model(

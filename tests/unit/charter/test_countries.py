@@ -7,7 +7,9 @@ import pytest
 from swarm.charter.countries import code_of, format_country
 from swarm.errors import UsageError
 
-TYPED = {
+OPTION = "--jurisdiction"
+"""Where the text was typed, which error messages name."""
+SPELLINGS_BY_CODE = {
     "DE": ["de", " De ", "Germany", "GERMANY", "deu", "Deutschland", "Allemagne", "Federal Republic of Germany"],
     "GB": ["UK", "uk", "U.K.", "the United Kingdom", "Great Britain", "Scotland"],
     "US": ["USA", "U.S.A.", "United States", "united states of america"],
@@ -30,17 +32,19 @@ TYPED = {
 }
 
 
-def test_names_and_codes_are_accepted_in_any_spelling() -> None:
-    assert {text: code_of(text, "x") for texts in TYPED.values() for text in texts} == {
-        text: code for code, texts in TYPED.items() for text in texts
-    }
+@pytest.mark.parametrize("code", SPELLINGS_BY_CODE)
+def test_names_and_codes_are_accepted_in_any_spelling(code: str) -> None:
+    for spelling in SPELLINGS_BY_CODE[code]:
+        assert code_of(spelling, OPTION) == code, spelling
 
 
 def test_every_name_of_the_standard_gives_its_own_country() -> None:
     for country in pycountry.countries:
-        official = getattr(country, "official_name", country.name)
-        names = {country.alpha_2, country.alpha_3, country.name, official} - {"Congo"}
-        assert {code_of(name, "x") for name in names} == {country.alpha_2}
+        official_name = getattr(country, "official_name", country.name)
+        names = {country.alpha_2, country.alpha_3, country.name, official_name}
+        names.discard("Congo")  # this may mean either of two countries
+
+        assert {code_of(name, OPTION) for name in names} == {country.alpha_2}
 
 
 @pytest.mark.parametrize(
@@ -59,18 +63,18 @@ def test_every_name_of_the_standard_gives_its_own_country() -> None:
     ],
 )
 def test_an_ambiguous_or_unknown_name_is_refused_with_advice(text: str, advice: str) -> None:
-    with pytest.raises(UsageError, match=f"--jurisdiction: .*{advice}"):
-        code_of(text, "--jurisdiction")
+    with pytest.raises(UsageError, match=f"{OPTION}: .*{advice}"):
+        code_of(text, OPTION)
 
 
-def test_codes_used_by_released_charters_are_kept_unchanged() -> None:
-    assert [code_of(text, "x", known=("UK", "EL")) for text in ("uk", "EL", "xa")] == ["UK", "EL", "XA"]
+@pytest.mark.parametrize(("text", "code"), [("uk", "UK"), ("EL", "EL"), ("xa", "XA")])
+def test_codes_used_by_released_charters_are_kept_unchanged(text: str, code: str) -> None:
+    """UK and EL would become GB and GR, unless the run's charter uses them. XA is a code for private use."""
+    assert code_of(text, OPTION, known=("UK", "EL")) == code
 
 
 def test_a_code_is_shown_with_its_country() -> None:
-    assert list(map(format_country, ("CC", "TW", "ZZ", "XA"))) == [
-        "CC (Cocos (Keeling) Islands)",
-        "TW (Taiwan)",
-        "ZZ (no country named)",
-        "XA",
-    ]
+    assert format_country("CC") == "CC (Cocos (Keeling) Islands)"
+    assert format_country("TW") == "TW (Taiwan)"
+    assert format_country("ZZ") == "ZZ (no country named)"
+    assert format_country("XA") == "XA"

@@ -13,13 +13,15 @@ from swarm.charter.signing import SignedCharter
 from swarm.errors import CharterError
 from tests.governing import make_amendment, make_revocation
 from tests.unit.charter import samples
-from tests.unit.charter.restarts import signed_restart as signed_restart
+from tests.unit.charter.restarts import signed_restart
 
 CHARTER = samples.charter()
 RULES = Rules.genesis(CHARTER)
 MEMBERS = (samples.ADA, samples.BO, samples.CY)
 PASSPORT = passport.issue(samples.ADA, CHARTER, samples.PEERS[0].peer_id, "DE", samples.EXPIRES_S, samples.CREATED_S)
+MAX_BYTES = 10**6
 
+# Each kind of signed document, with its encoding and the function that decodes it.
 DOCUMENTS: dict[str, tuple[bytes, Callable[[bytes], object]]] = {
     "charter": (files.encode_toml(SignedCharter(charter=CHARTER)).encode(), files.decode_bytes),
     "passport": (passport.encode(PASSPORT), passport.decode),
@@ -27,8 +29,8 @@ DOCUMENTS: dict[str, tuple[bytes, Callable[[bytes], object]]] = {
     "revocation": (make_revocation(RULES.run_id, samples.ADA.peer_id, MEMBERS), epochs.decode),
     "restart": (restart.encode(signed_restart()), restart.decode),
 }
-SAVED: dict[str, Callable[[str], bytes]] = {
-    "with a mark": lambda text: codecs.BOM_UTF8 + text.encode(),
+WAYS_TO_SAVE: dict[str, Callable[[str], bytes]] = {
+    "with a byte order mark": lambda text: codecs.BOM_UTF8 + text.encode(),
     "by Notepad as Unicode": lambda text: text.encode("utf-16"),
     "big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
     "by Windows": lambda text: text.replace("\n", "\r\n").encode(),
@@ -38,25 +40,29 @@ SAVED: dict[str, Callable[[str], bytes]] = {
 
 
 @pytest.mark.parametrize("kind", DOCUMENTS)
-@pytest.mark.parametrize("saved", SAVED)
-def test_a_document_reads_the_same_however_it_was_saved(kind: str, saved: str, tmp_path: Path) -> None:
-    data, decode = DOCUMENTS[kind]
+@pytest.mark.parametrize("save", WAYS_TO_SAVE.values(), ids=WAYS_TO_SAVE)
+def test_a_document_reads_the_same_however_it_was_saved(kind: str, save: Callable, tmp_path: Path) -> None:
+    original, decode = DOCUMENTS[kind]
     path = tmp_path / kind
-    path.write_bytes(SAVED[saved](data.decode()))
-    assert decode(read_document(path, 10**6, CharterError)) == decode(data)
+
+    path.write_bytes(save(original.decode()))
+
+    assert decode(read_document(path, MAX_BYTES, CharterError)) == decode(original)
 
 
 def test_text_in_a_code_page_is_refused_with_line_and_remedy(tmp_path: Path) -> None:
     path = tmp_path / "charter.toml"
-    path.write_bytes(
-        "version = 1\n[run]\nname = 'Universität für Bodenkultur, Gremium für Übersetzungen'\n".encode("cp1252")
-    )
+    text = "version = 1\n[run]\nname = 'Universität für Bodenkultur, Gremium für Übersetzungen'\n"
+    path.write_bytes(text.encode("cp1252"))
+
     with pytest.raises(CharterError, match=r"charter\.toml, line 3: not UTF-8 text.*: save it as UTF-8"):
-        read_document(path, 10**6, CharterError)
+        read_document(path, MAX_BYTES, CharterError)
 
 
 def test_damaged_utf16_text_is_reported_with_its_line(tmp_path: Path) -> None:
     path = tmp_path / "a.passport"
-    path.write_bytes("ab\n".encode("utf-16") + b"\x00")
+    half_a_character = b"\x00"
+    path.write_bytes("ab\n".encode("utf-16") + half_a_character)
+
     with pytest.raises(CharterError, match="line 2: damaged UTF-16"):
-        read_document(path, 10**6, CharterError)
+        read_document(path, MAX_BYTES, CharterError)

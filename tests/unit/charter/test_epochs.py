@@ -1,4 +1,13 @@
-"""Applying amendments and revocations in order: signatures, permitted changes, gaps, forks and the revocation list."""
+"""How amendments and revocations change a run's rules.
+
+The founding charter is *epoch* 0, and each *amendment* begins the next epoch. By default, more than two thirds of the
+members must sign it, which here means all three. A *revocation* withdraws a member, or some of its peers' passports.
+`holdings` decides which of the documents that a peer has received are in force.
+"""
+
+from collections.abc import Sequence
+from functools import reduce
+from itertools import product
 
 import msgspec
 import pytest
@@ -8,93 +17,122 @@ from hypothesis import strategies as st
 from swarm.charter import epochs, holdings
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Reason, Refused
-from swarm.charter.amendment import Amendment, SignedAmendment
+from swarm.charter.amendment import MAY_CHANGE, Amendment, SignedAmendment
 from swarm.charter.epochs import Rules
-from swarm.charter.manifest import Admission, Data, Genesis, Member, RateDecay, Recipe, Region, Training
+from swarm.charter.manifest import Admission, Charter, Data, Genesis, Member, RateDecay, Recipe, Region, Training
 from swarm.charter.passport import SignedPassport, issue, volunteer
 from swarm.errors import CharterError
+from swarm.identity.key import Identity
 from tests.governing import change_charter, make_amendment, make_revocation, signed_amendment
 from tests.long import example_count
 from tests.unit.charter.samples import ADA, BO, CY, EXPIRES_S, NOW_S, PEERS, STRANGER, charter, identity
 
 CHARTER = charter()
-GENESIS = Rules.genesis(CHARTER)
+FOUNDING = Rules.genesis(CHARTER)
+TWO_MAY_AMEND = Rules.genesis(change_charter(CHARTER, governance={"amend_threshold": 2}))
+MIXED_RUN = Rules.genesis(change_charter(CHARTER, admission=Admission(kind="mixed")))
+"""A run of both members and volunteers."""
 ALL = (ADA, BO, CY)
 DI = identity(4)
 MEMBERS_WITH_DI = (*CHARTER.members, Member(name="Di", key=DI.peer_id))
+WITHOUT_CY = {"members": CHARTER.members[:2], "weights": {"cap_percent": 50}}
 
 
-def refused(rules: Rules, data: bytes) -> str:
+def amend(rules: Rules, signers: Sequence[Identity] = ALL, **changes) -> Rules:
+    return epochs.apply_document(rules, make_amendment(rules, signers, **changes))
+
+
+def refusal(rules: Rules, document: bytes) -> str:
+    """Check that a document is refused, and return the reason."""
     with pytest.raises(CharterError) as caught:
-        epochs.apply_document(rules, data)
+        epochs.apply_document(rules, document)
     return str(caught.value)
 
 
-def payload_of(data: bytes) -> Amendment:
-    document = epochs.decode(data)
-    assert isinstance(document, SignedAmendment)
-    return document.amendment
+def amendment_refusal(rules: Rules, signers: Sequence[Identity] = ALL, **changes) -> str:
+    return refusal(rules, make_amendment(rules, signers, **changes))
 
 
-def passport(signer: int = 0, peer: int = 0, **options: float) -> SignedPassport:
-    return issue(ALL[signer], CHARTER, PEERS[peer].peer_id, "DE", options.get("expires_s", EXPIRES_S), NOW_S)
+def decode_amendment(document: bytes) -> SignedAmendment:
+    signed = epochs.decode(document)
+    assert isinstance(signed, SignedAmendment)
+    return signed
 
 
-def verdict(rules: Rules, signed: SignedPassport) -> Admitted | Refused:
-    return rules.admit(signed, signed.payload.peer_id, NOW_S)
+def draft_amendment(rules: Rules, **fields: object) -> Amendment:
+    """Return an unsigned amendment that would follow these rules, with some of its own fields replaced."""
+    return msgspec.structs.replace(decode_amendment(make_amendment(rules, ALL)).amendment, **fields)
+
+
+def revoke_own_peer(member: Identity, peer: Identity) -> bytes:
+    return make_revocation(FOUNDING.run_id, member.peer_id, [member], peer=peer.peer_id)
+
+
+def issue_passport(member: Identity, peer: Identity, expires_s: float = EXPIRES_S) -> SignedPassport:
+    return issue(member, CHARTER, peer.peer_id, "DE", expires_s, NOW_S)
+
+
+def admit(rules: Rules, passport: SignedPassport) -> Admitted | Refused:
+    return rules.admit(passport, passport.payload.peer_id, NOW_S)
 
 
 # --- amendments -------------------------------------------------------------------------------------------------------
 
 
 def test_an_amendment_of_enough_members_is_the_next_epoch_of_the_same_run() -> None:
-    one = epochs.apply_document(GENESIS, make_amendment(GENESIS, ALL, members=MEMBERS_WITH_DI))
-    assert (one.epoch, one.run_id, one.charter.members) == (1, GENESIS.run_id, MEMBERS_WITH_DI)
-    two = epochs.apply_document(one, make_amendment(one, [ADA, BO, DI], run={"expires": EXPIRES_S + 5}))
-    assert (two.epoch, two.run_id, two.charter.run.expires) == (2, GENESIS.run_id, EXPIRES_S + 5)
-    assert len({GENESIS.digest, one.digest, two.digest}) == 3
+    first = amend(FOUNDING, members=MEMBERS_WITH_DI)
+    second = amend(first, [ADA, BO, DI], run={"expires": EXPIRES_S + 5})
+
+    assert (first.epoch, second.epoch) == (1, 2)
+    assert first.run_id == second.run_id == FOUNDING.run_id
+    assert first.charter.members == MEMBERS_WITH_DI
+    assert second.charter.run.expires == EXPIRES_S + 5
+    assert len({FOUNDING.digest, first.digest, second.digest}) == 3
 
 
-def test_too_few_forged_or_foreign_signatures_are_refused() -> None:
-    assert "3 of 3 members in force and has 2" in refused(GENESIS, make_amendment(GENESIS, [ADA, BO], reason="x"))
-    assert "has 2" in refused(GENESIS, make_amendment(GENESIS, [ADA, BO, STRANGER]))
-    good = epochs.decode(make_amendment(GENESIS, ALL))
-    assert isinstance(good, SignedAmendment)
-    other = msgspec.structs.replace(good.amendment, reason="something else that nobody signed")
-    assert "has 0" in refused(GENESIS, epochs.encode(SignedAmendment(amendment=other, signatures=good.signatures)))
-    twice = SignedAmendment(amendment=good.amendment, signatures=(good.signatures[0],) * 3)
-    assert "has 1" in refused(GENESIS, epochs.encode(twice))
-    one = epochs.apply_document(GENESIS, make_amendment(GENESIS, ALL, members=MEMBERS_WITH_DI))
-    assert "has 2" in refused(one, make_amendment(one, [ADA, BO, STRANGER])), "of four, three must sign"
-    without_cy = epochs.apply_document(
-        GENESIS, make_amendment(GENESIS, ALL, members=CHARTER.members[:2], weights={"cap_percent": 50})
-    )
-    assert "has 1" in refused(without_cy, make_amendment(without_cy, [ADA, CY])), (
-        "who is no member any more signs nothing"
-    )
+def test_too_few_members_cannot_amend_even_with_a_stranger() -> None:
+    with_four_members = amend(FOUNDING, members=MEMBERS_WITH_DI)
+
+    assert "3 of 3 members in force and has 2" in amendment_refusal(FOUNDING, [ADA, BO], reason="x")
+    assert "has 2" in amendment_refusal(FOUNDING, [ADA, BO, STRANGER])
+    assert "has 2" in amendment_refusal(with_four_members, [ADA, BO, STRANGER]), "of four, three must sign"
+
+
+def test_signatures_cannot_be_moved_to_another_text_or_repeated() -> None:
+    valid = decode_amendment(make_amendment(FOUNDING, ALL))
+    other_text = draft_amendment(FOUNDING, reason="something else that nobody signed")
+
+    moved = SignedAmendment(amendment=other_text, signatures=valid.signatures)
+    repeated = SignedAmendment(amendment=valid.amendment, signatures=(valid.signatures[0],) * 3)
+
+    assert "has 0" in refusal(FOUNDING, epochs.encode(moved))
+    assert "has 1" in refusal(FOUNDING, epochs.encode(repeated))
+
+
+def test_a_former_members_signature_does_not_count() -> None:
+    assert "has 1" in amendment_refusal(amend(FOUNDING, **WITHOUT_CY), [ADA, CY])
 
 
 def test_the_charter_may_set_the_threshold() -> None:
-    rules = Rules.genesis(change_charter(CHARTER, governance={"amend_threshold": 2}))
-    assert epochs.apply_document(rules, make_amendment(rules, [ADA, BO])).epoch == 1
-    assert "2 of 3" in refused(rules, make_amendment(rules, [ADA]))
-    with pytest.raises(CharterError, match="amend_threshold"):
-        epochs.apply_document(rules, make_amendment(rules, [ADA, BO], governance={"amend_threshold": 4}))
+    assert amend(TWO_MAY_AMEND, [ADA, BO]).epoch == 1
+    assert "2 of 3" in amendment_refusal(TWO_MAY_AMEND, [ADA])
+    assert "amend_threshold" in amendment_refusal(TWO_MAY_AMEND, [ADA, BO], governance={"amend_threshold": 4})
 
 
 def test_gaps_and_other_histories_are_refused() -> None:
-    one = epochs.apply_document(GENESIS, make_amendment(GENESIS, ALL))
-    third = msgspec.structs.replace(payload_of(make_amendment(one, ALL)), epoch=3)
-    assert "those between are missing" in refused(one, signed_amendment(third, ALL))
-    assert "has its amendment" in refused(one, make_amendment(GENESIS, ALL))
-    sibling = epochs.apply_document(GENESIS, make_amendment(GENESIS, ALL, reason="another one"))
-    assert "follows another epoch 1" in refused(one, make_amendment(sibling, ALL))
-    foreign = msgspec.structs.replace(payload_of(make_amendment(GENESIS, ALL)), run_id="d" * 64)
-    assert "another run" in refused(GENESIS, signed_amendment(foreign, ALL))
+    epoch_1 = amend(FOUNDING)
+    other_epoch_1 = amend(FOUNDING, reason="another one")
+    skips_epoch_2 = signed_amendment(draft_amendment(epoch_1, epoch=3), ALL)
+    for_another_run = signed_amendment(draft_amendment(FOUNDING, run_id="d" * 64), ALL)
+
+    assert "those between are missing" in refusal(epoch_1, skips_epoch_2)
+    assert "has its amendment" in refusal(epoch_1, make_amendment(FOUNDING, ALL))
+    assert "follows another epoch 1" in refusal(epoch_1, make_amendment(other_epoch_1, ALL))
+    assert "another run" in refusal(FOUNDING, for_another_run)
 
 
 @pytest.mark.parametrize(
-    ("tables", "named"),
+    ("changes", "named_setting"),
     [
         ({"model": {"parameters": 999}}, "model"),
         ({"model": {"state_digest": "c" * 64}}, "model"),
@@ -110,155 +148,197 @@ def test_gaps_and_other_histories_are_refused() -> None:
         ({"regions": (Region(name="eu", jurisdictions=("DE", "FR", "US")), CHARTER.regions[1])}, "region eu"),
     ],
 )
-def test_fixed_settings_cannot_be_amended(tables: dict[str, object], named: str) -> None:
-    with pytest.raises(CharterError, match=named):
-        epochs.apply_document(GENESIS, make_amendment(GENESIS, ALL, **tables))
+def test_fixed_settings_cannot_be_amended(changes: dict[str, object], named_setting: str) -> None:
+    with pytest.raises(CharterError, match=named_setting):
+        amend(FOUNDING, **changes)
 
 
-def test_region_may_be_added_and_an_amended_charter_is_fully_validated() -> None:
-    more = (*CHARTER.regions, Region(name="south", jurisdictions=("BR",)))
-    assert epochs.apply_document(GENESIS, make_amendment(GENESIS, ALL, regions=more)).charter.region_of("BR") == "south"
-    assert "occurs 2 times" in refused(GENESIS, make_amendment(GENESIS, ALL, members=CHARTER.members * 2))
-    assert "reason" in refused(GENESIS, make_amendment(GENESIS, ALL, reason="\x1b[2J"))
-    assert "from round 0" in refused(GENESIS, make_amendment(GENESIS, ALL, from_round=0))
+def test_region_may_be_added() -> None:
+    amended = amend(FOUNDING, regions=(*CHARTER.regions, Region(name="south", jurisdictions=("BR",))))
+
+    assert amended.charter.region_of("BR") == "south"
 
 
-def test_the_licences_of_data_may_be_amended_and_the_document_keeps_its_one_spelling() -> None:
-    named = make_amendment(GENESIS, ALL, data=Data(licences=("CC0-1.0", "GPL-2.0")))
-    assert epochs.apply_document(GENESIS, named).charter.data.licences == ("CC0-1.0", "GPL-2.0")
-    for document in (named, make_amendment(GENESIS, ALL)):
+def test_an_amendment_and_its_charter_are_fully_validated() -> None:
+    assert "occurs 2 times" in amendment_refusal(FOUNDING, members=CHARTER.members * 2)
+    assert "reason" in amendment_refusal(FOUNDING, reason="\x1b[2J")
+    assert "from round 0" in amendment_refusal(FOUNDING, from_round=0)
+
+
+def test_the_licences_of_data_may_be_amended_and_are_encoded_only_if_there_are_any() -> None:
+    with_licences = make_amendment(FOUNDING, ALL, data=Data(licences=("CC0-1.0", "GPL-2.0")))
+    without_licences = make_amendment(FOUNDING, ALL)
+
+    assert epochs.apply_document(FOUNDING, with_licences).charter.data.licences == ("CC0-1.0", "GPL-2.0")
+    assert b'"licences"' in with_licences
+    assert b'"licences"' not in without_licences
+    for document in (with_licences, without_licences):
         assert epochs.encode(epochs.decode(document)) == document
-        assert (b'"licences"' in document) == (document is named)
 
 
-def test_members_may_let_the_learning_rate_fall_in_a_run_whose_charter_needs_release_0_3() -> None:
+def test_members_may_let_the_learning_rate_fall_but_not_change_the_needed_release() -> None:
+    """A charter's `needs` is the oldest release that can join. Release 0.3 introduced the decay."""
     decay = RateDecay(from_round=90, rounds=10)
-    rules = Rules.genesis(change_charter(CHARTER, training={"recipe": Recipe(max_grad_norm=1.0)}, needs="0.3"))
-    assert epochs.apply_document(rules, make_amendment(rules, ALL, lr_decay=decay)).charter.lr_decay == decay
-    assert epochs.apply_document(GENESIS, make_amendment(GENESIS, ALL, lr_decay=decay)).charter.lr_decay == decay, (
-        "peers upgrade"
-    )
-    assert "changes needs" in refused(GENESIS, make_amendment(GENESIS, ALL, lr_decay=decay, needs="0.3"))
+    needs_0_3 = Rules.genesis(change_charter(CHARTER, training={"recipe": Recipe(max_grad_norm=1.0)}, needs="0.3"))
+
+    assert amend(needs_0_3, lr_decay=decay).charter.lr_decay == decay
+    assert amend(FOUNDING, lr_decay=decay).charter.lr_decay == decay, "older peers then have to upgrade"
+    assert "changes needs" in amendment_refusal(FOUNDING, lr_decay=decay, needs="0.3")
 
 
 def test_a_table_that_charters_gain_later_is_fixed_until_it_is_listed() -> None:
-    from swarm.charter.amendment import MAY_CHANGE
-    from swarm.charter.manifest import Charter
-
     fixed = set(Charter.__struct_fields__) - set(MAY_CHANGE)
+
     assert {"version", "model", "outer", "aggregation", "privacy", "founders", "genesis"} <= fixed
 
 
 # --- revocations ------------------------------------------------------------------------------------------------------
 
 
-def test_member_can_revoke_only_the_passports_that_it_issued() -> None:
-    good = passport()
-    by_peer = make_revocation(GENESIS.run_id, ADA.peer_id, [ADA], peer=PEERS[0].peer_id)
-    by_digest = make_revocation(GENESIS.run_id, ADA.peer_id, [ADA], passport=passports.digest(good))
-    for data in (by_peer, by_digest):
-        rules = epochs.apply_document(GENESIS, data)
-        assert verdict(rules, good) == Refused(Reason.REVOKED)
-        assert isinstance(verdict(rules, passport(1, 0)), Admitted), "the same peer under another member's passport"
-        assert isinstance(verdict(rules, passport(0, 1)), Admitted), "another peer of the member"
-        assert rules.in_force.revocations
-        assert rules.epoch == 0
-    renewed = passport(expires_s=EXPIRES_S - 1)
-    assert isinstance(verdict(epochs.apply_document(GENESIS, by_digest), renewed), Admitted)
-    assert verdict(epochs.apply_document(GENESIS, by_peer), renewed) == Refused(Reason.REVOKED)
-    for signer in (BO, STRANGER):
-        data = make_revocation(GENESIS.run_id, ADA.peer_id, [signer], peer=PEERS[0].peer_id)
-        assert "did not sign as a member in force" in refused(GENESIS, data)
-    assert "did not sign" in refused(GENESIS, make_revocation(GENESIS.run_id, STRANGER.peer_id, [STRANGER]))
+@pytest.mark.parametrize("revoked", ["peer", "passport"])
+def test_members_revocation_affects_only_its_own_passports_for_that_peer(revoked: str) -> None:
+    passport = issue_passport(ADA, PEERS[0])
+    renewed_passport = issue_passport(ADA, PEERS[0], expires_s=EXPIRES_S - 1)
+    if revoked == "peer":
+        revocation = revoke_own_peer(ADA, PEERS[0])
+    else:
+        revocation = make_revocation(FOUNDING.run_id, ADA.peer_id, [ADA], passport=passports.digest(passport))
+
+    rules = epochs.apply_document(FOUNDING, revocation)
+
+    assert rules.in_force.revocations
+    assert rules.epoch == 0
+    assert admit(rules, passport) == Refused(Reason.REVOKED)
+    assert isinstance(admit(rules, issue_passport(BO, PEERS[0])), Admitted)
+    assert isinstance(admit(rules, issue_passport(ADA, PEERS[1])), Admitted)
+    if revoked == "peer":
+        assert admit(rules, renewed_passport) == Refused(Reason.REVOKED)
+    else:
+        assert isinstance(admit(rules, renewed_passport), Admitted)
+
+
+@pytest.mark.parametrize("signer", [BO, STRANGER], ids=["another member", "stranger"])
+def test_nobody_else_can_revoke_a_members_passports_alone(signer: Identity) -> None:
+    revocation = make_revocation(FOUNDING.run_id, ADA.peer_id, [signer], peer=PEERS[0].peer_id)
+
+    assert "did not sign as a member in force" in refusal(FOUNDING, revocation)
+
+
+def test_a_stranger_cannot_even_revoke_itself() -> None:
+    assert "did not sign" in refusal(FOUNDING, make_revocation(FOUNDING.run_id, STRANGER.peer_id, [STRANGER]))
 
 
 def test_members_together_revoke_a_member_which_then_signs_nothing_any_more() -> None:
-    rules = Rules.genesis(change_charter(CHARTER, governance={"amend_threshold": 2}))
-    gone = epochs.apply_document(rules, make_revocation(rules.run_id, CY.peer_id, [ADA, BO]))
-    theirs = issue(CY, rules.charter, PEERS[2].peer_id, "DE", EXPIRES_S, NOW_S)
-    assert verdict(gone, theirs) == Refused(Reason.REVOKED)
-    assert "has 1" in refused(gone, make_amendment(gone, [ADA, CY]))
-    assert "did not sign" in refused(gone, make_revocation(rules.run_id, CY.peer_id, [CY], peer=PEERS[2].peer_id))
-    assert "in force already" in refused(gone, make_revocation(rules.run_id, CY.peer_id, [BO, ADA]))
-    dropped = epochs.apply_document(
-        gone, make_amendment(gone, [ADA, BO], members=CHARTER.members[:2], weights={"cap_percent": 50})
-    )
-    back = make_amendment(dropped, [ADA, BO], members=CHARTER.members)
-    assert "under a key that is revoked" in refused(dropped, back)
+    run_id = TWO_MAY_AMEND.run_id
+    passport_from_cy = issue(CY, TWO_MAY_AMEND.charter, PEERS[2].peer_id, "DE", EXPIRES_S, NOW_S)
+
+    rules = epochs.apply_document(TWO_MAY_AMEND, make_revocation(run_id, CY.peer_id, [ADA, BO]))
+
+    assert admit(rules, passport_from_cy) == Refused(Reason.REVOKED)
+    assert "has 1" in amendment_refusal(rules, [ADA, CY])
+    assert "did not sign" in refusal(rules, make_revocation(run_id, CY.peer_id, [CY], peer=PEERS[2].peer_id))
+    assert "in force already" in refusal(rules, make_revocation(run_id, CY.peer_id, [BO, ADA]))
+
+    # The key stays revoked even after it has been removed from the charter.
+    without_cy = amend(rules, [ADA, BO], **WITHOUT_CY)
+    assert "under a key that is revoked" in amendment_refusal(without_cy, [ADA, BO], members=CHARTER.members)
 
 
 def test_revocation_list_digest_is_independent_of_order() -> None:
-    entries = [make_revocation(GENESIS.run_id, key.peer_id, [key], peer=peer.peer_id) for key in ALL for peer in PEERS]
-    one = GENESIS
-    other = GENESIS
-    for data, again in zip(entries, reversed(entries), strict=True):
-        one = epochs.apply_document(one, data)
-        other = epochs.apply_document(other, again)
-    assert one == other
-    assert one.in_force.revocations == other.in_force.revocations != b""
-    assert GENESIS.in_force.revocations == b""
+    revocations = [revoke_own_peer(member, peer) for member, peer in product(ALL, PEERS)]
+
+    forwards = reduce(epochs.apply_document, revocations, FOUNDING)
+    backwards = reduce(epochs.apply_document, reversed(revocations), FOUNDING)
+
+    assert forwards == backwards
+    assert forwards.in_force.revocations == backwards.in_force.revocations != b""
+    assert FOUNDING.in_force.revocations == b""
 
 
 def test_non_canonical_or_oversized_document_is_rejected() -> None:
-    good = make_amendment(GENESIS, ALL)
-    for bad in (b"", b"{}", good[:-1], good.replace(b'"epoch":1', b'"epoch": 1'), b"\xff" * 99, b"[" * 100_000):
-        assert isinstance(holdings.judge(GENESIS, (), bad), holdings.Rejected)
-    assert "longer than" in refused(GENESIS, b" " * (epochs.MAX_DOCUMENT_BYTES + 1))
+    valid = make_amendment(FOUNDING, ALL)
+    with_a_space = valid.replace(b'"epoch":1', b'"epoch": 1')
+
+    for document in (b"", b"{}", valid[:-1], with_a_space, b"\xff" * 99, b"[" * 100_000):
+        assert isinstance(holdings.judge(FOUNDING, (), document), holdings.Rejected)
+    assert "longer than" in refusal(FOUNDING, b" " * (epochs.MAX_DOCUMENT_BYTES + 1))
 
 
-# --- what is held -----------------------------------------------------------------------------------------------------
+# --- the documents that a peer holds ----------------------------------------------------------------------------------
 
 
 def test_an_amendment_waits_for_its_round_and_a_revocation_does_not() -> None:
-    held = (
-        make_amendment(GENESIS, ALL, from_round=7),
-        make_revocation(GENESIS.run_id, ADA.peer_id, [ADA], peer=PEERS[0].peer_id),
-    )
-    six, used = holdings.in_force_for(GENESIS, held, 6)
-    assert (six.epoch, len(six.revoked.entries), used) == (0, 1, held[1:])
-    seven, used = holdings.in_force_for(GENESIS, held, 7)
-    assert (seven.epoch, set(used)) == (1, set(held))
-    assert epochs.apply_record_documents(GENESIS, used, 7) == epochs.apply_record_documents(GENESIS, used, 7)
+    amendment = make_amendment(FOUNDING, ALL, from_round=7)
+    revocation = revoke_own_peer(ADA, PEERS[0])
+
+    round_6_rules, round_6_documents = holdings.in_force_for(FOUNDING, (amendment, revocation), 6)
+    round_7_rules, round_7_documents = holdings.in_force_for(FOUNDING, (amendment, revocation), 7)
+
+    assert round_6_rules.epoch == 0
+    assert len(round_6_rules.revoked.entries) == 1
+    assert round_6_documents == (revocation,)
+    assert round_7_rules.epoch == 1
+    assert set(round_7_documents) == {amendment, revocation}
+    # A peer that finds these documents in the round's commit record arrives at the same rules.
+    from_record = epochs.apply_record_documents(FOUNDING, round_7_documents, 7)
+    assert from_record.in_force == round_7_rules.in_force
+    assert from_record == epochs.apply_record_documents(FOUNDING, round_7_documents, 7)
+
+
+def test_a_record_may_not_repeat_a_document() -> None:
+    revocation = revoke_own_peer(ADA, PEERS[0])
+
     with pytest.raises(CharterError, match="in force already"):
-        epochs.apply_record_documents(GENESIS, (held[1], held[1]), 7)
+        epochs.apply_record_documents(FOUNDING, (revocation, revocation), 7)
 
 
 @settings(max_examples=example_count(20))
 @given(st.permutations(range(5)))
 def test_rules_in_force_do_not_depend_on_the_order_of_documents(order: list[int]) -> None:
-    one = make_amendment(GENESIS, ALL, members=MEMBERS_WITH_DI)
-    first = epochs.apply_document(GENESIS, one)
+    adds_di = make_amendment(FOUNDING, ALL, members=MEMBERS_WITH_DI)
     documents = [
-        one,
-        make_amendment(first, [ADA, BO, DI], deadlines={"floor_s": 0.5}),
-        make_revocation(GENESIS.run_id, ADA.peer_id, [ADA], peer=PEERS[0].peer_id),
-        make_revocation(GENESIS.run_id, DI.peer_id, [DI], peer=PEERS[1].peer_id),
-        make_revocation(GENESIS.run_id, BO.peer_id, [BO], peer=PEERS[2].peer_id),
+        adds_di,
+        make_amendment(epochs.apply_document(FOUNDING, adds_di), [ADA, BO, DI], deadlines={"floor_s": 0.5}),
+        revoke_own_peer(ADA, PEERS[0]),
+        revoke_own_peer(DI, PEERS[1]),
+        revoke_own_peer(BO, PEERS[2]),
     ]
-    found, used = holdings.in_force_for(GENESIS, [documents[number] for number in order], 1)
-    expected, _ = holdings.in_force_for(GENESIS, documents, 1)
-    assert found == expected
-    assert found.epoch == 2
-    assert len(found.revoked.entries) == 3
-    assert epochs.apply_record_documents(GENESIS, used, 1).in_force == found.in_force
+    expected, _ = holdings.in_force_for(FOUNDING, documents, 1)
+
+    rules, applied = holdings.in_force_for(FOUNDING, [documents[index] for index in order], 1)
+
+    assert rules == expected
+    assert rules.epoch == 2
+    assert len(rules.revoked.entries) == 3
+    assert epochs.apply_record_documents(FOUNDING, applied, 1).in_force == rules.in_force
 
 
-def test_equivocation_gaps_and_forgeries_are_told_apart() -> None:
-    first = make_amendment(GENESIS, ALL)
-    second = make_amendment(GENESIS, ALL, reason="another one")
-    assert holdings.judge(GENESIS, (), first) == holdings.Accepted(first)
-    assert holdings.judge(GENESIS, (first,), first) == holdings.AlreadyKnown()
-    found = holdings.judge(GENESIS, (first,), second)
-    assert isinstance(found, holdings.Equivocation)
-    assert found.both == {key.peer_id for key in ALL}
-    on_record = epochs.apply_record_documents(GENESIS, (first,), 3)
-    assert isinstance(holdings.judge(on_record, (first,), second), holdings.Equivocation)
-    two = make_amendment(epochs.apply_document(GENESIS, first), ALL)
-    late = holdings.judge(GENESIS, (), two)
-    assert isinstance(late, holdings.Rejected)
-    assert late.code == "gap"
-    forged = holdings.judge(GENESIS, (first,), make_amendment(GENESIS, [ADA], reason="alone"))
-    assert isinstance(forged, holdings.Rejected), "a forgery proves nothing against anybody"
+def test_a_new_amendment_is_accepted_once() -> None:
+    amendment = make_amendment(FOUNDING, ALL)
+
+    assert holdings.judge(FOUNDING, (), amendment) == holdings.Accepted(amendment)
+    assert holdings.judge(FOUNDING, (amendment,), amendment) == holdings.AlreadyKnown()
+
+
+def test_two_amendments_for_one_epoch_are_an_equivocation_unless_one_is_forged() -> None:
+    first = make_amendment(FOUNDING, ALL)
+    rival = make_amendment(FOUNDING, ALL, reason="another one")
+    forged_rival = make_amendment(FOUNDING, [ADA], reason="alone")
+    after_commit = epochs.apply_record_documents(FOUNDING, (first,), 3)
+
+    judgement = holdings.judge(FOUNDING, (first,), rival)
+
+    assert isinstance(judgement, holdings.Equivocation)
+    assert judgement.both == {member.peer_id for member in ALL}, "these members have signed both"
+    assert isinstance(holdings.judge(after_commit, (first,), rival), holdings.Equivocation)
+    assert isinstance(holdings.judge(FOUNDING, (first,), forged_rival), holdings.Rejected)
+
+
+def test_an_amendment_that_arrives_before_its_predecessor_is_a_gap() -> None:
+    judgement = holdings.judge(FOUNDING, (), make_amendment(amend(FOUNDING), ALL))
+
+    assert isinstance(judgement, holdings.Rejected)
+    assert judgement.code == "gap"
 
 
 # --- admission --------------------------------------------------------------------------------------------------------
@@ -267,32 +347,41 @@ def test_equivocation_gaps_and_forgeries_are_told_apart() -> None:
 @pytest.mark.parametrize("kind", ["member", "mixed", "open"])
 def test_self_signed_passport_is_admitted_only_if_the_run_takes_volunteers(kind: str) -> None:
     rules = Rules.genesis(change_charter(CHARTER, admission=Admission(kind=kind)))
-    wide = change_charter(CHARTER, admission=Admission(kind="open"))
-    own = volunteer(STRANGER, wide, "DE", EXPIRES_S, NOW_S, run=rules.run_id)
-    members = issue(ADA, rules.charter, PEERS[0].peer_id, "DE", EXPIRES_S, NOW_S)
-    assert isinstance(verdict(rules, members), Admitted)
-    found = verdict(rules, own)
+    members_passport = issue(ADA, rules.charter, PEERS[0].peer_id, "DE", EXPIRES_S, NOW_S)
+    # `volunteer` would refuse the charter of a members' run, so it gets another one, but this run's id.
+    self_signed = volunteer(STRANGER, MIXED_RUN.charter, "DE", EXPIRES_S, NOW_S, run=rules.run_id)
+
+    answer = admit(rules, self_signed)
+
+    assert isinstance(admit(rules, members_passport), Admitted)
     if kind == "member":
-        assert found == Refused(Reason.SELF_SIGNED)
+        assert answer == Refused(Reason.SELF_SIGNED)
     else:
-        assert isinstance(found, Admitted)
-        assert found.passport.member == "open"
+        assert isinstance(answer, Admitted)
+        assert answer.passport.member == "open"
 
 
 def test_members_of_a_mixed_run_withdraw_a_volunteer() -> None:
-    rules = Rules.genesis(change_charter(CHARTER, admission=Admission(kind="mixed")))
-    own = volunteer(STRANGER, rules.charter, "DE", EXPIRES_S, NOW_S)
-    gone = epochs.apply_document(rules, make_revocation(rules.run_id, STRANGER.peer_id, ALL))
-    assert verdict(gone, own) == Refused(Reason.REVOKED)
+    passport = volunteer(STRANGER, MIXED_RUN.charter, "DE", EXPIRES_S, NOW_S)
+
+    rules = epochs.apply_document(MIXED_RUN, make_revocation(MIXED_RUN.run_id, STRANGER.peer_id, ALL))
+
+    assert admit(rules, passport) == Refused(Reason.REVOKED)
 
 
-def test_admission_may_be_narrowed_by_an_amendment_and_follows_the_new_charter() -> None:
-    rules = Rules.genesis(change_charter(CHARTER, admission=Admission(kind="mixed")))
-    own = volunteer(STRANGER, rules.charter, "DE", EXPIRES_S, NOW_S)
-    narrowed = epochs.apply_document(rules, make_amendment(rules, ALL, admission=Admission(kind="member")))
-    assert isinstance(verdict(rules, own), Admitted)
-    assert verdict(narrowed, own) == Refused(Reason.SELF_SIGNED)
-    with_di = epochs.apply_document(GENESIS, make_amendment(GENESIS, ALL, members=MEMBERS_WITH_DI))
-    theirs = issue(DI, with_di.charter, PEERS[1].peer_id, "DE", EXPIRES_S, NOW_S, run=with_di.run_id)
-    assert isinstance(verdict(with_di, theirs), Admitted)
-    assert verdict(GENESIS, theirs) == Refused(Reason.UNKNOWN_MEMBER)
+def test_an_amendment_may_close_a_run_to_volunteers() -> None:
+    passport = volunteer(STRANGER, MIXED_RUN.charter, "DE", EXPIRES_S, NOW_S)
+
+    closed = amend(MIXED_RUN, admission=Admission(kind="member"))
+
+    assert isinstance(admit(MIXED_RUN, passport), Admitted)
+    assert admit(closed, passport) == Refused(Reason.SELF_SIGNED)
+
+
+def test_a_new_members_passports_count_from_its_amendment_on() -> None:
+    with_di = amend(FOUNDING, members=MEMBERS_WITH_DI)
+
+    passport = issue(DI, with_di.charter, PEERS[1].peer_id, "DE", EXPIRES_S, NOW_S, run=with_di.run_id)
+
+    assert isinstance(admit(with_di, passport), Admitted)
+    assert admit(FOUNDING, passport) == Refused(Reason.UNKNOWN_MEMBER)

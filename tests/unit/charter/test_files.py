@@ -1,5 +1,6 @@
 """Charters round-trip through TOML, and every malformed text is refused with its cause."""
 
+import errno
 import os
 from pathlib import Path
 
@@ -18,27 +19,37 @@ SIGNED = signed_charter(charter(), *FOUNDERS[:2])
 TEXT = encode_toml(SIGNED)
 
 
-def test_charter_round_trips_through_its_file(tmp_path: Path) -> None:
-    for payload in (charter(), replace(charter(), outer=AdamW(lr=1e-4, eps=1e-12))):
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "charter.toml"
+
+
+def test_charter_round_trips_through_its_file(path: Path) -> None:
+    with_tiny_numbers = replace(charter(), outer=AdamW(lr=1e-4, eps=1e-12))
+
+    for payload in (charter(), with_tiny_numbers):
         signed = signed_charter(payload, *FOUNDERS[:2])
-        write(tmp_path / "charter.toml", signed)
-        assert read(tmp_path / "charter.toml") == signed
-        assert verify_charter(read(tmp_path / "charter.toml")) == payload
+        write(path, signed)
+
+        assert read(path) == signed
+        assert verify_charter(read(path)) == payload
 
 
-def test_unsigned_charter_can_be_written_and_read(tmp_path: Path) -> None:
-    write(tmp_path / "charter.toml", SignedCharter(charter=charter()))
-    assert read(tmp_path / "charter.toml").signatures == ()
+def test_unsigned_charter_can_be_written_and_read(path: Path) -> None:
+    write(path, SignedCharter(charter=charter()))
+
+    assert read(path).signatures == ()
 
 
 def test_comments_and_omitted_defaults_leave_the_signatures_valid() -> None:
     text = "# our spring run\n" + TEXT.replace("mad_factor = 6.0\n", "")
-    assert text.count("mad_factor") == 0
+
+    assert "mad_factor" not in text
     assert verify_charter(decode_toml(text)) == charter()
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "cause"),
+    ("old", "new", "cause"),
     [
         ("created = ", "created = 1.5 #", "run.created"),
         ("inner_steps = 10", 'inner_steps = "ten"', "training.inner_steps"),
@@ -49,28 +60,30 @@ def test_comments_and_omitted_defaults_leave_the_signatures_valid() -> None:
         ("threshold = 2\n", "", "threshold"),
         ("[run]", "[run", "not TOML"),
         ("signature = ", "sig = ", "signatures"),
-        ("parameters = 1000", "parameters = " + "9" * 5000, "too long"),
-        ("version = 1", "version = " + "[" * 100_000, "nested too deeply"),
-        ("version = 1", "a." * 100_000 + "b = 1", "dots"),
+        pytest.param("parameters = 1000", "parameters = " + "9" * 5000, "too long", id="huge number"),
+        pytest.param("version = 1", "version = " + "[" * 100_000, "nested too deeply", id="deep list"),
+        pytest.param("version = 1", "a." * 100_000 + "b = 1", "dots", id="deep key"),
     ],
 )
-def test_the_wrong_key_is_named(before: str, after: str, cause: str) -> None:
-    assert before in TEXT
+def test_the_wrong_key_is_named_in_one_line(old: str, new: str, cause: str) -> None:
+    assert old in TEXT
+
     with pytest.raises(CharterError, match=cause) as caught:
-        decode_toml(TEXT.replace(before, after, 1))
+        decode_toml(TEXT.replace(old, new, 1))
+
     assert "\n" not in str(caught.value)
 
 
-def test_a_charter_longer_than_the_limit_is_refused(tmp_path: Path) -> None:
+def test_a_charter_longer_than_the_limit_is_refused(path: Path) -> None:
     text = "#" * (MAX_CHARTER_BYTES + 1)
-    (tmp_path / "charter.toml").write_text(text)
-    for attempt in (
-        lambda: decode_toml(text),
-        lambda: decode_bytes(text.encode()),
-        lambda: read(tmp_path / "charter.toml"),
-    ):
-        with pytest.raises(CharterError, match="longer than"):
-            attempt()
+    path.write_text(text)
+
+    with pytest.raises(CharterError, match="longer than"):
+        decode_toml(text)
+    with pytest.raises(CharterError, match="longer than"):
+        decode_bytes(text.encode())
+    with pytest.raises(CharterError, match="longer than"):
+        read(path)
 
 
 @given(st.binary(max_size=200))
@@ -79,15 +92,17 @@ def test_no_bytes_crash_the_decoder(data: bytes) -> None:
         decode_bytes(data)
 
 
-@given(position=st.integers(0, len(TEXT.encode()) - 1), flip=st.integers(1, 255))
-def test_a_changed_byte_is_refused_or_changes_nothing_that_was_signed(position: int, flip: int) -> None:
+@given(position=st.integers(0, len(TEXT.encode()) - 1), flipped_bits=st.integers(1, 255))
+def test_a_changed_byte_is_refused_or_changes_nothing_that_was_signed(position: int, flipped_bits: int) -> None:
     data = bytearray(TEXT.encode())
-    data[position] ^= flip
+    data[position] ^= flipped_bits
+
     try:
         payload = verify_charter(decode_bytes(bytes(data)))
     except CharterError:
         return
-    # Still accepted: white space, a digit's case in a signature, a spelling of the same number.
+
+    # Some changes are harmless, such as those of white space, or of a digit's case in a signature.
     assert payload == charter()
 
 
@@ -105,17 +120,15 @@ def test_a_folder_is_no_charter(tmp_path: Path) -> None:
         write(tmp_path, SIGNED)
 
 
-def test_failed_write_keeps_the_old_file_and_leaves_no_temporary_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path = tmp_path / "charter.toml"
+def test_failed_write_keeps_the_old_file_and_no_temporary_one(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_with_full_disk(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
     write(path, SIGNED)
+    monkeypatch.setattr(os, "fsync", fail_with_full_disk)
 
-    def full(_: int) -> None:
-        raise OSError(28, "No space left on device")
-
-    monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(CharterError, match="No space left"):
         write(path, SignedCharter(charter=charter()))
+
     assert read(path) == SIGNED
-    assert os.listdir(tmp_path) == ["charter.toml"]
+    assert list(path.parent.iterdir()) == [path]

@@ -11,7 +11,8 @@ from swarm.errors import CharterError
 from swarm.text.escaping import printable
 from tests.unit.charter import samples
 
-SPELLED = {
+# These names need joiners, unusual spaces or tags, which releases before 0.9 refused.
+NAMES_WITH_INVISIBLE_CHARACTERS = {
     "Persian": "مدل\u200cها",
     "Japanese": "日本語\u3000モデル",
     "Sinhala": "ශ්\u200dරී ලංකා",
@@ -22,31 +23,35 @@ SPELLED = {
 }
 
 
-@pytest.mark.parametrize("name", SPELLED.values(), ids=SPELLED)
+@pytest.mark.parametrize("name", NAMES_WITH_INVISIBLE_CHARACTERS.values(), ids=NAMES_WITH_INVISIBLE_CHARACTERS)
 def test_name_that_older_peers_refuse_is_valid_but_needs_a_newer_release(name: str) -> None:
+    """`with_needs` writes into a charter the oldest release that can read it."""
     plain = samples.charter()
+    as_run_name = replace(plain, run=replace(plain.run, name=name))
+    as_region_name = replace(plain, regions=(replace(plain.regions[0], name=name), *plain.regions[1:]))
+    as_licence = replace(plain, model=replace(plain.model, licence=name))
+
     assert with_needs(plain).needs == ""
     assert printable(name) == name
-    for charter in (
-        replace(plain, run=replace(plain.run, name=name)),
-        replace(plain, regions=(replace(plain.regions[0], name=name), *plain.regions[1:])),
-        replace(plain, model=replace(plain.model, licence=name)),
-    ):
+    for charter in (as_run_name, as_region_name, as_licence):
         check_charter(with_needs(charter))
         with pytest.raises(CharterError, match=r'add needs = "0\.9"'):
             check_charter(charter)
 
 
-def test_an_emoji_is_valid_also_where_python_is_older_than_it() -> None:
-    check_name("name", "\U0001fa77")
+def test_an_emoji_that_is_newer_than_pythons_unicode_tables_is_valid() -> None:
+    pink_heart = "\U0001fa77"
+
+    check_name("name", pink_heart)
 
 
-@pytest.mark.parametrize("mark", ["\x1b[2J", "\x9b", "\n", "\u2028", "\u202e", "\u2066", "\u200f", "\U000e0041"])
-def test_escapes_and_direction_marks_are_refused(mark: str) -> None:
+@pytest.mark.parametrize("control", ["\x1b[2J", "\x9b", "\n", "\u2028", "\u202e", "\u2066", "\u200f", "\U000e0041"])
+def test_escapes_and_direction_marks_are_refused_and_never_printed(control: str) -> None:
     with pytest.raises(CharterError, match="control characters"):
-        check_name("name", f"a{mark}b")
-    assert "?" in printable(f"a\u200c{mark}b")
-    assert mark not in printable(f"a{mark}b")
+        check_name("name", f"a{control}b")
+
+    assert control not in printable(f"a{control}b")
+    assert "?" in printable(f"a\u200c{control}b"), "it is also replaced after a joiner, which is allowed"
 
 
 @pytest.mark.parametrize("name", ["\u200c", "a\u3000", "\u200b \u200d"])

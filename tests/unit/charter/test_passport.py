@@ -1,4 +1,8 @@
-"""Passports and admission: valid passports, every reason for a refusal, and tampering."""
+"""Passports and admission: valid passports, every reason for a refusal, and tampering.
+
+A *passport* is a member's signed statement that a peer works for it, in a certain country. In an open run, a volunteer
+signs its own, under the member name "open".
+"""
 
 import json
 
@@ -18,32 +22,36 @@ from swarm.identity.peer_id import PeerId
 from tests.unit.charter.samples import ADA, BO, EXPIRES_S, NOW_S, PEERS, STRANGER, charter
 
 PEER = PEERS[0]
-OPEN = replace(charter(), admission=Admission(kind="open"))
+MEMBERS_RUN = charter()
+OPEN_RUN = replace(MEMBERS_RUN, admission=Admission(kind="open"))
 
 
-def _issued(member: Identity = ADA, peer: PeerId = PEER.peer_id, jurisdiction: str = "DE") -> SignedPassport:
-    return passports.issue(member, charter(), peer, jurisdiction, EXPIRES_S, NOW_S)
+def issue_from_ada(peer: PeerId = PEER.peer_id, jurisdiction: str = "DE") -> SignedPassport:
+    return passports.issue(ADA, MEMBERS_RUN, peer, jurisdiction, EXPIRES_S, NOW_S)
 
 
-def _judge(signed: SignedPassport, remote: PeerId = PEER.peer_id, rules: Charter | None = None, now_s: float = NOW_S):
-    rules = rules or charter()
-    return admit(signed, remote, rules, run_id(rules), now_s)
+def present(signed: SignedPassport, *, by: Identity = PEER, run: Charter = MEMBERS_RUN, now_s: float = NOW_S):
+    """Return a run's answer to a peer that shows this passport."""
+    return admit(signed, by.peer_id, run, run_id(run), now_s)
 
 
-def _forged(payload: Passport, signer: Identity) -> SignedPassport:
-    """A passport with a valid signature by any key, whatever the payload claims."""
+def sign_unchecked(payload: Passport, signer: Identity) -> SignedPassport:
+    """Return a passport with a valid signature by any key, whatever the payload claims."""
     signature = signer.sign(passports.PASSPORT_DOMAIN, passports.encode_payload(payload)).hex()
     return SignedPassport(payload=payload, signer=signer.peer_id, signature=signature)
 
 
+VALID = issue_from_ada()
+ENCODED = passports.encode(VALID)
+
+
 def test_a_members_peer_is_admitted() -> None:
-    signed = _issued()
-    assert _judge(signed) == Admitted(signed.payload)
-    assert (signed.payload.member, signed.payload.region) == ("Ada", "eu")
+    assert present(VALID) == Admitted(VALID.payload)
+    assert (VALID.payload.member, VALID.payload.region) == ("Ada", "eu")
 
 
 def test_a_slow_clock_does_not_refuse_a_new_passport() -> None:
-    assert isinstance(_judge(_issued(), now_s=NOW_S - 60), Admitted)
+    assert isinstance(present(VALID, now_s=NOW_S - 60), Admitted)
 
 
 @pytest.mark.parametrize(
@@ -66,40 +74,47 @@ def test_a_slow_clock_does_not_refuse_a_new_passport() -> None:
 def test_invalid_passport_is_refused_with_its_reason(
     changes: dict[str, object], signer: Identity, reason: Reason
 ) -> None:
-    assert _judge(_forged(replace(_issued().payload, **changes), signer)) == Refused(reason)
+    passport = sign_unchecked(replace(VALID.payload, **changes), signer)
+
+    assert present(passport) == Refused(reason)
 
 
 def test_a_payload_without_canonical_form_cannot_have_been_signed() -> None:
-    signed = replace(_issued(), payload=replace(_issued().payload, not_before=-(2**60)))
-    assert _judge(signed) == Refused(Reason.BAD_SIGNATURE)
+    too_large_for_json = -(2**60)
+    passport = replace(VALID, payload=replace(VALID.payload, not_before=too_large_for_json))
+
+    assert present(passport) == Refused(Reason.BAD_SIGNATURE)
 
 
 def test_member_key_cannot_be_used_as_a_peer_key() -> None:
-    payload = replace(_issued().payload, peer_id=ADA.peer_id)
-    assert _judge(_forged(payload, ADA), remote=ADA.peer_id) == Refused(Reason.SELF_SIGNED)
+    for_herself = sign_unchecked(replace(VALID.payload, peer_id=ADA.peer_id), ADA)
+
+    assert present(for_herself, by=ADA) == Refused(Reason.SELF_SIGNED)
     with pytest.raises(PassportError, match="second key"):
-        _issued(peer=ADA.peer_id)
+        issue_from_ada(peer=ADA.peer_id)
 
 
 def test_an_open_run_admits_volunteers_and_members() -> None:
-    own = passports.volunteer(STRANGER, OPEN, "JP", EXPIRES_S, NOW_S)
-    assert _judge(own, STRANGER.peer_id, OPEN) == Admitted(own.payload)
-    assert own.payload.member == "open"
-    membership = passports.issue(ADA, OPEN, PEER.peer_id, "DE", EXPIRES_S, NOW_S)
-    assert isinstance(_judge(membership, rules=OPEN), Admitted)
+    volunteers_passport = passports.volunteer(STRANGER, OPEN_RUN, "JP", EXPIRES_S, NOW_S)
+    members_passport = passports.issue(ADA, OPEN_RUN, PEER.peer_id, "DE", EXPIRES_S, NOW_S)
+
+    assert present(volunteers_passport, by=STRANGER, run=OPEN_RUN) == Admitted(volunteers_passport.payload)
+    assert volunteers_passport.payload.member == "open"
+    assert isinstance(present(members_passport, run=OPEN_RUN), Admitted)
 
 
 def test_a_volunteer_cannot_pose_as_a_member_or_be_vouched_for() -> None:
-    own = passports.volunteer(STRANGER, OPEN, "JP", EXPIRES_S, NOW_S)
-    posing = _forged(replace(own.payload, member="Ada"), STRANGER)
-    assert _judge(posing, STRANGER.peer_id, OPEN) == Refused(Reason.SELF_SIGNED)
-    vouched = _forged(own.payload, BO)
-    assert _judge(vouched, STRANGER.peer_id, OPEN) == Refused(Reason.BAD_SIGNATURE)
+    payload = passports.volunteer(STRANGER, OPEN_RUN, "JP", EXPIRES_S, NOW_S).payload
+    posing_as_ada = sign_unchecked(replace(payload, member="Ada"), STRANGER)
+    signed_by_bo = sign_unchecked(payload, BO)
+
+    assert present(posing_as_ada, by=STRANGER, run=OPEN_RUN) == Refused(Reason.SELF_SIGNED)
+    assert present(signed_by_bo, by=STRANGER, run=OPEN_RUN) == Refused(Reason.BAD_SIGNATURE)
 
 
 def test_a_closed_run_has_no_volunteers() -> None:
     with pytest.raises(PassportError, match="member's passport"):
-        passports.volunteer(STRANGER, charter(), "JP", EXPIRES_S, NOW_S)
+        passports.volunteer(STRANGER, MEMBERS_RUN, "JP", EXPIRES_S, NOW_S)
 
 
 @pytest.mark.parametrize(
@@ -115,15 +130,16 @@ def test_no_passport_is_issued_that_would_not_be_accepted(
     member: Identity, peer: PeerId, jurisdiction: str, expires_s: float, cause: str
 ) -> None:
     with pytest.raises(PassportError, match=cause):
-        passports.issue(member, charter(), peer, jurisdiction, expires_s, NOW_S)
+        passports.issue(member, MEMBERS_RUN, peer, jurisdiction, expires_s, NOW_S)
 
 
 def test_passport_round_trips_through_its_encoding() -> None:
-    signed = _issued()
-    data = passports.encode(signed)
-    assert passports.decode(data) == signed
-    assert len(data) <= passports.MAX_PASSPORT_BYTES
-    assert passports.digest(signed) != passports.digest(_issued(jurisdiction="FR"))
+    assert passports.decode(ENCODED) == VALID
+    assert len(ENCODED) <= passports.MAX_PASSPORT_BYTES
+
+
+def test_different_passports_have_different_digests() -> None:
+    assert passports.digest(VALID) != passports.digest(issue_from_ada(jurisdiction="FR"))
 
 
 @pytest.mark.parametrize(
@@ -132,12 +148,12 @@ def test_passport_round_trips_through_its_encoding() -> None:
         b"",
         b"{}",
         b"null",
-        b"[" * 4000,
         b"\xff\xfe",
-        b" " * 4097,
-        passports.encode(_issued()) + b"\n",
-        passports.encode(_issued()).rstrip(),
-        json.dumps(json.loads(passports.encode(_issued())), indent=1).encode(),
+        pytest.param(b"[" * 4000, id="deeply nested"),
+        pytest.param(b" " * 4097, id="too long"),
+        pytest.param(ENCODED + b"\n", id="second newline"),
+        pytest.param(ENCODED.rstrip(), id="no newline"),
+        pytest.param(json.dumps(json.loads(ENCODED), indent=1).encode(), id="indented"),
     ],
 )
 def test_malformed_passports_are_refused(data: bytes) -> None:
@@ -151,15 +167,14 @@ def test_no_bytes_crash_the_decoder(data: bytes) -> None:
         passports.decode(data)
 
 
-ENCODED = passports.encode(_issued())
-
-
-@given(position=st.integers(0, len(ENCODED) - 1), flip=st.integers(1, 255))
-def test_any_changed_byte_is_refused(position: int, flip: int) -> None:
+@given(position=st.integers(0, len(ENCODED) - 1), flipped_bits=st.integers(1, 255))
+def test_any_changed_byte_is_refused(position: int, flipped_bits: int) -> None:
     data = bytearray(ENCODED)
-    data[position] ^= flip
+    data[position] ^= flipped_bits
+
     try:
-        signed = passports.decode(bytes(data))
+        passport = passports.decode(bytes(data))
     except PassportError:
         return
-    assert isinstance(_judge(signed), Refused)
+
+    assert isinstance(present(passport), Refused)

@@ -1,4 +1,8 @@
-"""The founders' restart document: who may sign it, what it must contain, and its canonical encoding."""
+"""The restart document: who may sign it, what it must contain, and its canonical encoding.
+
+If a run has lost most of its voters, its founders sign a *restart*. That names the last round to keep, by number and by
+the digest of its record, and the peers and witnesses that vote from then on. Restarts are numbered by their `term`.
+"""
 
 import msgspec
 import pytest
@@ -17,31 +21,37 @@ from tests.unit.charter import samples
 from tests.unit.charter.restarts import CHARTER, VALID_RESTART, signed_restart
 
 
-def test_enough_founders_make_it_valid_and_signing_twice_counts_once() -> None:
-    twice = sign_restart(signed_restart(signers=1), CHARTER, samples.FOUNDERS[0])
-    assert len(twice.signatures) == 1
+def test_restart_that_enough_founders_have_signed_is_valid() -> None:
     assert verify_restart(decode(encode(signed_restart())), CHARTER) == VALID_RESTART
+
+
+def test_signing_twice_counts_once() -> None:
+    signed_twice = sign_restart(signed_restart(signers=1), CHARTER, samples.FOUNDERS[0])
+
+    assert len(signed_twice.signatures) == 1
     with pytest.raises(CharterError, match="2 of 3 founders and has 1"):
-        verify_restart(twice, CHARTER)
+        verify_restart(signed_twice, CHARTER)
 
 
-def test_nobody_else_can_sign() -> None:
+def test_a_member_that_is_no_founder_cannot_sign() -> None:
+    signatures = signed_restart().signatures
+    in_adas_name = msgspec.structs.replace(signatures[0], key=samples.ADA.peer_id)
+
     with pytest.raises(CharterError, match="not one of the charter's founders"):
         sign_restart(signed_restart(), CHARTER, samples.ADA)
-    entry = msgspec.structs.replace(signed_restart().signatures[0], key=samples.ADA.peer_id)
     with pytest.raises(CharterError, match="not one of the charter's founders"):
-        verify_restart(SignedRestart(restart=VALID_RESTART, signatures=(*signed_restart().signatures, entry)), CHARTER)
+        verify_restart(SignedRestart(restart=VALID_RESTART, signatures=(*signatures, in_adas_name)), CHARTER)
 
 
 @pytest.mark.parametrize(
     "change", [{"term": 2}, {"round": 8}, {"record": "d" * 64}, {"peers": VALID_RESTART.peers[:1]}]
 )
 def test_signatures_cover_every_field(change: dict[str, object]) -> None:
-    bent = SignedRestart(
-        restart=msgspec.structs.replace(VALID_RESTART, **change), signatures=signed_restart().signatures
-    )
+    changed = msgspec.structs.replace(VALID_RESTART, **change)
+    tampered = SignedRestart(restart=changed, signatures=signed_restart().signatures)
+
     with pytest.raises(CharterError, match="has 0"):
-        verify_restart(bent, CHARTER)
+        verify_restart(tampered, CHARTER)
 
 
 @pytest.mark.parametrize(
@@ -71,12 +81,14 @@ def test_inconsistent_restart_is_refused(change: dict[str, object], cause: str) 
 
 def test_a_member_that_an_amendment_has_added_may_be_named() -> None:
     payload = msgspec.structs.replace(VALID_RESTART, members=("ada", "joined since"))
+
     assert verify_restart(decode(encode(signed_restart(payload))), CHARTER) == payload
 
 
 @pytest.mark.parametrize(
     "data",
     [b"", b"{}", b"\xff", b"[" * 10_000, encode(signed_restart()) + b" ", bytes(MAX_RESTART_BYTES + 1)],
+    ids=["empty", "no fields", "no text", "deeply nested", "trailing space", "too long"],
 )
 def test_other_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(CharterError, match="restart"):

@@ -1,4 +1,7 @@
-"""Validation of charters: each test breaks one rule and expects a refusal."""
+"""Validation of charters: each test changes a valid charter, which has three members and two regions.
+
+A charter's `needs` names the oldest release that can take part, and must be raised to use newer features.
+"""
 
 import math
 
@@ -29,18 +32,25 @@ from swarm.identity.peer_id import PeerId
 from swarm.versioning import serialization
 from tests.unit.charter.samples import ADA, BO, PEERS, STRANGER, charter
 
+CHARTER = charter()
+SECURE = replace(CHARTER, admission=Admission(kind="member"), aggregation=SecureSum())
 
-def _refused(payload: Charter, cause: str) -> None:
+
+def change(original: Charter, table: str, **fields: object) -> Charter:
+    """Return a charter in which some fields of one table are replaced."""
+    return replace(original, **{table: replace(getattr(original, table), **fields)})
+
+
+def assert_refused(invalid: Charter, cause: str) -> None:
     with pytest.raises(CharterError, match=cause) as caught:
-        check_charter(payload)
+        check_charter(invalid)
     assert "\n" not in str(caught.value)
 
 
-def test_the_sample_is_consistent_in_both_modes_with_either_outer_step() -> None:
-    for mode in ("diloco", "gradient"):
-        for outer in (Nesterov(), AdamW()):
-            base = charter()
-            check_charter(replace(base, training=replace(base.training, mode=mode), outer=outer))
+@pytest.mark.parametrize("mode", ["diloco", "gradient"])
+@pytest.mark.parametrize("outer", [Nesterov(), AdamW()], ids=["nesterov", "adamw"])
+def test_the_sample_is_consistent_in_both_modes_with_either_outer_step(mode: str, outer: Nesterov | AdamW) -> None:
+    check_charter(change(replace(CHARTER, outer=outer), "training", mode=mode))
 
 
 @pytest.mark.parametrize(
@@ -58,8 +68,8 @@ def test_the_sample_is_consistent_in_both_modes_with_either_outer_step() -> None
         ("model", "state_digest", "ab"),
         ("model", "config_json", "[1]"),
         ("model", "config_json", "{"),
-        ("model", "config_json", '{"a": ' + "[" * 100_000),
-        ("model", "config_json", '{"a": "' + "x" * MAX_CONFIG_BYTES + '"}'),
+        pytest.param("model", "config_json", '{"a": ' + "[" * 100_000, id="deeply nested config"),
+        pytest.param("model", "config_json", '{"a": "' + "x" * MAX_CONFIG_BYTES + '"}', id="huge config"),
         ("training", "inner_steps", 0),
         ("training", "batch_size", 0),
         ("training", "sequence_length", 10**9),
@@ -87,13 +97,12 @@ def test_the_sample_is_consistent_in_both_modes_with_either_outer_step() -> None
     ],
 )
 def test_a_value_out_of_range_is_refused_by_its_name(table: str, field: str, value: object) -> None:
-    base = charter()
-    _refused(replace(base, **{table: replace(getattr(base, table), **{field: value})}), f"{table}.{field}")
+    assert_refused(change(CHARTER, table, **{field: value}), f"{table}.{field}")
 
 
 @pytest.mark.parametrize(("field", "value"), [("beta1", 1.0), ("beta2", -0.1), ("eps", 0.0), ("weight_decay", 11.0)])
 def test_adamw_values_have_limits(field: str, value: float) -> None:
-    _refused(replace(charter(), outer=replace(AdamW(), **{field: value})), f"outer.{field}")
+    assert_refused(replace(CHARTER, outer=AdamW(**{field: value})), f"outer.{field}")
 
 
 @pytest.mark.parametrize(
@@ -106,150 +115,174 @@ def test_adamw_values_have_limits(field: str, value: float) -> None:
     ],
 )
 def test_recipes_have_limits(field: str, value: float) -> None:
-    training = Training(recipe=replace(Recipe(), **{field: value}))
-    _refused(replace(charter(), training=training, needs="0.3"), f"training.recipe.{field}")
+    training = Training(recipe=Recipe(**{field: value}))
+
+    assert_refused(replace(CHARTER, training=training, needs="0.3"), f"training.recipe.{field}")
 
 
-def test_fragments_need_diloco_and_sixteen_chunks_and_one_step_each() -> None:
-    made = charter()
-    made = replace(made, model=replace(made.model, parameters=64 * made.reduce.chunk_elements), needs="0.5")
-
-    def in_parts(count: int, steps: int = 10, **more: object) -> Charter:
-        return replace(made, training=replace(made.training, fragments=count, inner_steps=steps), **more)
-
-    check_charter(in_parts(4))
-    check_charter(replace(made, training=replace(made.training, waits=False)))
-    _refused(in_parts(5), "training.fragments = 5 needs 80 chunks, and the model has 64 of .*: take fewer fragments")
-    _refused(in_parts(4, reduce=replace(made.reduce, chunk_elements=0)), "reduce.chunk_elements")
-    _refused(in_parts(4, steps=3), "training.fragments")
-    _refused(in_parts(4, aggregation=SecureSum()), 'add needs = "0.10"')
-    _refused(replace(made, training=replace(made.training, waits=False), aggregation=SecureSum()), "for plain means")
-    _refused(replace(made, training=replace(made.training, mode="gradient", fragments=4)), "is for mode diloco")
-    gradient = replace(made.training, mode="gradient", waits=False)
-    _refused(replace(made, training=gradient, outer=AdamW()), "is for plain means of mode diloco")
-    _refused(replace(in_parts(4), needs=""), 'add needs = "0.5"')
+LARGE_MODEL = change(replace(CHARTER, needs="0.5"), "model", parameters=64 * CHARTER.reduce.chunk_elements)
+FOUR_FRAGMENTS = change(LARGE_MODEL, "training", fragments=4, inner_steps=10)
+"""A model of 64 chunks, of which each round averages a quarter."""
 
 
-def test_decays_have_limits() -> None:
-    for field, value in (("from_round", 2**41), ("rounds", 0)):
-        _refused(replace(charter(), lr_decay=replace(RateDecay(), **{field: value}), needs="0.3"), f"lr_decay.{field}")
+def test_each_fragment_needs_sixteen_chunks_and_one_step() -> None:
+    check_charter(FOUR_FRAGMENTS)
+
+    too_few_chunks = "training.fragments = 5 needs 80 chunks, and the model has 64 of .*: take fewer fragments"
+    assert_refused(change(FOUR_FRAGMENTS, "training", fragments=5), too_few_chunks)
+    assert_refused(change(FOUR_FRAGMENTS, "reduce", chunk_elements=0), "reduce.chunk_elements")
+    assert_refused(change(FOUR_FRAGMENTS, "training", inner_steps=3), "training.fragments")
+
+
+def test_fragments_need_diloco_and_a_release_that_has_them() -> None:
+    assert_refused(change(FOUR_FRAGMENTS, "training", mode="gradient"), "is for mode diloco")
+    assert_refused(replace(FOUR_FRAGMENTS, needs=""), 'add needs = "0.5"')
+    assert_refused(replace(FOUR_FRAGMENTS, aggregation=SecureSum()), 'add needs = "0.10"')
+
+
+def test_training_during_a_round_needs_diloco_and_plain_means() -> None:
+    without_waiting = change(LARGE_MODEL, "training", waits=False)
+    in_gradient_mode = change(replace(without_waiting, outer=AdamW()), "training", mode="gradient")
+
+    check_charter(without_waiting)
+    assert_refused(replace(without_waiting, aggregation=SecureSum()), "for plain means")
+    assert_refused(in_gradient_mode, "is for plain means of mode diloco")
+
+
+@pytest.mark.parametrize(("field", "value"), [("from_round", 2**41), ("rounds", 0)])
+def test_decays_have_limits(field: str, value: int) -> None:
+    assert_refused(replace(CHARTER, lr_decay=RateDecay(**{field: value}), needs="0.3"), f"lr_decay.{field}")
 
 
 def test_a_recipe_needs_release_0_3_and_an_inner_optimizer() -> None:
-    training = Training(recipe=Recipe(warmup_steps=3))
-    _refused(replace(charter(), training=training), 'needs = "0.3"')
-    check_charter(replace(charter(), training=training, needs="0.3"))
-    _refused(replace(charter(), training=replace(training, mode="gradient"), needs="0.3"), "has no inner optimizer")
+    with_recipe = replace(CHARTER, training=Training(recipe=Recipe(warmup_steps=3)), needs="0.3")
+
+    check_charter(with_recipe)
+    assert_refused(replace(with_recipe, needs=""), 'needs = "0.3"')
+    assert_refused(change(with_recipe, "training", mode="gradient"), "has no inner optimizer")
 
 
 def test_a_run_ends_after_it_begins() -> None:
-    base = charter()
-    _refused(replace(base, run=replace(base.run, expires=base.run.created)), "not after")
+    assert_refused(change(CHARTER, "run", expires=CHARTER.run.created), "not after")
 
 
-def test_members_times_cap_below_one_is_refused() -> None:
-    base = charter()
-    check_charter(replace(base, weights=Weights(cap_percent=34)))
-    _refused(replace(base, weights=Weights(cap_percent=33)), "below 100 %")
+def test_the_caps_on_the_three_members_weights_must_reach_100_per_cent() -> None:
+    check_charter(replace(CHARTER, weights=Weights(cap_percent=34)))
+    assert_refused(replace(CHARTER, weights=Weights(cap_percent=33)), "below 100 %")
 
 
-def test_all_volunteers_of_an_open_run_are_one_member() -> None:
-    base = replace(charter(), admission=Admission(kind="open"))
-    check_charter(replace(base, weights=Weights(cap_percent=25)))
-    _refused(replace(base, weights=Weights(cap_percent=24)), "below 100 %")
-    check_charter(replace(base, members=()))
-    _refused(replace(base, members=(), weights=Weights(cap_percent=99)), "below 100 %")
+def test_all_volunteers_of_an_open_run_count_as_one_more_member() -> None:
+    open_run = replace(CHARTER, admission=Admission(kind="open"))
+    only_volunteers = replace(open_run, members=())
+
+    check_charter(replace(open_run, weights=Weights(cap_percent=25)))
+    assert_refused(replace(open_run, weights=Weights(cap_percent=24)), "below 100 %")
+    check_charter(only_volunteers)
+    assert_refused(replace(only_volunteers, weights=Weights(cap_percent=99)), "below 100 %")
 
 
 def test_a_run_without_members_is_refused_unless_open() -> None:
-    _refused(replace(charter(), members=()), "below 100 %")
+    assert_refused(replace(CHARTER, members=()), "below 100 %")
+
+
+def member(name: str, key: str) -> Member:
+    return Member(name=name, key=PeerId(key))
 
 
 @pytest.mark.parametrize(
     ("members", "cause"),
     [
-        ((("Ada", ADA.peer_id), ("Ada", BO.peer_id)), "member name"),
-        ((("Ada", ADA.peer_id), ("ADA", BO.peer_id)), "member name"),
-        ((("Ada", ADA.peer_id), ("Bo", ADA.peer_id)), "member key"),
-        ((("Open", ADA.peer_id),), "no member may be called"),
-        ((("Ada", PeerId("12D3KooWnonsense")),), "members.key"),
-        ((("Ada", PeerId(ADA.peer_id + "\n")),), "members.key"),
-        ((("Ada", PEERS[0].peer_id),), "runs no peer"),
+        ([member("Ada", ADA.peer_id), member("Ada", BO.peer_id)], "member name"),
+        ([member("Ada", ADA.peer_id), member("ADA", BO.peer_id)], "member name"),
+        ([member("Ada", ADA.peer_id), member("Bo", ADA.peer_id)], "member key"),
+        ([member("Open", ADA.peer_id)], "no member may be called"),  # that is the volunteers' name
+        ([member("Ada", "12D3KooWnonsense")], "members.key"),
+        ([member("Ada", ADA.peer_id + "\n")], "members.key"),
+        ([member("Ada", PEERS[0].peer_id)], "runs no peer"),
     ],
 )
-def test_members_are_distinct_and_have_real_keys(members: tuple[tuple[str, PeerId], ...], cause: str) -> None:
-    _refused(replace(charter(), members=tuple(Member(name=name, key=key) for name, key in members)), cause)
+def test_members_are_distinct_and_have_real_keys(members: list[Member], cause: str) -> None:
+    assert_refused(replace(CHARTER, members=tuple(members)), cause)
 
 
 def test_founders_are_distinct() -> None:
-    base = charter()
-    keys = (*base.founders.keys, base.founders.keys[0])
-    _refused(replace(base, founders=replace(base.founders, keys=keys)), "founder key")
+    keys = CHARTER.founders.keys
+
+    assert_refused(change(CHARTER, "founders", keys=(*keys, keys[0])), "founder key")
 
 
-def test_peer_may_appear_only_once_among_the_genesis_voters() -> None:
+def test_peer_may_appear_only_once_among_the_first_voters() -> None:
     peer = PEERS[0].peer_id
-    _refused(replace(charter(), genesis=Genesis(peers=(peer, peer))), "genesis peer")
-    _refused(replace(charter(), genesis=Genesis(peers=(peer,), witnesses=(peer,))), "genesis peer")
-    check_charter(replace(charter(), genesis=Genesis(peers=(peer,), witnesses=(STRANGER.peer_id,))))
+
+    assert_refused(replace(CHARTER, genesis=Genesis(peers=(peer, peer))), "genesis peer")
+    assert_refused(replace(CHARTER, genesis=Genesis(peers=(peer,), witnesses=(peer,))), "genesis peer")
+    check_charter(replace(CHARTER, genesis=Genesis(peers=(peer,), witnesses=(STRANGER.peer_id,))))
+
+
+def region(name: str, *countries: str) -> Region:
+    return Region(name=name, jurisdictions=countries)
 
 
 @pytest.mark.parametrize(
     ("regions", "cause"),
     [
-        ((), "regions: 0"),
-        ((("eu", ()),), "jurisdictions of region eu"),
-        ((("eu", ("DE",)), ("asia", ("JP", "DE"))), "jurisdiction DE"),
-        ((("eu", ("DE",)), ("eu", ("JP",))), "region name"),
-        ((("eu", ("de",)),), "two-letter"),
-        ((("eu", ("DEU",)),), "two-letter"),
-        ((("eu", ("DE\n",)),), "two-letter"),
-        ((("e\x00u", ("DE",)),), "control characters"),
+        ([], "regions: 0"),
+        ([region("eu")], "jurisdictions of region eu"),
+        ([region("eu", "DE"), region("asia", "JP", "DE")], "jurisdiction DE"),
+        ([region("eu", "DE"), region("eu", "JP")], "region name"),
+        ([region("eu", "de")], "two-letter"),
+        ([region("eu", "DEU")], "two-letter"),
+        ([region("eu", "DE\n")], "two-letter"),
+        ([region("e\x00u", "DE")], "control characters"),
     ],
 )
-def test_jurisdiction_belongs_to_only_one_region(regions: tuple[tuple[str, tuple[str, ...]], ...], cause: str) -> None:
-    _refused(
-        replace(charter(), regions=tuple(Region(name=name, jurisdictions=codes) for name, codes in regions)),
-        cause,
-    )
+def test_regions_have_distinct_names_and_countries(regions: list[Region], cause: str) -> None:
+    assert_refused(replace(CHARTER, regions=tuple(regions)), cause)
 
 
-@pytest.mark.parametrize("least", [1, 2])
-def test_sum_of_fewer_than_three_crosses_a_border_only_if_masked_or_allowed(least: int) -> None:
-    made = charter()
-    few = replace(made, reduce=replace(made.reduce, min_contributors=least, single_update_may_cross=False))
-    assert few.reduce.min_members == 3, "whatever a charter says that nobody checked"
-    _refused(few, f"min_contributors is {least}, and over several regions")
-    check_charter(replace(few, regions=few.regions[:1]))
-    check_charter(replace(few, reduce=replace(few.reduce, single_update_may_cross=True)))
-    check_charter(replace(few, reduce=replace(few.reduce, min_contributors=3)))
-    masked = _secure(SecureSum(across_regions=True))
-    check_charter(replace(masked, reduce=few.reduce))
-    _refused(replace(_secure(SecureSum()), reduce=few.reduce), "over several regions")
+@pytest.mark.parametrize("min_contributors", [1, 2])
+def test_sum_of_fewer_than_three_crosses_a_border_only_if_masked_or_allowed(min_contributors: int) -> None:
+    small_sums = change(CHARTER, "reduce", min_contributors=min_contributors, single_update_may_cross=False)
+
+    assert_refused(small_sums, f"min_contributors is {min_contributors}, and over several regions")
+    assert_refused(replace(small_sums, aggregation=SecureSum()), "over several regions")
+    assert small_sums.reduce.min_members == 3, "peers would insist on three even if the charter were not checked"
+
+    check_charter(replace(small_sums, regions=CHARTER.regions[:1]))
+    check_charter(change(small_sums, "reduce", single_update_may_cross=True))
+    check_charter(change(small_sums, "reduce", min_contributors=3))
+    check_charter(replace(small_sums, aggregation=SecureSum(across_regions=True)))
 
 
 def test_one_level_over_several_regions_needs_single_update_may_cross() -> None:
-    flat = replace(charter().reduce, levels=1, min_contributors=3, single_update_may_cross=False)
-    _refused(replace(charter(), reduce=flat), "set levels to 2")
-    check_charter(replace(charter(), reduce=flat, regions=charter().regions[:1]))
-    check_charter(replace(charter(), reduce=replace(flat, single_update_may_cross=True)))
+    """With two levels, updates are first summed within their regions. With one, they go abroad as they are."""
+    one_level = change(CHARTER, "reduce", levels=1, min_contributors=3, single_update_may_cross=False)
+
+    assert_refused(one_level, "set levels to 2")
+    check_charter(replace(one_level, regions=CHARTER.regions[:1]))
+    check_charter(change(one_level, "reduce", single_update_may_cross=True))
 
 
-def _secure(rule: SecureSum, members: int = 3) -> Charter:
-    named = tuple(Member(name=f"m{n}", key=key.peer_id) for n, key in enumerate((ADA, BO, STRANGER)[:members]))
-    return replace(charter(), members=named, admission=Admission(kind="member"), aggregation=rule)
+def test_secure_sums_take_three_members_of_which_volunteers_may_be_one() -> None:
+    two_members = replace(SECURE, members=CHARTER.members[:2])
+
+    check_charter(SECURE)
+    check_charter(replace(two_members, admission=Admission(kind="mixed")))
+    assert_refused(two_members, "hides nothing: it takes 3")
 
 
-def test_secure_sums_take_three_members_a_majority_and_uniform_weights() -> None:
-    check_charter(_secure(SecureSum()))
-    check_charter(replace(_secure(SecureSum(), members=2), admission=Admission(kind="mixed")))
-    _refused(_secure(SecureSum(), members=2), "hides nothing: it takes 3")
-    _refused(replace(_secure(SecureSum()), weights=Weights(policy="tokens")), "do not fit into 16 bits")
-    open_run = replace(_secure(SecureSum()), admission=Admission(kind="open"), quorum=Quorum(kind="available"))
-    _refused(open_run, 'quorum.kind "majority"')
-    one_level = replace(_secure(SecureSum()), reduce=replace(charter().reduce, levels=1))
-    _refused(one_level, "set aggregation.across_regions")
-    check_charter(replace(one_level, aggregation=SecureSum(across_regions=True)))
+def test_secure_sums_take_uniform_weights_and_a_majority() -> None:
+    without_majority = replace(SECURE, admission=Admission(kind="open"), quorum=Quorum(kind="available"))
+
+    assert_refused(replace(SECURE, weights=Weights(policy="tokens")), "do not fit into 16 bits")
+    assert_refused(without_majority, 'quorum.kind "majority"')
+
+
+def test_secure_sum_of_one_level_must_be_masked_across_regions() -> None:
+    one_level = change(SECURE, "reduce", levels=1)
+
+    assert_refused(one_level, "set aggregation.across_regions")
+    check_charter(change(one_level, "aggregation", across_regions=True))
 
 
 @pytest.mark.parametrize(
@@ -262,11 +295,19 @@ def test_secure_sums_take_three_members_a_majority_and_uniform_weights() -> None
     ],
 )
 def test_licences_of_data_are_names_and_each_is_named_once(licences: tuple[str, ...], cause: str) -> None:
-    check_charter(replace(charter(), data=Data(licences=("CC0-1.0", "GPL-2.0"))))
-    _refused(replace(charter(), data=Data(licences=licences)), cause)
+    check_charter(replace(CHARTER, data=Data(licences=("CC0-1.0", "GPL-2.0"))))
+    assert_refused(replace(CHARTER, data=Data(licences=licences)), cause)
 
 
 LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1.0",))
+WITH_CORPUS = replace(
+    change(CHARTER, "model", tokenizer_digest="e" * 64), data=Data(corpora=(LAWS,)), needs=serialization.CURRENT_RELEASE
+)
+
+
+def test_a_corpus_needs_the_models_tokenizer() -> None:
+    check_charter(WITH_CORPUS)
+    assert_refused(replace(WITH_CORPUS, model=CHARTER.model), "does not say of which tokenizer")
 
 
 @pytest.mark.parametrize(
@@ -283,11 +324,7 @@ LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1
     ],
 )
 def test_corpora_have_names_and_digests_of_their_own_and_a_licence(corpora: tuple[Corpus, ...], cause: str) -> None:
-    tokens = replace(charter().model, tokenizer_digest="e" * 64)
-    good = replace(charter(), model=tokens, data=Data(corpora=(LAWS,)), needs=serialization.CURRENT_RELEASE)
-    check_charter(good)
-    _refused(replace(good, data=Data(corpora=corpora)), cause)
-    _refused(replace(good, model=charter().model), "does not say of which tokenizer")
+    assert_refused(replace(WITH_CORPUS, data=Data(corpora=corpora)), cause)
 
 
 @pytest.mark.parametrize(
@@ -306,15 +343,21 @@ def test_corpora_have_names_and_digests_of_their_own_and_a_licence(corpora: tupl
     ],
 )
 def test_numbers_of_secure_sums_are_in_range(field: str, value: float) -> None:
-    _refused(_secure(replace(SecureSum(), **{field: value})), f"aggregation.{field}|{field}")
+    assert_refused(change(SECURE, "aggregation", **{field: value}), field)
 
 
-@pytest.mark.parametrize(("mode", "lr", "momentum"), [("gradient", 1.0, 0.9), ("diloco", 0.7, 0.9), ("diloco", 1.0, 0)])
+@pytest.mark.parametrize(
+    ("mode", "lr", "momentum"),
+    [("gradient", 1.0, 0.9), ("diloco", 0.7, 0.9), ("diloco", 1.0, 0)],
+    ids=["gradient mode", "rate below 1", "no momentum"],
+)
 def test_an_adaptive_schedule_needs_something_to_adapt(mode: str, lr: float, momentum: float) -> None:
-    made = charter()
-    outer = Nesterov(lr=lr, momentum=momentum, schedule="adaptive")
-    _refused(replace(made, training=replace(made.training, mode=mode), outer=outer, needs="0.10"), "outer.schedule")
+    adaptive = replace(CHARTER, outer=Nesterov(lr=lr, momentum=momentum, schedule="adaptive"), needs="0.10")
+
+    assert_refused(change(adaptive, "training", mode=mode), "outer.schedule")
 
 
 def test_bfloat16_cannot_hold_a_very_high_momentum() -> None:
-    _refused(replace(charter(), outer=Nesterov(momentum=0.999, state_dtype="bfloat16"), needs="0.10"), "outer.momentum")
+    outer = Nesterov(momentum=0.999, state_dtype="bfloat16")
+
+    assert_refused(replace(CHARTER, outer=outer, needs="0.10"), "outer.momentum")

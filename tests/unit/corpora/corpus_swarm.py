@@ -1,12 +1,14 @@
-"""A test swarm with one corpus on the in-memory network: source peers with a folder each, and one downloader."""
+"""A test swarm with one corpus on the in-memory network: *sources*, which serve its files, and one downloader."""
 
-from collections.abc import Awaitable, Callable
+import errno
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import wraps
 from pathlib import Path
 
 import msgspec
 import numpy as np
 
-from benchmarks.memory_network import Link, MemoryNetwork
+from benchmarks.memory_network import Link, MemoryNetwork, run_virtual
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -31,23 +33,43 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 NOW_S = CREATED_S + 1000.0
 DOWNLOADER = peer_identity(40)
+INDEX_BYTES = 50
+"""The size of the index that accompanies each shard's tokens."""
 
 Answer = Callable[[AuditedStream, wire.Request], Awaitable[bool]]
 """A faulty source's handler. It returns True if it has answered, and False to leave the request to the real code."""
 
 
-def make_random_corpus(path: Path, *sizes: int, seed: int = 1) -> CorpusFolder:
-    """A corpus of random bytes: a manifest, a tokenizer, and a shard of each size with its index."""
+def in_virtual_time(test: Callable[..., Coroutine]) -> Callable[..., None]:
+    """Run an async test on an event loop whose clock skips ahead whenever all tasks are waiting."""
+
+    @wraps(test)
+    def run_test(*args: object, **kwargs: object) -> None:
+        run_virtual(test(*args, **kwargs))
+
+    return run_test
+
+
+def fail_with_full_disk(*_: object) -> None:
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+def make_random_corpus(path: Path, *shard_sizes: int, seed: int = 1) -> CorpusFolder:
+    """Write a corpus of random bytes: a manifest, a tokenizer, and a shard of each size in bytes with its index."""
     random = np.random.default_rng(seed)
     (path / "tokenizer").mkdir(parents=True)
-    common = ["corpus.json", "tokenizer/tokenizer.json"]
-    shards = [[f"shard-0-{number:06d}.tokens.bin", f"shard-0-{number:06d}.tokens.idx"] for number in range(len(sizes))]
-    for name, size in [*((name, 100) for name in common), *((shard[1], 50) for shard in shards)]:
-        (path / name).write_bytes(random.bytes(size))
-    for shard, size in zip(shards, sizes, strict=True):
-        (path / shard[0]).write_bytes(random.bytes(size))
-    encoded = encode(contents_of(path, common, shards))
-    return CorpusFolder.begin(path, encoded)
+    common_files = ["corpus.json", "tokenizer/tokenizer.json"]
+    for name in common_files:
+        (path / name).write_bytes(random.bytes(100))
+
+    stems = [f"shard-0-{number:06d}.tokens" for number in range(len(shard_sizes))]
+    for stem in stems:
+        (path / f"{stem}.idx").write_bytes(random.bytes(INDEX_BYTES))
+    for stem, size in zip(stems, shard_sizes, strict=True):
+        (path / f"{stem}.bin").write_bytes(random.bytes(size))
+
+    shard_files = [[f"{stem}.bin", f"{stem}.idx"] for stem in stems]
+    return CorpusFolder.begin(path, encode(contents_of(path, common_files, shard_files)))
 
 
 class CorpusSwarm:
@@ -56,14 +78,16 @@ class CorpusSwarm:
     def __init__(self, corpus: CorpusFolder, *, link: Link | None = None) -> None:
         entry = Corpus(name="laws", digest=corpus.digest, bytes=corpus.contents.bytes, tokens=9, licences=("CC0-1.0",))
         charter = make_charter(3)
-        tokens = msgspec.structs.replace(charter.model, tokenizer_digest="e" * 64)
+        model = msgspec.structs.replace(charter.model, tokenizer_digest="e" * 64)
         charter = msgspec.structs.replace(
-            charter, model=tokens, data=Data(corpora=(entry,)), needs=serialization.CURRENT_RELEASE
+            charter, model=model, data=Data(corpora=(entry,)), needs=serialization.CURRENT_RELEASE
         )
         self.run = Run(charter)
         self.network = MemoryNetwork(1, link or Link(bytes_per_s=20e6))
         self.reports: dict[PeerId, str] = {}
+        """The downloader's last complaint about each source."""
         self.refused: list[events.AnyEvent] = []
+        """The events of requests that a source has refused."""
         self.log_lines: list[str] = []
         self.ledgers: dict[PeerId, Ledger] = {}
 
@@ -77,7 +101,9 @@ class CorpusSwarm:
         return permit
 
     def audited(self, identity: Identity, gate: Gate) -> AuditedTransport:
-        ledger = self.ledgers[identity.peer_id] = Ledger(None, lambda: 0.0)
+        """Connect a peer to the network, and record what it sends in `ledgers`."""
+        ledger = Ledger(None, lambda: 0.0)
+        self.ledgers[identity.peer_id] = ledger
         transport = self.network.transport(identity.peer_id)
         return AuditedTransport(transport, ledger, gate.protocol_permit, self.run.charter.needs)
 
@@ -109,6 +135,7 @@ class CorpusSwarm:
         return identity.peer_id
 
     def caller(self, identity: Identity = DOWNLOADER) -> Caller:
+        """Return the client through which a peer sends requests to the sources."""
         passport = issue(MEMBER_KEYS[4], self.run.charter, identity.peer_id, "DE", NOW_S + 10**6, CREATED_S)
         return Caller(self.audited(identity, self.gate()), wire.Hello(self.run.id, passports.encode(passport)))
 

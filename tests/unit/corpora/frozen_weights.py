@@ -1,4 +1,4 @@
-"""Frozen weights of random bytes, and the state folder of a peer that knows only their contents."""
+"""Stand-ins for an adapter run's frozen weights, and the state folder of a peer that has only their list of files."""
 
 import json
 import random
@@ -16,6 +16,7 @@ LARGE_FILE_BYTES = 4 * PIECE_BYTES + 7
 
 
 def make_weights(folder: Path, first_bytes: int = LARGE_FILE_BYTES) -> Path:
+    """Write a checkpoint of random bytes, whose `LARGE_FILE` has the size `first_bytes`, and return its folder."""
     folder.mkdir(parents=True)
     (folder / "config.json").write_text("{}")
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"a": LARGE_FILE, "b": SMALL_FILE}}))
@@ -25,7 +26,7 @@ def make_weights(folder: Path, first_bytes: int = LARGE_FILE_BYTES) -> Path:
 
 
 def make_state_without_weights(state: Path, weights: Path) -> tuple[Model, CorpusFolder]:
-    """The run's model, which is the stand-in hub's, and the peer's empty folder."""
+    """Return the charter's model for these weights, and the peer's empty folder into which they are to be fetched."""
     encoded = contents.encode(contents.contents_of(weights, (), [sorted(path.name for path in weights.iterdir())]))
     adapter = Adapter(rank=4, frozen_digest=contents.digest_of(encoded), frozen_bytes=contents.decode(encoded).bytes)
     (state / "model-files").mkdir(parents=True)
@@ -37,11 +38,10 @@ def make_state_without_weights(state: Path, weights: Path) -> tuple[Model, Corpu
 
 
 def flip_first_bit(path: Path) -> None:
-    """Changes one bit in place."""
     with path.open("r+b") as file:
-        first = file.read(1)[0]
+        first_byte = file.read(1)[0]
         file.seek(0)
-        file.write(bytes([first ^ 1]))
+        file.write(bytes([first_byte ^ 1]))
 
 
 def read_weight_files(folder: Path) -> dict[str, bytes]:

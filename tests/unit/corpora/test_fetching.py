@@ -1,4 +1,8 @@
-"""Transfer of corpus files between peers: every piece is verified, and a bad source costs only its own part."""
+"""Transfer of corpus files between peers: every piece is verified, and a bad source costs only its own part.
+
+A downloader first fetches a corpus's *contents*, the list of its files with their digests. For each file, a *source*
+then sends the digests of its 1 MiB pieces, followed by the pieces that the downloader wants.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -6,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.memory_network import run_virtual
 from swarm.corpora.contents import PIECE_BYTES, piece_digests, pieces_of
 from swarm.corpora.fetching import FileFetch, fetch_contents
 from swarm.corpora.folder import CorpusFolder
@@ -15,208 +18,215 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.permit import Kind, Permit
-from tests.unit.corpora.corpus_swarm import Answer, CorpusSwarm, make_random_corpus
+from tests.unit.corpora.corpus_swarm import (
+    Answer,
+    CorpusSwarm,
+    fail_with_full_disk,
+    in_virtual_time,
+    make_random_corpus,
+)
 
-SIZE = 5 * PIECE_BYTES + 17
-BIG = 2
-"""The index of the first shard's token file among all files."""
+SHARD_BYTES = 5 * PIECE_BYTES + 17
+SHARD_FILE = 2
+"""The number of the first shard's file of tokens, which follows the manifest and the tokenizer."""
 
 
 @pytest.fixture
-def source(tmp_path: Path) -> CorpusFolder:
-    return make_random_corpus(tmp_path / "source", SIZE, 100)
+def corpus(tmp_path: Path) -> CorpusFolder:
+    return make_random_corpus(tmp_path / "source", SHARD_BYTES, 100)
 
 
-async def begun(town: CorpusSwarm, source_peers: list[PeerId], source: CorpusFolder, path: Path) -> CorpusFolder:
-    folder = await fetch_contents(town.caller(), source_peers, source.digest, path, town.report)
-    assert folder is not None
-    return folder
+@pytest.fixture
+def swarm(corpus: CorpusFolder) -> CorpusSwarm:
+    return CorpusSwarm(corpus)
 
 
-def is_same(one: CorpusFolder, other: CorpusFolder, number: int) -> bool:
-    name = one.files[number].name
-    return (one.path / name).read_bytes() == (other.path / name).read_bytes()
+async def begin_copy(swarm: CorpusSwarm, source: PeerId, corpus: CorpusFolder, name: str = "copy") -> CorpusFolder:
+    """Fetch only the contents of a corpus, into a new folder beside it."""
+    copy = await fetch_contents(swarm.caller(), [source], corpus.digest, corpus.path.with_name(name), swarm.report)
+    assert copy is not None
+    return copy
 
 
-def test_a_corpus_travels_from_one_peer_to_the_next(source: CorpusFolder, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        town = CorpusSwarm(source)
-        first = await town.add(1, source)
-        folder = await begun(town, [first], source, tmp_path / "mine")
-        for number in range(len(source.files)):
-            assert not folder.has(number)
-            assert await FileFetch(town.caller(), folder, number, set(), town.report).run([first])
-            assert folder.has(number)
-            assert is_same(source, folder, number)
-        second = await town.add(2, folder)
-        other = await begun(town, [second], source, tmp_path / "other")
-        assert await FileFetch(town.caller(), other, BIG, set(), town.report).run([second])
-        assert is_same(source, other, BIG)
-        sent = town.ledgers[first].totals
-        common_bytes = sum(file.bytes for file in source.contents.common)
-        assert 0 < sent[Kind.MODEL_FILES] - common_bytes - len(source.encoded) < 400, "only their framing is added"
-        assert sent[Kind.CORPUS] > source.contents.bytes - common_bytes
-        assert not sent[Kind.STATE]
-        assert not sent[Kind.UPDATE]
-        assert not town.reports
-        assert not town.refused
-
-    run_virtual(scenario())
+def make_fetch(swarm: CorpusSwarm, copy: CorpusFolder, file_number: int = SHARD_FILE) -> FileFetch:
+    return FileFetch(swarm.caller(), copy, file_number, set(), swarm.report)
 
 
-Bend = Callable[[AuditedStream, Permit], Awaitable[None]]
+def read_file(folder: CorpusFolder, file_number: int = SHARD_FILE) -> bytes:
+    return (folder.path / folder.files[file_number].name).read_bytes()
 
 
-def showing_digests(town: CorpusSwarm, source: CorpusFolder, bend: Bend) -> Answer:
-    """Answers with the right digests, and leaves other requests to `bend`."""
+@in_virtual_time
+async def test_a_corpus_travels_from_one_peer_to_the_next(swarm: CorpusSwarm, corpus: CorpusFolder) -> None:
+    source = await swarm.add(1, corpus)
+    copy = await begin_copy(swarm, source, corpus)
+    for number in range(len(corpus.files)):
+        assert not copy.has(number)
+        assert await make_fetch(swarm, copy, number).run([source])
+        assert copy.has(number)
+        assert read_file(copy, number) == read_file(corpus, number)
+
+    # The copy can be served in turn.
+    second_source = await swarm.add(2, copy)
+    second_copy = await begin_copy(swarm, second_source, corpus, name="second copy")
+    assert await make_fetch(swarm, second_copy).run([second_source])
+    assert read_file(second_copy) == read_file(corpus)
+
+    # The source's ledger lists only the shards as text, and the manifest, tokenizer and contents as model files.
+    sent_bytes = swarm.ledgers[source].totals
+    common_bytes = sum(file.bytes for file in corpus.contents.common)
+    framing_bytes = sent_bytes[Kind.MODEL_FILES] - common_bytes - len(corpus.encoded)
+    assert 0 < framing_bytes < 400
+    assert sent_bytes[Kind.CORPUS] > corpus.contents.bytes - common_bytes
+    assert not sent_bytes[Kind.STATE]
+    assert not sent_bytes[Kind.UPDATE]
+    assert not swarm.reports
+    assert not swarm.refused
+
+
+Misbehaviour = Callable[[AuditedStream, Permit], Awaitable[None]]
+
+
+def send_digests_and_then(misbehave: Misbehaviour, swarm: CorpusSwarm, corpus: CorpusFolder) -> Answer:
+    """Return the handler of a source that sends a file's right digests, but not its pieces."""
 
     async def answer(stream: AuditedStream, request: wire.Request) -> bool:
         if not isinstance(request, wire.GetCorpusPieces):
             return False
-        permit = town.permit(source.digest, stream.remote)
-        path = source.path / source.files[request.file].name
+        permit = swarm.permit(corpus.digest, stream.remote)
+        path = corpus.path / corpus.files[request.file].name
         await stream.send(wire.CorpusFileIs(piece_digests(pieces_of(path))), permit)
-        await bend(stream, permit)
+        await misbehave(stream, permit)
         return True
 
     return answer
 
 
-async def torn(stream: AuditedStream, permit: Permit) -> None:
-    wanted = (await stream.receive(wire.GetCorpusPieces, wire.MAX_REQUEST_BYTES)).wanted
-    await stream.send(wire.CorpusPiece(wanted[0], b"half a piece"), permit)
+async def send_damaged_piece(stream: AuditedStream, permit: Permit) -> None:
+    request = await stream.receive(wire.GetCorpusPieces, wire.MAX_REQUEST_BYTES)
+    await stream.send(wire.CorpusPiece(request.wanted[0], b"half a piece"), permit)
 
 
-async def silent(stream: AuditedStream, permit: Permit) -> None:
+async def stay_silent(stream: AuditedStream, permit: Permit) -> None:
     await asyncio.sleep(100_000)
 
 
 @pytest.mark.parametrize(
-    ("bend", "cause"),
-    [(torn, "that is not what its digest says"), (silent, "gave no piece of a shard in time")],
+    ("misbehave", "cause"),
+    [(send_damaged_piece, "that is not what its digest says"), (stay_silent, "gave no piece of a shard in time")],
 )
-def test_other_sources_take_over_after_a_damaged_piece_or_a_silent_source(
-    source: CorpusFolder, tmp_path: Path, bend: Bend, cause: str
+@in_virtual_time
+async def test_other_sources_take_over_after_a_damaged_piece_or_a_silent_source(
+    swarm: CorpusSwarm, corpus: CorpusFolder, misbehave: Misbehaviour, cause: str
 ) -> None:
-    async def scenario() -> None:
-        town = CorpusSwarm(source)
-        bad = await town.add(1, source, answer=showing_digests(town, source, bend))
-        good = await town.add(2, source)
-        folder = await begun(town, [good], source, tmp_path / "mine")
-        bad_sources = set[PeerId]()
-        assert not await FileFetch(town.caller(), folder, BIG, bad_sources, town.report).run([bad])
-        assert cause in town.reports[bad]
-        assert (bad in bad_sources) == (bend is torn)
-        assert await FileFetch(town.caller(), folder, BIG, set(), town.report).run([bad, good])
-        assert is_same(source, folder, BIG)
+    bad = await swarm.add(1, corpus, answer=send_digests_and_then(misbehave, swarm, corpus))
+    good = await swarm.add(2, corpus)
+    copy = await begin_copy(swarm, good, corpus)
+    banned: set[PeerId] = set()
 
-    run_virtual(scenario())
+    assert not await FileFetch(swarm.caller(), copy, SHARD_FILE, banned, swarm.report).run([bad])
+    assert cause in swarm.reports[bad]
+    assert (bad in banned) == (misbehave is send_damaged_piece), "silence is no proof of a lie"
+
+    assert await make_fetch(swarm, copy).run([bad, good])
+    assert read_file(copy) == read_file(corpus)
 
 
-def test_the_contents_of_another_corpus_are_refused(source: CorpusFolder, tmp_path: Path) -> None:
-    other = make_random_corpus(tmp_path / "another", 10, seed=2)
+@in_virtual_time
+async def test_the_contents_of_another_corpus_are_refused(
+    swarm: CorpusSwarm, corpus: CorpusFolder, tmp_path: Path
+) -> None:
+    other_corpus = make_random_corpus(tmp_path / "another", 10, seed=2)
 
-    async def lie(stream: AuditedStream, request: wire.Request) -> bool:
-        await stream.send(wire.CorpusIs(other.encoded), town.permit(source.digest, stream.remote))
+    async def send_other_contents(stream: AuditedStream, request: wire.Request) -> bool:
+        await stream.send(wire.CorpusIs(other_corpus.encoded), swarm.permit(corpus.digest, stream.remote))
         return True
 
-    async def scenario() -> None:
-        bad = await town.add(1, source, answer=lie)
-        assert await fetch_contents(town.caller(), [bad], source.digest, tmp_path / "mine", town.report) is None
-        assert "it sent the contents of another corpus" in town.reports[bad]
-        assert not (tmp_path / "mine").exists()
+    liar = await swarm.add(1, corpus, answer=send_other_contents)
 
-    town = CorpusSwarm(source)
-    run_virtual(scenario())
+    assert await fetch_contents(swarm.caller(), [liar], corpus.digest, tmp_path / "copy", swarm.report) is None
+    assert "it sent the contents of another corpus" in swarm.reports[liar]
+    assert not (tmp_path / "copy").exists()
 
 
-def test_corpus_that_the_charter_does_not_name_is_not_served(source: CorpusFolder, tmp_path: Path) -> None:
-    other = make_random_corpus(tmp_path / "another", 10, seed=2)
+@in_virtual_time
+async def test_corpus_that_the_charter_does_not_name_is_not_served(
+    swarm: CorpusSwarm, corpus: CorpusFolder, tmp_path: Path
+) -> None:
+    unnamed = make_random_corpus(tmp_path / "another", 10, seed=2)
+    source = await swarm.add(1, corpus, unnamed)
 
-    async def scenario() -> None:
-        town = CorpusSwarm(source)
-        source_peer = await town.add(1, source, other)
-        assert await fetch_contents(town.caller(), [source_peer], other.digest, tmp_path / "mine", town.report) is None
-        assert "this run's charter names no such corpus" in town.reports[source_peer]
-        assert not town.ledgers[source_peer].totals.keys() & {Kind.CORPUS, Kind.MODEL_FILES}
-
-    run_virtual(scenario())
-
-
-def test_a_file_that_was_changed_since_it_was_packed_is_given_to_nobody(source: CorpusFolder, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        town = CorpusSwarm(source)
-        source_peer = await town.add(1, source)
-        folder = await begun(town, [source_peer], source, tmp_path / "mine")
-        (source.path / source.files[BIG].name).write_bytes(bytes(SIZE))
-        fetch = FileFetch(town.caller(), folder, BIG, set(), town.report)
-        assert not await fetch.run([source_peer])
-        assert fetch.is_refused
-        assert "was changed since it was packed" in town.log_lines[0]
-
-    run_virtual(scenario())
+    assert await fetch_contents(swarm.caller(), [source], unnamed.digest, tmp_path / "copy", swarm.report) is None
+    assert "this run's charter names no such corpus" in swarm.reports[source]
+    assert set(swarm.ledgers[source].totals).isdisjoint({Kind.CORPUS, Kind.MODEL_FILES})
 
 
-def test_restart_resumes_from_the_valid_pieces(source: CorpusFolder, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        town = CorpusSwarm(source)
-        source_peer = await town.add(1, source)
-        folder = await begun(town, [source_peer], source, tmp_path / "mine")
-        for index in (0, 1, 3):
-            folder.put(BIG, index, source.read(BIG, index) if index != 1 else bytes(PIECE_BYTES))
-        again = CorpusFolder.open(folder.path, source.digest)
-        assert again is not None
-        assert not again.has(BIG)
-        assert again.held_shards() == [0]
-        fetch = FileFetch(town.caller(), again, BIG, set(), town.report)
-        assert await fetch.run([source_peer])
-        assert is_same(source, again, BIG)
-        assert fetch.received_bytes == SIZE - 2 * PIECE_BYTES
+@in_virtual_time
+async def test_a_file_that_was_changed_since_packing_is_not_served(swarm: CorpusSwarm, corpus: CorpusFolder) -> None:
+    source = await swarm.add(1, corpus)
+    fetch = make_fetch(swarm, await begin_copy(swarm, source, corpus))
 
-    run_virtual(scenario())
+    (corpus.path / corpus.files[SHARD_FILE].name).write_bytes(bytes(SHARD_BYTES))
+
+    assert not await fetch.run([source])
+    assert fetch.is_refused
+    assert "was changed since it was packed" in swarm.log_lines[0]
 
 
-def test_a_file_is_whole_only_when_the_disk_has_its_last_piece(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@in_virtual_time
+async def test_restart_resumes_from_the_valid_pieces(swarm: CorpusSwarm, corpus: CorpusFolder) -> None:
+    source = await swarm.add(1, corpus)
+    copy = await begin_copy(swarm, source, corpus)
+    copy.put(SHARD_FILE, 0, corpus.read(SHARD_FILE, 0))
+    copy.put(SHARD_FILE, 1, bytes(PIECE_BYTES))  # this piece is wrong
+    copy.put(SHARD_FILE, 3, corpus.read(SHARD_FILE, 3))
+
+    reopened = CorpusFolder.open(copy.path, corpus.digest)
+    assert reopened is not None
+    assert not reopened.has(SHARD_FILE)
+    assert reopened.held_shards() == [0]
+
+    fetch = make_fetch(swarm, reopened)
+    assert await fetch.run([source])
+    assert read_file(reopened) == read_file(corpus)
+    assert fetch.received_bytes == SHARD_BYTES - 2 * PIECE_BYTES
+
+
+@in_virtual_time
+async def test_a_file_is_whole_only_when_the_disk_has_its_last_piece(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This is also true if another source ends its stream while the last piece is being written."""
-    source = make_random_corpus(tmp_path / "source", 100)
 
-    async def slow_disk(work: Callable[..., object], *given: object) -> object:
-        if work == folder.put:
-            await asyncio.sleep(1.0)
-        return work(*given)
-
-    async def has_nothing(stream: AuditedStream, request: wire.Request) -> bool:
+    async def report_missing_after_half_a_second(stream: AuditedStream, request: wire.Request) -> bool:
         await asyncio.sleep(0.5)
         await stream.send(wire.Missing())
         return True
 
-    async def scenario() -> None:
-        nonlocal folder
-        good = await town.add(1, source)
-        other = await town.add(2, answer=has_nothing)
-        folder = await begun(town, [good], source, tmp_path / "mine")
-        monkeypatch.setattr(asyncio, "to_thread", slow_disk)
-        assert await FileFetch(town.caller(), folder, BIG, set(), town.report).run([good, other])
-        assert is_same(source, folder, BIG)
+    corpus = make_random_corpus(tmp_path / "source", 100)
+    swarm = CorpusSwarm(corpus)
+    source = await swarm.add(1, corpus)
+    empty_source = await swarm.add(2, answer=report_missing_after_half_a_second)
+    copy = await begin_copy(swarm, source, corpus)
 
-    town = CorpusSwarm(source)
-    folder = source
-    run_virtual(scenario())
+    async def take_a_second_to_write(work: Callable[..., object], *args: object) -> object:
+        if work == copy.put:
+            await asyncio.sleep(1.0)
+        return work(*args)
+
+    monkeypatch.setattr(asyncio, "to_thread", take_a_second_to_write)
+
+    assert await make_fetch(swarm, copy).run([source, empty_source])
+    assert read_file(copy) == read_file(corpus)
 
 
-def test_a_full_disk_ends_the_fetch_with_its_cause(
-    source: CorpusFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@in_virtual_time
+async def test_a_full_disk_ends_the_fetch_with_its_cause(
+    swarm: CorpusSwarm, corpus: CorpusFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scenario() -> None:
-        town = CorpusSwarm(source)
-        source_peer = await town.add(1, source)
-        folder = await begun(town, [source_peer], source, tmp_path / "mine")
+    source = await swarm.add(1, corpus)
+    copy = await begin_copy(swarm, source, corpus)
+    monkeypatch.setattr("swarm.corpora.folder.os.pwrite", fail_with_full_disk)
 
-        def full(*_: object) -> int:
-            raise OSError(28, "No space left on device")
-
-        monkeypatch.setattr("swarm.corpora.folder.os.pwrite", full)
-        with pytest.raises(StateError, match="No space left on device"):
-            await FileFetch(town.caller(), folder, BIG, set(), town.report).run([source_peer])
-
-    run_virtual(scenario())
+    with pytest.raises(StateError, match="No space left on device"):
+        await make_fetch(swarm, copy).run([source])

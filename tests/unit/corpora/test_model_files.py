@@ -1,4 +1,7 @@
-"""A model's files pass from the initial-weights file to a node and between peers, checked against the charter."""
+"""A model's other files, such as its tokenizer and licence, pass between peers, and are checked against the charter.
+
+The founder's node unpacks them from the file of initial weights. Others fetch them from any peer that has them.
+"""
 
 from pathlib import Path
 
@@ -6,54 +9,87 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
 from swarm.corpora import model_files
+from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
 from swarm.sovereignty.permit import Kind
 from tests.initial_weights import write_initial_weights
-from tests.unit.corpora.corpus_swarm import CorpusSwarm, make_random_corpus
+from tests.unit.corpora.corpus_swarm import CorpusSwarm, in_virtual_time, make_random_corpus
 
 FILES = {"tokenizer.json": b"t" * 1_500_000, "LICENSE": b"Keep it.", "NOTICE": b"", "more/tools.jinja": b"{{ x }}"}
 DIGEST = model_files.digest_over(FILES)
 
 
-def test_model_files_are_transferred_and_damaged_ones_are_fetched_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.fixture
+def initial_weights(tmp_path: Path) -> Path:
+    write_initial_weights(tmp_path / "initial", np.zeros(4, np.float32), FILES)
+    return tmp_path / "initial"
+
+
+@pytest.fixture
+def founders_files(initial_weights: Path, tmp_path: Path) -> CorpusFolder:
+    folder = model_files.unpack(initial_weights, DIGEST, tmp_path / "founder")
+    assert folder is not None
+    return folder
+
+
+@pytest.fixture
+def swarm(tmp_path: Path) -> CorpusSwarm:
+    """A swarm whose charter names `FILES`."""
+    swarm = CorpusSwarm(make_random_corpus(tmp_path / "corpus", 10))
+    charter = swarm.run.charter
+    swarm.run = Run(replace(charter, model=replace(charter.model, files_digest=DIGEST)))
+    return swarm
+
+
+def test_files_with_another_digest_are_not_unpacked(initial_weights: Path, tmp_path: Path) -> None:
+    assert model_files.unpack(initial_weights, "0" * 64, tmp_path / "founder") is None
+
+
+@in_virtual_time
+async def test_model_files_are_transferred_and_damaged_ones_are_fetched_again(
+    swarm: CorpusSwarm, founders_files: CorpusFolder, tmp_path: Path
 ) -> None:
-    write_initial_weights(tmp_path / "state0", np.zeros(4, np.float32), FILES)
-    assert model_files.unpack(tmp_path / "state0", "0" * 64, tmp_path / "node") is None
-    source = model_files.unpack(tmp_path / "state0", DIGEST, tmp_path / "node")
     state = tmp_path / "state"
-    assert source is not None
+    empty_peer = await swarm.add(1)
+    founder = await swarm.add(2, founders_files)
+    caller = swarm.caller()
 
-    async def scenario() -> None:
-        town = CorpusSwarm(make_random_corpus(tmp_path / "corpus", 10))
-        charter = replace(town.run.charter, model=replace(town.run.charter.model, files_digest=DIGEST))
-        town.run = Run(charter)
-        source_peers = [await town.add(1), await town.add(2, source)]
-        caller = town.caller()
-        assert await model_files.fetch(caller, source_peers[:1], charter, state, town.report) is None
-        for _ in range(2):
-            assert model_files.open_verified(state, DIGEST) is None
-            folder = await model_files.fetch(caller, source_peers, charter, state, town.report)
-            assert folder is not None
-            assert model_files.open_verified(state, DIGEST) is not None
-            assert {name: (folder.path / name).read_bytes() for name in FILES} == FILES
-            (folder.path / "LICENSE").write_bytes(b"Sell it.")
-        sent = town.ledgers[source_peers[1]].totals
-        assert sent[Kind.MODEL_FILES] > source.contents.bytes
-        assert not sent[Kind.CORPUS]
-        monkeypatch.setattr(model_files, "MAX_BYTES", 10**6)
-        with pytest.raises(ModelError, match="more than 1 MB"):
-            await model_files.fetch(caller, source_peers, charter, state, town.report)
+    assert await model_files.fetch(caller, [empty_peer], swarm.run.charter, state, swarm.report) is None
 
-        # A vision tower may exceed that limit, up to the size of the base.
-        largest = max(FILES, key=lambda name: len(FILES[name]))
-        monkeypatch.setattr(model_files, "UNTRAINED_NAME", largest)
-        small, large = (replace(charter, model=replace(charter.model, parameters=count)) for count in (1, 10**8))
-        with pytest.raises(ModelError, match="larger than its model"):
-            await model_files.fetch(caller, source_peers, small, state, town.report)
-        assert await model_files.fetch(caller, source_peers, large, state, town.report) is not None
+    # The first pass fetches everything and then damages the licence, which the second pass repairs.
+    for _ in range(2):
+        assert model_files.open_verified(state, DIGEST) is None
+        folder = await model_files.fetch(caller, [empty_peer, founder], swarm.run.charter, state, swarm.report)
+        assert folder is not None
+        assert model_files.open_verified(state, DIGEST) is not None
+        assert {name: (folder.path / name).read_bytes() for name in FILES} == FILES
+        (folder.path / "LICENSE").write_bytes(b"Sell it.")
 
-    run_virtual(scenario())
+    sent_bytes = swarm.ledgers[founder].totals
+    assert sent_bytes[Kind.MODEL_FILES] > founders_files.contents.bytes
+    assert not sent_bytes[Kind.CORPUS], "the ledger does not list them as text"
+
+
+@in_virtual_time
+async def test_only_untrained_weights_may_exceed_the_size_limit(
+    swarm: CorpusSwarm, founders_files: CorpusFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    founder = await swarm.add(2, founders_files)
+    caller = swarm.caller()
+    model = swarm.run.charter.model
+
+    async def fetch(parameters: int) -> CorpusFolder | None:
+        charter = replace(swarm.run.charter, model=replace(model, parameters=parameters))
+        return await model_files.fetch(caller, [founder], charter, tmp_path / "state", swarm.report)
+
+    monkeypatch.setattr(model_files, "MAX_BYTES", 10**6)
+    with pytest.raises(ModelError, match="more than 1 MB"):
+        await fetch(model.parameters)
+
+    # Pretend that the large file holds untrained weights, such as a vision tower. Those may be as large as the model.
+    monkeypatch.setattr(model_files, "UNTRAINED_NAME", "tokenizer.json")
+    with pytest.raises(ModelError, match="larger than its model"):
+        await fetch(parameters=1)
+    assert await fetch(parameters=10**8) is not None

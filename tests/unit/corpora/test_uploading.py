@@ -1,15 +1,16 @@
-"""A member hands a corpus to an auxiliary peer."""
+"""A member uploads a corpus to a *host*, an auxiliary peer that stores the run's text and serves it to the others.
+
+If the charter does not name the corpus yet, the upload comes with a draft of the amendment that will add it.
+"""
 
 import asyncio
 import shutil
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.memory_network import run_virtual
 from swarm.charter import epochs
 from swarm.charter.manifest import Data
 from swarm.corpora.folder import CorpusFolder
@@ -21,111 +22,126 @@ from swarm.net.audited import AuditedStream
 from swarm.sync.upload import unlimited_upload
 from tests.governing import make_amendment
 from tests.simulation import MEMBER_KEYS, peer_identity
-from tests.unit.corpora.corpus_swarm import CorpusSwarm, make_random_corpus
+from tests.unit.corpora.corpus_swarm import CorpusSwarm, in_virtual_time, make_random_corpus
+
+ENOUGH_MEMBERS = MEMBER_KEYS[:12]
 
 
-class Host:
-    """An auxiliary peer of a run that names one corpus, and a second corpus on a member's machine."""
+class Upload:
+    """The host of a run that names one corpus, and a member that has a new one."""
 
     def __init__(self, tmp_path: Path) -> None:
-        self.town = CorpusSwarm(make_random_corpus(tmp_path / "old", 10))
-        self.new = make_random_corpus(tmp_path / "new", 2_500_000, 300, seed=2)
-        self.rules, self.kept = self.town.run.rules, tmp_path / "hosted" / self.new.digest
-        (old,) = self.rules.charter.data.corpora
-        self.data = Data(corpora=(old, replace(old, name="new", digest=self.new.digest, bytes=self.new.contents.bytes)))
-        corpus_server = CorpusServer(self.town.gate(), unlimited_upload(), self.town.log_lines.append)
-        self.hosted = HostedCorpora(tmp_path / "hosted", corpus_server, lambda: self.rules, self.town.log_lines.append)
+        self.swarm = CorpusSwarm(make_random_corpus(tmp_path / "old", 10))
+        self.rules = self.swarm.run.rules
+        self.corpus = make_random_corpus(tmp_path / "new", 2_500_000, 300, seed=2)
+        self.hosts_copy = tmp_path / "hosted" / self.corpus.digest
 
-    def run(self, work: Callable[[Callable[[bytes], Awaitable[list[int]]]], Awaitable[None]]) -> None:
-        async def answer(stream: AuditedStream, request: wire.Request) -> bool:
+        (old_entry,) = self.rules.charter.data.corpora
+        new_entry = replace(old_entry, name="new", digest=self.corpus.digest, bytes=self.corpus.contents.bytes)
+        self.amended_data = Data(corpora=(old_entry, new_entry))
+
+        log = self.swarm.log_lines.append
+        server = CorpusServer(self.swarm.gate(), unlimited_upload(), log)
+        self.hosted = HostedCorpora(tmp_path / "hosted", server, lambda: self.rules, log)
+
+    async def start_host(self) -> None:
+        async def take_upload(stream: AuditedStream, request: wire.Request) -> bool:
             assert isinstance(request, wire.GiveCorpus)
             await self.hosted.take(stream, request)
             return True
 
-        async def main() -> None:
-            peer = await self.town.add(1, answer=answer)
-            caller = self.town.caller()
+        self._host = await self.swarm.add(1, answer=take_upload)
+        self._caller = self.swarm.caller()
 
-            async def send(document: bytes) -> list[int]:
-                progress: list[int] = []
-                await upload(caller, peer, self.new, document, progress.append)
-                return progress
+    async def send(self, amendment: bytes) -> list[int]:
+        """Upload the new corpus, and return the byte counts that were reported as progress."""
+        progress: list[int] = []
+        await upload(self._caller, self._host, self.corpus, amendment, progress.append)
+        return progress
 
-            await work(send)
-
-        run_virtual(main())
-
-
-def test_one_signature_allows_an_upload_and_a_retry_sends_only_missing_files(tmp_path: Path) -> None:
-    host = Host(tmp_path)
-    document = make_amendment(host.rules, MEMBER_KEYS[:1], data=host.data)
-
-    async def work(send: Callable[[bytes], Awaitable[list[int]]]) -> None:
-        assert (await send(document))[-1] == host.new.contents.bytes
-        (host.kept / host.new.files[-1].name).unlink()
-        assert await send(document) == [host.new.contents.bytes]
-
-    host.run(work)
-    assert all((host.kept / one.name).read_bytes() == (host.new.path / one.name).read_bytes() for one in host.new.files)
+    def amend_corpora(self, data: Data) -> None:
+        self.rules = epochs.apply_document(self.rules, make_amendment(self.rules, ENOUGH_MEMBERS, data=data))
 
 
-def test_a_file_that_nobody_has_is_named_and_holds_up_no_other_copy(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        town = CorpusSwarm(source := make_random_corpus(tmp_path / "source", 10, 20, 30))
-        corpus_server, (entry,) = (
-            CorpusServer(town.gate(), unlimited_upload(), town.log_lines.append),
-            town.run.charter.data.corpora,
-        )
-        hosted = HostedCorpora(tmp_path / "hosted", corpus_server, lambda: town.run.rules, town.log_lines.append)
-        caller = town.caller()
-        source_peers = [await town.add(1, source)]
-        lost = source.shard_file_numbers(0)[0]
-        aside = (path := source.path / source.files[lost].name).rename(tmp_path / "aside")
-        for _ in range(2):
-            with pytest.raises(DataError, match=path.name):
-                await hosted.copy(entry, caller, source_peers)
-        copy = CorpusFolder.open(tmp_path / "hosted" / entry.digest, entry.digest)
-        assert copy is not None
-        assert copy.lacking() == [lost]
-        aside.rename(path)
-        assert await hosted.copy(entry, caller, source_peers)
-        assert not copy.lacking()
+@in_virtual_time
+async def test_one_signature_allows_an_upload_and_a_retry_sends_only_missing_files(tmp_path: Path) -> None:
+    member = Upload(tmp_path)
+    await member.start_host()
+    draft = make_amendment(member.rules, MEMBER_KEYS[:1], data=member.amended_data)
+    corpus = member.corpus
 
-    run_virtual(scenario())
+    first_progress = await member.send(draft)
+    (member.hosts_copy / corpus.files[-1].name).unlink()
+    retry_progress = await member.send(draft)
+
+    assert first_progress[-1] == corpus.contents.bytes
+    assert retry_progress == [corpus.contents.bytes], "a single piece completes the corpus"
+    for file in corpus.files:
+        assert (member.hosts_copy / file.name).read_bytes() == (corpus.path / file.name).read_bytes()
 
 
-@pytest.mark.parametrize("fault", ["no member has signed", "does not hold what", "make room there"])
-def test_the_host_says_why_it_refuses(fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    host = Host(tmp_path)
-    signer = peer_identity(7) if fault == "no member has signed" else MEMBER_KEYS[0]
-    if fault == "does not hold what":
-        (host.new.path / host.new.files[0].name).write_bytes(bytes(100))
-    if fault == "make room there":
+@in_virtual_time
+async def test_a_host_names_a_file_that_nobody_has_and_copies_all_others(tmp_path: Path) -> None:
+    corpus = make_random_corpus(tmp_path / "source", 10, 20, 30)
+    swarm = CorpusSwarm(corpus)
+    (entry,) = swarm.run.charter.data.corpora
+    server = CorpusServer(swarm.gate(), unlimited_upload(), swarm.log_lines.append)
+    hosted = HostedCorpora(tmp_path / "hosted", server, lambda: swarm.run.rules, swarm.log_lines.append)
+    caller = swarm.caller()
+    sources = [await swarm.add(1, corpus)]
+    lost_number = corpus.shard_file_numbers(0)[0]
+    lost_path = corpus.path / corpus.files[lost_number].name
+    backup = lost_path.rename(tmp_path / "backup")
+
+    for _ in range(2):
+        with pytest.raises(DataError, match=lost_path.name):
+            await hosted.copy(entry, caller, sources)
+
+    copy = CorpusFolder.open(tmp_path / "hosted" / entry.digest, entry.digest)
+    assert copy is not None
+    assert copy.lacking() == [lost_number]
+
+    backup.rename(lost_path)
+    assert await hosted.copy(entry, caller, sources)
+    assert not copy.lacking()
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [("stranger", "no member has signed"), ("changed file", "does not hold what"), ("full disk", "make room there")],
+)
+@in_virtual_time
+async def test_the_host_says_why_it_refuses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, message: str
+) -> None:
+    member = Upload(tmp_path)
+    await member.start_host()
+    signer = peer_identity(7) if fault == "stranger" else MEMBER_KEYS[0]
+    if fault == "changed file":
+        (member.corpus.path / member.corpus.files[0].name).write_bytes(bytes(100))
+    if fault == "full disk":
         monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=10**9, free=10**6))
 
-    async def work(send: Callable[[bytes], Awaitable[list[int]]]) -> None:
-        with pytest.raises(ProtocolError, match=fault):
-            await send(make_amendment(host.rules, [signer], data=host.data))
+    with pytest.raises(ProtocolError, match=message):
+        await member.send(make_amendment(member.rules, [signer], data=member.amended_data))
 
-    host.run(work)
-    found = CorpusFolder.open(host.kept, host.new.digest)
-    assert found is None or not found.has(0)
+    copy = CorpusFolder.open(member.hosts_copy, member.corpus.digest)
+    assert copy is None or not copy.has(0), "the host has not kept even the first file"
 
 
-def test_a_withdrawn_corpus_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    host = Host(tmp_path)
-    monkeypatch.setattr(asyncio, "to_thread", lambda work, *given, **named: asyncio.sleep(0, work(*given, **named)))
+@in_virtual_time
+async def test_a_withdrawn_corpus_is_deleted(tmp_path: Path) -> None:
+    member = Upload(tmp_path)
+    await member.start_host()
+    original_data = member.rules.charter.data
+    housekeeping = asyncio.create_task(member.hosted.keep())
 
-    async def work(send: Callable[[bytes], Awaitable[list[int]]]) -> None:
-        keeping = asyncio.create_task(host.hosted.keep())
-        before = host.rules.charter.data
-        host.rules = epochs.apply_document(host.rules, make_amendment(host.rules, MEMBER_KEYS[:12], data=host.data))
-        await send(b"")
-        await asyncio.sleep(100)
-        assert host.kept.exists()
-        host.rules = epochs.apply_document(host.rules, make_amendment(host.rules, MEMBER_KEYS[:12], data=before))
-        await asyncio.sleep(100)
-        keeping.cancel()
+    member.amend_corpora(member.amended_data)
+    await member.send(amendment=b"")  # the charter names the corpus, so no draft is needed
+    await asyncio.sleep(100)
+    assert member.hosts_copy.exists()
 
-    host.run(work)
-    assert not host.kept.exists()
+    member.amend_corpora(original_data)
+    await asyncio.sleep(100)
+    assert not member.hosts_copy.exists()
+    housekeeping.cancel()

@@ -1,4 +1,9 @@
-"""A model with buffers, from `found --adopt FILE` through a loop's rounds to its export."""
+"""A model with buffers, from `tapestry found --adopt FILE` through a loop's rounds to its export.
+
+*Buffers* are tensors that change without a gradient. A run averages them together with the parameters, in one flat
+vector. Batch norm's running means and variances, the *statistics*, come first in that vector and are treated
+specially, because they measure a peer's data and do not add up from step to step.
+"""
 
 import asyncio
 import json
@@ -37,227 +42,321 @@ from tests.processes.commands import run_in_process, run_json
 from tests.unit.diloco.fake_node import FakeNode
 from tests.unit.peers.models.architectures import TINY_CONFIGS
 
+FEATURES = 4
+STATISTICS = 2 * FEATURES
+"""A running mean and a running variance for each feature."""
+BIAS_STEP = 1 / 8
 
-class Net(nn.Module):
-    """Has each kind of tensor. Its statistics are those of the last batch."""
+
+class ModelWithBuffers(nn.Module):
+    """A model with each kind of tensor: parameters, tied weights, statistics, a changing buffer and constant ones.
+
+    Its statistics are those of the last batch, and each batch with a positive mean adds `BIAS_STEP` to its bias.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self.norm = nn.BatchNorm1d(4, momentum=1.0)
-        self.router = nn.Linear(4, 4)
-        self.tied = nn.Linear(4, 4)
+        self.norm = nn.BatchNorm1d(FEATURES, momentum=1.0)
+        self.router = nn.Linear(FEATURES, FEATURES)
+        self.tied = nn.Linear(FEATURES, FEATURES)
         self.tied.weight = self.router.weight
-        self.routing_bias: Tensor = nn.Buffer(torch.zeros(4))
+        self.routing_bias: Tensor = nn.Buffer(torch.zeros(FEATURES))
         self.order = nn.Buffer(torch.randperm(20))
         self.mask = nn.Buffer(torch.full((3, 3), -torch.inf).triu(1))
 
     def forward(self, x: Tensor) -> Tensor:
-        self.routing_bias = self.routing_bias + x.mean(0).sign() / 8  # a new tensor in each step
+        self.routing_bias = self.routing_bias + x.mean(0).sign() * BIAS_STEP  # a new tensor in each step
         return self.tied(self.router(self.norm(x)) + self.routing_bias)
 
 
-class Founded:
-    def __init__(self, place: Path, model: nn.Module) -> None:
-        self.place = place
+class FoundedRun:
+    """A run that `tapestry found` has created in `folder`, by adopting a file with the tensors of `model`."""
+
+    def __init__(self, folder: Path, model: nn.Module) -> None:
+        self.folder = folder
         self.model = model
-        save_model(model, str(place / "net.safetensors"))
-        run_json("found", place / "run", "--name", "net", "--adopt", place / "net.safetensors")
-        self.charter = files.read(place / "run/charter.toml").charter
-        state0 = place / "run/charter.state0.safetensors"
-        model_files.unpack(state0, self.charter.model.files_digest, place)
-        self.layout = Layout.read(place / model_files.FOLDER_NAME, self.charter.model)
-        self.base_N = load_file(state0)["base"].numpy()
+        save_model(model, str(folder / "net.safetensors"))
+        run_json("found", folder / "run", "--name", "net", "--adopt", folder / "net.safetensors")
 
-    def exported(self, base_N: np.ndarray, folder: Path) -> Path:
-        write_model(Run(self.charter), base_N, self.place, folder, self.charter.model.dtype)
-        assert holds_base(folder, Run(self.charter), base_N, self.place)
-        assert not holds_base(folder, Run(self.charter), base_N + 1, self.place)
-        return folder / "model.safetensors"
+        self.charter = files.read(folder / "run/charter.toml").charter
+        initial_weights = folder / "run/charter.state0.safetensors"
+        model_files.unpack(initial_weights, self.charter.model.files_digest, folder)
+        self.layout = Layout.read(folder / model_files.FOLDER_NAME, self.charter.model)
+        self.base_N = load_file(initial_weights)["base"].numpy()
+
+    def export(self, base_N: np.ndarray, out: Path) -> Path:
+        """Export a base, check that the export is recognised as that base only, and return its file of weights."""
+        run = Run(self.charter)
+        write_model(run, base_N, self.folder, out, self.charter.model.dtype)
+        assert holds_base(out, run, base_N, self.folder)
+        assert not holds_base(out, run, base_N + 1, self.folder)
+        return out / "model.safetensors"
 
 
-class Loop:
-    """A training loop that hands over an update after every second step, and does not wait for the round."""
+class TrainingLoop:
+    """A peer's loop and its fake node. By default it sends an update every two steps, and does not wait for rounds."""
 
-    def __init__(self, run: Founded, model: nn.Module | None = None, training: Training | None = None) -> None:
+    def __init__(self, run: FoundedRun, model: nn.Module | None = None, training: Training | None = None) -> None:
+        self.model = model or ModelWithBuffers()
         self.node = FakeNode(run.base_N.size)
-        self.model = model or Net()
-        named, buffers = vector_by_layout(self.model, run.layout)
         self.node.send_base(1, run.base_N)
-        inner = torch.optim.SGD(self.model.parameters())
-        training = training or Training(inner_steps=2, waits=False)
+
+        named, buffers = vector_by_layout(self.model, run.layout)
         self.optimizer = SwarmOptimizer(
-            self.model, inner, self.node.trainer, self.node.shared, training, 8, named=named, buffers=buffers
+            self.model,
+            torch.optim.SGD(self.model.parameters()),
+            self.node.trainer,
+            self.node.shared,
+            training or Training(inner_steps=2, waits=False),
+            chunk_elements=8,
+            named=named,
+            buffers=buffers,
         )
         assert self.node.receive() == TrainerHello(run.charter.model.schema_digest)
 
-    def step(self, mean: float, deviation: float) -> None:
-        self.model(mean + deviation * torch.tensor([[-1.0], [0.0], [1.0]]).expand(3, 4))
+    def step(self, *, mean: float, deviation: float) -> None:
+        """Make a step on a batch with this mean and standard deviation in every feature."""
+        standard_batch = torch.tensor([[-1.0], [0.0], [1.0]]).expand(3, FEATURES)
+        self.model(mean + deviation * standard_batch)
         self.optimizer.step()
 
-    def update(self, mean: float, deviation: float) -> np.ndarray:
-        self.step(mean, deviation)
-        self.step(mean, deviation)
+    def make_update(self, *, mean: float, deviation: float) -> np.ndarray:
+        """Make a round's two steps, and return the update."""
+        self.step(mean=mean, deviation=deviation)
+        self.step(mean=mean, deviation=deviation)
         return self.node.receive_update()
 
+    def close(self) -> None:
+        self.node.close()
 
-def _buffers(model: Any) -> Any:
-    held = (model.norm.running_mean, model.norm.running_var, model.routing_bias)
-    return pytest.approx([float(each[0]) for each in held], rel=1e-4, abs=1e-6)
+
+def read_buffers(model: Any) -> dict[str, float]:
+    """Return the first feature's value in each buffer that changes."""
+    return {
+        "mean": float(model.norm.running_mean[0]),
+        "variance": float(model.norm.running_var[0]),
+        "bias": float(model.routing_bias[0]),
+    }
+
+
+def approx_buffers(*, mean: float, variance: float, bias: float) -> Any:
+    return pytest.approx({"mean": mean, "variance": variance, "bias": bias}, rel=1e-4, abs=1e-6)
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory: pytest.TempPathFactory) -> Founded:
-    return Founded(tmp_path_factory.mktemp("own"), Net())
+def run(tmp_path_factory: pytest.TempPathFactory) -> FoundedRun:
+    return FoundedRun(tmp_path_factory.mktemp("own"), ModelWithBuffers())
 
 
 @pytest.fixture
-def loop(run: Founded) -> Iterator[Loop]:
-    with closing((made := Loop(run)).node):
-        yield made
+def loop(run: FoundedRun) -> Iterator[TrainingLoop]:
+    with closing(TrainingLoop(run)) as loop:
+        yield loop
 
 
-def test_buffers_are_averaged_and_exported(run: Founded, loop: Loop, tmp_path: Path) -> None:
-    with closing((other := Loop(run)).node):
-        updates = loop.update(100, 60), other.update(0, 20)
-    assert np.abs(updates).max() < run.charter.reduce.max_rms  # even with the variance of raw pixels
-    assert run.charter.model.statistics == 8
-    assert updates[0][:8].all()
-    loop.node.stop(base_N := run.base_N - np.mean(updates, axis=0), 1)
-    loop.step(7, 7)
-    load_model(exported := Net(), run.exported(base_N, tmp_path / "out"))
+def test_buffers_are_averaged_and_exported(run: FoundedRun, loop: TrainingLoop, tmp_path: Path) -> None:
+    with closing(TrainingLoop(run)) as other_loop:
+        updates = [loop.make_update(mean=100, deviation=60), other_loop.make_update(mean=0, deviation=20)]
+
+    # Even statistics as large as those of raw pixels stay within the run's limit on updates.
+    assert np.abs(updates).max() < run.charter.reduce.max_rms
+    assert run.charter.model.statistics == STATISTICS
+    assert updates[0][:STATISTICS].all()
+
+    final_N = run.base_N - np.mean(updates, axis=0)
+    loop.node.stop(final_N, round_number=1)
+    loop.step(mean=7, deviation=7)  # this step notices the end, and loads the final base
+    exported = ModelWithBuffers()
+    load_model(exported, run.export(final_N, tmp_path / "out"))
+
+    # Deviations are averaged, not variances. One of the two loops has moved its bias, by two steps.
     for model in (loop.model, exported):
-        assert _buffers(model) == [50, 40**2, 1 / 8]
+        assert read_buffers(model) == approx_buffers(mean=50, variance=40**2, bias=BIAS_STEP)
         assert model.order.equal(run.model.get_buffer("order"))
 
 
 def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(tmp_path: Path) -> None:
     config = json.dumps({"model_type": "deepseek_v3"} | TINY_CONFIGS["deepseek_v3"])
-    run = Founded(tmp_path, build(config))
-    name = "model.layers.1.mlp.gate.e_score_correction_bias"
+    run = FoundedRun(tmp_path, build(config))
+    bias_name = "model.layers.1.mlp.gate.e_score_correction_bias"
+    first_change = torch.tensor([1.0, -1, 0, 1]) * BIAS_STEP
+    second_change = torch.tensor([1.0, 0, -1, -1]) * BIAS_STEP
+
     updates = []
-    for change in ([1.0, -1, 0, 1], [1.0, 0, -1, -1]):
-        with closing((loop := Loop(run, build(config, seed=1))).node):
+    for change in (first_change, second_change):
+        with closing(TrainingLoop(run, build(config, seed=1))) as loop:
             for _ in range(2):
-                loop.model.get_buffer(name).add_(torch.tensor(change) / 8)
+                loop.model.get_buffer(bias_name).add_(change)
                 loop.optimizer.step()
             updates.append(loop.node.receive_update())
-    folder = run.exported(run.base_N - np.mean(updates, axis=0), tmp_path / "out").parent
-    (folder / "config.json").write_text(config)
-    exported = AutoModelForCausalLM.from_pretrained(folder).state_dict()
-    torch.testing.assert_close(exported, run.model.state_dict() | {name: torch.tensor([2.0, -1, -1, 0]) / 8})
+    run.export(run.base_N - np.mean(updates, axis=0), tmp_path / "out")
+    (tmp_path / "out/config.json").write_text(config)
+    exported = AutoModelForCausalLM.from_pretrained(tmp_path / "out").state_dict()
+
+    mean_bias = (2 * first_change + 2 * second_change) / 2
+    torch.testing.assert_close(exported, run.model.state_dict() | {bias_name: mean_bias})
 
 
-def test_waiting_trainer_drops_the_statistics_of_a_discarded_update(run: Founded) -> None:
-    with closing((loop := Loop(run, training=Training(inner_steps=2, fragments=2))).node):
+def test_waiting_trainer_drops_the_statistics_of_a_discarded_update(run: FoundedRun) -> None:
+    with closing(TrainingLoop(run, training=Training(inner_steps=2, fragments=2))) as loop:
+        # The node discards the update, by asking for round 1 again.
         loop.optimizer.handed_over = lambda: loop.node.send(Base(1, keeps_steps=True))
-        loop.step(100, 60)
-    assert (loop.model.norm.running_mean[0], loop.model.norm.running_var[0]) == (0, 1)
+        loop.step(mean=100, deviation=60)
+
+    # These are batch norm's initial values.
+    assert loop.model.norm.running_mean[0] == 0
+    assert loop.model.norm.running_var[0] == 1
 
 
-def test_an_outer_step_that_overshoots_leaves_no_negative_variance(run: Founded, loop: Loop) -> None:
-    loop.node.stop(run.base_N - 2 * loop.update(0, 0.25), 1)
-    loop.step(0, 1)
-    assert _buffers(loop.model) == [0, 0.25, 0]
+def test_an_outer_step_that_overshoots_leaves_no_negative_variance(run: FoundedRun, loop: TrainingLoop) -> None:
+    update_N = loop.make_update(mean=0, deviation=0.25)
+
+    # Twice the way from a deviation of 1 to one of 0.25 ends at -0.5, whose square is the variance.
+    loop.node.stop(run.base_N - 2 * update_N, round_number=1)
+    loop.step(mean=0, deviation=1)
+
+    assert read_buffers(loop.model) == approx_buffers(mean=0, variance=(-0.5) ** 2, bias=0)
 
 
-def test_a_late_peer_adds_its_bias_to_the_new_base_but_not_its_statistics(run: Founded, loop: Loop) -> None:
-    with closing((other := Loop(run)).node):
-        loop.node.store_base(run.base_N - other.update(3, 0.1))
+def test_a_late_peer_adds_its_bias_to_the_new_base_but_not_its_statistics(run: FoundedRun, loop: TrainingLoop) -> None:
+    with closing(TrainingLoop(run)) as other_loop:
+        loop.node.store_base(run.base_N - other_loop.make_update(mean=3, deviation=0.1))
     loop.node.send(Base(2, keeps_steps=True))
-    loop.step(4, 0.2)
-    assert loop.optimizer.evaluate_base(_buffers) == [3, 0.01, 2 / 8]
-    assert _buffers(loop.model) == [4, 0.04, 3 / 8]
-    loop.step(3, 0.1)
-    assert np.abs(loop.node.receive_update()[:8]).max() < 1e-6
+
+    loop.step(mean=4, deviation=0.2)
+
+    assert loop.optimizer.evaluate_base(read_buffers) == approx_buffers(mean=3, variance=0.1**2, bias=2 * BIAS_STEP)
+    assert read_buffers(loop.model) == approx_buffers(mean=4, variance=0.2**2, bias=3 * BIAS_STEP)
+
+    # If its last batch has the base's statistics, its update does not change them.
+    loop.step(mean=3, deviation=0.1)
+
+    assert np.abs(loop.node.receive_update()[:STATISTICS]).max() < 1e-6
 
 
-@pytest.mark.parametrize(("fragment", "statistics"), [(0, 130), (1, 128)])
-def test_statistics_get_no_error_feedback(fragment: int, statistics: int) -> None:
-    residual = Residual(Fragments(Grid(512, 128), 2))
-    x_F = np.ones(256, np.float32)
-    residual.statistics = 258
-    asyncio.run(residual.keep(fragment, x_F))
-    asyncio.run(residual.add_to(fragment, x_F, 2.0))
-    assert x_F.round().tolist() == [1] * statistics + [3] * (256 - statistics)
+@pytest.mark.parametrize(("fragment", "statistics_in_fragment"), [(0, 128 + 2), (1, 128)])
+def test_statistics_get_no_error_feedback(fragment: int, statistics_in_fragment: int) -> None:
+    """Error feedback adds the *residual*, what quantisation has lost of earlier updates, to the next update."""
+    # Four chunks go to two fragments in turn. The statistics fill two chunks, and two elements of the third.
+    residual = Residual(Fragments(Grid(elements=512, chunk_elements=128), 2))
+    residual.statistics = 2 * 128 + 2
+    update_F = np.ones(256, np.float32)
+    asyncio.run(residual.keep(fragment, update_F))
+
+    asyncio.run(residual.add_to(fragment, update_F, scale=2.0))
+
+    # Statistics stay as they are, while all other elements are doubled and get their residual of 1.
+    other_elements = update_F.size - statistics_in_fragment
+    assert update_F.round().tolist() == [1] * statistics_in_fragment + [2 + 1] * other_elements
 
 
-@pytest.mark.parametrize("has_statistics", [False, True])
-def test_guards_keep_a_peer_whose_statistics_pull_the_other_way(run: Founded, has_statistics: bool) -> None:
+@pytest.mark.parametrize(("has_statistics", "left_out"), [(False, {"opposed"}), (True, set())])
+def test_guards_keep_a_peer_whose_statistics_point_the_other_way(
+    run: FoundedRun, has_statistics: bool, left_out: set[str]
+) -> None:
+    """The *guards* leave implausible updates out of a chunk's mean, but unusual data has unusual statistics."""
     codec = Run(run.charter).codec
-    pull_n = np.random.default_rng(0).standard_normal(256, np.float32)
-    guarded = GuardedSum(codec, Judge(), 3, np.empty_like(pull_n))
-    for name, times in (("ada", 1), ("bo", 1), ("dark", -2)):
-        guarded.add_part(PeerId(name), codec.encode(times * pull_n), 1)
-    assert guarded.merge(has_statistics=has_statistics).left_out == (set() if has_statistics else {"dark"})
+    usual_update = np.random.default_rng(0).standard_normal(256, np.float32)
+    guarded_sum = GuardedSum(codec, Judge(), weight=3, sum_n=np.empty_like(usual_update))
+
+    for name, factor in {"ada": 1, "bo": 1, "opposed": -2}.items():
+        guarded_sum.add_part(PeerId(name), codec.encode(factor * usual_update), weight=1)
+
+    assert guarded_sum.merge(has_statistics=has_statistics).left_out == left_out
 
 
 def test_secure_sum_range_grows_for_one_large_statistic() -> None:
-    codes = SecureCodes(8, 4096)
-    left_N = np.zeros(8192, np.float32)
-    ranges_K = np.full(2, 1e-3, np.float32)
-    left_N[5] = 1.0
+    """A secure sum clips each block of values to a range, which follows from the previous round's mean."""
+    block_elements = 4096
+    codes = SecureCodes(8, block_elements)
+    block_ranges = np.full(2, 1e-3, np.float32)
+    unsent_N = np.zeros(2 * block_elements, np.float32)
+    unsent_N[5] = 1.0  # a statistic in the first block, a thousand times its range
+
     for _ in range(10):
-        mean_N = left_N.clip(-ranges_K[0], ranges_K[0])
-        left_N -= mean_N
-        ranges_K = codes.next_ranges(mean_N, 8, kappa=8.0, floor_rms=1e-5)
-    assert not left_N.any()
-    assert ranges_K[1] < 1e-4
+        mean_N = unsent_N.clip(-block_ranges[0], block_ranges[0])
+        unsent_N -= mean_N
+        block_ranges = codes.next_ranges(mean_N, statistics=STATISTICS, kappa=8.0, floor_rms=1e-5)
+
+    assert not unsent_N.any()
+    assert block_ranges[1] < 1e-4, "the other block's range does not grow with it"
 
 
 def test_an_export_has_the_dtypes_of_the_adopted_file(tmp_path: Path) -> None:
-    run = Founded(tmp_path, nn.Sequential(nn.Linear(8, 8).bfloat16(), nn.BatchNorm1d(8)))
-    exported = load_file(run.exported(run.base_N, tmp_path / "out"))
+    run = FoundedRun(tmp_path, nn.Sequential(nn.Linear(8, 8).bfloat16(), nn.BatchNorm1d(8)))
+
+    exported = load_file(run.export(run.base_N, tmp_path / "out"))
+
     torch.testing.assert_close(exported, run.model.state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
-        (lambda net: delattr(net, "routing_bias"), "has the tensor routing_bias, and this model does not"),
-        (lambda net: setattr(net, "norm", nn.BatchNorm1d(5)), r"norm.bias has the shape \(5,\) in this model"),
-        (lambda net: setattr(net, "head", nn.Linear(1, 1)), "trains head.weight, which the run does not share"),
-        (lambda net: setattr(net.tied, "bias", net.router.bias), "ties tied.bias to router.bias"),
+        (lambda model: delattr(model, "routing_bias"), "has the tensor routing_bias, and this model does not"),
+        (lambda model: setattr(model, "norm", nn.BatchNorm1d(5)), r"norm.bias has the shape \(5,\) in this model"),
+        (lambda model: setattr(model, "head", nn.Linear(1, 1)), "trains head.weight, which the run does not share"),
+        (lambda model: setattr(model.tied, "bias", model.router.bias), "ties tied.bias to router.bias"),
     ],
+    ids=["missing buffer", "other shape", "extra layer", "extra tie"],
 )
-def test_another_model_is_refused_by_name(run: Founded, change: Callable[[Net], None], words: str) -> None:
-    change(model := Net())
-    with pytest.raises(ModelError, match=words):
+def test_another_model_is_refused_by_name(run: FoundedRun, change: Callable[[nn.Module], None], message: str) -> None:
+    model = ModelWithBuffers()
+    change(model)
+
+    with pytest.raises(ModelError, match=message):
         vector_by_layout(model, run.layout)
 
 
 def test_unshared_buffer_that_training_changes_is_warned_about_once(caplog: pytest.LogCaptureFixture) -> None:
-    Buffers(model := Net()).warn_of_unshared()
+    model = ModelWithBuffers()
+    Buffers(model).warn_of_unshared()  # nothing has changed yet, so this is silent
     buffers = Buffers(model)
-    model(torch.rand(3, 4))
+
+    model(torch.rand(3, FEATURES))
     buffers.warn_of_unshared()
     buffers.warn_of_unshared()
-    (reported,) = caplog.messages
-    assert "routing_bias, which this run neither averages nor exports (3 such" in reported
+
+    (warning,) = caplog.messages
+    assert "routing_bias, which this run neither averages nor exports (3 such" in warning
 
 
 @pytest.mark.parametrize(
-    ("tensors", "more", "words"),
+    ("tensors", "options", "message"),
     [
-        ({"steps": torch.tensor(1)}, (), "no floating-point tensor"),
-        ({"weight": torch.tensor([1, -torch.inf])}, (), "NaN or an infinity"),
-        ({"a.running_var": -torch.ones(2)}, (), "negative variance"),
-        ({"weight": torch.ones(2)}, ("--lora", 4), "Hugging Face id or their folder"),
+        ({"steps": torch.tensor(1)}, [], "no floating-point tensor"),
+        ({"weight": torch.tensor([1, -torch.inf])}, [], "NaN or an infinity"),
+        ({"a.running_var": -torch.ones(2)}, [], "negative variance"),
+        ({"weight": torch.ones(2)}, ["--lora", "4"], "Hugging Face id or their folder"),
     ],
 )
 def test_found_refuses_unsuitable_tensors_and_writes_nothing(
-    tmp_path: Path, tensors: dict[str, Tensor], more: tuple[object, ...], words: str
+    tmp_path: Path, tensors: dict[str, Tensor], options: list[str], message: str
 ) -> None:
-    save_file(tensors, file := tmp_path / "net.safetensors")
-    assert words in run_in_process("found", tmp_path / "run", "--name", "x", "--adopt", file, *more).stderr
-    assert list(tmp_path.iterdir()) == [file]
+    adopted_file = tmp_path / "net.safetensors"
+    save_file(tensors, adopted_file)
+
+    result = run_in_process("found", tmp_path / "run", "--name", "x", "--adopt", adopted_file, *options)
+
+    assert message in result.stderr
+    assert list(tmp_path.iterdir()) == [adopted_file]
 
 
-def test_tensor_list_and_statistics_count_must_match_the_charter(run: Founded, tmp_path: Path) -> None:
-    for text in ("[", json.dumps({"weight": {"dtype": "float32", "shape": [2**40]}})):
-        for name, data in (run.layout.files() | {"tensors.json": text.encode()}).items():
-            (tmp_path / name).write_bytes(data)
-        with pytest.raises(ModelError, match="tell its founder"):
-            Layout.read(tmp_path, run.charter.model)
-    for wrong in ({"statistics": 10**6}, {"named_tensors": False}, {"files_digest": ""}):
-        with pytest.raises(CharterError, match=r"model\.(statistics|named_tensors)"):
-            check_charter(replace(run.charter, model=replace(run.charter.model, **wrong)))
+@pytest.mark.parametrize(
+    "tensor_list", ["[", json.dumps({"weight": {"dtype": "float32", "shape": [2**40]}})], ids=["no JSON", "other model"]
+)
+def test_tensor_list_must_match_the_charter(run: FoundedRun, tmp_path: Path, tensor_list: str) -> None:
+    for name, content in run.layout.files().items():
+        (tmp_path / name).write_bytes(content)
+    (tmp_path / "tensors.json").write_text(tensor_list)
+
+    with pytest.raises(ModelError, match="tell its founder"):
+        Layout.read(tmp_path, run.charter.model)
+
+
+@pytest.mark.parametrize("changes", [{"statistics": 10**6}, {"named_tensors": False}, {"files_digest": ""}], ids=str)
+def test_charter_with_too_many_statistics_or_no_tensor_list_is_refused(run: FoundedRun, changes: dict) -> None:
+    model = replace(run.charter.model, **changes)
+
+    with pytest.raises(CharterError, match=r"model\.(statistics|named_tensors)"):
+        check_charter(replace(run.charter, model=model))

@@ -1,4 +1,9 @@
-"""Checking a peft model, or any model with frozen parameters, against the charter's vector and frozen weights."""
+"""A user's model with frozen parameters, such as a peft model, is checked against the run's charter.
+
+In an *adapter run*, peers train and share only LoRA matrices, on top of frozen weights. `find_vector` picks out the
+tensors that the run shares, and `check_frozen` compares the frozen weights with the founder's *sketch*, a small summary
+of them that also fits weights which were loaded in the 4-bit format NF4.
+"""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -25,66 +30,83 @@ from tests.simulation import make_charter
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.tools.export.adopted_run import make_model_table
 
+RANK = 2
+
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft reads it
 
 
-class Founded:
-    """An adapter run on a folder."""
+class AdapterRun:
+    """An adapter run that has adopted the checkpoint in `folder`, and the ways in which a user may load its model."""
 
     def __init__(self, folder: Path) -> None:
         charter = make_charter(1)
-        found = adopt(folder, charter.outer, charter.reduce, Lora(2))
+        adopted = adopt(folder, charter.outer, charter.reduce, Lora(RANK))
         self.folder = folder
-        self.model = make_model_table(found)
-        self.sketch = found.files[SKETCH_NAME]
+        self.charter_model = make_model_table(adopted)
+        self.adapter = self.charter_model.adapter
+        self.sketch = adopted.files[SKETCH_NAME]
 
-    def base(self, *, nf4: bool = False) -> Any:
+    def load_checkpoint(self, *, nf4: bool = False) -> Any:
+        """Return the model without an adapter."""
         quantised = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4") if nf4 else None
         return AutoModelForCausalLM.from_pretrained(self.folder, dtype=torch.bfloat16, quantization_config=quantised)
 
-    def with_peft(self, base: Any = None, name: str = "default", **changes: object) -> Any:
-        config = lora_config(self.model.adapter, is_transposed="c_attn" in self.model.adapter.targets and not base)
+    def make_peft_model(self, checkpoint: Any = None, adapter_name: str = "default", **config_changes: object) -> Any:
+        """Add the run's adapter to a loaded checkpoint, or by default to a fresh one."""
         from peft import get_peft_model
 
-        vars(config).update(changes)
-        return get_peft_model(base or self.base(), config, name)
+        # GPT-2 stores its matrices transposed, except in NF4, the only form in which these tests pass one in.
+        is_transposed = "c_attn" in self.adapter.targets and checkpoint is None
+        config = lora_config(self.adapter, is_transposed=is_transposed)
+        vars(config).update(config_changes)
+        if checkpoint is None:
+            checkpoint = self.load_checkpoint()
+        return get_peft_model(checkpoint, config, adapter_name)
 
     def check(self, model: nn.Module) -> dict[str, torch.Tensor]:
-        named = find_vector(model, self.model)
+        """Check a model as `run.wrap` does, and return its shared tensors by name."""
+        shared = find_vector(model, self.charter_model)
         check_frozen(unwrap_model(model), self.sketch, "acme/loom")
-        return named
+        return shared
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory: pytest.TempPathFactory) -> Founded:
-    return Founded(write_llama_checkpoint(tmp_path_factory.mktemp("frozen")))
+def run(tmp_path_factory: pytest.TempPathFactory) -> AdapterRun:
+    return AdapterRun(write_llama_checkpoint(tmp_path_factory.mktemp("frozen")))
 
 
-def charter_of(named: Mapping[str, torch.Tensor]) -> Model:
-    found = schema(named.items())
-    return Model(parameters=elements(found), schema_digest=schema_digest(found), state_digest="")
+def describe_in_charter(tensors: Mapping[str, torch.Tensor]) -> Model:
+    """Return the charter's `[model]` table for a run that shares exactly these tensors."""
+    tensor_schema = schema(tensors.items())
+    return Model(parameters=elements(tensor_schema), schema_digest=schema_digest(tensor_schema), state_digest="")
 
 
 @pytest.mark.parametrize(
-    "make",
+    "make_model",
     [
-        lambda run: run.with_peft(),
-        lambda run: run.with_peft(run.base(nf4=True), "mine"),
-        lambda run: nn.DataParallel(run.with_peft()),
-        lambda run: load_adapted(run.folder, run.model.adapter, "nf4"),
-        pytest.param(lambda run: torch.compile(run.with_peft(), backend="eager"), marks=LAB),
+        pytest.param(lambda run: run.make_peft_model(), id="peft"),
+        pytest.param(lambda run: run.make_peft_model(run.load_checkpoint(nf4=True), "mine"), id="named, on NF4"),
+        pytest.param(lambda run: nn.DataParallel(run.make_peft_model()), id="parallel"),
+        pytest.param(lambda run: load_adapted(run.folder, run.adapter, "nf4"), id="built-in NF4"),
+        pytest.param(lambda run: torch.compile(run.make_peft_model(), backend="eager"), id="compiled", marks=LAB),
     ],
-    ids=["peft", "named, on NF4", "parallel", "built-in NF4", "compiled"],
 )
-def test_a_peft_model_has_the_vector_of_the_built_in_trainer(run: Founded, make: Callable[[Founded], Any]) -> None:
-    model = make(run)
-    named = run.check(model)
-    assert schema(named.items()) == schema(vector_parameters(load_adapted(run.folder, run.model.adapter)).items())
-    assert {*map(id, named.values())} == {id(each) for each in model.parameters() if each.requires_grad}
+def test_a_peft_model_has_the_vector_of_the_built_in_trainer(
+    run: AdapterRun, make_model: Callable[[AdapterRun], Any]
+) -> None:
+    model = make_model(run)
+    built_in_shared = vector_parameters(load_adapted(run.folder, run.adapter))
+
+    shared = run.check(model)
+
+    assert schema(shared.items()) == schema(built_in_shared.items())
+    trainable_ids = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+    assert {id(tensor) for tensor in shared.values()} == trainable_ids
 
 
-def test_another_adapter_is_refused_by_name(run: Founded) -> None:
-    for changes, message in (
+@pytest.mark.parametrize(
+    ("config_changes", "message"),
+    [
         ({"r": 4}, "rank 4, and the charter 2: set r=2"),
         ({"lora_alpha": 2}, "alpha 2 .* set lora_alpha=4"),
         ({"use_rslora": True}, "without use_rslora"),
@@ -93,76 +115,128 @@ def test_another_adapter_is_refused_by_name(run: Founded) -> None:
         ({"modules_to_save": ["model.norm"]}, r"model\.norm\.\S+ is trained"),
         ({"layers_to_transform": [0]}, "adapt every layer"),
         ({"inference_mode": True}, "is_trainable=True"),
-    ):
-        with pytest.raises(ModelError, match=message):
-            run.check(run.with_peft(**changes))
+    ],
+)
+def test_another_adapter_is_refused_by_name(run: AdapterRun, config_changes: dict, message: str) -> None:
+    model = run.make_peft_model(**config_changes)
+
+    with pytest.raises(ModelError, match=message):
+        run.check(model)
+
+
+def test_model_without_an_adapter_is_refused(run: AdapterRun) -> None:
     with pytest.raises(ModelError, match="the model has none"):
-        run.check(run.base())
-    two = run.with_peft()
-    two.add_adapter("spare", two.peft_config["default"])
-    run.check(two)
-    two.base_model.set_adapter(["default", "spare"])
+        run.check(run.load_checkpoint())
+
+
+def test_second_adapter_is_accepted_only_while_it_is_inactive(run: AdapterRun) -> None:
+    model = run.make_peft_model()
+    model.add_adapter("spare", model.peft_config["default"])
+    run.check(model)
+
+    model.base_model.set_adapter(["default", "spare"])
+
     with pytest.raises(ModelError, match="one adapter"):
-        run.check(two)
+        run.check(model)
 
 
-def test_other_frozen_weights_are_refused_by_name(run: Founded) -> None:
-    tuned = run.base(nf4=True)
-    swapped = run.base(nf4=True)
-    resized = run.base()
-    tuned.model.embed_tokens.weight.data *= 1.02
-    mlp = swapped.model.layers[1].mlp
+def test_slightly_changed_frozen_weights_are_refused_by_name(run: AdapterRun) -> None:
+    checkpoint = run.load_checkpoint(nf4=True)
+    checkpoint.model.embed_tokens.weight.data *= 1.02
+
+    with pytest.raises(ModelError, match=r"embed_tokens.weight has other values \(1 of 20"):
+        run.check(run.make_peft_model(checkpoint))
+
+
+def test_swapped_frozen_weights_are_refused_by_name(run: AdapterRun) -> None:
+    checkpoint = run.load_checkpoint(nf4=True)
+    mlp = checkpoint.model.layers[1].mlp
     mlp.up_proj, mlp.gate_proj = mlp.gate_proj, mlp.up_proj
-    resized.resize_token_embeddings(321, mean_resizing=False)
-    for base, message in (
-        (tuned, r"embed_tokens.weight has other values \(1 of 20"),
-        (swapped, r"1.mlp.gate_proj.weight has other values \(2 of 20 tensors differ\). Load acme/loom"),
-        (resized, r"has the shape \[321, 32\], not \[320, 32\]"),
-    ):
-        with pytest.raises(ModelError, match=message):
-            run.check(run.with_peft(base))
+
+    message = r"1.mlp.gate_proj.weight has other values \(2 of 20 tensors differ\). Load acme/loom"
+    with pytest.raises(ModelError, match=message):
+        run.check(run.make_peft_model(checkpoint))
+
+
+def test_resized_frozen_weights_are_refused_with_both_shapes(run: AdapterRun) -> None:
+    checkpoint = run.load_checkpoint()
+    checkpoint.resize_token_embeddings(321, mean_resizing=False)
+
+    with pytest.raises(ModelError, match=r"has the shape \[321, 32\], not \[320, 32\]"):
+        run.check(run.make_peft_model(checkpoint))
+
+
+def test_truncated_sketch_is_refused(run: AdapterRun) -> None:
     with pytest.raises(ModelError, match="malformed"):
-        check_frozen(tuned, run.sketch[:-1], "")
+        check_frozen(run.load_checkpoint(nf4=True), run.sketch[:-1], "")
 
 
 def test_transposed_layers_are_checked_in_nf4_too(tmp_path: Path) -> None:
+    # Keep the sample checkpoint's tokenizer, but replace its model with GPT-2, whose matrices are transposed.
     write_llama_checkpoint(tmp_path)
     for path in tmp_path.glob("model*"):
         path.unlink()
     config = GPT2Config(vocab_size=320, n_embd=64, n_layer=1, n_head=2, n_positions=64, bos_token_id=0, eos_token_id=0)
-    model: Any = AutoModelForCausalLM.from_config(config)
-    model.transformer.h[0].attn.c_attn.bias.data += 100
-    model.save_pretrained(tmp_path)
-    run = Founded(tmp_path)
-    assert run.check(run.with_peft()).keys() == run.check(run.with_peft(run.base(nf4=True))).keys()
+    gpt2: Any = AutoModelForCausalLM.from_config(config)
+    gpt2.transformer.h[0].attn.c_attn.bias.data += 100  # a large bias must not disturb the check of its matrix
+    gpt2.save_pretrained(tmp_path)
+    run = AdapterRun(tmp_path)
+
+    shared = run.check(run.make_peft_model())
+    shared_in_nf4 = run.check(run.make_peft_model(run.load_checkpoint(nf4=True)))
+
+    assert shared.keys() == shared_in_nf4.keys()
 
 
-class Low(nn.Module):
-    """LoRA by hand."""
+class HandWrittenLora(nn.Module):
+    """A layer with the tensors of LoRA, under the names that peft gives them."""
 
     def __init__(self, layer: nn.Linear) -> None:
         super().__init__()
         self.weight = layer.weight
-        self.lora_A = nn.ModuleDict({"default": nn.Linear(layer.in_features, 2, bias=False)})
-        self.lora_B = nn.ModuleDict({"default": nn.Linear(2, layer.out_features, bias=False)})
+        self.lora_A = nn.ModuleDict({"default": nn.Linear(layer.in_features, RANK, bias=False)})
+        self.lora_B = nn.ModuleDict({"default": nn.Linear(RANK, layer.out_features, bias=False)})
 
 
-def test_model_without_peft_can_match_the_charters_parameters(run: Founded) -> None:
-    model = run.base().requires_grad_(requires_grad=False)
+def test_model_without_peft_can_match_the_charters_parameters(run: AdapterRun) -> None:
+    model = run.load_checkpoint().requires_grad_(requires_grad=False)
     for name, layer in list(model.named_modules()):
         if name.endswith("_proj"):
-            model.set_submodule(name, Low(layer))
-    assert len(run.check(model)) == 2 * 7 * 2
+            model.set_submodule(name, HandWrittenLora(layer))
+
+    shared = run.check(model)
+
+    assert len(shared) == 2 * 7 * 2  # two blocks of seven projections, each with the matrices A and B
 
 
-def test_the_charter_decides_whether_frozen_parameters_travel(run: Founded, tmp_path: Path) -> None:
+@pytest.fixture
+def half_frozen_model() -> nn.Module:
+    """A frozen layer with 9 parameters, and a trainable one with 4."""
     model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1))
     model[0].requires_grad_(requires_grad=False)
-    every = dict(model.named_parameters())
-    for names in (sorted(every), ["1.bias", "1.weight"]):
-        assert list(find_vector(model, charter_of({name: every[name] for name in names}))) == names
+    return model
+
+
+@pytest.mark.parametrize(
+    "names", [["0.bias", "0.weight", "1.bias", "1.weight"], ["1.bias", "1.weight"]], ids=["all", "trainable"]
+)
+def test_the_charter_decides_whether_frozen_parameters_travel(half_frozen_model: nn.Module, names: list[str]) -> None:
+    charter_model = describe_in_charter({name: half_frozen_model.get_parameter(name) for name in names})
+
+    assert list(find_vector(half_frozen_model, charter_model)) == names
+
+
+def test_charter_that_shares_neither_all_nor_the_trainable_parameters_is_refused(half_frozen_model: nn.Module) -> None:
+    charter_model = describe_in_charter({"0.bias": half_frozen_model.get_parameter("0.bias")})
+
     with pytest.raises(ModelError, match="neither this model's 13 nor its 4 trainable ones"):
-        find_vector(model, charter_of({"0.bias": every["0.bias"]}))
-    run.with_peft().save_pretrained(tmp_path)
-    saved = load_file(tmp_path / "adapter_model.safetensors")
-    assert list(find_vector(run.with_peft(name="mine"), charter_of(saved))) == sorted(saved)
+        find_vector(half_frozen_model, charter_model)
+
+
+def test_peft_model_matches_a_charter_that_was_made_from_a_saved_adapter(run: AdapterRun, tmp_path: Path) -> None:
+    run.make_peft_model().save_pretrained(tmp_path)
+    saved_tensors = load_file(tmp_path / "adapter_model.safetensors")
+
+    shared = find_vector(run.make_peft_model(adapter_name="mine"), describe_in_charter(saved_tensors))
+
+    assert list(shared) == sorted(saved_tensors)

@@ -1,4 +1,8 @@
-"""Library use fails closed: unlabelled data takes no part in a members' run. No node is started here."""
+"""`swarm.join` enforces the data policy for a user's own loop, before it starts a node.
+
+A *policy* (`policy.toml`) gives every data set a label, such as open or sovereign. Without one, a peer has the default
+policy `OPEN_ONLY`. That is enough for an open run, which anybody may join, but not for a run of named members.
+"""
 
 from pathlib import Path
 
@@ -16,31 +20,15 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import OPEN_ONLY, Dataset
 from swarm.sovereignty.uses import Use
-from tests.unit.charter.samples import CREATED_S, charter, identity
+from tests.unit.charter import samples
+
+MEMBERS_CHARTER = samples.charter()
+OPEN_CHARTER = msgspec.structs.replace(MEMBERS_CHARTER, admission=Admission(kind="open"))
+UNUSED_SERVER = "/ip4/127.0.0.1/tcp/1/p2p/x"
+"""Joining is refused before anything dials this address."""
 
 
-def test_a_members_run_without_a_policy_is_refused(tmp_path: Path) -> None:
-    files.write(tmp_path / "charter.toml", SignedCharter(charter=charter()))
-    with pytest.raises(swarm.UnlabelledDataError, match=r"policy\.toml"):
-        swarm.join(charter=tmp_path / "charter.toml", bootstrap=["/ip4/127.0.0.1/tcp/1/p2p/x"])
-
-
-def test_only_an_open_run_accepts_data_without_a_policy() -> None:
-    opened = msgspec.structs.replace(charter(), admission=Admission(kind="open"))
-    require_label(OPEN_ONLY.digest, opened)
-    require_label("ab" * 32, charter())
-    with pytest.raises(swarm.UnlabelledDataError, match=r"members' run.*policy\.toml"):
-        require_label(OPEN_ONLY.digest, charter())
-
-
-def test_a_policy_that_demands_isolation_is_not_met_by_a_plain_loop(tmp_path: Path) -> None:
-    (tmp_path / "policy.toml").write_text('version = 2\ndataset = []\nisolation = "network namespace"\n')
-    cause = 'demands isolation "network namespace", this machine reaches "none".*tapestry join --trainer'
-    with pytest.raises(swarm.PolicyError, match=cause):
-        swarm.join(bootstrap=["/ip4/127.0.0.1/tcp/1/p2p/x"], policy=tmp_path / "policy.toml")
-
-
-def dataset(label: Label, residency: str) -> Dataset:
+def make_dataset(label: Label, residency: str) -> Dataset:
     return Dataset(
         name="d",
         files=("*.txt",),
@@ -52,12 +40,37 @@ def dataset(label: Label, residency: str) -> Dataset:
     )
 
 
+def test_joining_a_members_run_without_a_policy_is_refused(tmp_path: Path) -> None:
+    files.write(tmp_path / "charter.toml", SignedCharter(charter=MEMBERS_CHARTER))
+
+    with pytest.raises(swarm.UnlabelledDataError, match=r"policy\.toml"):
+        swarm.join(charter=tmp_path / "charter.toml", bootstrap=[UNUSED_SERVER])
+
+
+def test_only_an_open_run_accepts_data_without_a_policy() -> None:
+    own_policy_digest = "ab" * 32
+
+    require_label(OPEN_ONLY.digest, OPEN_CHARTER)
+    require_label(own_policy_digest, MEMBERS_CHARTER)
+    with pytest.raises(swarm.UnlabelledDataError, match=r"members' run.*policy\.toml"):
+        require_label(OPEN_ONLY.digest, MEMBERS_CHARTER)
+
+
+def test_a_policy_that_demands_isolation_is_not_met_by_a_plain_loop(tmp_path: Path) -> None:
+    policy = tmp_path / "policy.toml"
+    policy.write_text('version = 2\ndataset = []\nisolation = "network namespace"\n')
+
+    message = 'demands isolation "network namespace", this machine reaches "none".*tapestry join --trainer'
+    with pytest.raises(swarm.PolicyError, match=message):
+        swarm.join(bootstrap=[UNUSED_SERVER], policy=policy)
+
+
 def test_sovereign_data_stays_in_its_jurisdiction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.node.lifecycle.credentials.unix_s", lambda: CREATED_S + 1.0)
-    both = [dataset(Label.SOVEREIGN, "FR"), dataset(Label.OPEN, "JP")]
-    bound = join_all(restrictions_of(each, "none") for each in both)
-    opened = Run(msgspec.structs.replace(charter(), admission=Admission(kind="open")))
-    config = NodeConfig(join=(), state=str(tmp_path), jurisdiction="DE", restrictions=bound)
-    credentials = Credentials(config, tmp_path, identity(5), lambda _: None)
+    monkeypatch.setattr("swarm.node.lifecycle.credentials.unix_s", lambda: samples.CREATED_S + 1.0)
+    datasets = [make_dataset(Label.SOVEREIGN, residency="FR"), make_dataset(Label.OPEN, residency="JP")]
+    restrictions = join_all(restrictions_of(dataset, "none") for dataset in datasets)
+    config = NodeConfig(join=(), state=str(tmp_path), jurisdiction="DE", restrictions=restrictions)
+    credentials = Credentials(config, tmp_path, samples.identity(5), lambda _: None)
+
     with pytest.raises(swarm.PolicyError, match="sovereign data of FR may not be used by a peer in DE"):
-        credentials.passport(opened)
+        credentials.passport(Run(OPEN_CHARTER))

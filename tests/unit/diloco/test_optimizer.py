@@ -1,8 +1,17 @@
-"""`SwarmOptimizer` against a fake node: DiLoCo and gradient mode, and unusual training loops."""
+"""`SwarmOptimizer`, the wrapper that connects a training loop to its node, tested against a fake node.
+
+In *DiLoCo mode*, a round's update is the Shared Base minus the weights after some inner steps. In *gradient mode*, the
+weights stay at the base, and the update is the mean gradient. A run may cut the weights into *fragments*, of which each
+round averages one. Vectors of all weights end in `_N`, and those of a fragment in `_F`.
+
+The node's messages are `Base` (train for a round), `Release` (the round is over without your update), `Finish` (send
+your update now), `GoOn` (train on while you wait) and `Score` (evaluate these weights).
+"""
 
 import copy
 import threading
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -29,817 +38,868 @@ from swarm.sovereignty.privacy import Receipt, Spent
 from swarm.vector.flatten import named_parameters, scatter, schema, schema_digest
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.outer import AdamWRule
-from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
+from tests.unit.diloco.fake_node import (
+    BackgroundScript,
+    FakeNode,
+    apply_half_update,
+    flatten_weights,
+    rounds_in_background,
+)
 
-SPENT = Spent("sequence", 1.0, 1e-6, 1.0, 1.0, 3, "made up")
-DILOCO = Training(mode="diloco", inner_steps=3)
-GRADIENT = Training(mode="gradient", inner_steps=3)
+ROUND_STEPS = 3
+DILOCO = Training(mode="diloco", inner_steps=ROUND_STEPS)
+GRADIENT = Training(mode="gradient", inner_steps=ROUND_STEPS)
+IN_BOTH_MODES = pytest.mark.parametrize("training", [DILOCO, GRADIENT], ids=["diloco", "gradient"])
+LEARNING_RATE = 0.05
+EXACT_STEP = 2.0**-5
+"""A step that can be added up without rounding, even in bfloat16."""
+PRIVACY_SPENT = Spent(
+    unit="sequence", epsilon=1.0, delta=1e-6, noise_multiplier=1.0, max_grad_norm=1.0, steps=3, accountant="made up"
+)
+
+
+@dataclass
+class FakeClock:
+    now_s: float = 100.0
 
 
 @pytest.fixture
-def model() -> nn.Module:
-    torch.manual_seed(3)
-    return nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 2))
+def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
+    """The clock by which the optimizer times its steps. It moves only when a test moves it."""
+    clock = FakeClock()
+    monkeypatch.setattr("swarm.diloco.pace.process_s", lambda: clock.now_s)
+    return clock
 
 
-@pytest.fixture
-def node(model: nn.Module):
-    node = FakeNode(flatten_weights(model).size)
-    yield node
-    node.close()
+def make_base(node: FakeNode, value: float) -> np.ndarray:
+    return np.full(node.elements, value, np.float32)
 
 
-def adamw(model: nn.Module) -> torch.optim.AdamW:
-    return torch.optim.AdamW(model.parameters(), lr=0.05)
+def make_adamw(model: nn.Module) -> torch.optim.AdamW:
+    return torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
 
 
-def loss_of(model: nn.Module, step: int) -> torch.Tensor:
-    """The loss on a batch that depends on the step's number only."""
-    points = torch.Generator().manual_seed(step)
-    return model(torch.randn(6, 4, generator=points)).square().mean()
+def compute_loss(model: nn.Module, step: int) -> torch.Tensor:
+    """Return the loss on a batch that depends only on the step's number."""
+    batch = torch.randn(6, 4, generator=torch.Generator().manual_seed(step))
+    return model(batch).square().mean()
 
 
-def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> None:
-    for step in range(steps):
-        loss_of(model, step).backward()
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, *, steps: int, first_step: int = 0) -> None:
+    for step in range(first_step, first_step + steps):
+        compute_loss(model, step).backward()
         optimizer.step()
         optimizer.zero_grad()
 
 
-def halve(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:
-    """An outer step that is easy to follow: the base moves by half of the update."""
-    return (base_N - 0.5 * update_N).astype(np.float32)
+def train_until_finished(model: nn.Module, optimizer: SwarmOptimizer) -> None:
+    while not optimizer.is_finished:
+        train(model, optimizer, steps=1)
+
+
+def step_with_gradient(model: nn.Module, optimizer: SwarmOptimizer, gradient: float) -> None:
+    """Make a step with this gradient in every weight. SGD with a rate of 1 subtracts exactly that."""
+    for parameter in model.parameters():
+        parameter.grad = torch.full_like(parameter, gradient)
+    optimizer.step()
+
+
+# --- what an update contains ------------------------------------------------------------------------------------------
 
 
 def test_diloco_sends_base_minus_weights_and_continues_from_the_new_base(model: nn.Module, node: FakeNode) -> None:
-    alone = copy.deepcopy(model)
-    base_N = np.full(node.elements, 0.1, np.float32)
-    updates: list[np.ndarray] = []
-    with BackgroundScript(lambda: updates.extend(play_rounds(node, base_N, 2, halve))):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
+    plain_model = copy.deepcopy(model)
+    base_N = make_base(node, 0.1)
+
+    with rounds_in_background(node, base_N, rounds=2, outer_step=apply_half_update) as updates:
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
         np.testing.assert_array_equal(flatten_weights(model), base_N)
         assert optimizer.round == 1
-        train(model, optimizer, 6)
+        train(model, optimizer, steps=2 * ROUND_STEPS)
+
     assert optimizer.is_finished
     assert optimizer.final_round == 2
-
-    oracle = adamw(alone)  # one AdamW that is moved twice: its moments live on
-    for number in range(2):
-        scatter(base_N, named_parameters(alone))
-        for step in range(3):
-            loss_of(alone, 3 * number + step).backward()
-            oracle.step()
-            oracle.zero_grad()
-        expected_N = base_N - flatten_weights(alone)
-        np.testing.assert_array_equal(updates[number], expected_N)
-        base_N = halve(base_N, expected_N, number)
-    np.testing.assert_array_equal(flatten_weights(model), base_N)
-    hello, first, _ = node.received
+    hello, first_update, _ = node.received
     assert isinstance(hello, TrainerHello)
     assert hello.schema_digest == schema_digest(schema(named_parameters(model).items()))
-    assert isinstance(first, UpdateMade)
-    assert (first.round, first.steps, first.tokens) == (1, 3, 3)
+    assert isinstance(first_update, UpdateMade)
+    assert (first_update.round, first_update.steps, first_update.tokens) == (1, ROUND_STEPS, ROUND_STEPS)
+
+    # A plain AdamW gives the same updates, if it keeps its moments while each new base is loaded into its model.
+    plain_optimizer = make_adamw(plain_model)
+    for index in range(2):
+        scatter(base_N, named_parameters(plain_model))
+        train(plain_model, plain_optimizer, steps=ROUND_STEPS, first_step=index * ROUND_STEPS)
+        expected_N = base_N - flatten_weights(plain_model)
+        np.testing.assert_array_equal(updates[index], expected_N)
+        base_N = apply_half_update(base_N, expected_N, index + 1)
+    np.testing.assert_array_equal(flatten_weights(model), base_N)
 
 
 def test_gradient_mode_with_outer_adamw_is_adamw_on_mean_gradients(model: nn.Module, node: FakeNode) -> None:
+    rounds = 4
+    plain_model = copy.deepcopy(model)
     outer = AdamW(lr=0.02, weight_decay=0.1)
     rule = AdamWRule(lr=outer.lr, beta1=outer.beta1, beta2=outer.beta2, eps=outer.eps, weight_decay=outer.weight_decay)
-    base_N = flatten_weights(model)
-    moments = (np.zeros_like(base_N), np.zeros_like(base_N))
+    moments = (make_base(node, 0), make_base(node, 0))
 
-    def step(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:
-        moved_N = base_N.copy()
-        rule.step(moved_N, moments, update_N, round_number)
-        return moved_N
+    def outer_adamw(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:
+        next_base_N = base_N.copy()
+        rule.step(next_base_N, moments, update_N, round_number)
+        return next_base_N
 
-    alone = copy.deepcopy(model)
-    with BackgroundScript(lambda: play_rounds(node, base_N, 4, step)):
-        optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=123.0), GRADIENT)
-        train(model, optimizer, 12)
+    with rounds_in_background(node, flatten_weights(model), rounds=rounds, outer_step=outer_adamw):
+        unused_inner = torch.optim.SGD(model.parameters(), lr=123.0)  # any step of it would ruin the result
+        train(model, node.wrap(model, unused_inner, GRADIENT), steps=rounds * ROUND_STEPS)
 
-    oracle = torch.optim.AdamW(
-        alone.parameters(),
-        lr=outer.lr,
-        betas=(outer.beta1, outer.beta2),
-        eps=outer.eps,
-        weight_decay=outer.weight_decay,
+    betas = (outer.beta1, outer.beta2)
+    plain_optimizer = torch.optim.AdamW(
+        plain_model.parameters(), lr=outer.lr, betas=betas, eps=outer.eps, weight_decay=outer.weight_decay
     )
-    for number in range(4):
-        torch.stack([loss_of(alone, 3 * number + step) for step in range(3)]).mean().backward()
-        oracle.step()
-        oracle.zero_grad()
-    np.testing.assert_allclose(flatten_weights(model), flatten_weights(alone), rtol=2e-5, atol=1e-6)
+    for index in range(rounds):
+        losses = [compute_loss(plain_model, index * ROUND_STEPS + step) for step in range(ROUND_STEPS)]
+        torch.stack(losses).mean().backward()
+        plain_optimizer.step()
+        plain_optimizer.zero_grad()
+    np.testing.assert_allclose(flatten_weights(model), flatten_weights(plain_model), rtol=2e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("keeps_steps", [False, True])
-@pytest.mark.parametrize("steps_before", [0, 1, 2, 3])
-@pytest.mark.parametrize("training", [DILOCO, GRADIENT], ids=["diloco", "gradient"])
+@pytest.mark.parametrize("steps_before_release", [0, 1, 2, ROUND_STEPS])
+@IN_BOTH_MODES
 def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
-    model: nn.Module, node: FakeNode, training: Training, steps_before: int, keeps_steps: bool
+    model: nn.Module, node: FakeNode, training: Training, steps_before_release: int, keeps_steps: bool
 ) -> None:
     """Inner steps that are kept stay on top of the next base, and no step is in two updates."""
-    old_N, new_N = np.full((2, node.elements), [[0.125], [0.25]], np.float32)
+    new_base_N = make_base(node, 0.25)
+    is_released_mid_round = steps_before_release < ROUND_STEPS
+    release_is_due = threading.Event()
+    release_is_sent = threading.Event()
     updates: list[np.ndarray] = []
-    is_so_far = threading.Event()
-    is_sent = threading.Event()
+    gradients: list[float] = []
 
-    def script() -> None:
-        node.receive()
-        node.send_base(1, old_N)
-        if steps_before == 3:
-            updates.append(node.receive_update())  # the update was on its way already: the release crosses it
-            node.send(Release())
+    def play_node() -> None:
+        node.receive_hello()
+        node.send_base(1, make_base(node, 0.125))
+        if is_released_mid_round:
+            assert release_is_due.wait(timeout=60)
         else:
-            assert is_so_far.wait(60)
-            node.send(Release())
-            is_sent.set()
+            updates.append(node.receive_update())
+        node.send(Release())
+        release_is_sent.set()
         assert node.receive() == Released()
-        node.store_base(new_N)
+
+        node.store_base(new_base_N)
         node.send(Base(2, keeps_steps=keeps_steps))
         updates.append(node.receive_update())
-        node.stop(new_N, 2)
+        node.stop(new_base_N, round_number=2)
 
-    with BackgroundScript(script):
+    with BackgroundScript(play_node):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=1.0), training)
-        step = 0
         while not optimizer.is_finished:
-            if step == steps_before < 3:
-                is_so_far.set()
-                assert is_sent.wait(60)
-            for parameter in model.parameters():
-                parameter.grad = torch.full_like(parameter, 2.0**-step)
-            optimizer.step()
-            step += 1
-    (last,) = [message for message in node.received if isinstance(message, UpdateMade)][-1:]
-    made = [2.0**-number for number in range(step)]
-    lost = 0 if keeps_steps else steps_before + 1  # the release is read after the step that it came in
-    given = [made[:3], made[3:6]] if steps_before == 3 else [made[lost : lost + 3]]
-    assert (last.round, last.steps) == (2, 3)
-    for update_N, steps in zip(updates, given, strict=True):
-        total = sum(steps) / (len(steps) if training is GRADIENT else 1)
-        np.testing.assert_allclose(update_N, np.full_like(update_N, total), rtol=1e-6)
-    np.testing.assert_array_equal(flatten_weights(model), new_N)
+            step = len(gradients)
+            if is_released_mid_round and step == steps_before_release:
+                release_is_due.set()
+                assert release_is_sent.wait(timeout=60)
+            gradients.append(2.0**-step)  # so that a sum shows which steps it contains
+            step_with_gradient(model, optimizer, gradients[-1])
+
+    if not is_released_mid_round:
+        first_step_of_each_update = [0, ROUND_STEPS]
+    elif keeps_steps:
+        first_step_of_each_update = [0]
+    else:
+        first_step_of_each_update = [steps_before_release + 1]  # the trainer reads the release after one more step
+    for update_N, first_step in zip(updates, first_step_of_each_update, strict=True):
+        total = sum(gradients[first_step : first_step + ROUND_STEPS])
+        expected = total / ROUND_STEPS if training is GRADIENT else total
+        np.testing.assert_allclose(update_N, np.full_like(update_N, expected), rtol=1e-6)
+    last_update = node.update_messages[-1]
+    assert (last_update.round, last_update.steps) == (2, ROUND_STEPS)
+    np.testing.assert_array_equal(flatten_weights(model), new_base_N)
 
 
 @pytest.mark.parametrize("waits", [True, False])
 def test_every_fragment_is_averaged_in_its_turn(model: nn.Module, node: FakeNode, waits: bool) -> None:
-    """Every step subtracts 2 ** -5 from each weight. A fragment's update holds the steps since its last update."""
-    fragments = Fragments(Grid(node.elements, 4), 3)
-    base_N = np.zeros(node.elements, np.float32)
-    updates: list[tuple[int, int, np.ndarray]] = []
+    rounds = 9
+    training = Training(inner_steps=6, fragments=3, waits=waits)
+    fragments = Fragments(Grid(node.elements, chunk_elements=4), training.fragments)
+    base_N = make_base(node, 0)
+    updates: list[np.ndarray] = []
 
-    def script() -> None:
-        node.receive()
+    def play_node() -> None:
+        node.receive_hello()
         node.send_base(1, base_N)
-        for number in range(1, 10):
-            made = node.receive()
-            assert isinstance(made, UpdateMade)
-            assert made.round == number
-            fragment = fragments.of_round(number)
-            updates.append((fragment, made.steps, node.shared.update_F[: fragments.grid(fragment).elements].copy()))
-            for there, _ in fragments.chunk_slices(fragment):
-                base_N[there] = number
-            if number < 9:
+        for round_number in range(1, rounds + 1):
+            fragment = fragments.of_round(round_number)
+            updates.append(node.receive_update()[: fragments.grid(fragment).elements])
+            for in_vector, _ in fragments.chunk_slices(fragment):
+                base_N[in_vector] = round_number
+            if round_number < rounds:
                 node.store_base(base_N)
-                node.send(Base(number + 1, keeps_steps=True))
-        node.stop(base_N, 9)
+                node.send(Base(round_number + 1, keeps_steps=True))
+        node.stop(base_N, rounds)
 
-    with BackgroundScript(script):
-        training = Training(inner_steps=6, fragments=3, waits=waits)
+    with BackgroundScript(play_node):
         inner = torch.optim.SGD(model.parameters(), lr=1.0)
-        optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, training, 4)
+        optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, training, chunk_elements=4)
         while not optimizer.is_finished:
-            for parameter in model.parameters():
-                parameter.grad = torch.full_like(parameter, 2.0**-5)
-            optimizer.step()
-    made = [0, 0, 0]
-    for fragment, steps, update_F in updates:
-        made = [count + steps for count in made]
-        np.testing.assert_allclose(update_F, np.full_like(update_F, made[fragment] * 2.0**-5), atol=1e-6)
-        made[fragment] = 0
-    assert all(steps >= 2 for _, steps, _ in updates)
+            step_with_gradient(model, optimizer, EXACT_STEP)
+
+    assert [message.round for message in node.update_messages] == list(range(1, rounds + 1))
+    steps_by_round = [message.steps for message in node.update_messages]
+    assert min(steps_by_round) >= training.inner_steps // training.fragments
+    for round_number, update_F in enumerate(updates, start=1):
+        # An update holds the steps since its fragment's last turn, which are those of up to three rounds.
+        steps = sum(steps_by_round[:round_number][-training.fragments :])
+        np.testing.assert_allclose(update_F, np.full_like(update_F, steps * EXACT_STEP), atol=1e-6)
     np.testing.assert_array_equal(flatten_weights(model), base_N)
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_non_waiting_trainer_puts_every_step_in_exactly_one_update(
     model: nn.Module, node: FakeNode, dtype: torch.dtype
 ) -> None:
-    """Step i takes 2 ** -i from one weight, and bases come in the middle of it."""
-    bases = [np.full(node.elements, value, np.float32) for value in (1.0, 2.0, 4.0, 8.0)]
-    updates: list[np.ndarray] = []
-    beside: list[float] = []
-
-    def script() -> None:
-        node.receive()
-        node.send_base(1, bases[0])
-        for number, base_N in enumerate(bases[1:], 2):
-            updates.append(node.receive_update())
-            assert go_on.acquire(timeout=60)
-            node.store_base(base_N)
-            node.send(Base(number, keeps_steps=True))
-        updates.append(node.receive_update())
-        node.stop(bases[-1], 4)
-
-    go_on = threading.Semaphore(0)
+    """An update is due after two steps, but the node may answer only after every third, so bases arrive late."""
     model.to(dtype)
-    with BackgroundScript(script):
-        training = Training(inner_steps=2, waits=False)
+    training = Training(inner_steps=2, waits=False)
+    bases = [make_base(node, value) for value in (1.0, 2.0, 4.0, 8.0)]
+    may_send_base = threading.Semaphore(0)
+    updates: list[np.ndarray] = []
+    changes_without_new_base: list[float] = []
+
+    def play_node() -> None:
+        node.receive_hello()
+        node.send_base(1, bases[0])
+        for round_number, base_N in enumerate(bases[1:], start=2):
+            updates.append(node.receive_update())
+            assert may_send_base.acquire(timeout=60)
+            node.store_base(base_N)
+            node.send(Base(round_number, keeps_steps=True))
+        updates.append(node.receive_update())
+        node.stop(bases[-1], round_number=len(bases))
+
+    with BackgroundScript(play_node):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=1.0), training)
-        number = 0
+        steps = 0
         while not optimizer.is_finished:
-            for parameter in model.parameters():
-                parameter.grad = torch.full_like(parameter, 2.0**-5)
-            before = float(flatten_weights(model)[0])
-            round_number = optimizer.round
-            optimizer.step()
-            number += 1
-            if optimizer.round == round_number and not optimizer.is_finished:
-                beside.append(before - float(flatten_weights(model)[0]))
-            if number % 3 == 0:
-                go_on.release()
-    assert len(beside) > 4 and set(beside) == {2.0**-5}, "no step waits, and none is undone"
-    steps = [message.steps for message in node.received if isinstance(message, UpdateMade)]
-    assert len(steps) == 4
-    assert all(made >= 2 for made in steps)
-    for made, update_N in zip(steps, updates, strict=True):
-        np.testing.assert_array_equal(update_N, np.full_like(update_N, made * 2.0**-5))
+            weight_before = float(flatten_weights(model)[0])
+            round_before = optimizer.round
+            step_with_gradient(model, optimizer, EXACT_STEP)
+            if optimizer.round == round_before and not optimizer.is_finished:
+                changes_without_new_base.append(weight_before - float(flatten_weights(model)[0]))
+            steps += 1
+            if steps % 3 == 0:
+                may_send_base.release()
+
+    assert len(changes_without_new_base) > len(bases), "the trainer has not waited"
+    assert set(changes_without_new_base) == {EXACT_STEP}, "no step was undone"
+    assert len(node.update_messages) == len(bases)
+    for message, update_N in zip(node.update_messages, updates, strict=True):
+        assert message.steps >= training.inner_steps
+        np.testing.assert_array_equal(update_N, np.full_like(update_N, message.steps * EXACT_STEP))
 
 
 def test_a_fragment_that_is_asked_for_again_has_only_new_steps(model: nn.Module, node: FakeNode) -> None:
-    """That happens after a failed secure sum. The other fragment keeps all its steps."""
-    moved: list[float] = []
+    """The node repeats a round after a failed secure sum. Here, a round is a single step of length 1."""
+    steps_in_updates: list[float] = []
 
-    def script() -> None:
-        node.receive()
-        for number in (1, 1, 2):
-            node.send(Base(number, keeps_steps=True))
-            moved.append(node.receive_update()[0])
-        node.stop(np.zeros(node.elements, np.float32), 2)
+    def play_node() -> None:
+        node.receive_hello()
+        for round_number in (1, 1, 2):
+            node.send(Base(round_number, keeps_steps=True))
+            steps_in_updates.append(node.receive_update()[0])
+        node.stop(make_base(node, 0), round_number=2)
 
-    with BackgroundScript(script):
+    with BackgroundScript(play_node):
         inner = torch.optim.SGD(model.parameters(), lr=1.0)
         training = Training(inner_steps=2, fragments=2)
-        optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, training, 4)
+        optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, training, chunk_elements=4)
         while not optimizer.is_finished:
-            for parameter in model.parameters():
-                parameter.grad = torch.ones_like(parameter)
+            step_with_gradient(model, optimizer, 1.0)
+
+    assert steps_in_updates == [1, 1, 3], "the second fragment has kept all three steps"
+
+
+def test_parameters_without_a_gradient_have_a_zero_update(model: nn.Module, node: FakeNode) -> None:
+    first_layer = model[0]
+
+    with rounds_in_background(node, flatten_weights(model), rounds=1) as updates:
+        optimizer = node.wrap(model, make_adamw(model), GRADIENT)
+        for step in range(ROUND_STEPS):
+            compute_loss(model, step).backward()
+            first_layer.zero_grad(set_to_none=True)
             optimizer.step()
-    assert moved == [1, 1, 3]
+            optimizer.zero_grad()
+            assert all(parameter.grad is None for parameter in model.parameters())
+
+    first_layer_size = flatten_weights(first_layer).size
+    assert (updates[0][:first_layer_size] == 0).all()
+    assert (updates[0][first_layer_size:] != 0).all()
+
+
+def test_update_carries_the_reported_tokens_and_the_last_loss(model: nn.Module, node: FakeNode) -> None:
+    with rounds_in_background(node, flatten_weights(model), rounds=1):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        for step, tokens in enumerate([100, 101, 102]):
+            loss = compute_loss(model, step)
+            loss.backward()
+            optimizer.report(tokens=tokens, loss=loss.item())
+            optimizer.step()
+
+    (update,) = node.update_messages
+    assert update.tokens == 100 + 101 + 102
+    assert update.loss == pytest.approx(loss.item())
+
+
+def test_no_update_leaves_before_the_loop_has_saved_its_position(model: nn.Module, node: FakeNode) -> None:
+    events: list[str] = []
+    send_to_node = node.trainer.send
+
+    def record_and_send(message: object) -> None:
+        events.append(type(message).__name__)
+        send_to_node(message)
+
+    with rounds_in_background(node, flatten_weights(model), rounds=2):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        optimizer.before_update = lambda: events.append("saved")
+        node.trainer.send = record_and_send
+        train(model, optimizer, steps=2 * ROUND_STEPS)
+
+    assert [event for event in events if event != "Progress"] == ["saved", "UpdateMade"] * 2
+
+
+# --- a node that stops, dies or does not fit --------------------------------------------------------------------------
 
 
 def test_a_stop_between_steps_leaves_the_shared_base(model: nn.Module, node: FakeNode) -> None:
-    final_N = np.full(node.elements, 0.3, np.float32)
+    final_N = make_base(node, 0.3)
 
-    def script() -> None:
-        node.receive()
-        node.send_base(5, np.zeros_like(final_N))
+    def play_node() -> None:
+        node.receive_hello()
+        node.send_base(5, make_base(node, 0))
         node.send(Release())
         assert node.receive() == Released()
-        node.stop(final_N, 4)
+        node.stop(final_N, round_number=4)
 
-    with BackgroundScript(script):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        while not optimizer.is_finished:
-            train(model, optimizer, 1)
-    assert (optimizer.is_finished, optimizer.final_round) == (True, 4)
+    with BackgroundScript(play_node):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        train_until_finished(model, optimizer)
+
+    assert optimizer.is_finished
+    assert optimizer.final_round == 4
     np.testing.assert_array_equal(flatten_weights(model), final_N)
 
 
-@pytest.mark.parametrize("moment", ["handshake", "step", "update"])
-def test_dead_node_raises_a_clear_network_error(model: nn.Module, node: FakeNode, moment: str) -> None:
-    def script() -> None:
-        node.receive()
-        if moment != "handshake":
-            node.send_base(1, np.zeros(node.elements, np.float32))
-        if moment == "update":
-            node.receive()
+@pytest.mark.parametrize("dies_after", ["hello", "base", "update"])
+def test_dead_node_raises_a_clear_network_error(model: nn.Module, node: FakeNode, dies_after: str) -> None:
+    def play_node() -> None:
+        node.receive_hello()
+        if dies_after != "hello":
+            node.send_base(1, make_base(node, 0))
+        if dies_after == "update":
+            node.receive_update()
         node.die()
 
-    with pytest.raises(NetworkError, match="the node process has ended"), BackgroundScript(script):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        train(model, optimizer, 1000)
+    with pytest.raises(NetworkError, match="the node process has ended"), BackgroundScript(play_node):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        train(model, optimizer, steps=1000)
 
 
 def test_a_node_that_stops_and_ends_during_a_long_step_leaves_its_last_base(
     model: nn.Module, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # After a long step, the trainer reports its progress to the dead node before it reads the node's last message.
     monkeypatch.setattr("swarm.diloco.pace._REPORT_EVERY_S", 0.0)
-    final_N = np.full(node.elements, 0.3, np.float32)
-    node.send_base(5, np.zeros_like(final_N))
-    optimizer = node.wrap(model, adamw(model), DILOCO)
-    node.stop(final_N, 4)
+    final_N = make_base(node, 0.3)
+    node.send_base(5, make_base(node, 0))
+    optimizer = node.wrap(model, make_adamw(model), DILOCO)
+
+    node.stop(final_N, round_number=4)
     node.die()
-    train(model, optimizer, 1)
-    assert (optimizer.is_finished, optimizer.final_round) == (True, 4)
+    train(model, optimizer, steps=1)
+
+    assert optimizer.is_finished
+    assert optimizer.final_round == 4
     np.testing.assert_array_equal(flatten_weights(model), final_N)
 
 
+def test_wrong_sizes_are_noticed_before_anything_is_shared(node: FakeNode) -> None:
+    smaller_model = nn.Linear(2, 2)
+    node.send_base(1, make_base(node, 0))
+
+    with pytest.raises(ValueError, match="elements"):
+        node.wrap(smaller_model, make_adamw(smaller_model), DILOCO)
+
+
+# --- PyTorch's tools work with the wrapper as with any optimizer ------------------------------------------------------
+
+
 def test_a_scheduler_changes_the_inner_rate(model: nn.Module, node: FakeNode) -> None:
-    with BackgroundScript(lambda: play_rounds(node, flatten_weights(model), 2, halve)):
-        inner = adamw(model)
+    inner = make_adamw(model)
+    steps = 2 * ROUND_STEPS
+
+    with rounds_in_background(node, flatten_weights(model), rounds=2):
         optimizer = node.wrap(model, inner, DILOCO)
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.5)
-        for step in range(6):
-            loss_of(model, step).backward()
-            optimizer.step()
+        for step in range(steps):
+            train(model, optimizer, steps=1, first_step=step)
             scheduler.step()
-            optimizer.zero_grad()
-    assert inner.param_groups[0]["lr"] == pytest.approx(0.05 * 0.5**6)
+
+    assert inner.param_groups[0]["lr"] == pytest.approx(LEARNING_RATE * 0.5**steps)
     assert scheduler.get_last_lr() == [inner.param_groups[0]["lr"]]
 
 
 def test_a_grad_scaler_unscales_and_skips_overflowing_steps(model: nn.Module, node: FakeNode) -> None:
-    alone = copy.deepcopy(model)
-    updates: list[np.ndarray] = []
-    with BackgroundScript(lambda: updates.extend(play_rounds(node, flatten_weights(model), 1, halve))):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
-        for step in (0, 1, 1, 2):
-            loss = loss_of(model, step)
-            overflows = step == 1 and scaler.get_scale() == 1024.0
-            scaler.scale(loss * float("inf") if overflows else loss).backward()
-            scaler.step(optimizer)
-            scaler.update()
-            optimizer.zero_grad()
-    assert scaler.get_scale() == 512.0
-    base_N = flatten_weights(alone)
-    train(alone, adamw(alone), 3)
-    np.testing.assert_allclose(updates[0], base_N - flatten_weights(alone), rtol=1e-4, atol=1e-6)
+    base_N = flatten_weights(model)
+    plain_model = copy.deepcopy(model)
+    train(plain_model, make_adamw(plain_model), steps=ROUND_STEPS)
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
+
+    def make_scaled_step(optimizer: SwarmOptimizer, loss: torch.Tensor) -> None:
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+
+    with rounds_in_background(node, base_N, rounds=1) as updates:
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        make_scaled_step(optimizer, compute_loss(model, step=0))
+        make_scaled_step(optimizer, compute_loss(model, step=1) * float("inf"))
+        make_scaled_step(optimizer, compute_loss(model, step=1))
+        make_scaled_step(optimizer, compute_loss(model, step=2))
+
+    assert scaler.get_scale() == 512.0, "the overflow has halved the scale"
+    np.testing.assert_allclose(updates[0], base_N - flatten_weights(plain_model), rtol=1e-4, atol=1e-6)
 
 
 def test_state_dict_round_trips(model: nn.Module, node: FakeNode) -> None:
-    with BackgroundScript(lambda: play_rounds(node, flatten_weights(model), 1, halve)):
-        inner = adamw(model)
+    inner = make_adamw(model)
+
+    with rounds_in_background(node, flatten_weights(model), rounds=1):
         optimizer = node.wrap(model, inner, DILOCO)
-        train(model, optimizer, 2)
+        train(model, optimizer, steps=2)
         saved = copy.deepcopy(optimizer.state_dict())
         assert saved["state"][0]["step"] == 2
+
         saved["param_groups"][0]["lr"] = 0.01
         optimizer.load_state_dict(saved)
         assert optimizer.param_groups is inner.param_groups
         assert optimizer.state is inner.state
         assert inner.param_groups[0]["lr"] == 0.01
-        loss_of(model, 2).backward()
-        optimizer.step()
+
+        train(model, optimizer, steps=1, first_step=2)
+
     assert inner.state_dict()["state"][0]["step"] == 3
 
 
-@pytest.mark.parametrize("training", [DILOCO, GRADIENT], ids=["diloco", "gradient"])
+@IN_BOTH_MODES
 def test_a_closure_is_called_and_its_loss_returned(model: nn.Module, node: FakeNode, training: Training) -> None:
-    updates: list[np.ndarray] = []
-    with BackgroundScript(lambda: updates.extend(play_rounds(node, flatten_weights(model), 1, halve))):
-        optimizer = node.wrap(model, adamw(model), training)
+    with rounds_in_background(node, flatten_weights(model), rounds=1) as updates:
+        optimizer = node.wrap(model, make_adamw(model), training)
 
         def closure() -> float:
             optimizer.zero_grad()
-            loss = loss_of(model, 0)
+            loss = compute_loss(model, step=0)
             loss.backward()
             return loss.item()
 
-        losses = [optimizer.step(closure) for _ in range(3)]
+        losses = [optimizer.step(closure) for _ in range(ROUND_STEPS)]
+
     assert all(isinstance(loss, float) for loss in losses)
-    assert (losses[2] < losses[0]) == (training is DILOCO)  # in gradient mode, weights stay the same between rounds
+    has_improved = losses[-1] < losses[0]
+    assert has_improved == (training is DILOCO), "in gradient mode, the weights do not change within a round"
     assert np.abs(updates[0]).max() > 0
 
 
-def test_parameters_without_a_gradient_have_a_zero_update(model: nn.Module, node: FakeNode) -> None:
-    updates: list[np.ndarray] = []
-    with BackgroundScript(lambda: updates.extend(play_rounds(node, flatten_weights(model), 1, halve))):
-        optimizer = node.wrap(model, adamw(model), GRADIENT)
-        for step in range(3):
-            loss_of(model, step).backward()
-            for parameter in model[0].parameters():
-                parameter.grad = None
-            optimizer.step()
-            optimizer.zero_grad()
-            assert all(parameter.grad is None for parameter in model.parameters())
-    first = sum(parameter.numel() for parameter in model[0].parameters())
-    assert (updates[0][:first] == 0).all()
-    assert (updates[0][first:] != 0).all()
-
-
-def test_update_carries_the_reported_tokens_and_loss(model: nn.Module, node: FakeNode) -> None:
-    with BackgroundScript(lambda: play_rounds(node, flatten_weights(model), 1, halve)):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        for step in range(3):
-            loss = loss_of(model, step)
-            loss.backward()
-            optimizer.report(tokens=100 + step, loss=loss.item())
-            optimizer.step()
-    update = node.received[-1]
-    assert isinstance(update, UpdateMade)
-    assert update.tokens == 303
-    assert update.loss == pytest.approx(loss.item())
-
-
-def test_wrong_sizes_are_noticed_before_anything_is_shared(node: FakeNode) -> None:
-    other = nn.Linear(2, 2)
-
-    def script() -> None:
-        node.receive()
-        node.send_base(1, np.zeros(node.elements, np.float32))
-
-    with pytest.raises(ValueError, match="elements"), BackgroundScript(script):
-        node.wrap(other, adamw(other), DILOCO)
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """The optimizer's time in seconds, as its only element."""
-    now = [100.0]
-    monkeypatch.setattr("swarm.diloco.pace.process_s", lambda: now[0])
-    return now
-
-
-def timed_rounds(node: FakeNode, seconds: list[float]) -> None:
-    node.receive()
-    for number, planned_s in enumerate(seconds, 1):
-        node.store_base(0)
-        node.send(Base(number, planned_s))
-        assert isinstance(node.receive(), UpdateMade)
-    node.stop(np.zeros(node.elements, np.float32), len(seconds))
-
-
-@pytest.mark.parametrize("training", [DILOCO, GRADIENT], ids=["diloco", "gradient"])
-@pytest.mark.parametrize(("step_s", "steps"), [(0.5, 20), (3.0, 3), (4.0, 2), (30.0, 1)])
-def test_a_planned_round_ends_when_no_other_step_fits_whatever_the_charters_inner_steps(
-    model: nn.Module, node: FakeNode, clock: list[float], training: Training, step_s: float, steps: int
-) -> None:
-    with BackgroundScript(lambda: timed_rounds(node, [10.0])):
-        optimizer = node.wrap(model, adamw(model), training)
-        while not optimizer.is_finished:
-            loss_of(model, 0).backward()
-            clock[0] += step_s
-            optimizer.report(tokens=40, loss=1.0)
-            optimizer.step()
-            optimizer.zero_grad()
-    update = node.received[-1]
-    assert isinstance(update, UpdateMade)
-    assert (update.steps, update.tokens) == (steps, 40 * steps)
-    assert update.tokens_per_s == pytest.approx(40 / step_s)
-    assert update.step_s == pytest.approx(step_s)
-
-
-def test_a_loop_that_cuts_its_last_step_to_what_is_left_wastes_less_than_its_smallest_step(
-    model: nn.Module, node: FakeNode, clock: list[float]
-) -> None:
-    """The loop cuts its last step as the built-in trainer does.
-
-    Sequences have 10 tokens, and batches 4 sequences. A token takes 0.1 s, and a round 10 s.
-    """
-    made: list[int] = []
-    with BackgroundScript(lambda: timed_rounds(node, [10.0, 10.0])):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        optimizer.least_tokens = 10
-        while not optimizer.is_finished:
-            left = optimizer.tokens_left
-            rows = 4 if left is None else max(1, min(4, left // 10))
-            loss_of(model, 0).backward()
-            clock[0] += rows * 10 * 0.1
-            made.append(rows)
-            optimizer.report(tokens=rows * 10, loss=1.0)
-            optimizer.step()
-            optimizer.zero_grad()
-    assert [message.tokens for message in node.received if isinstance(message, UpdateMade)] == [100, 100]
-    assert made == [4, 4, 2, 4, 4, 2]
-
-
-def test_trainer_sends_its_steps_so_far_when_the_node_asks(model: nn.Module, node: FakeNode) -> None:
-    def script() -> None:
-        node.receive()
-        node.store_base(0)
-        node.send(Base(1, 3600.0))
-        node.send(Finish(1))
-        node.receive()
-        node.send(Finish(1))  # crosses the update on its way
-        node.stop(np.zeros(node.elements, np.float32), 1)
-
-    with BackgroundScript(script):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        while not optimizer.is_finished:
-            train(model, optimizer, 1)
-    update = node.received[-1]
-    assert isinstance(update, UpdateMade)
-    assert update.steps >= 1
-    assert optimizer.is_finished
-
-
-@pytest.mark.parametrize("is_private", [False, True])
-def test_a_private_loop_makes_a_step_even_if_it_gets_no_time(
-    model: nn.Module, node: FakeNode, is_private: bool
-) -> None:
-    """Its receipt for no steps would say that the budget is spent."""
-
-    def script() -> None:
-        node.receive()
-        for base in (Base(1, None), Base(2, 0.0)):
-            node.store_base(0)
-            node.send(base)
-            node.receive()
-        node.stop(np.zeros(node.elements, np.float32), 2)
-
-    with BackgroundScript(script):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        if is_private:
-            optimizer.receipt = partial(Receipt, Spent("sequence", 0.5, 1e-6, 1.0, 1.0, 9, "made up"))
-        while not optimizer.is_finished:
-            train(model, optimizer, 1)
-    update = node.received[-1]
-    assert isinstance(update, UpdateMade)
-    assert (update.round, update.steps) == (2, int(is_private))
-
-
-def test_a_waiting_trainer_scores_a_base_and_keeps_its_own_weights(model: nn.Module, node: FakeNode) -> None:
-    """Scoring leaves the weights as they were, bit for bit; otherwise the next update would be another."""
-    base_N = np.full(node.elements, 0.1, np.float32)
-    candidate_N = np.full(node.elements, 0.2, np.float32)
-    answers: list[object] = []
-    updates: list[np.ndarray] = []
-
-    def script() -> None:
-        assert isinstance(node.receive(), TrainerHello)
-        node.send_base(1, base_N)
-        updates.append(node.receive_update())
-        for number in (1, 2, 3):
-            node.store_base(candidate_N)
-            node.send(Score(number))
-            answers.append(node.receive())
-        node.send_base(2, base_N)
-        updates.append(node.receive_update())
-        node.stop(base_N, 1)
-
-    seen: list[float] = []
-
-    def score(model: nn.Module) -> float:
-        seen.append(float(flatten_weights(model).mean()))
-        return (0.25, float("nan"), 0.5)[len(seen) - 1]
-
-    with BackgroundScript(script):
-        still = DILOCO.__class__(mode="diloco", inner_steps=1, inner_lr=1e-9)
-        optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), still)
-        optimizer.score_with = score
-        train(model, optimizer, 2)
-    assert answers == [Scored(1, 0.25), Scored(2, None, has_diverged=True), Scored(3, 0.5)]
-    assert seen == pytest.approx([0.2] * 3)
-    assert updates[0].tobytes() == updates[1].tobytes()
-
-
-@pytest.mark.parametrize("training", [DILOCO, GRADIENT])
-def test_trainer_told_to_continue_trains_for_the_next_round_and_scores_between_steps(
-    model: nn.Module, node: FakeNode, training: Training
-) -> None:
-    """The steps begin with the weights of the last update.
-
-    The memory of that update stays unchanged until the next base.
-    """
-    base_N = np.full(node.elements, 0.1, np.float32)
-    updates: list[np.ndarray] = []
-    scored: list[object] = []
-    made = threading.Event()
-
-    def script() -> None:
-        assert isinstance(node.receive(), TrainerHello)
-        node.send_base(1, base_N)
-        updates.append(node.receive_update())
-        node.send(GoOn())
-        made.wait(30)
-        node.store_base(7.0)
-        node.send(Score(1))
-        scored.append(node.receive())
-        updates.append(node.shared.update_F[:].copy())
-        node.store_base(base_N)
-        node.send(Base(2, keeps_steps=True))
-        updates.append(node.receive_update())
-        node.stop(base_N, 1)
-
-    with BackgroundScript(script):
-        inner = torch.optim.SGD(model.parameters(), lr=0.5)
-        stepped: list[np.ndarray] = []
-        inner.register_step_post_hook(lambda *_: stepped.append(flatten_weights(model)))
-        optimizer = node.wrap(model, inner, training)
-        optimizer.score_with = lambda model: 0.25
-        train(model, optimizer, 3 * training.inner_steps + 1)
-        made.set()
-        while not optimizer.is_finished:
-            train(model, optimizer, 1)
-    assert scored == [Scored(1, 0.25)]
-    assert updates[0].tobytes() == updates[1].tobytes()
-    heard = [message for message in node.received if isinstance(message, UpdateMade)]
-    assert heard[0].steps == training.inner_steps
-    assert heard[1].steps > 2 * training.inner_steps
-    assert heard[0].tokens == heard[0].steps
-    assert heard[1].tokens == heard[1].steps
-    assert updates[2].any()
-    if training.mode == "diloco":
-        offered_N = stepped[training.inner_steps - 1]
-        np.testing.assert_array_equal(updates[0], base_N - offered_N)
-        np.testing.assert_allclose(updates[2], offered_N - stepped[-1], atol=1e-7)
-
-
-def test_sitting_out_trainer_waits_for_the_next_base_after_its_update(model: nn.Module, node: FakeNode) -> None:
-    base_N = np.full(node.elements, 0.1, np.float32)
-
-    def script() -> None:
-        assert isinstance(node.receive(), TrainerHello)
-        node.send_base(1, base_N)
-        node.receive_update()
-        node.send(GoOn())
-        node.send(Score(1))
-        assert node.receive() == Scored(1, None)
-        node.send_base(2, base_N)
-        assert isinstance(node.receive(), UpdateMade)
-        node.stop(base_N, 1)
-
-    with BackgroundScript(script):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        while not optimizer.is_finished:
-            optimizer.sit_out()
-
-
-def test_scoring_keeps_its_copy_of_the_weights_on_the_cpu(
-    model: nn.Module, node: FakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    base_N = np.full(node.elements, 0.1, np.float32)
-    to = torch.Tensor.to
-    kept = []
-
-    def watched(tensor: torch.Tensor, *args: object, **options: object) -> torch.Tensor:
-        if options.get("copy"):
-            kept.append(args)
-        return to(tensor, *args, **options)
-
-    def full(*_: object) -> torch.Tensor:
-        raise torch.OutOfMemoryError("no room beside the model")
-
-    def score(model: nn.Module) -> float:
-        return 0.5
-
-    def script() -> None:
-        node.receive()
-        node.send_base(1, base_N)
-        node.receive_update()
-        monkeypatch.setattr(torch.Tensor, "to", watched)
-        monkeypatch.setattr(torch.Tensor, "clone", full)
-        node.send(Score(7))
-        assert node.receive() == Scored(7, 0.5)
-        monkeypatch.undo()
-        node.stop(base_N, 1)
-
-    with BackgroundScript(script):
-        optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), DILOCO)
-        optimizer.score_with = score
-        train(model, optimizer, 3)
-    assert kept
-    assert set(kept) == {("cpu",)}
-
-
-def test_a_trainer_without_held_out_data_says_so(model: nn.Module, node: FakeNode) -> None:
-    base_N = np.zeros(node.elements, np.float32)
-
-    def script() -> None:
-        node.receive()
-        node.send_base(1, base_N)
-        node.receive_update()
-        node.send(Score(7))
-        assert node.receive() == Scored(7, None)
-        node.stop(base_N, 1)
-
-    with BackgroundScript(script):
-        train(model, node.wrap(model, adamw(model), DILOCO), 3)
-
-
-def test_sitting_out_trainer_makes_no_step_but_follows_the_bases(model: nn.Module, node: FakeNode) -> None:
-    base_N = np.full(node.elements, 0.1, np.float32)
-    with BackgroundScript(lambda: play_rounds(node, base_N, 2, lambda base_N, update_N, _: base_N + 1)):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        optimizer.receipt = lambda steps: Receipt(SPENT, steps)
-        train(model, optimizer, 3)
-        assert optimizer.round == 2
-        optimizer.sit_out()
-        assert optimizer.is_finished
-    _, first, second = node.received
-    assert isinstance(first, UpdateMade)
-    assert (first.steps, first.receipt) == (3, Receipt(SPENT, 3))
-    assert isinstance(second, UpdateMade)
-    assert (second.steps, second.receipt) == (0, Receipt(SPENT, 0))
-    np.testing.assert_array_equal(flatten_weights(model), base_N + 2)
-
-
-@pytest.mark.parametrize("late", [Finish(1), Release()])
-def test_sitting_out_trainer_still_answers_finish_and_release(
-    model: nn.Module, node: FakeNode, late: Finish | Release
-) -> None:
-    base_N = np.full(node.elements, 0.1, np.float32)
-
-    def script() -> None:
-        assert isinstance(node.receive(), TrainerHello)
-        node.store_base(base_N)
-        node.send(Base(1, 3600.0))
-        node.send(late)
-        assert isinstance(node.receive(), UpdateMade if isinstance(late, Finish) else Released)
-        node.stop(base_N, 1)
-
-    with BackgroundScript(script):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        while not optimizer.is_finished:
-            optimizer.sit_out()  # not for the hour that was planned
-        assert optimizer.is_finished
-
-
-def _with_a_compiled_part(model: nn.Module) -> nn.Module:
-    assert isinstance(model, nn.Sequential)
+def compile_last_layer(model: nn.Sequential) -> nn.Module:
     model[2] = torch.compile(model[2], backend="eager")
     return model
 
 
 @pytest.mark.parametrize(
-    "wrapped",
+    "wrap_model",
     [
-        lambda model: torch.compile(model, backend="eager"),
-        nn.DataParallel,
-        lambda model: torch.compile(nn.DataParallel(model), backend="eager"),
-        _with_a_compiled_part,
+        pytest.param(lambda model: torch.compile(model, backend="eager"), id="compiled"),
+        pytest.param(nn.DataParallel, id="parallel"),
+        pytest.param(lambda model: torch.compile(nn.DataParallel(model), backend="eager"), id="both"),
+        pytest.param(compile_last_layer, id="a compiled part"),
     ],
-    ids=["compiled", "parallel", "both", "a compiled part"],
 )
-def test_wrapped_model_keeps_its_parameter_names_and_order(
-    model: nn.Module, wrapped: Callable[[nn.Module], nn.Module]
-) -> None:
-    plain = named_parameters(model)
-    named = shared_parameters(wrapped(model))
-    assert list(named) == list(plain)
-    assert all(named[name] is parameter for name, parameter in plain.items())
+def test_wrapped_model_keeps_its_parameter_names_and_order(model: nn.Module, wrap_model: Callable) -> None:
+    plain_parameters = named_parameters(model)
+
+    shared = shared_parameters(wrap_model(model))
+
+    assert list(shared) == list(plain_parameters)
+    assert all(shared[name] is parameter for name, parameter in plain_parameters.items())
 
 
 def test_submodule_named_module_keeps_its_name() -> None:
+    """`DataParallel` adds a prefix of the same name, which is removed."""
     model = nn.ModuleDict({"module": nn.Linear(2, 1)})
+
     assert list(shared_parameters(model)) == ["module.bias", "module.weight"]
 
 
+# --- rounds that last a given time, instead of a given number of steps ------------------------------------------------
+
+
+def play_timed_rounds(node: FakeNode, *, rounds: int, round_s: float) -> None:
+    node.receive_hello()
+    for round_number in range(1, rounds + 1):
+        node.store_base(0)
+        node.send(Base(round_number, seconds=round_s))
+        node.receive_update()
+    node.stop(make_base(node, 0), rounds)
+
+
+@IN_BOTH_MODES
+@pytest.mark.parametrize(("step_s", "steps_in_10_s"), [(0.5, 20), (3.0, 3), (4.0, 2), (30.0, 1)])
+def test_a_planned_round_ends_when_no_other_step_fits_whatever_the_charters_inner_steps(
+    model: nn.Module, node: FakeNode, clock: FakeClock, training: Training, step_s: float, steps_in_10_s: int
+) -> None:
+    step_tokens = 40
+
+    with BackgroundScript(lambda: play_timed_rounds(node, rounds=1, round_s=10.0)):
+        optimizer = node.wrap(model, make_adamw(model), training)
+        while not optimizer.is_finished:
+            clock.now_s += step_s
+            optimizer.report(tokens=step_tokens, loss=1.0)
+            train(model, optimizer, steps=1)
+
+    (update,) = node.update_messages
+    assert update.steps == steps_in_10_s
+    assert update.tokens == step_tokens * steps_in_10_s
+    assert update.tokens_per_s == pytest.approx(step_tokens / step_s)
+    assert update.step_s == pytest.approx(step_s)
+
+
+def test_a_loop_that_cuts_its_last_step_to_what_is_left_wastes_less_than_its_smallest_step(
+    model: nn.Module, node: FakeNode, clock: FakeClock
+) -> None:
+    """A sequence takes one second, so a round fits two and a half batches. The built-in trainer cuts them like this."""
+    sequence_tokens = 10
+    full_batch = 4
+    batch_sizes: list[int] = []
+
+    with BackgroundScript(lambda: play_timed_rounds(node, rounds=2, round_s=10.0)):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        optimizer.least_tokens = sequence_tokens
+        while not optimizer.is_finished:
+            sequences = full_batch
+            if optimizer.tokens_left is not None:
+                sequences = max(1, min(full_batch, optimizer.tokens_left // sequence_tokens))
+            batch_sizes.append(sequences)
+            clock.now_s += sequences
+            optimizer.report(tokens=sequences * sequence_tokens, loss=1.0)
+            train(model, optimizer, steps=1)
+
+    assert batch_sizes == [4, 4, 2, 4, 4, 2]
+    assert node.tokens == [10 * sequence_tokens] * 2
+
+
 def test_timed_round_has_less_time_left_if_its_base_arrived_mid_step(
-    model: nn.Module, node: FakeNode, clock: list[float]
+    model: nn.Module, node: FakeNode, clock: FakeClock
 ) -> None:
     """A step takes 4 s. The second base comes 1 s into a step, and is due 9 s later: one more step fits, not two."""
-    node.send(Base(1, 5.0, since_s=clock[0]))
-    optimizer = node.wrap(model, adamw(model), Training(waits=False, round_seconds=10.0))
+    node.send(Base(1, seconds=5.0, since_s=clock.now_s))
+    optimizer = node.wrap(model, make_adamw(model), Training(waits=False, round_seconds=10.0))
     optimizer.least_tokens = 1
+
     for step in range(3):
         if step == 1:
-            node.send(Base(2, 9.0, keeps_steps=True, tokens=120, since_s=clock[0] + 1))
+            node.send(Base(2, seconds=9.0, keeps_steps=True, tokens=120, since_s=clock.now_s + 1))
         assert optimizer.tokens_left is None, "no batch is cut"
-        clock[0] += 4.0
+        clock.now_s += 4.0
         optimizer.report(tokens=40, loss=1.0)
-        train(model, optimizer, 1)
-    assert optimizer.steps == 0
+        train(model, optimizer, steps=1)
+
+    node.receive_hello()
+    node.receive_update()
+    node.receive_update()
+    assert [update.round for update in node.update_messages] == [1, 2]
+    assert [update.steps for update in node.update_messages] == [1, 2]
+    assert [round(update.step_s) for update in node.update_messages] == [4, 4]
+    assert optimizer.steps == 0, "no step is left over"
+    # The run made 120 tokens while this peer made 40, so its 80 further tokens are estimated to count threefold.
     assert optimizer.tokens_of_run == 120 + 3 * 80
-    updates = [message for _ in range(3) if isinstance(message := node.receive(), UpdateMade)]
-    assert [(each.round, each.steps, round(each.step_s)) for each in updates] == [(1, 1, 4), (2, 2, 4)]
 
 
-def test_no_update_leaves_before_the_loop_has_saved_its_position(model: nn.Module, node: FakeNode) -> None:
-    order: list[str] = []
-    base_N = flatten_weights(model)
-    send = node.trainer.send
-    with BackgroundScript(lambda: play_rounds(node, base_N, 2, halve)):
-        optimizer = node.wrap(model, adamw(model), DILOCO)
-        optimizer.before_update = lambda: order.append("saved")
-        node.trainer.send = lambda message: (order.append(type(message).__name__), send(message))
-        train(model, optimizer, 2 * DILOCO.inner_steps)
-    assert [each for each in order if each != "Progress"] == ["saved", "UpdateMade"] * 2
+def test_trainer_sends_its_steps_so_far_when_the_node_asks(model: nn.Module, node: FakeNode) -> None:
+    def play_node() -> None:
+        node.receive_hello()
+        node.store_base(0)
+        node.send(Base(1, seconds=3600.0))
+        node.send(Finish(1))
+        node.receive_update()
+        node.send(Finish(1))  # a request that arrives after the update must do no harm
+        node.stop(make_base(node, 0), round_number=1)
+
+    with BackgroundScript(play_node):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        train_until_finished(model, optimizer)
+
+    assert node.update_messages[-1].steps >= 1
+    assert optimizer.is_finished
 
 
-@pytest.mark.parametrize(("fragments", "due"), [(1, [2, 4, 5, 8, 9]), (3, [4, 8, 9])])
-def test_a_slow_trainer_scores_each_pass_and_the_final_model(
-    fragments: int, due: list[int], model: nn.Module, node: FakeNode
+@pytest.mark.parametrize(("is_private", "expected_steps"), [(False, 0), (True, 1)])
+def test_a_private_loop_makes_a_step_even_if_it_gets_no_time(
+    model: nn.Module, node: FakeNode, is_private: bool, expected_steps: int
 ) -> None:
-    """Every update is due as its base arrives, and some bases never come."""
+    """Under differential privacy, each update has a receipt, and one for no steps would mean a spent budget."""
 
-    def score() -> None:
-        if (weights_N := optimizer.evaluate_base(flatten_weights)) is not None:
-            assert (weights_N == optimizer.round).all(), "the base alone, without the steps on top"
-            scored.append(optimizer.round)
+    def play_node() -> None:
+        node.receive_hello()
+        for message in (Base(1), Base(2, seconds=0.0)):
+            node.store_base(0)
+            node.send(message)
+            node.receive_update()
+        node.stop(make_base(node, 0), round_number=2)
 
-    scored: list[int] = []
-    node.send_base(1, np.ones(node.elements))
+    with BackgroundScript(play_node):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        if is_private:
+            optimizer.receipt = partial(Receipt, PRIVACY_SPENT)
+        train_until_finished(model, optimizer)
+
+    last_update = node.update_messages[-1]
+    assert (last_update.round, last_update.steps) == (2, expected_steps)
+
+
+# --- scoring a base on held-out data ----------------------------------------------------------------------------------
+
+
+def test_a_waiting_trainer_scores_a_base_and_keeps_its_own_weights(model: nn.Module, node: FakeNode) -> None:
+    base_N = make_base(node, 0.1)
+    losses = iter([0.25, float("nan"), 0.5])
+    scored_weights: list[float] = []
+    answers: list[object] = []
+    updates: list[np.ndarray] = []
+
+    def score(model: nn.Module) -> float:
+        scored_weights.append(float(flatten_weights(model).mean()))
+        return next(losses)
+
+    def play_node() -> None:
+        node.receive_hello()
+        node.send_base(1, base_N)
+        updates.append(node.receive_update())
+        for request_number in (1, 2, 3):
+            node.store_base(0.2)
+            node.send(Score(request_number))
+            answers.append(node.receive())
+        node.send_base(2, base_N)
+        updates.append(node.receive_update())
+        node.stop(base_N, round_number=1)
+
+    with BackgroundScript(play_node):
+        training = Training(mode="diloco", inner_steps=1, inner_lr=1e-9)
+        optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), training)
+        optimizer.score_with = score
+        train(model, optimizer, steps=2)
+
+    assert answers == [Scored(1, 0.25), Scored(2, None, has_diverged=True), Scored(3, 0.5)]
+    assert scored_weights == pytest.approx([0.2] * 3)
+    assert updates[0].tobytes() == updates[1].tobytes(), "scoring has not affected the next update"
+
+
+@IN_BOTH_MODES
+def test_trainer_told_to_continue_trains_for_the_next_round_and_scores_between_steps(
+    model: nn.Module, node: FakeNode, training: Training
+) -> None:
+    base_N = make_base(node, 0.1)
+    has_trained_on = threading.Event()
+    updates: list[np.ndarray] = []
+    weights_after_steps: list[np.ndarray] = []
+
+    def play_node() -> None:
+        node.receive_hello()
+        node.send_base(1, base_N)
+        updates.append(node.receive_update())
+        node.send(GoOn())
+
+        has_trained_on.wait(timeout=30)
+        node.store_base(7.0)
+        node.send(Score(1))
+        assert node.receive() == Scored(1, 0.25)
+        # Neither the further steps nor the scoring have touched the update in shared memory.
+        assert node.shared.update_F[:].tobytes() == updates[0].tobytes()
+
+        node.store_base(base_N)
+        node.send(Base(2, keeps_steps=True))
+        updates.append(node.receive_update())
+        node.stop(base_N, round_number=1)
+
+    inner = torch.optim.SGD(model.parameters(), lr=0.5)
+    inner.register_step_post_hook(lambda *_: weights_after_steps.append(flatten_weights(model)))
+    with BackgroundScript(play_node):
+        optimizer = node.wrap(model, inner, training)
+        optimizer.score_with = lambda model: 0.25
+        train(model, optimizer, steps=3 * ROUND_STEPS + 1)
+        has_trained_on.set()
+        train_until_finished(model, optimizer)
+
+    first, second = node.update_messages
+    assert first.steps == ROUND_STEPS
+    assert second.steps > 2 * ROUND_STEPS
+    assert node.tokens == [first.steps, second.steps]
+    assert updates[1].any()
+    if training is DILOCO:
+        # The second update begins at the weights where the first one ended.
+        end_of_round_N = weights_after_steps[ROUND_STEPS - 1]
+        np.testing.assert_array_equal(updates[0], base_N - end_of_round_N)
+        np.testing.assert_allclose(updates[1], end_of_round_N - weights_after_steps[-1], atol=1e-7)
+
+
+def test_scoring_keeps_its_copy_of_the_weights_on_the_cpu(
+    model: nn.Module, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    base_N = make_base(node, 0.1)
+    real_to = torch.Tensor.to
+    copy_destinations = []
+
+    def record_copies(tensor: torch.Tensor, *args: object, **options: object) -> torch.Tensor:
+        if options.get("copy"):
+            copy_destinations.append(args)
+        return real_to(tensor, *args, **options)
+
+    def run_out_of_memory(*_: object) -> torch.Tensor:
+        raise torch.OutOfMemoryError("no room beside the model")
+
+    def play_node() -> None:
+        node.receive_hello()
+        node.send_base(1, base_N)
+        node.receive_update()
+        monkeypatch.setattr(torch.Tensor, "to", record_copies)
+        monkeypatch.setattr(torch.Tensor, "clone", run_out_of_memory)
+        node.send(Score(7))
+        assert node.receive() == Scored(7, 0.5)
+        monkeypatch.undo()
+        node.stop(base_N, round_number=1)
+
+    with BackgroundScript(play_node):
+        optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), DILOCO)
+        optimizer.score_with = lambda model: 0.5
+        train(model, optimizer, steps=ROUND_STEPS)
+
+    assert set(copy_destinations) == {("cpu",)}
+
+
+def test_a_trainer_without_held_out_data_reports_no_score(model: nn.Module, node: FakeNode) -> None:
+    def play_node() -> None:
+        node.receive_hello()
+        node.send_base(1, make_base(node, 0))
+        node.receive_update()
+        node.send(Score(7))
+        assert node.receive() == Scored(7, None)
+        node.stop(make_base(node, 0), round_number=1)
+
+    with BackgroundScript(play_node):
+        train(model, node.wrap(model, make_adamw(model), DILOCO), steps=ROUND_STEPS)
+
+
+@pytest.mark.parametrize(("fragments", "expected_rounds"), [(1, [1, 2, 4, 5, 8, 9]), (3, [1, 4, 8, 9])])
+def test_a_slow_trainer_scores_each_pass_and_the_final_model(
+    model: nn.Module, node: FakeNode, fragments: int, expected_rounds: list[int]
+) -> None:
+    """A *pass* has one round for each fragment. This trainer is so slow that it misses rounds 3, 6 and 7."""
+    node.send_base(1, make_base(node, 1))  # each base's weights equal its round's number
     training = Training(inner_steps=6, fragments=fragments, waits=False, round_seconds=1.0)
-    optimizer = SwarmOptimizer(model, adamw(model), node.trainer, node.shared, training, chunk_elements=8)
-    optimizer.at_final_base = score
-    for number in (2, 4, 5, 8, 9):
-        score()
-        node.store_base(number)
-        node.send(Base(number, 0.0, keeps_steps=True, is_final=number == 9))
-        train(model, optimizer, 1)
-    assert scored == [1, *due]
+    optimizer = SwarmOptimizer(model, make_adamw(model), node.trainer, node.shared, training, chunk_elements=8)
+    scored_rounds: list[int] = []
+
+    def score_if_due() -> None:
+        weights_N = optimizer.evaluate_base(flatten_weights)
+        if weights_N is not None:
+            assert (weights_N == optimizer.round).all(), "the base is scored without the steps on top of it"
+            scored_rounds.append(optimizer.round)
+
+    optimizer.at_final_base = score_if_due
+    for round_number in (2, 4, 5, 8, 9):
+        score_if_due()
+        node.store_base(round_number)
+        node.send(Base(round_number, seconds=0.0, keeps_steps=True, is_final=round_number == 9))
+        train(model, optimizer, steps=1)
+
+    assert scored_rounds == expected_rounds
 
 
 def test_a_trainer_that_starts_at_the_final_model_can_score_before_its_update(model: nn.Module, node: FakeNode) -> None:
     node.store_base(9)
-    node.send(Base(9, 0.0, is_final=True))
+    node.send(Base(9, seconds=0.0, is_final=True))
     training = Training(inner_steps=6, waits=False, round_seconds=1.0)
-    order = list[str]()
-    optimizer = SwarmOptimizer(model, adamw(model), node.trainer, node.shared, training, chunk_elements=8)
-    optimizer.before_update = lambda: order.append("update")
-    optimizer.evaluate_base(lambda _: order.append("score"))
-    train(model, optimizer, 1)
-    assert order == ["score", "update"]
+    optimizer = SwarmOptimizer(model, make_adamw(model), node.trainer, node.shared, training, chunk_elements=8)
+    events: list[str] = []
+    optimizer.before_update = lambda: events.append("update")
+
+    optimizer.evaluate_base(lambda _: events.append("score"))
+    train(model, optimizer, steps=1)
+
+    assert events == ["score", "update"]
+
+
+# --- a trainer that sits out, which means that it follows the run with empty updates ----------------------------------
+
+
+def test_sitting_out_trainer_makes_no_step_but_follows_the_bases(model: nn.Module, node: FakeNode) -> None:
+    base_N = make_base(node, 0.1)
+
+    def add_one(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:
+        return base_N + 1
+
+    with rounds_in_background(node, base_N, rounds=2, outer_step=add_one):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        optimizer.receipt = partial(Receipt, PRIVACY_SPENT)
+        train(model, optimizer, steps=ROUND_STEPS)
+        assert optimizer.round == 2
+        optimizer.sit_out()
+        assert optimizer.is_finished
+
+    trained, sat_out = node.update_messages
+    assert (trained.steps, trained.receipt) == (ROUND_STEPS, Receipt(PRIVACY_SPENT, ROUND_STEPS))
+    assert (sat_out.steps, sat_out.receipt) == (0, Receipt(PRIVACY_SPENT, 0))
+    np.testing.assert_array_equal(flatten_weights(model), base_N + 2)
+
+
+def test_sitting_out_trainer_waits_for_the_next_base_after_its_update(model: nn.Module, node: FakeNode) -> None:
+    base_N = make_base(node, 0.1)
+
+    def play_node() -> None:
+        node.receive_hello()
+        node.send_base(1, base_N)
+        node.receive_update()
+        node.send(GoOn())
+        node.send(Score(1))
+        assert node.receive() == Scored(1, None), "no second update comes before this answer"
+        node.send_base(2, base_N)
+        node.receive_update()
+        node.stop(base_N, round_number=1)
+
+    with BackgroundScript(play_node):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        while not optimizer.is_finished:
+            optimizer.sit_out()
+
+
+@pytest.mark.parametrize(("message", "answer_type"), [(Finish(1), UpdateMade), (Release(), Released)])
+def test_sitting_out_trainer_still_answers_finish_and_release(
+    model: nn.Module, node: FakeNode, message: Finish | Release, answer_type: type
+) -> None:
+    base_N = make_base(node, 0.1)
+
+    def play_node() -> None:
+        node.receive_hello()
+        node.store_base(base_N)
+        node.send(Base(1, seconds=3600.0))  # the answer must come long before this round would end
+        node.send(message)
+        assert isinstance(node.receive(), answer_type)
+        node.stop(base_N, round_number=1)
+
+    with BackgroundScript(play_node):
+        optimizer = node.wrap(model, make_adamw(model), DILOCO)
+        while not optimizer.is_finished:
+            optimizer.sit_out()
+
+    assert optimizer.is_finished

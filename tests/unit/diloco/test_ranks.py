@@ -1,9 +1,15 @@
-"""Several ranks act as one trainer: they make the update of a single process, however they share the model."""
+"""Several ranks act as one trainer: they make the update of a single process, however they share the model.
+
+A *rank* is one process of a `torch.distributed` job. These tests start real ones, which run `rank_loop.py`, and play
+the node for them. Only the first rank talks to the node, but all of them use its shared memory.
+"""
 
 import os
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import msgspec
@@ -14,113 +20,132 @@ from swarm.charter import files
 from swarm.charter.manifest import Training
 from swarm.charter.needs import with_needs
 from swarm.diloco.ranks import ALONE, discover_ranks
-from swarm.node.training.messages import Base, Begin, TrainerHello, UpdateMade
+from swarm.node.training.messages import Base, Begin
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 from swarm.vector.grid import Fragments, Grid
-from tests.long import LONG, lab_after
+from tests.long import LAB, LONG
 from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, flatten_weights
-from tests.unit.diloco.rank_loop import ROWS, make_model
+from tests.unit.diloco.rank_loop import BATCH_ROWS, make_model
 
 ELEMENTS = flatten_weights(make_model()).size
+INITIAL_BASE_N = np.linspace(-0.5, 0.5, ELEMENTS, dtype=np.float32)
 CHUNK_ELEMENTS = 4
 ROUNDS = 4
+ROUND_STEPS = 3
 
 
-def charter_text(training: Training) -> str:
+def encode_charter(training: Training) -> str:
     charter = make_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
-    return files.encode_toml(samples.signed_charter(with_needs(msgspec.structs.replace(charter, training=training))))
+    charter = with_needs(msgspec.structs.replace(charter, training=training))
+    return files.encode_toml(samples.signed_charter(charter))
 
 
-def free_port() -> int:
+def find_free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return probe.getsockname()[1]
 
 
-@dataclass
-class Played:
-    updates: list[np.ndarray]
-    tokens: list[int]
+def start_rank(node: FakeNode, arguments: list[str], *, rank: int, world_size: int, port: int) -> subprocess.Popen:
+    environment = os.environ | {
+        SHARED_VARIABLE: str(node._shared_fd),
+        "RANK": str(rank),
+        "WORLD_SIZE": str(world_size),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+        "GLOO_SOCKET_IFNAME": "lo",
+    }
+    descriptors = [node._shared_fd]
+    if rank == 0:
+        control_fd = node._trainer_socket.fileno()
+        environment[CONTROL_VARIABLE] = str(control_fd)
+        descriptors.append(control_fd)
+
+    command = [sys.executable, "-m", "tests.unit.diloco.rank_loop", *arguments]
+    return subprocess.Popen(command, env=environment, pass_fds=descriptors)
 
 
-def converse(node: FakeNode, training: Training) -> list[np.ndarray]:
-    """A swarm of one for some rounds: the base moves by each update, and later steps stay on top of it."""
-    fragments = Fragments(Grid(ELEMENTS, CHUNK_ELEMENTS), training.fragments)
-    base_N = np.linspace(-0.5, 0.5, ELEMENTS, dtype=np.float32)
-    updates: list[np.ndarray] = []
-    assert isinstance(node.receive(), TrainerHello)
-    for number in range(1, ROUNDS + 1):
-        node.store_base(base_N)
-        node.send(Base(number, keeps_steps=number > 1))
-        fragment = fragments.of_round(number)
-        updates.append(node.receive_update()[: fragments.grid(fragment).elements])
-        for there, here in fragments.chunk_slices(fragment):
-            base_N[there] -= updates[-1][here]
-    node.stop(base_N, ROUNDS)
-    return updates
-
-
-def play(how: str, count: int, training: Training, steps: int = -1) -> Played:
-    """Play some rounds with a loop of `count` ranks. If `steps` is given, the loop ends by itself after that many."""
+@contextmanager
+def run_ranks(training: Training, arguments: list[str], *, world_size: int) -> Iterator[FakeNode]:
+    """Start `rank_loop.py` with these arguments, and yield its node. Afterwards, every rank must exit successfully."""
     node = FakeNode(ELEMENTS)
-    port = free_port()
-    node.send(Begin(charter_text(training)))
-    control_fd = node._trainer_socket.fileno()
-    shared_fd = node._shared_fd
-    ranks = [
-        subprocess.Popen(
-            [sys.executable, "-m", "tests.unit.diloco.rank_loop", how, str(steps)],
-            env={
-                **os.environ,
-                **({CONTROL_VARIABLE: str(control_fd)} if number == 0 else {}),
-                SHARED_VARIABLE: str(shared_fd),
-                "RANK": str(number),
-                "WORLD_SIZE": str(count),
-                "MASTER_ADDR": "127.0.0.1",
-                "MASTER_PORT": str(port),
-                "GLOO_SOCKET_IFNAME": "lo",
-            },
-            pass_fds=(shared_fd, *((control_fd,) if number == 0 else ())),
-        )
-        for number in range(count)
-    ]
-    node._trainer_socket.close()  # otherwise the first rank's end would go unnoticed
+    node.send(Begin(encode_charter(training)))
+    port = find_free_port()
+    ranks = [start_rank(node, arguments, rank=rank, world_size=world_size, port=port) for rank in range(world_size)]
+    node._trainer_socket.close()  # otherwise the node would not notice if the first rank died
     try:
-        if steps < 0:
-            updates = converse(node, training)
-        else:
-            updates = list(np.diff(node.serve(np.linspace(-0.5, 0.5, ELEMENTS, dtype=np.float32)), axis=0))
-        assert [rank.wait(60) for rank in ranks] == [0] * count
+        yield node
+        assert [rank.wait(timeout=60) for rank in ranks] == [0] * world_size
     finally:
         for rank in ranks:
             rank.kill()
         node.close()
-    return Played(updates, [reported.tokens for reported in node.received if isinstance(reported, UpdateMade)])
+
+
+@dataclass
+class RoundResults:
+    updates: list[np.ndarray]
+    tokens: list[int]
+
+
+def train_rounds(training: Training, parallelism: str, *, world_size: int) -> RoundResults:
+    """Play a swarm of one for `ROUNDS` rounds, in each of which one fragment of the base moves by the update."""
+    fragments = Fragments(Grid(ELEMENTS, CHUNK_ELEMENTS), training.fragments)
+    base_N = INITIAL_BASE_N.copy()
+    updates: list[np.ndarray] = []
+
+    with run_ranks(training, [parallelism], world_size=world_size) as node:
+        node.receive_hello()
+        for round_number in range(1, ROUNDS + 1):
+            node.store_base(base_N)
+            node.send(Base(round_number, keeps_steps=round_number > 1))
+
+            fragment = fragments.of_round(round_number)
+            update_F = node.receive_update()[: fragments.grid(fragment).elements]
+            updates.append(update_F)
+            for in_vector, in_fragment in fragments.chunk_slices(fragment):
+                base_N[in_vector] -= update_F[in_fragment]
+        node.stop(base_N, ROUNDS)
+
+    return RoundResults(updates, node.tokens)
 
 
 def test_processes_without_a_process_group_are_separate_peers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This is true whatever program has started them."""
+    """This is true even if a launcher has set the variables of a distributed job."""
     monkeypatch.setenv("WORLD_SIZE", "8")
     monkeypatch.setenv("RANK", "3")
+
     assert discover_ranks() is ALONE
 
 
 @LONG
-@pytest.mark.parametrize("training", lab_after(1, [Training(inner_steps=6, fragments=2), Training(inner_steps=3)]))
+@pytest.mark.parametrize(
+    "training",
+    [
+        pytest.param(Training(inner_steps=2 * ROUND_STEPS, fragments=2), id="two fragments"),
+        pytest.param(Training(inner_steps=ROUND_STEPS), id="one fragment", marks=LAB),
+    ],
+)
 def test_ranks_make_the_update_of_one_process(training: Training) -> None:
-    alone = play("whole", 1, training)
-    assert alone.tokens == [3 * ROWS] * ROUNDS
-    for how in ("replicas", "shards"):
-        together = play(how, 2, training)
-        assert together.tokens == alone.tokens
-        for ours_N, theirs_N in zip(together.updates, alone.updates, strict=True):
-            np.testing.assert_allclose(ours_N, theirs_N, rtol=1e-5, atol=1e-7)
+    one_process = train_rounds(training, "whole", world_size=1)
+    assert one_process.tokens == [ROUND_STEPS * BATCH_ROWS] * ROUNDS
+
+    for parallelism in ("replicas", "shards"):
+        two_ranks = train_rounds(training, parallelism, world_size=2)
+
+        assert two_ranks.tokens == one_process.tokens
+        for update_F, expected_F in zip(two_ranks.updates, one_process.updates, strict=True):
+            np.testing.assert_allclose(update_F, expected_F, rtol=1e-5, atol=1e-7)
 
 
 @LONG
 def test_ranks_that_end_by_themselves_hand_over_their_last_step() -> None:
-    played = play("shards", 2, Training(inner_steps=3), steps=4)
-    assert played.tokens == [3 * ROWS, ROWS]
-    assert np.all(played.updates[1] != 0), "each rank has written its part"
+    loop_steps = ROUND_STEPS + 1
+
+    with run_ranks(Training(inner_steps=ROUND_STEPS), ["shards", str(loop_steps)], world_size=2) as node:
+        bases = node.serve(INITIAL_BASE_N)
+
+    assert node.tokens == [ROUND_STEPS * BATCH_ROWS, BATCH_ROWS]
+    assert np.all(bases[2] != bases[1]), "each rank has written its part of the last update"

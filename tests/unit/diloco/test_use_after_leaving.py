@@ -14,11 +14,12 @@ from tests.simulation import make_charter
 from tests.unit.charter.samples import signed_charter
 
 
-def test_wrapping_a_model_after_leaving_the_run_raises(tmp_path: Path) -> None:
-    model = nn.Linear(2, 2)
-    node = NodeProcess(NodeConfig(join=(), state=str(tmp_path), listen=("/ip4/127.0.0.1/tcp/0",)))
-    node.kill()
-    run = Swarm(node, signed_charter(make_charter(2)))
+def test_wrapping_a_model_after_leaving_the_run_raises(model: nn.Module, tmp_path: Path) -> None:
+    node_process = NodeProcess(NodeConfig(join=(), state=str(tmp_path), listen=("/ip4/127.0.0.1/tcp/0",)))
+    node_process.kill()  # only its descriptors are needed
+    run = Swarm(node_process, signed_charter(make_charter(2)))
+
     run.close()
+
     with pytest.raises(NetworkError, match="has left the run"):
         run.wrap(model, torch.optim.SGD(model.parameters()))

@@ -1,4 +1,9 @@
-"""Small ledgers with heads and receipts, made as peers make them, for tests that then damage them."""
+"""Small ledgers, made as peers make them, for tests that then inspect or damage them.
+
+A *ledger* has one line for each frame (message) that a peer sends. The peer signs *heads*, which are Merkle roots over
+its entries so far, and other peers keep copies of those heads as *notaries*. A recipient *countersigns* the frames that
+have arrived, which gives their sender a *receipt*.
+"""
 
 import asyncio
 from pathlib import Path
@@ -13,8 +18,11 @@ from swarm.sovereignty.receipts import FrameInbox, Receipts
 from swarm.sovereignty.signed import Signed, TreeHead
 
 RUN_ID = "c" * 64
-ADA, BO, CY = (Identity.from_seed(bytes([150 + n]) + bytes(31)) for n in range(3))
+ADA = Identity.from_seed(bytes([150]) + bytes(31))
+BO = Identity.from_seed(bytes([151]) + bytes(31))
+CY = Identity.from_seed(bytes([152]) + bytes(31))
 KINDS = (Kind.CONTROL, Kind.UPDATE, Kind.RESULT)
+"""The frames that a peer sends have these kinds in turn."""
 
 
 class PeerWithLedger:
@@ -30,7 +38,7 @@ class PeerWithLedger:
         self._sent = 0
 
     def send(self, peer: PeerId | str, frames: int) -> list[bytes]:
-        """Records frames that differ from each other, and returns their payloads."""
+        """Record frames that all differ as sent to `peer`, and return their payloads."""
         payloads: list[bytes] = []
         with Ledger(self.path, lambda: 1_750_000_000.5 + self._sent) as ledger:
             for _ in range(frames):
@@ -40,7 +48,7 @@ class PeerWithLedger:
         return payloads
 
     def sign(self, round_number: int = 1) -> Signed:
-        """Signs a head over everything there is."""
+        """Sign a head over all entries so far, and return it."""
         with Ledger(self.path, lambda: 0.0) as ledger:
             heads = OwnHeads(self.folder, self.identity, RUN_ID, ledger)
             head = asyncio.run(heads.sign(round_number, 1_750_000_000.0))
@@ -48,16 +56,17 @@ class PeerWithLedger:
         return head
 
     def notarise(self, head: Signed) -> None:
+        """Keep a copy of another peer's head."""
         self.notary.keep(head, TreeHead.read(head))
 
     def countersign(self, sender: PeerId, payloads: list[bytes]) -> tuple[Signed, ...]:
-        """A receipt for frames that arrived, kept here and to be handed over."""
+        """Sign receipts for frames that have arrived, keep a copy, and return them for the sender."""
         inbox = FrameInbox()
         for payload in payloads:
             inbox.note(sender, payload)
-        made = self.receipts.countersign(inbox, sender, 1_750_000_000.0)
+        receipts = self.receipts.countersign(inbox, sender, 1_750_000_000.0)
         self.receipts.mark_delivered(sender)
-        return made
+        return receipts
 
     @property
     def lines(self) -> list[bytes]:
@@ -67,10 +76,11 @@ class PeerWithLedger:
         self.path.write_bytes(b"".join(lines))
 
 
-def forge_ledger(machine: PeerWithLedger, entries: int, changed: int) -> None:
-    """Another history of the same length, consistent with itself, as the owner of the key can write one."""
-    machine.path.unlink()
-    machine.path.with_suffix(".tree").unlink(missing_ok=True)
-    with Ledger(machine.path, lambda: 1_750_000_000.5) as ledger:
+def forge_ledger(peer: PeerWithLedger, entries: int, changed: int) -> None:
+    """Replace a ledger with a different one that is consistent in itself, as its owner could."""
+    peer.path.unlink()
+    peer.path.with_suffix(".tree").unlink(missing_ok=True)
+    with Ledger(peer.path, lambda: 1_750_000_000.5) as ledger:
         for number in range(entries):
-            ledger.record(BO.peer_id, Kind.CONTROL, b"another" if number == changed else b"%d" % number, "permit")
+            payload = b"another" if number == changed else b"%d" % number
+            ledger.record(BO.peer_id, Kind.CONTROL, payload, "permit")

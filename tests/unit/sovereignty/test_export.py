@@ -1,4 +1,8 @@
-"""Exports by visibility tier: what each reveals, that history does not change, and that every export verifies alone."""
+"""Exports of a ledger: what each reveals, and that it can be verified without the ledger.
+
+An export is a header with the peer's last signed Merkle root (its *head*), followed by the entries under that head, or
+by those of some kinds. Its *tier* decides how much of each entry is revealed: public, consortium or private.
+"""
 
 import json
 from pathlib import Path
@@ -15,95 +19,140 @@ from swarm.sovereignty.permit import Kind
 from tests.long import example_count
 from tests.unit.sovereignty.ledgers import ADA, BO, CY, PeerWithLedger, forge_ledger
 
-SIGNED = 10
-ALL: frozenset[Kind] = frozenset()
+SIGNED_ENTRIES = 10
+ALL_KINDS: frozenset[Kind] = frozenset()
+ONLY_UPDATES = frozenset({Kind.UPDATE})
 
 
 @pytest.fixture
 def ada(tmp_path: Path) -> PeerWithLedger:
-    machine = PeerWithLedger(tmp_path / "ada", ADA)
-    machine.send(BO.peer_id, SIGNED)
-    machine.sign()
-    machine.send(CY.peer_id, 3)
-    return machine
+    """A peer that has signed ten entries, three of them updates, and has sent more frames since."""
+    ada = PeerWithLedger(tmp_path / "ada", ADA)
+    ada.send(BO.peer_id, frames=SIGNED_ENTRIES)
+    ada.sign()
+    ada.send(CY.peer_id, frames=3)
+    return ada
+
+
+@pytest.fixture
+def export(tmp_path: Path) -> Path:
+    return tmp_path / "out.jsonl"
+
+
+def read_rows(path: Path) -> list[dict]:
+    return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def write_rows(path: Path, rows: list[dict]) -> None:
+    path.write_text("\n".join(map(json.dumps, rows)) + "\n")
 
 
 @pytest.mark.parametrize("tier", Tier)
-@pytest.mark.parametrize("kinds", [ALL, frozenset({Kind.UPDATE})])
-def test_an_export_reveals_its_tier_and_verifies_against_the_head(
-    ada: PeerWithLedger, tmp_path: Path, tier: Tier, kinds: frozenset[Kind]
+@pytest.mark.parametrize(("kinds", "entries"), [(ALL_KINDS, SIGNED_ENTRIES), (ONLY_UPDATES, 3)], ids=["all", "updates"])
+def test_an_export_verifies_against_the_head(
+    ada: PeerWithLedger, export: Path, tier: Tier, kinds: frozenset[Kind], entries: int
 ) -> None:
-    before = ada.path.read_bytes()
-    out = tmp_path / "out.jsonl"
-    head, count = write_export(ada.path, out, tier, kinds)
-    assert ada.path.read_bytes() == before
-    assert audit(ada.path, (), None).root != head.root
-    found = check_export(out, ADA.peer_id)
-    assert is_export(out)
+    ledger_before = ada.path.read_bytes()
+
+    head, count = write_export(ada.path, export, tier, kinds)
+    report = check_export(export, ADA.peer_id)
+
+    assert ada.path.read_bytes() == ledger_before
+    assert is_export(export)
     assert not is_export(ada.path)
-    assert (found.faults, found.entries, found.size, found.root) == ((), count, SIGNED, head.root)
-    assert count == (3 if kinds else SIGNED)
-    text = out.read_text()
-    entries = [json.loads(line) for line in ada.lines[:SIGNED]]
-    assert all((entry["permit"] in text) == (tier is not Tier.PUBLIC) for entry in entries[1::3])
+    assert report.faults == ()
+    assert report.entries == count == entries
+    assert report.size == SIGNED_ENTRIES
+    assert report.root == head.root
+    assert audit(ada.path, (), None).root != head.root, "the ledger has grown since"
+
+
+@pytest.mark.parametrize("tier", Tier)
+@pytest.mark.parametrize("kinds", [ALL_KINDS, ONLY_UPDATES], ids=["all", "updates"])
+def test_an_export_reveals_only_its_tier(ada: PeerWithLedger, export: Path, tier: Tier, kinds: frozenset[Kind]) -> None:
+    write_export(ada.path, export, tier, kinds)
+
+    text = export.read_text()
     assert (BO.peer_id in text) == (tier is not Tier.PUBLIC)
-    assert all((entry["digest"] in text) == (tier is Tier.PRIVATE) for entry in entries[1::3])
-    assert all(entry["salts"][:40] not in text or tier is not Tier.PUBLIC for entry in entries)
+    for entry in read_rows(ada.path)[:SIGNED_ENTRIES]:
+        if entry["kind"] == Kind.UPDATE:
+            assert (entry["permit"] in text) == (tier is not Tier.PUBLIC)
+            assert (entry["digest"] in text) == (tier is Tier.PRIVATE)
+        if tier is Tier.PUBLIC:
+            assert entry["salts"][:40] not in text
+
+
+def change_value(name: str, value: str | float) -> str | float:
+    """Return a value that is well-formed for a field, and nearly always differs."""
+    if name == "kind":
+        return "result"
+    return value[::-1] if isinstance(value, str) else value + 1
 
 
 @settings(max_examples=example_count(60), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_no_number_or_name_in_an_export_can_be_changed(tmp_path: Path, data: st.DataObject) -> None:
-    out = tmp_path / "out.jsonl"
-    if not out.exists():
-        machine = PeerWithLedger(tmp_path / "ada", ADA)
-        machine.send(BO.peer_id, SIGNED)
-        machine.sign()
-        write_export(machine.path, out, Tier.PRIVATE, ALL)
-    lines = [json.loads(line) for line in out.read_text().splitlines()]
-    entry = lines[data.draw(st.integers(1, SIGNED))]
+def test_no_number_or_name_in_an_export_can_be_changed(ada: PeerWithLedger, export: Path, data: st.DataObject) -> None:
+    if not export.exists():  # all examples share the fixtures
+        write_export(ada.path, export, Tier.PRIVATE, ALL_KINDS)
+    rows = read_rows(export)
+    entry = rows[data.draw(st.integers(1, SIGNED_ENTRIES))]
     part = data.draw(st.sampled_from(["n", "event", "consortium", "private"]))
+
     if part == "n":
         entry["n"] += 1
     else:
         name = data.draw(st.sampled_from(sorted(entry[part])))
-        value = entry[part][name]
-        changed = value + 1 if isinstance(value, int | float) else ("result" if name == "kind" else value[::-1])
-        if changed == value:
-            return
-        entry[part][name] = changed
-    bent = tmp_path / "bent.jsonl"
-    bent.write_text("\n".join(map(json.dumps, lines)) + "\n")
-    assert check_export(bent, None).verdict == "refuted"
+        entry[part][name] = change_value(name, entry[part][name])
+    tampered = export.with_name("tampered.jsonl")
+    write_rows(tampered, rows)
+
+    if rows != read_rows(export):
+        assert check_export(tampered, None).verdict == "refuted"
 
 
-def test_entries_cannot_be_left_out_of_a_whole_export(ada: PeerWithLedger, tmp_path: Path) -> None:
-    out = tmp_path / "out.jsonl"
-    write_export(ada.path, out, Tier.PUBLIC, ALL)
-    lines = out.read_text().splitlines(keepends=True)
-    out.write_text("".join([*lines[:3], *lines[4:]]))
-    assert "not the ones the head was signed over" in check_export(out, None).faults[0]
+def test_entries_cannot_be_left_out_of_a_whole_export(ada: PeerWithLedger, export: Path) -> None:
+    write_export(ada.path, export, Tier.PUBLIC, ALL_KINDS)
+
+    lines = export.read_text().splitlines(keepends=True)
+    del lines[3]
+    export.write_text("".join(lines))
+
+    assert "not the ones the head was signed over" in check_export(export, None).faults[0]
 
 
-def test_partial_export_is_verified_by_its_inclusion_proofs(ada: PeerWithLedger, tmp_path: Path) -> None:
-    out = tmp_path / "out.jsonl"
-    write_export(ada.path, out, Tier.PUBLIC, frozenset({Kind.UPDATE}))
-    lines = [json.loads(line) for line in out.read_text().splitlines()]
-    lines[1]["proof"] = lines[2]["proof"]
-    out.write_text("\n".join(map(json.dumps, lines)) + "\n")
-    assert check_export(out, None).faults == ("entry 1 is not under the head",)
+def test_partial_export_is_verified_by_its_inclusion_proofs(ada: PeerWithLedger, export: Path) -> None:
+    write_export(ada.path, export, Tier.PUBLIC, ONLY_UPDATES)
+
+    rows = read_rows(export)
+    rows[1]["proof"] = rows[2]["proof"]
+    write_rows(export, rows)
+
+    assert check_export(export, None).faults == ("entry 1 is not under the head",)
 
 
-def test_another_history_a_missing_head_and_a_wrong_signer_are_refused(ada: PeerWithLedger, tmp_path: Path) -> None:
-    write_export(ada.path, tmp_path / "good.jsonl", Tier.PUBLIC, ALL)
-    assert "wrong signer" in check_export(tmp_path / "good.jsonl", BO.peer_id).faults[0]
-    forge_ledger(ada, SIGNED, changed=2)
+def test_export_of_another_peer_has_a_wrong_signer(ada: PeerWithLedger, export: Path) -> None:
+    write_export(ada.path, export, Tier.PUBLIC, ALL_KINDS)
+
+    assert "wrong signer" in check_export(export, BO.peer_id).faults[0]
+
+
+def test_rewritten_ledger_is_not_exported(ada: PeerWithLedger, export: Path) -> None:
+    forge_ledger(ada, entries=SIGNED_ENTRIES, changed=2)
+
     with pytest.raises(StateError, match="not the one its newest head was signed over"):
-        write_export(ada.path, tmp_path / "a.jsonl", Tier.PUBLIC, ALL)
+        write_export(ada.path, export, Tier.PUBLIC, ALL_KINDS)
+
+
+def test_ledger_without_a_head_is_not_exported(ada: PeerWithLedger, export: Path) -> None:
     (ada.folder / "heads.jsonl").unlink()
+
     with pytest.raises(StateError, match="no signed head is stored beside"):
-        write_export(ada.path, tmp_path / "b.jsonl", Tier.PUBLIC, ALL)
-    for noise in (b'{"export":', b'{"export":1}\n', b'{"export":1,"tier":"public","head":3}\n'):
-        (tmp_path / "noise").write_bytes(noise)
-        with pytest.raises(StateError, match="is not an export"):
-            check_export(tmp_path / "noise", None)
+        write_export(ada.path, export, Tier.PUBLIC, ALL_KINDS)
+
+
+@pytest.mark.parametrize("header", [b'{"export":', b'{"export":1}\n', b'{"export":1,"tier":"public","head":3}\n'])
+def test_malformed_header_is_refused(export: Path, header: bytes) -> None:
+    export.write_bytes(header)
+
+    with pytest.raises(StateError, match="is not an export"):
+        check_export(export, None)

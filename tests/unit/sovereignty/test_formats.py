@@ -36,10 +36,12 @@ def test_other_files_are_no_data_files(name: str) -> None:
     assert format_of(name) is None
 
 
-def test_every_suffix_is_also_recognised_when_compressed() -> None:
-    for suffix in DATA_SUFFIXES:
-        plain = format_of(f"a{suffix}")
-        assert plain is not None
-        assert plain.packed == ""
-        for packed in PACKED_SUFFIXES:
-            assert format_of(f"a{suffix}{packed}") == Format(plain.kind, packed[1:].replace("zstd", "zst"))  # type: ignore[arg-type]
+@pytest.mark.parametrize("suffix", sorted(DATA_SUFFIXES))
+def test_every_suffix_is_also_recognised_when_compressed(suffix: str) -> None:
+    uncompressed = format_of(f"a{suffix}")
+    assert uncompressed is not None
+    assert uncompressed.packed == ""
+
+    for packed_suffix in PACKED_SUFFIXES:
+        compression = "zst" if packed_suffix == ".zstd" else packed_suffix.removeprefix(".")
+        assert format_of(f"a{suffix}{packed_suffix}") == Format(uncompressed.kind, compression)  # type: ignore[arg-type]

@@ -1,4 +1,9 @@
-"""What the gate's permits cover, which decisions it records, and when it trusts an earlier measurement of an update."""
+"""What the data-policy gate's permits cover, which decisions it records, and when it trusts an earlier measurement.
+
+A permit with a `region` may not even pass through relays outside that region. `min_contributors` is the number of
+members whose updates a sum needs before it may go abroad. An update's size is its root mean square (RMS), which must
+stay within the *norm bound*, and which can be measured ahead of the check.
+"""
 
 from collections.abc import Callable
 

@@ -1,4 +1,8 @@
-"""The gate's rules for masked updates and for publishing the loss, each at its boundary."""
+"""The data-policy gate's rules for masked updates and for publishing the loss, each at its boundary.
+
+A *masked* update can be read only as part of a sum with other members' updates. It may go abroad if those members
+number at least three, and at least the charter's `min_contributors`.
+"""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""Received frames that wait for receipts are kept in order, with limits for each sender and for all together."""
+"""The inbox remembers the hash and size of each received frame (message), until its sender gets a receipt for it."""
 
 import pytest
 from blake3 import blake3
@@ -17,23 +17,31 @@ def test_frames_are_taken_once_in_order_with_their_sizes() -> None:
     for frame in frames:
         inbox.note(ADA, memoryview(frame))
     inbox.note(BO, b"")
-    taken = inbox.take(ADA) + inbox.take(ADA)
+
+    taken = inbox.take(ADA) + inbox.take(ADA)  # each call takes the frames of one receipt at most
+
     assert taken == [(blake3(frame).digest(), len(frame)) for frame in frames]
     assert inbox.take(ADA) == []
     assert inbox.senders == [BO]
+
     inbox.note(ADA, b"more")
-    assert inbox.take(ADA) == [(blake3(b"more").digest(), 4)]
+    assert inbox.take(ADA) == [(blake3(b"more").digest(), len(b"more"))]
 
 
 def test_least_recently_heard_sender_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Twelve frames are too many, and Bo has been silent longest.
     monkeypatch.setattr(receipts, "MAX_TOTAL_WAITING_FRAMES", 10)
     inbox = FrameInbox()
     for sender in (ADA, BO, CY, ADA):
         for _ in range(3):
             inbox.note(sender, b"frame")
-    assert inbox.senders == [CY, ADA], "bo was silent longest when there were too many"
-    assert [len(inbox.take(sender)) for sender in (ADA, BO, CY)] == [6, 0, 3]
+
+    assert inbox.senders == [CY, ADA]
+    assert {sender: len(inbox.take(sender)) for sender in (ADA, BO, CY)} == {ADA: 6, BO: 0, CY: 3}
+
+    # The same happens if there are too many senders.
     monkeypatch.setattr(receipts, "MAX_SENDERS", 2)
     for sender in (ADA, BO, CY):
         inbox.note(sender, b"frame")
+
     assert inbox.senders == [BO, CY]

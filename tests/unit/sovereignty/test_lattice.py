@@ -1,4 +1,7 @@
-"""The lattice of data restrictions: its laws, and that derived data is never less restricted than its source."""
+"""Whatever is made from several data sets is never less restricted than any of them.
+
+`a.join(b)` gives the restrictions on something made from data with the restrictions `a` and `b`. They form a lattice.
+"""
 
 from dataclasses import fields, replace
 
@@ -12,11 +15,11 @@ from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.policy import Dataset
 from swarm.sovereignty.uses import Privacy, Use
 
-CODES = st.frozensets(st.sampled_from(("DE", "FR", "JP")))
+COUNTRY_SETS = st.frozensets(st.sampled_from(("DE", "FR", "JP")))
 RESTRICTIONS = st.builds(
     Restrictions,
     label=st.sampled_from(Label),
-    residency=st.none() | CODES,
+    residency=st.none() | COUNTRY_SETS,
     uses=st.frozensets(st.sampled_from(Use)),
     licences=st.frozensets(st.sampled_from(("CC0-1.0", "GPL-2.0"))),
     isolation=st.sampled_from(LEVELS),
@@ -37,6 +40,11 @@ DATASETS = st.builds(
 )
 
 
+def is_as_strict(restrictions: Restrictions, other: Restrictions) -> bool:
+    """Return whether `restrictions` allow nothing that `other` forbids. This is the order of the lattice."""
+    return restrictions.join(other) == restrictions
+
+
 @given(RESTRICTIONS, RESTRICTIONS, RESTRICTIONS)
 def test_join_is_associative_commutative_and_idempotent(a: Restrictions, b: Restrictions, c: Restrictions) -> None:
     assert a.join(b).join(c) == a.join(b.join(c))
@@ -47,29 +55,33 @@ def test_join_is_associative_commutative_and_idempotent(a: Restrictions, b: Rest
 
 @given(RESTRICTIONS, RESTRICTIONS, RESTRICTIONS)
 def test_join_is_monotone_and_the_least_upper_bound(a: Restrictions, b: Restrictions, c: Restrictions) -> None:
-    assert is_at_least(a.join(b), a)
-    if is_at_least(a, b):
-        assert is_at_least(a.join(c), b.join(c))
-        assert not is_at_least(b, a) or a == b
-    if is_at_least(c, a) and is_at_least(c, b):
-        assert is_at_least(c, a.join(b))
+    assert is_as_strict(a.join(b), a)
+    if is_as_strict(a, b):
+        assert is_as_strict(a.join(c), b.join(c))
+    if is_as_strict(a, b) and is_as_strict(b, a):
+        assert a == b
+    if is_as_strict(c, a) and is_as_strict(c, b):
+        assert is_as_strict(c, a.join(b))
 
 
 @given(RESTRICTIONS, RESTRICTIONS)
 def test_an_output_allows_nothing_that_an_input_forbids(a: Restrictions, b: Restrictions) -> None:
-    made = a.join(b)
-    for given_one in (a, b):
-        for code in ("DE", "FR", "JP", "US"):
-            assert given_one.may_be_used_in(code) or not made.may_be_used_in(code)
-        assert made.uses <= given_one.uses
-        assert made.licences >= given_one.licences
-        assert made.privacy >= given_one.privacy
-        assert made.label.tightness >= given_one.label.tightness
-        assert given_one.votes or not made.votes
-        assert LEVELS.index(made.isolation) >= LEVELS.index(given_one.isolation)
+    joined = a.join(b)
+
+    for source in (a, b):
+        for country in ("DE", "FR", "JP", "US"):
+            if joined.may_be_used_in(country):
+                assert source.may_be_used_in(country)
+        if joined.votes:
+            assert source.votes
+        assert joined.uses <= source.uses
+        assert joined.licences >= source.licences
+        assert joined.privacy >= source.privacy
+        assert joined.label.tightness >= source.label.tightness
+        assert LEVELS.index(joined.isolation) >= LEVELS.index(source.isolation)
 
 
-LOOSER = {
+LOOSEST_VALUES = {
     "label": Label.OPEN,
     "residency": None,
     "uses": frozenset(Use),
@@ -91,30 +103,37 @@ def test_loosening_any_single_part_is_seen(name: str) -> None:
         privacy=frozenset({Privacy.DP}),
         votes=False,
     )
-    loosened = replace(strict, **{name: LOOSER[name]})
-    assert is_at_least(strict, loosened)
-    assert not is_at_least(loosened, strict)
+
+    loosened = replace(strict, **{name: LOOSEST_VALUES[name]})
+
+    assert is_as_strict(strict, loosened)
+    assert not is_as_strict(loosened, strict)
 
 
 @given(st.lists(DATASETS, min_size=1, max_size=4), st.sampled_from(LEVELS))
 def test_derived_data_is_restricted_by_each_of_its_data_sets(datasets: list[Dataset], isolation: str) -> None:
-    made = join_all(restrictions_of(dataset, isolation) for dataset in datasets)
+    joined = join_all(restrictions_of(dataset, isolation) for dataset in datasets)
+
+    assert joined.isolation == isolation
     for dataset in datasets:
-        assert is_at_least(made, restrictions_of(dataset, isolation))
+        assert is_as_strict(joined, restrictions_of(dataset, isolation))
         if dataset.label in (Label.SOVEREIGN, Label.PRIVATE):
-            assert not made.may_be_used_in("US")
-            assert made.residency is not None
-            assert made.residency <= {dataset.residency}
-        if dataset.privacy is not Privacy.LICENCE or (dataset.label is Label.PRIVATE and not dataset.votes):
-            assert not made.votes
-    assert made.isolation == isolation
+            assert not joined.may_be_used_in("US")
+            assert joined.residency is not None
+            assert joined.residency <= {dataset.residency}
+
+        # A vote on the model's quality reveals a little about the data on which it was scored.
+        needs_protection = dataset.privacy is not Privacy.LICENCE
+        forbids_votes = dataset.label is Label.PRIVATE and not dataset.votes
+        if needs_protection or forbids_votes:
+            assert not joined.votes
 
 
 def test_data_with_two_different_residencies_may_be_used_nowhere() -> None:
-    german, french = (Restrictions(label=Label.SOVEREIGN, residency=frozenset({code})) for code in ("DE", "FR"))
-    assert not any(german.join(french).may_be_used_in(code) for code in ("DE", "FR"))
+    german = Restrictions(label=Label.SOVEREIGN, residency=frozenset({"DE"}))
+    french = Restrictions(label=Label.SOVEREIGN, residency=frozenset({"FR"}))
 
+    joined = german.join(french)
 
-def is_at_least(one: Restrictions, other: Restrictions) -> bool:
-    """The order of the lattice: `one` allows nothing that `other` forbids."""
-    return one.join(other) == one
+    assert not joined.may_be_used_in("DE")
+    assert not joined.may_be_used_in("FR")

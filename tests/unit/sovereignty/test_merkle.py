@@ -1,4 +1,8 @@
-"""RFC 9162 Merkle trees, checked against the recursive definition, and their inclusion and consistency proofs."""
+"""RFC 9162 Merkle trees, checked against the recursive definition, and their proofs.
+
+An *inclusion proof* shows that a leaf is in a tree, and a *consistency proof* that a tree extends a smaller one. A
+`Frontier` computes a growing tree's root from only its *peaks*, the roots of its largest complete subtrees.
+"""
 
 import hashlib
 
@@ -10,8 +14,9 @@ from swarm.sovereignty import merkle
 from swarm.sovereignty.merkle import Frontier, InMemoryTree, consistency_proof, includes, inclusion_proof, is_extension
 from tests.long import example_count
 
-LEAVES = [merkle.leaf_hash(bytes([number])) for number in range(70)]
-LEVELS = InMemoryTree(LEAVES)
+MAX_SIZE = 70
+LEAVES = [merkle.leaf_hash(bytes([number])) for number in range(MAX_SIZE)]
+TREE = InMemoryTree(LEAVES)
 
 # The tree of RFC 6962 implementations' shared test vectors: these eight inputs, and the roots after each.
 INPUTS = ["", "00", "10", "2021", "3031", "40414243", "5051525354555657", "606162636465666768696a6b6c6d6e6f"]
@@ -22,78 +27,101 @@ ROOTS = {
 }
 
 
-def defined(leaves: list[bytes]) -> bytes:
-    """MTH of RFC 9162, section 2.1.1, word by word."""
+def reference_root(leaves: list[bytes]) -> bytes:
+    """Compute a root exactly as section 2.1.1 of RFC 9162 defines it."""
     if not leaves:
         return hashlib.sha256(b"").digest()
     if len(leaves) == 1:
         return leaves[0]
-    k = max(2**n for n in range(10) if 2**n < len(leaves))
-    return hashlib.sha256(b"\x01" + defined(leaves[:k]) + defined(leaves[k:])).digest()
+    split = max(2**power for power in range(10) if 2**power < len(leaves))
+    return hashlib.sha256(b"\x01" + reference_root(leaves[:split]) + reference_root(leaves[split:])).digest()
+
+
+def corrupt(digest: bytes) -> bytes:
+    return hashlib.sha256(digest).digest()
 
 
 def test_roots_match_the_published_test_vectors() -> None:
-    edge = Frontier()
-    for number, text in enumerate(INPUTS, 1):
-        edge.append(merkle.leaf_hash(bytes.fromhex(text)))
-        if number in ROOTS:
-            assert edge.root().hex() == ROOTS[number]
+    frontier = Frontier()
+
+    for size, leaf_hex in enumerate(INPUTS, start=1):
+        frontier.append(merkle.leaf_hash(bytes.fromhex(leaf_hex)))
+        if size in ROOTS:
+            assert frontier.root().hex() == ROOTS[size]
 
 
 def test_every_root_computation_matches_the_definition() -> None:
-    edge = Frontier()
-    roots = merkle.roots_at(LEAVES, range(80))
-    assert set(roots) == set(range(71))
-    for size in range(71):
-        expected = defined(LEAVES[:size])
-        assert edge.root() == expected == roots[size] == merkle.root_of(LEVELS.node, size)
-        assert Frontier(size, merkle.peaks_of(LEVELS.node, size)).root() == expected
-        if size < 70:
-            made = edge.append(LEAVES[size])
-            assert made == [LEVELS.node(level, size >> level) for level in range(len(made))]
+    roots = merkle.roots_at(LEAVES, range(MAX_SIZE + 10))
+    assert set(roots) == set(range(MAX_SIZE + 1)), "sizes beyond the last leaf have no root"
+
+    frontier = Frontier()
+    for size in range(MAX_SIZE + 1):
+        expected = reference_root(LEAVES[:size])
+        assert roots[size] == expected
+        assert frontier.root() == expected
+        assert merkle.root_of(TREE.node, size) == expected
+        assert Frontier(size, merkle.peaks_of(TREE.node, size)).root() == expected
+
+        if size < MAX_SIZE:
+            completed_nodes = frontier.append(LEAVES[size])
+            assert completed_nodes == [TREE.node(level, size >> level) for level in range(len(completed_nodes))]
 
 
 def test_every_valid_proof_verifies() -> None:
-    for size in range(1, 71):
-        root = defined(LEAVES[:size])
+    for size in range(1, MAX_SIZE + 1):
+        root = reference_root(LEAVES[:size])
         for index in range(size):
-            assert includes(LEAVES[index], index, size, root, inclusion_proof(LEVELS.node, index, size))
-        for old in range(size + 1):
-            proof = consistency_proof(LEVELS.node, old, size)
+            assert includes(LEAVES[index], index, size, root, inclusion_proof(TREE.node, index, size))
+        for old_size in range(size + 1):
+            proof = consistency_proof(TREE.node, old_size, size)
             assert len(proof) <= 2 * size.bit_length()
-            assert is_extension(old, defined(LEAVES[:old]), size, root, proof)
+            assert is_extension(old_size, reference_root(LEAVES[:old_size]), size, root, proof)
 
 
 @settings(max_examples=example_count(40))
-@given(st.data())
-def test_proof_does_not_verify_for_any_other_statement(data: st.DataObject) -> None:
-    size = data.draw(st.integers(2, 70))
-    old = data.draw(st.integers(1, size - 1))
-    root = defined(LEAVES[:size])
-    old_root = defined(LEAVES[:old])
-    proof = consistency_proof(LEVELS.node, old, size)
-    spot = data.draw(st.integers(0, len(proof) - 1))
-    bent = [*proof[:spot], hashlib.sha256(proof[spot]).digest(), *proof[spot + 1 :]]
-    assert not is_extension(old, old_root, size, root, bent)
-    assert not is_extension(old, old_root, size, root, proof[:-1])
-    assert not is_extension(old, old_root, size, root, [*proof, root])
-    assert not is_extension(old, hashlib.sha256(old_root).digest(), size, root, proof)
-    assert not is_extension(size, root, old, old_root, proof)
-    rewritten = [*LEAVES]
-    rewritten[data.draw(st.integers(0, old - 1))] = merkle.leaf_hash(b"another history")
-    other = InMemoryTree(rewritten)
-    assert not is_extension(old, old_root, size, defined(rewritten[:size]), consistency_proof(other.node, old, size))
+@given(size=st.integers(2, MAX_SIZE), data=st.data())
+def test_consistency_proof_does_not_verify_for_any_other_statement(size: int, data: st.DataObject) -> None:
+    old_size = data.draw(st.integers(1, size - 1))
+    root = reference_root(LEAVES[:size])
+    old_root = reference_root(LEAVES[:old_size])
+    proof = consistency_proof(TREE.node, old_size, size)
 
+    # The proof is damaged, too short or too long.
+    damaged = list(proof)
+    position = data.draw(st.integers(0, len(proof) - 1))
+    damaged[position] = corrupt(proof[position])
+    for wrong_proof in (damaged, proof[:-1], [*proof, root]):
+        assert not is_extension(old_size, old_root, size, root, wrong_proof)
+
+    # The old root is wrong, or the two trees are swapped.
+    assert not is_extension(old_size, corrupt(old_root), size, root, proof)
+    assert not is_extension(size, root, old_size, old_root, proof)
+
+    # The new tree has changed one of the old leaves.
+    rewritten = list(LEAVES)
+    rewritten[data.draw(st.integers(0, old_size - 1))] = merkle.leaf_hash(b"another history")
+    rewritten_proof = consistency_proof(InMemoryTree(rewritten).node, old_size, size)
+    assert not is_extension(old_size, old_root, size, reference_root(rewritten[:size]), rewritten_proof)
+
+
+@settings(max_examples=example_count(40))
+@given(size=st.integers(2, MAX_SIZE), data=st.data())
+def test_inclusion_proof_does_not_verify_for_any_other_statement(size: int, data: st.DataObject) -> None:
+    root = reference_root(LEAVES[:size])
     index = data.draw(st.integers(0, size - 1))
-    path = inclusion_proof(LEVELS.node, index, size)
-    elsewhere = data.draw(st.integers(0, size - 1).filter(lambda at: at != index))
-    assert not includes(LEAVES[elsewhere], index, size, root, path)
-    assert not includes(LEAVES[index], elsewhere, size, root, path)
-    assert not includes(LEAVES[index], size, size, root, path)
-    assert not includes(LEAVES[index], index, size, root, path[1:])
+    other_index = data.draw(st.integers(0, size - 1).filter(lambda other: other != index))
+
+    proof = inclusion_proof(TREE.node, index, size)
+
+    assert not includes(LEAVES[other_index], index, size, root, proof)
+    assert not includes(LEAVES[index], other_index, size, root, proof)
+    assert not includes(LEAVES[index], size, size, root, proof)
+    assert not includes(LEAVES[index], index, size, root, proof[1:])
 
 
 @pytest.mark.parametrize("size", [0, 1, 5])
 def test_empty_tree_is_a_prefix_of_every_tree(size: int) -> None:
-    assert is_extension(0, merkle.EMPTY_ROOT, size, defined(LEAVES[:size]), [])
-    assert not is_extension(0, LEAVES[0], size, defined(LEAVES[:size]), [])
+    root = reference_root(LEAVES[:size])
+
+    assert is_extension(0, merkle.EMPTY_ROOT, size, root, [])
+    assert not is_extension(0, LEAVES[0], size, root, []), "an empty tree has no other root"

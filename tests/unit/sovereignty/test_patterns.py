@@ -1,4 +1,4 @@
-"""A policy's patterns match names as people and systems write them, and no other names."""
+"""The patterns with which a data policy names its files match them as people and systems write them, and no others."""
 
 import pytest
 
@@ -6,6 +6,12 @@ from swarm.sovereignty.files.patterns import Patterns
 
 COMPOSED = "r\u00e9union"
 DECOMPOSED = "re\u0301union"
+"""The same word, with its accent as a character of its own, as macOS may store it."""
+
+
+def match_names(patterns: list[str], names: list[str]):
+    """Match file names against a policy that has a single data set, with these patterns."""
+    return Patterns([patterns]).assign(names)
 
 
 @pytest.mark.parametrize(
@@ -43,7 +49,7 @@ DECOMPOSED = "re\u0301union"
     ],
 )
 def test_pattern_matches_the_expected_names(pattern: str, name: str, matches: bool) -> None:
-    assert bool(Patterns([[pattern]]).assign([name]).matching[name]) is matches
+    assert bool(match_names([pattern], [name]).matching[name]) is matches
 
 
 @pytest.mark.parametrize(
@@ -55,36 +61,47 @@ def test_pattern_matches_the_expected_names(pattern: str, name: str, matches: bo
     ],
 )
 def test_exact_spelling_wins_between_two_similar_file_names(named: str, other: str) -> None:
-    for pattern in (named, named.partition("/")[0]):
-        matching = Patterns([[pattern]]).assign([named, other]).matching
+    for pattern in (named, named.partition("/")[0]):  # the file itself, and its folder if it has one
+        matching = match_names([pattern], [named, other]).matching
+
         assert matching[named]
         assert not matching[other]
 
 
 def test_patterns_without_a_match_are_named_with_the_nearest_name() -> None:
     names = ["protocols/a.txt", "a1.txt", "speeches.txt"]
-    globs = ["protocolls/*.txt", "speechs.txt", "a[0-9].txt", "*.jsonl", "protocols"]
-    hints = Patterns([globs]).assign(names).hints()
+    patterns = ["protocolls/*.txt", "speechs.txt", "a[0-9].txt", "*.jsonl", "protocols"]
+
+    hints = match_names(patterns, names).hints()
+
     assert sorted(hints) == [
         "'*.jsonl' matches no data file",
         "'a[0-9].txt' matches no data file (brackets and braces stand for themselves; wildcards are *, ? and **)",
         "'protocolls/*.txt' matches no data file (did you mean 'protocols/*.txt'?)",
         "'speechs.txt' matches no data file (did you mean 'speeches.txt'?)",
     ]
-    assert len(Patterns([[f"{n}.txt" for n in range(1000)]]).assign(names).hints()) == 6
+
+
+def test_a_thousand_patterns_without_a_match_give_only_a_few_hints() -> None:
+    patterns = [f"{number}.txt" for number in range(1000)]
+
+    hints = match_names(patterns, ["protocols/a.txt", "a1.txt", "speeches.txt"]).hints()
+
+    assert len(hints) == 6
 
 
 def test_ten_thousand_names_are_looked_up_and_not_compared(monkeypatch: pytest.MonkeyPatch) -> None:
     """The test counts look-ups instead of measuring time: one for the name and one for each folder above it."""
-    asked: list[str] = []
+    looked_up: list[str] = []
 
-    class Counted(dict[str, list[tuple[int, str]]]):
-        def get(self, key: str, default: object = None) -> object:  # pyright: ignore[reportIncompatibleMethodOverride]
-            asked.append(key)
-            return super().get(key, default)  # pyright: ignore
+    class RecordingDict(dict):
+        def get(self, key, default=None):
+            looked_up.append(key)
+            return super().get(key, default)
 
     names = [f"letters/{number}.txt" for number in range(10_000)]
     patterns = Patterns([names])
-    monkeypatch.setattr(patterns, "_by_exact_path", Counted(patterns._by_exact_path))
+    monkeypatch.setattr(patterns, "_by_exact_path", RecordingDict(patterns._by_exact_path))
+
     assert all(patterns.assign(names).matching.values())
-    assert len(asked) == 2 * len(names)
+    assert len(looked_up) == 2 * len(names)

@@ -1,4 +1,7 @@
-"""How the gate checks receipts for differential privacy, and that enclave attestation fails without a verifier."""
+"""How the data-policy gate checks differential privacy, and that enclave attestation fails without a verifier.
+
+A policy sets a privacy *budget*. With every update, the trainer hands in a *receipt* for the privacy that it has spent.
+"""
 
 import numpy as np
 import pytest
@@ -16,19 +19,22 @@ from swarm.sovereignty.uses import Privacy
 from swarm.vector.grid import Grid
 
 DP = DpRules(epsilon=4.0, noise_multiplier=1.0, max_grad_norm=0.5, unit="document")
-SPENT = Spent("document", 3.0, 1e-6, 1.0, 0.5, 90, "RDP, made up")
+SPENT = Spent(
+    unit="document", epsilon=3.0, delta=1e-6, noise_multiplier=1.0, max_grad_norm=0.5, steps=90, accountant="made up"
+)
 UPDATE_N = np.linspace(-1, 1, 100, dtype=np.float32)
 
 
-def judged(receipt: Receipt | None, *, has_budget: bool = True, label: Label = Label.PRIVATE) -> str:
-    bound = ActivePolicy("ab", Restrictions(label=label, privacy=frozenset({Privacy.DP})))
-    gate = Gate(
-        region="eu",
-        label=label,
-        min_contributors=1,
-        policy=bound,
-        budget=budget_of(DP, 1e-6) if has_budget else None,
-    )
+def make_receipt(*, update_steps: int = 3, **spent_changes: object) -> Receipt:
+    """Return a receipt that by default is within the budget `DP`."""
+    return Receipt(replace(SPENT, **spent_changes), update_steps)
+
+
+def check_private_update(receipt: Receipt | None, *, has_budget: bool = True) -> str:
+    """Ask whether an update from private data may leave with this receipt. Return "permit", or the denial's code."""
+    policy = ActivePolicy("ab", Restrictions(label=Label.PRIVATE, privacy=frozenset({Privacy.DP})))
+    budget = budget_of(DP, SPENT.delta) if has_budget else None
+    gate = Gate(region="eu", label=Label.PRIVATE, min_contributors=1, policy=policy, budget=budget)
     verdict = gate.check_update(
         round_number=3,
         update_N=UPDATE_N,
@@ -43,18 +49,18 @@ def judged(receipt: Receipt | None, *, has_budget: bool = True, label: Label = L
 
 
 def test_an_update_within_the_budget_may_leave_even_if_its_data_is_private() -> None:
-    assert judged(Receipt(SPENT, 3)) == "permit"
-    assert judged(Receipt(replace(SPENT, epsilon=DP.epsilon), 3)) == "permit"
+    assert check_private_update(make_receipt()) == "permit"
+    assert check_private_update(make_receipt(epsilon=DP.epsilon)) == "permit"
 
 
 def test_update_without_a_receipt_or_over_the_budget_is_denied() -> None:
-    assert judged(None) == "privacy_receipt_missing"
-    assert judged(Receipt(replace(SPENT, epsilon=4.001), 3)) == "privacy_budget_exceeded"
-    assert judged(Receipt(SPENT, 0)) == "privacy_budget_spent"
+    assert check_private_update(None) == "privacy_receipt_missing"
+    assert check_private_update(make_receipt(epsilon=DP.epsilon + 0.001)) == "privacy_budget_exceeded"
+    assert check_private_update(make_receipt(update_steps=0)) == "privacy_budget_spent"
 
 
-def test_a_receipt_counts_only_where_the_trainer_was_started_to_make_them() -> None:
-    assert judged(Receipt(SPENT, 3), has_budget=False) == "privacy_missing"
+def test_a_receipt_counts_only_where_the_trainer_was_started_with_a_budget() -> None:
+    assert check_private_update(make_receipt(), has_budget=False) == "privacy_missing"
 
 
 @pytest.mark.parametrize(
@@ -72,25 +78,27 @@ def test_a_receipt_counts_only_where_the_trainer_was_started_to_make_them() -> N
     ],
 )
 def test_receipt_with_other_privacy_parameters_is_denied(changes: dict[str, object]) -> None:
-    assert judged(Receipt(replace(SPENT, **changes), 3)) == "privacy_receipt_wrong"
+    assert check_private_update(make_receipt(**changes)) == "privacy_receipt_wrong"
 
 
-def test_implausible_privacy_statements_are_detected() -> None:
-    assert find_fault(SPENT) is None
-    wrong: list[dict[str, object]] = [
+@pytest.mark.parametrize(
+    "changes",
+    [
         {"delta": 0.0},
         {"delta": 1.0},
         {"noise_multiplier": 0.0},
         {"max_grad_norm": float("nan")},
         {"steps": 2**60},
         {"accountant": "x" * (MAX_ACCOUNTANT_CHARACTERS + 1)},
-    ]
-    for changes in wrong:
-        assert find_fault(replace(SPENT, **changes)) is not None, changes
+    ],
+)
+def test_implausible_privacy_statements_are_detected(changes: dict[str, object]) -> None:
+    assert find_fault(SPENT) is None
+    assert find_fault(replace(SPENT, **changes)) is not None
 
 
-class Believer:
-    """A verifier that accepts every quote for a minute."""
+class TrustingVerifier:
+    """A verifier that accepts every *quote*, an enclave's evidence about itself, until the time 60 s."""
 
     def verify(self, quote: Quote, now_s: float) -> Attested | Refused:
         return Attested("00" * 32, 60)
@@ -99,15 +107,19 @@ class Believer:
 QUOTE = Quote("made-up", b"evidence", bytes(NONCE_BYTES))
 
 
-def test_without_a_verifier_every_enclave_is_refused() -> None:
-    for quote in (None, QUOTE):
-        answer = attest(quote, None, 0.0)
-        assert isinstance(answer, Refused)
-        assert "none is configured" in answer.reason
+@pytest.mark.parametrize("quote", [None, QUOTE])
+def test_without_a_verifier_every_enclave_is_refused(quote: Quote | None) -> None:
+    answer = attest(quote, verifier=None, now_s=0.0)
+
+    assert isinstance(answer, Refused)
+    assert "none is configured" in answer.reason
 
 
-def test_a_verifier_is_asked_about_a_fresh_quote_only() -> None:
-    assert isinstance(attest(QUOTE, Believer(), 59.0), Attested)
-    assert isinstance(attest(QUOTE, Believer(), 60.0), Refused)
-    assert isinstance(attest(None, Believer(), 0.0), Refused)
-    assert isinstance(attest(Quote("made-up", b"", b"short"), Believer(), 0.0), Refused)
+def test_an_attestation_expires() -> None:
+    assert isinstance(attest(QUOTE, TrustingVerifier(), now_s=59.0), Attested)
+    assert isinstance(attest(QUOTE, TrustingVerifier(), now_s=60.0), Refused)
+
+
+@pytest.mark.parametrize("quote", [None, Quote("made-up", b"", b"short")], ids=["no quote", "short nonce"])
+def test_missing_or_malformed_quote_is_refused_whatever_the_verifier_says(quote: Quote | None) -> None:
+    assert isinstance(attest(quote, TrustingVerifier(), now_s=0.0), Refused)

@@ -8,7 +8,7 @@ from swarm.vector.chunk_store import Backing, ChunkStore
 
 
 def make_full_store(size_bytes: int) -> ChunkStore:
-    """A store whose file takes no write."""
+    """Return a store whose every write fails, because its file is open only for reading."""
     with tempfile.NamedTemporaryFile() as file:
         descriptor = os.open(file.name, os.O_RDONLY)
     store = ChunkStore(size_bytes, Backing(descriptor, Path("full")))

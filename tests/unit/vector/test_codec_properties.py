@@ -1,4 +1,8 @@
-"""Properties of the codecs: error bounds, losses, sums, and readers that accept only an encoder's bytes."""
+"""Properties of the codecs in which updates travel: error bounds, sums, and readers that accept only valid bytes.
+
+int8 and int4 cut the values into blocks. They send a bfloat16 *scale* for each block, and then a small integer *code*
+for each value, which stands for that multiple of the scale.
+"""
 
 import numpy as np
 import pytest
@@ -10,146 +14,174 @@ from swarm.errors import ProtocolError
 from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.codec import Codec, make_codec
 from swarm.vector.grid import MAX_MAGNITUDE, Vector
+from tests.unit.vector.arrays import count_blocks
 
-NAMES = ["float32", "bfloat16", "int8", "int4", "int3", "int2"]
-TOPPED = {"int2", "int3"}
-LIMITS = {"int8": 127, "int4": 7}
+FEW_BIT_CODECS = {"int2", "int3"}
+MAX_CODES = {"int8": 127, "int4": 7}
+SCALE_BYTES = 2
 SMALLEST_NORMAL = float(np.finfo(np.float32).tiny)
 
-any_value = (
-    st.floats(-MAX_MAGNITUDE, MAX_MAGNITUDE, width=32) | st.floats(-2, 2, width=32) | st.sampled_from([0.0, -0.0])
-)
-vectors = hnp.arrays(np.float32, st.integers(0, 70), elements=any_value)
-blocks = st.integers(1, 80)
-names = st.sampled_from(NAMES)
-blockwise = st.sampled_from(sorted(LIMITS))
+VALUES = st.floats(-MAX_MAGNITUDE, MAX_MAGNITUDE, width=32) | st.floats(-2, 2, width=32) | st.sampled_from([0.0, -0.0])
+VECTORS = hnp.arrays(np.float32, st.integers(0, 70), elements=VALUES)
+NON_EMPTY_VECTORS = hnp.arrays(np.float32, st.integers(1, 70), elements=VALUES)
+BLOCK_SIZES = st.integers(1, 80)
+ANY_NAME = st.sampled_from(["float32", "bfloat16", "int8", "int4", "int3", "int2"])
+INT8_OR_INT4 = st.sampled_from(sorted(MAX_CODES))
+POSITIONS = st.integers(min_value=0)
+"""Tests take these modulo a length."""
 
 
-def codec_of(name: str, block: int) -> Codec:
-    """A codec with this size of blocks. int2 and int3 have three sizes only."""
-    return make_codec(name, 64 << block % 3 if name in TOPPED else block)
+def make_any_codec(name: str, block: int) -> Codec:
+    """Return a codec with this size of blocks, or with one of the three sizes that int2 and int3 support."""
+    if name in FEW_BIT_CODECS:
+        block = (64, 128, 256)[block % 3]
+    return make_codec(name, block)
 
 
-def same_bits(a: Vector, b: Vector) -> bool:
+CODECS = st.builds(make_any_codec, ANY_NAME, BLOCK_SIZES)
+
+
+def have_same_bits(a: Vector, b: Vector) -> bool:
     return a.dtype == b.dtype == np.float32 and a.tobytes() == b.tobytes()
 
 
-@given(name=blockwise, values=vectors, block=blocks)
+def assert_refused(codec: Codec, data: bytes | bytearray, elements: int, cause: str) -> None:
+    """Check that every reader refuses these bytes, and leaves its output as it was."""
+    data = bytes(data)
+    out = np.full(elements, 5, np.float32)
+    with pytest.raises(ProtocolError, match=cause):
+        codec.check(data, elements)
+    with pytest.raises(ProtocolError, match=cause):
+        codec.decode_into(data, out)
+    for is_first in (False, True):
+        with pytest.raises(ProtocolError, match=cause):
+            codec.accumulate(data, elements, 1, out, is_first=is_first)
+    assert (out == 5).all()
+
+
+@given(name=INT8_OR_INT4, values=VECTORS, block=BLOCK_SIZES)
 def test_a_blockwise_error_is_at_most_half_a_scale(name: str, values: Vector, block: int) -> None:
-    codec = codec_of(name, block)
-    decoded = codec.decode(codec.encode(values), values.size)
+    codec = make_codec(name, block)
+    too_small_for_a_scale = SMALLEST_NORMAL * MAX_CODES[name]
+
+    errors = np.abs(values.astype(np.float64) - codec.decode(codec.encode(values), values.size))
+
     for start in range(0, values.size, block):
-        part = values[start : start + block].astype(np.float64)
-        back = decoded[start : start + block]
-        largest = np.abs(part).max()
-        # half a scale, which itself was rounded by up to 1/256; or all of a block too small for a normal scale
-        is_tiny = largest <= SMALLEST_NORMAL * LIMITS[name]
-        bound = SMALLEST_NORMAL * LIMITS[name] if is_tiny else largest / LIMITS[name] / 2 * (1 + 2**-8)
-        assert np.abs(part - back).max() <= bound
+        largest = float(np.abs(values[start : start + block]).max())
+        if largest <= too_small_for_a_scale:
+            max_error = too_small_for_a_scale
+        else:
+            scale = largest / MAX_CODES[name] * (1 + 2**-8)  # bfloat16 may round it up by that much
+            max_error = scale / 2
+        assert errors[start : start + block].max() <= max_error
 
 
-@given(values=vectors)
+@given(values=VECTORS)
 def test_a_bfloat16_error_is_at_most_half_a_unit(values: Vector) -> None:
     codec = make_codec("bfloat16", 1)
+    exact = values.astype(np.float64)
+    half_the_smallest_subnormal = 2.0**-134
+
     decoded = codec.decode(codec.encode(values), values.size)
-    bound = np.maximum(np.abs(values.astype(np.float64)) * 2**-8, 2.0**-134)
-    assert (np.abs(values.astype(np.float64) - decoded) <= bound).all()
+
+    assert (np.abs(exact - decoded) <= np.maximum(np.abs(exact) * 2**-8, half_the_smallest_subnormal)).all()
 
 
-@given(values=vectors)
+@given(values=VECTORS)
 def test_float32_is_lossless(values: Vector) -> None:
     codec = make_codec("float32", 1)
-    assert same_bits(codec.decode(codec.encode(values), values.size), values)
+
+    assert have_same_bits(codec.decode(codec.encode(values), values.size), values)
 
 
-@given(name=names, values=vectors, block=blocks)
+@given(name=ANY_NAME, values=VECTORS, block=BLOCK_SIZES)
 def test_encoding_passes_its_own_check_and_is_stable(name: str, values: Vector, block: int) -> None:
-    data = codec_of(name, block).encode(values)
-    assert len(data) == codec_of(name, block).encoded_bytes(values.size)
-    codec_of(name, block).check(data, values.size)
-    assert data == codec_of(name, block).encode(values)
+    sender = make_any_codec(name, block)
+    receiver = make_any_codec(name, block)
+
+    data = sender.encode(values)
+
+    receiver.check(data, values.size)
+    assert len(data) == receiver.encoded_bytes(values.size)
+    assert data == receiver.encode(values)
 
 
-@given(name=names, values=vectors, block=blocks)
-def test_reported_quantisation_error_is_exact_and_does_not_change_the_encoding(
-    name: str, values: Vector, block: int
-) -> None:
-    codec = codec_of(name, block)
-    lost = np.full(values.size, 7, np.float32)
-    data = codec.encode(values, lost)
+@given(codec=CODECS, values=VECTORS)
+def test_reported_quantisation_error_is_exact_and_does_not_change_the_encoding(codec: Codec, values: Vector) -> None:
+    error = np.full(values.size, 7, np.float32)
+
+    data = codec.encode(values, lost_N=error)
+
     assert data == codec.encode(values)
-    assert same_bits(lost, values - codec.decode(data, values.size))
+    assert have_same_bits(error, values - codec.decode(data, values.size))
 
 
-@given(name=names.filter(lambda name: name not in TOPPED), values=vectors, block=blocks)
-def test_encoding_the_decoded_gives_the_same_bytes(name: str, values: Vector, block: int) -> None:
-    codec = codec_of(name, block)
+@given(codec=CODECS.filter(lambda codec: codec.name not in FEW_BIT_CODECS), values=VECTORS)
+def test_encoding_the_decoded_gives_the_same_bytes(codec: Codec, values: Vector) -> None:
     data = codec.encode(values)
     decoded = codec.decode(data, values.size)
-    # the largest code times a scale that was rounded up may exceed the largest value by one part in 512
+    # The largest code times a scale that was rounded up may be slightly too large to be encoded.
     assume(np.abs(decoded).max(initial=0) <= MAX_MAGNITUDE)
+
     assert codec.encode(decoded) == data
 
 
-@given(
-    name=names,
-    values=vectors,
-    block=blocks,
-    weight=st.integers(1, 2**20),
-    is_first=st.booleans(),
-    is_checked=st.booleans(),
-)
+@given(codec=CODECS, values=VECTORS, weight=st.integers(1, 2**20), is_first=st.booleans(), is_checked=st.booleans())
 def test_accumulate_adds_the_weighted_values(
-    name: str, values: Vector, block: int, weight: int, is_first: bool, is_checked: bool
+    codec: Codec, values: Vector, weight: int, is_first: bool, is_checked: bool
 ) -> None:
-    codec = codec_of(name, block)
     data = codec.encode(values)
-    before = np.linspace(-3, 3, values.size, dtype=np.float32)
-    total = before.copy()
-    codec.accumulate(data, values.size, weight, total, is_first, is_checked)
-    term = codec.decode(data, values.size).astype(np.float64) * weight
-    exact = term if is_first else before + term
-    # three roundings to float32: the weighted scale, the product, the sum
-    bound = (np.abs(term) * 2 + np.abs(exact)) * 2.0**-24 + 2.0**-149
-    assert (np.abs(total - exact) <= bound).all()
+    total = np.linspace(-3, 3, values.size, dtype=np.float32)
+    weighted = codec.decode(data, values.size).astype(np.float64) * weight
+    exact = weighted if is_first else total + weighted
+
+    codec.accumulate(data, values.size, weight, total, is_first=is_first, is_checked=is_checked)
+
+    # There are three roundings to float32: of the weighted scale, of the product and of the sum.
+    smallest_subnormal = 2.0**-149
+    max_error = (np.abs(weighted) * 2 + np.abs(exact)) * 2.0**-24 + smallest_subnormal
+    assert (np.abs(total - exact) <= max_error).all()
 
 
-@given(name=names, values=vectors, block=blocks)
-def test_with_weight_one_a_sum_rounds_once(name: str, values: Vector, block: int) -> None:
-    codec = codec_of(name, block)
+@given(codec=CODECS, values=VECTORS)
+def test_with_weight_one_a_sum_rounds_once(codec: Codec, values: Vector) -> None:
     data = codec.encode(values)
     total = np.linspace(-3, 3, values.size, dtype=np.float32)
     expected = total + codec.decode(data, values.size)
+
     codec.accumulate(data, values.size, 1, total)
-    assert same_bits(total, expected)
+
+    assert have_same_bits(total, expected)
 
 
-@given(name=names, data=st.binary(max_size=120), elements=st.integers(0, 60), block=blocks, fit=st.booleans())
+@given(codec=CODECS, data=st.binary(max_size=120), elements=st.integers(0, 60), has_right_size=st.booleans())
 def test_readers_never_crash_and_accept_only_finite_values(
-    name: str, data: bytes, elements: int, block: int, fit: bool
+    codec: Codec, data: bytes, elements: int, has_right_size: bool
 ) -> None:
-    codec = codec_of(name, block)
-    if fit:
-        # the right size more often than chance would have it
+    if has_right_size:
         data = (data * 300)[: codec.encoded_bytes(elements)]
-    total = np.zeros(elements, np.float32)
+
     try:
         decoded = codec.decode(data, elements)
     except ProtocolError:
         return
+
     assert decoded.shape == (elements,)
     assert np.isfinite(decoded).all()
-    codec.accumulate(data, elements, 2**20, total)
+    total = np.zeros(elements, np.float32)
+    largest_weight = 2**20
+    codec.accumulate(data, elements, largest_weight, total)
     assert np.isfinite(total).all()
 
 
-@given(name=names, values=vectors, block=blocks, cut=st.integers(-3, 3).filter(bool))
-def test_another_size_is_refused(name: str, values: Vector, block: int, cut: int) -> None:
-    codec = codec_of(name, block)
+@given(codec=CODECS, values=VECTORS, extra_bytes=st.sampled_from([-3, -2, -1, 1, 2, 3]))
+def test_another_size_is_refused(codec: Codec, values: Vector, extra_bytes: int) -> None:
     data = bytes(codec.encode(values))
-    wrong = data[:cut] if cut < 0 else data + bytes(cut)
-    assume(len(wrong) != len(data))
-    refused(codec, wrong, values.size, "bytes where")
+
+    resized = data[:extra_bytes] if extra_bytes < 0 else data + bytes(extra_bytes)
+
+    assume(len(resized) != len(data))
+    assert_refused(codec, resized, values.size, "bytes where")
 
 
 BAD_SCALES = {
@@ -166,82 +198,83 @@ BAD_SCALES = {
 
 
 @pytest.mark.parametrize("bits", BAD_SCALES.values(), ids=BAD_SCALES.keys())
-@given(
-    name=blockwise,
-    values=hnp.arrays(np.float32, st.integers(1, 70), elements=any_value),
-    block=blocks,
-    at=st.integers(0),
-)
-def test_a_bad_scale_is_refused(bits: int, name: str, values: Vector, block: int, at: int) -> None:
-    codec = codec_of(name, block)
+@given(name=INT8_OR_INT4, values=NON_EMPTY_VECTORS, block=BLOCK_SIZES, position=POSITIONS)
+def test_a_bad_scale_is_refused(bits: int, name: str, values: Vector, block: int, position: int) -> None:
+    codec = make_codec(name, block)
     data = bytearray(codec.encode(values))
-    where = 2 * (at % -(-values.size // block))
-    data[where : where + 2] = bits.to_bytes(2, "little")
-    refused(codec, bytes(data), values.size, "scale that is")
+
+    offset = SCALE_BYTES * (position % count_blocks(values.size, block))
+    data[offset : offset + SCALE_BYTES] = bits.to_bytes(SCALE_BYTES, "little")
+
+    assert_refused(codec, data, values.size, "scale that is")
 
 
-@given(values=hnp.arrays(np.float32, st.integers(1, 70), elements=any_value), block=blocks, at=st.integers(0))
-def test_int8_refuses_the_code_that_no_encoder_writes(values: Vector, block: int, at: int) -> None:
+@given(values=NON_EMPTY_VECTORS, block=BLOCK_SIZES, position=POSITIONS)
+def test_int8_refuses_the_code_that_no_encoder_writes(values: Vector, block: int, position: int) -> None:
     codec = Int8Block(block)
     data = bytearray(codec.encode(values))
-    data[len(data) - 1 - at % values.size] = 0x80
-    refused(codec, bytes(data), values.size, "code -128")
+    codes_start = len(data) - values.size
+
+    data[codes_start + position % values.size] = 0x80
+
+    assert_refused(codec, data, values.size, "code -128")
 
 
-@given(values=hnp.arrays(np.float32, st.integers(1, 70), elements=any_value), block=blocks, at=st.integers(0))
-def test_int4_refuses_the_code_that_no_encoder_writes(values: Vector, block: int, at: int) -> None:
+@given(values=NON_EMPTY_VECTORS, block=BLOCK_SIZES, position=POSITIONS)
+def test_int4_refuses_the_code_that_no_encoder_writes(values: Vector, block: int, position: int) -> None:
     codec = Int4Block(block)
     data = bytearray(codec.encode(values))
+    element = position % values.size
+
+    # The first half of the codes fills the low four bits of the bytes, and the second half the high ones.
     half = (values.size + 1) // 2
-    element = at % values.size
-    where = len(data) - half + element % half
-    data[where] = (data[where] & 0xF0) | 0x08 if element < half else (data[where] & 0x0F) | 0x80
-    refused(codec, bytes(data), values.size, "code -8")
+    offset = len(data) - half + element % half
+    if element < half:
+        data[offset] = (data[offset] & 0xF0) | 0x08
+    else:
+        data[offset] = (data[offset] & 0x0F) | 0x80
+
+    assert_refused(codec, data, values.size, "code -8")
 
 
-@given(
-    values=hnp.arrays(np.float32, st.integers(0, 30).map(lambda n: 2 * n + 1), elements=any_value),
-    block=blocks,
-    padding=st.integers(1, 15),
-)
+ODD_SIZED_VECTORS = hnp.arrays(np.float32, st.sampled_from(range(1, 62, 2)), elements=VALUES)
+
+
+@given(values=ODD_SIZED_VECTORS, block=BLOCK_SIZES, padding=st.integers(1, 15))
 def test_int4_refuses_padding_that_is_not_zero(values: Vector, block: int, padding: int) -> None:
     codec = Int4Block(block)
     data = bytearray(codec.encode(values))
-    assert data[-1] < 16
+    assert data[-1] >> 4 == 0
+
     data[-1] |= padding << 4
-    refused(codec, bytes(data), values.size, "padding")
+
+    assert_refused(codec, data, values.size, "padding")
 
 
-@given(name=blockwise, elements=st.integers(1, 70), block=blocks, at=st.integers(0))
-def test_a_zero_scale_with_a_code_is_refused(name: str, elements: int, block: int, at: int) -> None:
-    codec = codec_of(name, block)
+@given(name=INT8_OR_INT4, elements=st.integers(1, 70), block=BLOCK_SIZES, position=POSITIONS)
+def test_a_zero_scale_with_a_code_is_refused(name: str, elements: int, block: int, position: int) -> None:
+    codec = make_codec(name, block)
     data = bytearray(codec.encode(np.zeros(elements, np.float32)))
     codec.check(bytes(data), elements)
-    data[-1 - at % (len(data) - 2 * -(-elements // block))] = 1
-    refused(codec, bytes(data), elements, "scale zero")
+    codes_start = SCALE_BYTES * count_blocks(elements, block)
+
+    data[codes_start + position % (len(data) - codes_start)] = 1
+
+    assert_refused(codec, data, elements, "scale zero")
 
 
 @given(
-    name=st.sampled_from(["float32", "bfloat16"]), values=vectors.filter(len), at=st.integers(0), kind=st.integers(0, 5)
+    name=st.sampled_from(["float32", "bfloat16"]),
+    values=NON_EMPTY_VECTORS,
+    position=POSITIONS,
+    bad_value=st.sampled_from([np.nan, np.inf, -np.inf, 2.0**101, -(2.0**101), 1e38]),
 )
-def test_non_finite_or_too_large_value_is_refused(name: str, values: Vector, at: int, kind: int) -> None:
+def test_non_finite_or_too_large_value_is_refused(name: str, values: Vector, position: int, bad_value: float) -> None:
     codec = make_codec(name, 1)
     data = bytearray(codec.encode(values))
-    bad = np.array([np.nan, np.inf, -np.inf, 2.0**101, -(2.0**101), 1e38], np.float32)[kind : kind + 1].tobytes()
     width = len(data) // values.size
-    where = at % values.size * width
-    data[where : where + width] = bad[-width:]
-    refused(codec, bytes(data), values.size, "not finite")
 
+    offset = width * (position % values.size)
+    data[offset : offset + width] = np.float32(bad_value).tobytes()[-width:]  # a bfloat16 is the upper half
 
-def refused(codec: Codec, data: bytes, elements: int, why: str) -> None:
-    """Every reader refuses these bytes, and leaves its output as it was."""
-    total = np.full(elements, 5, np.float32)
-    with pytest.raises(ProtocolError, match=why):
-        codec.check(data, elements)
-    with pytest.raises(ProtocolError, match=why):
-        codec.decode_into(data, total)
-    for is_first in (False, True):
-        with pytest.raises(ProtocolError, match=why):
-            codec.accumulate(data, elements, 1, total, is_first)
-    assert (total == 5).all()
+    assert_refused(codec, data, values.size, "not finite")

@@ -1,4 +1,4 @@
-"""The effective number of peers in a weighted mean."""
+"""The *effective* number of peers in a weighted mean: how many equal peers would make it as free of noise."""
 
 import pytest
 from hypothesis import given
@@ -21,8 +21,10 @@ def test_effective_peers_is_between_one_and_all_in_any_order(weights: list[int])
 
 
 def test_slow_peers_count_in_part_and_very_slow_ones_hardly() -> None:
-    assert effective_peers([10] + [1] * 8) == pytest.approx(6.92, abs=0.01)
-    assert effective_peers([10_000] + [1] * 8) == pytest.approx(1.17, abs=0.01)
+    eight_slow_peers = [1] * 8
+
+    assert effective_peers([10, *eight_slow_peers]) == pytest.approx(6.92, abs=0.01)
+    assert effective_peers([10_000, *eight_slow_peers]) == pytest.approx(1.17, abs=0.01)
 
 
 def test_mean_without_contributors_has_zero_effective_peers() -> None:

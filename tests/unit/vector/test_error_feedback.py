@@ -1,89 +1,101 @@
-"""Error feedback: over many rounds, updates are applied in full."""
+"""Error feedback: a peer keeps what quantisation has lost, its *residual*, and adds that to its next update.
+
+Over many rounds, updates are thus applied in full. Each chunk's mean is computed by one peer, its *owner*, and is then
+quantised too. The owner keeps that error as its residual, scaled up because its weight is only a part of the mean.
+"""
 
 import numpy as np
 import pytest
 
 from swarm.reduce.delivery import scale_error
 from swarm.vector.codec import make_codec
+from tests.unit.vector.arrays import gaussian
 
-CODECS = ("float32", "bfloat16", "int8", "int4")
-
-
-def gaussian(elements: int, seed: int) -> np.ndarray:
-    return np.random.default_rng(seed).standard_normal(elements).astype(np.float32)
+ELEMENTS = 256
 
 
 def test_owners_error_is_scaled_to_cover_all_contributors() -> None:
-    lost = np.array([0.25], np.float32)  # the intended value was 1, and 0.75 was sent
-    scale_error(lost, 8 / 2)
-    assert lost.tolist() == [1.0]
+    error = np.array([0.25], np.float32)
+    total_weight = 8
+    owners_weight = 2
+
+    scale_error(error, total_weight / owners_weight)
+
+    assert error.tolist() == [1.0]
 
 
 def test_owners_error_is_unscaled_if_it_is_the_only_contributor() -> None:
-    lost = gaussian(8, 2)
-    scale_error(lost, 1)
-    assert lost.tobytes() == gaussian(8, 2).tobytes()
+    error = gaussian(8, seed=2)
+
+    scale_error(error, 1)
+
+    assert error.tobytes() == gaussian(8, seed=2).tobytes()
 
 
-@pytest.mark.parametrize("name", CODECS)
+@pytest.mark.parametrize("name", ["float32", "bfloat16", "int8", "int4"])
 def test_encoding_error_is_the_input_minus_the_decoded_value(name: str) -> None:
     codec = make_codec(name, 64)
-    x = gaussian(1000, 3)
-    lost = np.full(1000, np.nan, np.float32)
-    data = codec.encode(x, lost)
-    assert data == codec.encode(x)
-    assert lost.tobytes() == (x - codec.decode(data, 1000)).tobytes()
+    values = gaussian(1000, seed=3)
+    error = np.full_like(values, np.nan)
+
+    data = codec.encode(values, lost_N=error)
+
+    assert data == codec.encode(values)
+    assert error.tobytes() == (values - codec.decode(data, values.size)).tobytes()
 
 
 def test_a_constant_update_arrives_whole_although_single_rounds_lose_most_of_it() -> None:
-    """Small values beside one large one: int8 alone would round most of them to zero for ever."""
-    update = gaussian(256, 1) * np.float32(0.003)
+    # Beside one large value, int8 rounds most of the small ones to zero.
+    update = gaussian(ELEMENTS, seed=1) * np.float32(0.003)
     update[0] = 1
-    codec = make_codec("int8", 256)
-    without = codec.decode(codec.encode(update), 256)
-    assert np.count_nonzero(without) < 130
+    codec = make_codec("int8", ELEMENTS)
+    assert np.count_nonzero(codec.decode(codec.encode(update), ELEMENTS)) < 130
 
     rounds = 400
-    applied = np.zeros(256, np.float64)
-    residual = np.zeros(256, np.float32)
+    applied = np.zeros(ELEMENTS, np.float64)
+    residual = np.zeros(ELEMENTS, np.float32)
     for round_number in range(rounds):
-        x = update + residual
-        if round_number % 3 == 1:
-            residual = x  # not counted: nothing is lost, only late
-            continue
-        applied += codec.decode(codec.encode(x, residual), 256)
+        to_send = update + residual
+        if round_number % 3 == 1:  # every third round goes by without this peer
+            residual = to_send
+        else:
+            applied += codec.decode(codec.encode(to_send, lost_N=residual), ELEMENTS)
+
     np.testing.assert_allclose(applied / rounds, update, atol=2e-4)
     np.testing.assert_allclose(applied + residual, update * np.float64(rounds), atol=1e-3)
 
 
-def test_scaled_owner_feedback_cancels_the_error_of_quantising_the_mean() -> None:
-    """Three peers of weights 1, 2, 5 own the chunk in turn, and add their own part as it is."""
+def measure_long_run_error(*, owner_keeps_error: bool) -> float:
+    """Average three constant updates for many rounds, and return the largest error of the mean of those rounds."""
     weights = (1, 2, 5)
-    total = sum(weights)
-    codec = make_codec("int8", 64)
-    updates = [gaussian(256, seed) for seed in range(3)]
-    true_mean = sum((w * u.astype(np.float64) for w, u in zip(weights, updates, strict=True))) / total
+    total_weight = sum(weights)
     rounds = 300
+    codec = make_codec("int8", 64)
+    updates = [gaussian(ELEMENTS, seed) for seed in range(len(weights))]
+    residuals = [np.zeros(ELEMENTS, np.float32) for _ in weights]
+    applied = np.zeros(ELEMENTS, np.float64)
 
-    def mean_error(*, with_share: bool) -> float:
-        applied = np.zeros(256, np.float64)
-        residuals = [np.zeros(256, np.float32) for _ in weights]
-        for round_number in range(rounds):
-            owner = round_number % 3
-            sum_n = np.zeros(256, np.float32)
-            for peer, weight in enumerate(weights):
-                x = updates[peer] + residuals[peer]
-                if peer == owner:
-                    sum_n += x * np.float32(weight)
-                else:
-                    codec.accumulate(codec.encode(x, residuals[peer]), 256, weight, sum_n)
-            mean = sum_n / np.float32(total)
-            applied += codec.decode(codec.encode(mean, residuals[owner]), 256)
-            if with_share:
-                scale_error(residuals[owner], total / weights[owner])
+    for round_number in range(rounds):
+        owner = round_number % len(weights)
+        weighted_sum = np.zeros(ELEMENTS, np.float32)
+        for peer, weight in enumerate(weights):
+            to_send = updates[peer] + residuals[peer]
+            if peer == owner:  # its own update need not travel, and so is not quantised
+                weighted_sum += to_send * np.float32(weight)
             else:
-                residuals[owner][:] = 0
-        return float(np.abs(applied / rounds - true_mean).max())
+                codec.accumulate(codec.encode(to_send, lost_N=residuals[peer]), ELEMENTS, weight, weighted_sum)
 
-    assert mean_error(with_share=True) < 5e-4
-    assert mean_error(with_share=False) > 2e-3
+        mean = weighted_sum / np.float32(total_weight)
+        applied += codec.decode(codec.encode(mean, lost_N=residuals[owner]), ELEMENTS)
+        if owner_keeps_error:
+            scale_error(residuals[owner], total_weight / weights[owner])
+        else:
+            residuals[owner][:] = 0
+
+    true_mean = np.average(np.array(updates, np.float64), axis=0, weights=weights)
+    return float(np.abs(applied / rounds - true_mean).max())
+
+
+def test_scaled_owner_feedback_cancels_the_error_of_quantising_the_mean() -> None:
+    assert measure_long_run_error(owner_keeps_error=True) < 5e-4
+    assert measure_long_run_error(owner_keeps_error=False) > 2e-3

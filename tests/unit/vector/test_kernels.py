@@ -1,8 +1,12 @@
-"""The compiled loops give the same bits as the plain ones, and refuse sizes that do not go together."""
+"""The compiled loops of quantisation give the same bits as their plain Python fallback, and check their buffers.
 
-from collections.abc import Callable
+Values are quantised in blocks. Each block has a *scale*, stored as the bits of a bfloat16, and each value becomes an
+integer *code*, which stands for that multiple of the scale. The loops write their results into the arrays they get.
+"""
+
 from pathlib import Path
 from types import ModuleType
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -16,13 +20,19 @@ from swarm.vector.kernels import ARE_COMPILED, kernels
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
 from swarm.vector.stored import INT8_CODEC, Int8Chunks
 from tests.extensions import CAN_COMPILE, TARGETS, build_extension
+from tests.unit.vector.arrays import BFLOAT16_ONE, count_blocks, gaussian
 
-BOTH = (kernels, plain_kernels)
-SIZES = [(0, 128), (1, 128), (127, 128), (128, 128), (1000, 128), (4096, 64), (777, 7), (300_000, 128), (50, 1)]
+COMPILED_AND_PLAIN = pytest.mark.parametrize("loops", [kernels, plain_kernels], ids=["compiled", "plain"])
+ELEMENTS_AND_BLOCKS = [
+    (0, 128), (1, 128), (127, 128), (128, 128), (1000, 128), (4096, 64), (777, 7), (300_000, 128), (50, 1),
+]  # fmt: skip
+BLOCK = 128
+MAX_CODE = 127
+MAX_SCALE_BITS = 0x7000
 
 
-def values_of(elements: int) -> Vector:
-    """Gaussian at many magnitudes, with blocks of zeros and subnormal values."""
+def awkward_values(elements: int) -> Vector:
+    """Return Gaussian values at many magnitudes, with runs of subnormal values and of zeros, and negative zeros."""
     rng = np.random.default_rng(elements)
     values = rng.standard_normal(elements).astype(np.float32) * np.float32(2.0) ** rng.integers(-20, 20, elements)
     values = values.astype(np.float32)
@@ -32,209 +42,273 @@ def values_of(elements: int) -> Vector:
     return values
 
 
-def quantised(by: ModuleType, values: Vector, block: int, limit: int) -> tuple[ScaleBits, Codes, Vector]:
-    bits = np.empty(-(-values.size // block), np.uint16)
+class Quantised(NamedTuple):
+    scales: ScaleBits
+    codes: Codes
+    error: Vector
+
+
+def quantise(loops: ModuleType, values: Vector, block: int, max_code: int = MAX_CODE) -> Quantised:
+    """Encode values, and check that the codes do not depend on whether the error is asked for."""
+    scales = np.empty(count_blocks(values.size, block), np.uint16)
     codes = np.empty(values.size, np.int8)
-    lost = np.empty_like(values)
-    by.encode(values, block, limit, bits, codes, lost)
-    bare = np.empty_like(codes)
-    by.encode(values, block, limit, bits, bare, None)
-    assert np.array_equal(bare, codes)
-    return bits, codes, lost
+    error = np.empty_like(values)
+    loops.encode(values, block, max_code, scales, codes, error)
+
+    codes_without_error = np.empty_like(codes)
+    loops.encode(values, block, max_code, scales, codes_without_error, None)
+    assert np.array_equal(codes_without_error, codes)
+    return Quantised(scales, codes, error)
 
 
-def bits_of(array: npt.NDArray[np.float32]) -> bytes:
-    return (array + np.float32(0)).tobytes()  # turns -0.0 into 0.0
+def comparable_bits(array: npt.NDArray[np.float32]) -> bytes:
+    """Return an array's bytes, with -0.0 turned into 0.0."""
+    return (array + np.float32(0)).tobytes()
 
 
 def test_they_are_compiled_where_that_is_possible() -> None:
     assert ARE_COMPILED or not CAN_COMPILE, "installing compiles swarm/vector/_kernels.c; it must have failed"
 
 
-@pytest.mark.parametrize("limit", [127, 7])
-@pytest.mark.parametrize(("elements", "block"), SIZES)
-def test_compiled_and_plain_kernels_encode_alike(elements: int, block: int, limit: int) -> None:
-    values = values_of(elements)
-    (bits, codes, lost), (plain_bits, plain_codes, plain_lost) = (quantised(by, values, block, limit) for by in BOTH)
-    assert np.array_equal(bits, plain_bits)
-    halfway = codes != plain_codes
-    assert halfway.sum() <= max(1, elements // 10_000)
-    assert np.abs(codes.astype(int) - plain_codes)[halfway].max(initial=0) <= 1
-    assert bits_of(lost[~halfway]) == bits_of(plain_lost[~halfway])
+@pytest.mark.parametrize("max_code", [127, 7], ids=["int8", "int4"])
+@pytest.mark.parametrize(("elements", "block"), ELEMENTS_AND_BLOCKS)
+def test_compiled_and_plain_kernels_encode_alike(elements: int, block: int, max_code: int) -> None:
+    values = awkward_values(elements)
+
+    compiled = quantise(kernels, values, block, max_code)
+    plain = quantise(plain_kernels, values, block, max_code)
+
+    assert np.array_equal(compiled.scales, plain.scales)
+    # A rare value that lies halfway between two codes may get either of them.
+    differs = compiled.codes != plain.codes
+    assert differs.sum() <= max(1, elements // 10_000)
+    assert np.abs(compiled.codes.astype(int) - plain.codes).max(initial=0) <= 1
+    assert comparable_bits(compiled.error[~differs]) == comparable_bits(plain.error[~differs])
 
 
-@pytest.mark.parametrize("last", [1.0, np.nan, np.inf, 1e30])
-@pytest.mark.parametrize(("elements", "block"), SIZES)
-def test_accumulate_returns_the_squared_norm_of_the_sum(elements: int, block: int, last: float) -> None:
-    bits, codes, _ = quantised(plain_kernels, values_of(elements), block, 127)
-    for by in BOTH:
-        (total := values_of(elements))[-1:] = last
-        found = by.accumulate(codes, block, bits, 3.0, total)
-        assert found == pytest.approx(plain_kernels.squared_norm(total), rel=1e-4, nan_ok=True)
+@COMPILED_AND_PLAIN
+@pytest.mark.parametrize("last_value", [1.0, np.nan, np.inf, 1e30])
+@pytest.mark.parametrize(("elements", "block"), ELEMENTS_AND_BLOCKS)
+def test_accumulate_returns_the_squared_norm_of_the_sum(
+    loops: ModuleType, elements: int, block: int, last_value: float
+) -> None:
+    total = awkward_values(elements)
+    scales, codes, _ = quantise(plain_kernels, total, block)
+    total[-1:] = last_value
+    weight = 3.0
+
+    squared_norm = loops.accumulate(codes, block, scales, weight, total)
+
+    assert squared_norm == pytest.approx(plain_kernels.squared_norm(total), rel=1e-4, nan_ok=True)
 
 
 @pytest.mark.parametrize("weight", [1.0, 3.0, 2.0**20 - 1])
-@pytest.mark.parametrize(("elements", "block"), SIZES)
+@pytest.mark.parametrize(("elements", "block"), ELEMENTS_AND_BLOCKS)
 def test_compiled_and_plain_kernels_decode_to_the_same_bits(elements: int, block: int, weight: float) -> None:
-    bits, codes, _ = quantised(plain_kernels, values_of(elements), block, 127)
-    written = [np.empty(elements, np.float32) for _ in BOTH]
-    summed = [values_of(elements) for _ in BOTH]
-    for by, out, total in zip(BOTH, written, summed, strict=True):
-        by.dequantise(codes, block, bits, weight, out)
-        by.accumulate(codes, block, bits, weight, total)
-    assert bits_of(written[0]) == bits_of(written[1])
-    assert bits_of(summed[0]) == bits_of(summed[1])
+    scales, codes, _ = quantise(plain_kernels, awkward_values(elements), block)
+
+    def decode_and_sum(loops: ModuleType) -> dict[str, bytes]:
+        decoded = np.empty(elements, np.float32)
+        total = awkward_values(elements)
+        loops.dequantise(codes, block, scales, weight, decoded)
+        loops.accumulate(codes, block, scales, weight, total)
+        return {"decoded": comparable_bits(decoded), "total": comparable_bits(total)}
+
+    assert decode_and_sum(kernels) == decode_and_sum(plain_kernels)
 
 
-@pytest.mark.parametrize(("elements", "block"), [*SIZES, (600_000, 600_000)])
-def test_both_sum_the_squares_of_the_decoded_values(elements: int, block: int) -> None:
-    values = values_of(elements) if block < 1000 else np.ones(elements, np.float32)  # its codes overflow 32 bits
-    bits, codes, _ = quantised(plain_kernels, values, block, 127)
-    kernels.dequantise(codes, block, bits, 1.0, values)
-    wanted = float(np.square(values, dtype=np.float64).sum())
-    assert [by.squares(codes, block, bits) for by in BOTH] == pytest.approx([wanted, wanted], rel=1e-9)
+@COMPILED_AND_PLAIN
+@pytest.mark.parametrize(("elements", "block"), [*ELEMENTS_AND_BLOCKS, (600_000, 600_000)])
+def test_squares_sums_the_squares_of_the_decoded_values(loops: ModuleType, elements: int, block: int) -> None:
+    # In the huge block, all codes are the largest, so that the sum of their squares overflows 32 bits.
+    values = awkward_values(elements) if block < 1000 else np.ones(elements, np.float32)
+    scales, codes, _ = quantise(plain_kernels, values, block)
+    decoded = np.empty_like(values)
+    kernels.dequantise(codes, block, scales, 1.0, decoded)
+
+    expected = float(np.square(decoded, dtype=np.float64).sum())
+    assert loops.squares(codes, block, scales) == pytest.approx(expected, rel=1e-9)
+
+
+def encode_check_and_sum(loops: ModuleType, elements: int, block: int) -> list[bytes]:
+    """Run the three main loops, and return the bytes of all their outputs."""
+    total = awkward_values(elements)
+    scales, codes, error = quantise(loops, total, block)
+    assert loops.check(codes, block, scales, MAX_SCALE_BITS, MAX_CODE) == ""
+    loops.accumulate(codes, block, scales, 1 / 3, total)
+    return [array.tobytes() for array in (scales, codes, error, total)]
 
 
 @pytest.mark.parametrize("target", TARGETS)
 def test_every_instruction_set_gives_the_same_bits(target: str, tmp_path: Path) -> None:
-    built = build_extension(target, "_kernels", tmp_path)
-    for elements, block in SIZES:
-        found: list[list[bytes]] = []
-        for by in (built, kernels):
-            bits, codes, lost = quantised(by, summed := values_of(elements), block, 127)
-            by.accumulate(codes, block, bits, 1 / 3, summed)
-            assert by.check(codes, block, bits, 0x7000, 127) == ""
-            found.append([each.tobytes() for each in (bits, codes, lost, summed)])
-        assert found[0] == found[1], (elements, block)
+    built_for_target = build_extension(target, "_kernels", tmp_path)
+
+    for elements, block in ELEMENTS_AND_BLOCKS:
+        expected = encode_check_and_sum(kernels, elements, block)
+        assert encode_check_and_sum(built_for_target, elements, block) == expected, (elements, block)
 
 
-@pytest.mark.parametrize("by", BOTH)
-def test_encode_returns_the_largest_magnitude_even_if_not_finite(by: ModuleType) -> None:
-    values = values_of(1000)
-    bits = np.empty(8, np.uint16)
-    codes = np.empty(1000, np.int8)
-    assert by.encode(values, 128, 127, bits, codes, None) == np.abs(values).max()
-    assert by.encode(values[:0], 128, 127, bits[:0], codes[:0], None) == 0.0
-    for bad in (np.inf, -np.inf, np.nan, -np.nan):
-        values[777] = bad
-        found = by.encode(values, 128, 127, bits, codes, None)
-        assert not found <= MAX_MAGNITUDE, (bad, found)
+@COMPILED_AND_PLAIN
+def test_encode_returns_the_largest_magnitude_even_if_not_finite(loops: ModuleType) -> None:
+    def encode(values: Vector) -> float:
+        scales = np.empty(count_blocks(values.size, BLOCK), np.uint16)
+        return loops.encode(values, BLOCK, MAX_CODE, scales, np.empty(values.size, np.int8), None)
+
+    values = awkward_values(1000)
+
+    assert encode(values) == np.abs(values).max()
+    assert encode(values[:0]) == 0.0
+    for bad_value in (np.inf, -np.inf, np.nan, -np.nan):
+        values[777] = bad_value
+        is_in_range = encode(values) <= MAX_MAGNITUDE
+        assert not is_in_range, bad_value
 
 
-@pytest.mark.parametrize("by", BOTH)
-@pytest.mark.parametrize("elements", [130, 256])
-def test_each_fault_is_named(by: ModuleType, elements: int) -> None:
-    bits = np.array([0x3F80, 0], np.uint16)
+BAD_SCALES = {
+    "too large": MAX_SCALE_BITS + 1,
+    "infinity": 0x7F80,
+    "NaN": 0x7FC0,
+    "negative zero": 0x8000,
+    "negative": 0xBF80,
+    "largest subnormal": 0x007F,
+    "smallest subnormal": 0x0001,
+}
+
+
+def with_item(array: np.ndarray, index: int, value: int) -> np.ndarray:
+    changed = array.copy()
+    changed[index] = value
+    return changed
+
+
+@COMPILED_AND_PLAIN
+@pytest.mark.parametrize("elements", [BLOCK + 2, 2 * BLOCK])
+def test_each_fault_is_named(loops: ModuleType, elements: int) -> None:
+    def find_fault(codes: Codes, scales: ScaleBits) -> str:
+        return loops.check(codes, BLOCK, scales, MAX_SCALE_BITS, MAX_CODE)
+
+    # A block of ones is followed by a block of zeros.
+    scales = np.array([BFLOAT16_ONE, 0], np.uint16)
     codes = np.ones(elements, np.int8)
-    codes[128:] = 0
-    assert by.check(codes, 128, bits, 0x7000, 127) == ""
-    for bad in (0x7001, 0x7F80, 0x7FC0, 0x8000, 0xBF80, 0x007F, 1):
-        for place in (0, 1):
-            spoiled = bits.copy()
-            spoiled[place] = bad
-            assert by.check(codes, 128, spoiled, 0x7000, 127) == "scale", hex(bad)
-    for place in (0, 127):
-        spoiled = codes.copy()
-        spoiled[place] = -128
-        assert by.check(spoiled, 128, bits, 0x7000, 127) == "code"
-    for place in (128, elements - 1):
-        spoiled = codes.copy()
-        spoiled[place] = 1
-        assert by.check(spoiled, 128, bits, 0x7000, 127) == "zero scale"
+    codes[BLOCK:] = 0
+
+    assert find_fault(codes, scales) == ""
+    for name, bad_scale in BAD_SCALES.items():
+        for index in (0, 1):
+            assert find_fault(codes, with_item(scales, index, bad_scale)) == "scale", name
+    for index in (0, BLOCK - 1):
+        assert find_fault(with_item(codes, index, -128), scales) == "code"
+    for index in (BLOCK, elements - 1):
+        assert find_fault(with_item(codes, index, 1), scales) == "zero scale"
 
 
 @pytest.mark.skipif(not ARE_COMPILED, reason="the plain kernels have numpy's own errors")
-def test_mismatched_buffer_sizes_are_refused() -> None:
-    values = np.zeros(256, np.float32)
-    bits = np.zeros(2, np.uint16)
-    codes = np.zeros(256, np.int8)
-    calls: list[Callable[[], object]] = [
-        lambda: kernels.encode(values, 128, 127, bits[:1], codes, None),
-        lambda: kernels.encode(values, 0, 127, bits, codes, None),
-        lambda: kernels.encode(values, 128, 127, bits, codes[:-1], None),
-        lambda: kernels.encode(values, 128, 127, bits, codes, values[:-1]),
-        lambda: kernels.encode(values, 64, 127, bits, codes, None),
-        lambda: kernels.check(codes[:-129], 128, bits, 0x7000, 127),
-        lambda: kernels.dequantise(codes, 128, bits, 1.0, values[:-1]),
-        lambda: kernels.accumulate(codes, 128, bits[:-1], 1.0, values),
+def test_mismatched_buffers_are_refused() -> None:
+    values = np.zeros(2 * BLOCK, np.float32)
+    scales = np.zeros(2, np.uint16)
+    codes = np.zeros(2 * BLOCK, np.int8)
+
+    calls_with_a_wrong_size = [
+        lambda: kernels.encode(values, BLOCK, MAX_CODE, scales[:1], codes, None),
+        lambda: kernels.encode(values, 0, MAX_CODE, scales, codes, None),
+        lambda: kernels.encode(values, BLOCK, MAX_CODE, scales, codes[:-1], None),
+        lambda: kernels.encode(values, BLOCK, MAX_CODE, scales, codes, values[:-1]),
+        lambda: kernels.encode(values, BLOCK // 2, MAX_CODE, scales, codes, None),
+        lambda: kernels.check(codes[: BLOCK - 1], BLOCK, scales, MAX_SCALE_BITS, MAX_CODE),
+        lambda: kernels.dequantise(codes, BLOCK, scales, 1.0, values[:-1]),
+        lambda: kernels.accumulate(codes, BLOCK, scales[:-1], 1.0, values),
     ]
-    for call in calls:
+    for call in calls_with_a_wrong_size:
         with pytest.raises(ValueError, match=r"buffer \d has \d+ bytes|a block needs"):
             call()
-    shifted = np.zeros(5, np.uint8)[1:].view(np.uint16)
+
+    scales_at_odd_address = np.zeros(5, np.uint8)[1:].view(np.uint16)
     with pytest.raises(ValueError, match="not aligned"):
-        kernels.dequantise(codes, 128, shifted, 1.0, values)
-    fixed = np.zeros(256, np.float32)
-    fixed.flags.writeable = False
+        kernels.dequantise(codes, BLOCK, scales_at_odd_address, 1.0, values)
+
+    read_only = np.zeros_like(values)
+    read_only.flags.writeable = False
     with pytest.raises(ValueError, match="read-only"):
-        kernels.encode(values, 128, 127, bits, codes, fixed)
+        kernels.encode(values, BLOCK, MAX_CODE, scales, codes, read_only)
+
+    strided = np.zeros(2 * values.size, np.float32)[::2]
     with pytest.raises((BufferError, TypeError, ValueError)):
-        kernels.dequantise(codes, 128, bits, 1.0, np.zeros(512, np.float32)[::2])
+        kernels.dequantise(codes, BLOCK, scales, 1.0, strided)
 
 
 @pytest.mark.parametrize("codec", [Int8Block(128), Int4Block(64)])
 def test_codec_gives_nearly_the_same_bytes_with_compiled_or_plain_kernels(
     codec: Int8Block | Int4Block, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    values = np.random.default_rng(3).standard_normal(300_001).astype(np.float32)
-    data = codec.encode(values)
-    decoded = codec.decode(codec.encode(values), values.size)
+    values = gaussian(300_001, seed=3)
+    compiled_data = codec.encode(values)
+    compiled_decoded = codec.decode(compiled_data, values.size)
+
     monkeypatch.setattr("swarm.vector.blocks.kernels", plain_kernels)
-    plain = codec.encode(values)
-    assert len(plain) == len(data)
-    assert sum(a != b for a, b in zip(plain, data, strict=True)) <= 30
-    assert bits_of(codec.decode(data, values.size)) == bits_of(decoded)
+    plain_data = codec.encode(values)
+    plain_decoded = codec.decode(compiled_data, values.size)
+
+    assert len(plain_data) == len(compiled_data)
+    assert np.count_nonzero(np.frombuffer(plain_data, np.uint8) != np.frombuffer(compiled_data, np.uint8)) <= 30
+    assert comparable_bits(plain_decoded) == comparable_bits(compiled_decoded)
 
 
-@pytest.mark.parametrize("by", BOTH)
+@COMPILED_AND_PLAIN
 @pytest.mark.parametrize("elements", [0, 1, 63, 64, 65, 1000, 300_001])
-def test_sums_count_each_value_once(by: ModuleType, elements: int) -> None:
-    values = np.random.default_rng(elements).integers(1, 8, elements).astype(np.float32)  # their sums are exact
-    assert by.squared_norm(values) == np.square(values, dtype=np.float64).sum()
-    values = values_of(elements)
-    assert by.checksum(values) == sum(values.view(np.uint32).tolist()) % 2**32
+def test_sums_count_each_value_once(loops: ModuleType, elements: int) -> None:
+    small_integers = np.random.default_rng(elements).integers(1, 8, elements).astype(np.float32)  # they sum exactly
+    values = awkward_values(elements)
+
+    assert loops.squared_norm(small_integers) == np.square(small_integers, dtype=np.float64).sum()
+    assert loops.checksum(values) == sum(values.view(np.uint32).tolist()) % 2**32
 
 
-@pytest.mark.parametrize("by", BOTH)
-@pytest.mark.parametrize("bad", [np.nan, -np.inf, 1e30])
-def test_norm_reveals_a_non_finite_value_at_any_position(by: ModuleType, bad: float) -> None:
-    for values in np.where(np.eye(150), bad, 1).astype(np.float32):
-        assert not np.isfinite(by.squared_norm(values))
+@COMPILED_AND_PLAIN
+@pytest.mark.parametrize("bad_value", [np.nan, -np.inf, 1e30])
+def test_norm_reveals_a_non_finite_square_at_any_position(loops: ModuleType, bad_value: float) -> None:
+    ones = np.ones(150, np.float32)
+
+    for index in range(ones.size):
+        assert not np.isfinite(loops.squared_norm(with_item(ones, index, bad_value)))
 
 
-@pytest.mark.parametrize(("elements", "block"), [*SIZES, (10_001, 4096)])
+@pytest.mark.parametrize(("elements", "block"), [*ELEMENTS_AND_BLOCKS, (10_001, 4096)])
 def test_the_loops_of_secure_sums_give_the_same_bits(elements: int, block: int) -> None:
     rng = np.random.default_rng(0)
-    values = values_of(elements)
-    blocks = -(-elements // block)
-    steps = rng.uniform(1e-3, 1, blocks).astype(np.float32)
+    values = awkward_values(elements)
+    blocks = count_blocks(elements, block)
+    step_sizes = rng.uniform(1e-3, 1, blocks).astype(np.float32)
     noise = rng.integers(0, 2**16, elements, np.uint16)
 
-    def outputs(by: ModuleType) -> list[bytes]:
+    def compute_outputs(loops: ModuleType) -> list[bytes]:
         codes = np.empty_like(noise)
-        lost = np.empty_like(values)
-        means = np.empty(blocks)
-        by.round_randomly(values, block, steps, 127, noise, codes, lost)
-        by.mean_squares(values, block, means)
-        return [each.tobytes() for each in (codes, lost, means)]
+        error = np.empty_like(values)
+        mean_squares = np.empty(blocks)
+        loops.round_randomly(values, block, step_sizes, MAX_CODE, noise, codes, error)
+        loops.mean_squares(values, block, mean_squares)
+        return [array.tobytes() for array in (codes, error, mean_squares)]
 
-    assert outputs(kernels) == outputs(plain_kernels)
+    assert compute_outputs(kernels) == compute_outputs(plain_kernels)
 
 
+@COMPILED_AND_PLAIN
 @pytest.mark.parametrize("elements", [1, 129, 5000])
 @pytest.mark.parametrize("codec", [Int8Block(128), Int4Block(64), Int8Block(7)])
-@pytest.mark.parametrize("by", BOTH)
 def test_single_pass_for_codes_and_error_matches_two_passes(
-    elements: int, codec: BlockCodec, by: ModuleType, monkeypatch: pytest.MonkeyPatch
+    loops: ModuleType, elements: int, codec: BlockCodec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarm.vector.blocks.kernels", by)
-    values = values_of(elements)
-    kept = Int8Chunks.zeros(Grid(elements, elements))
-    data = codec.encode(values, lost := np.empty_like(values))
-    assert kept.encode_keeping_error(0, values, codec, 3.0) == data
-    assert kept.codes(0) == INT8_CODEC.encode(lost * 3)
+    """`encode_keeping_error` encodes a chunk, and at once stores a multiple of its error in int8."""
+    monkeypatch.setattr("swarm.vector.blocks.kernels", loops)
+    values = awkward_values(elements)
+    error = np.empty_like(values)
+    expected_data = codec.encode(values, lost_N=error)
+    stored_errors = Int8Chunks.zeros(Grid(elements, chunk_elements=elements))
+    error_factor = 3.0
+
+    assert stored_errors.encode_keeping_error(0, values, codec, error_factor) == expected_data
+    assert stored_errors.codes(0) == INT8_CODEC.encode(error * error_factor)
     with pytest.raises(ValueError, match="NaN"):
-        kept.encode_keeping_error(0, values * np.nan, codec)
+        stored_errors.encode_keeping_error(0, values * np.nan, codec)
 
 
 @pytest.mark.parametrize(
@@ -247,6 +321,10 @@ def test_single_pass_for_codes_and_error_matches_two_passes(
     ],
 )
 def test_the_outer_step_returns_the_checksums_of_what_it_writes(rule: OuterRule) -> None:
-    base = values_of(1001)
-    state = rule.zero_state(1001)
-    assert rule.step(base, state, base[::-1].copy(), 1) == [*map(checksum, (base, *state))]
+    base = awkward_values(1001)
+    mean_update = base[::-1].copy()
+    state = rule.zero_state(base.size)
+
+    checksums = rule.step(base, state, mean_update, 1)
+
+    assert checksums == [checksum(vector) for vector in (base, *state)]

@@ -1,7 +1,7 @@
-"""The outer rules against a scalar oracle and torch, and their bits however the vector is cut.
+"""The outer step, which moves the Shared Base by a round's mean update, gives every peer exactly the same bits.
 
-`fixtures/outer_bits.json` holds the bits one machine computed; another CPU that disagrees fails here. To
-write it anew after a deliberate change of a rule: python -m tests.unit.vector.test_outer
+`fixtures/outer_bits.json` holds the bits that one machine has computed, so a CPU that disagrees fails here. To write it
+anew after a deliberate change of a rule: python -m tests.unit.vector.test_outer
 """
 
 import json
@@ -14,9 +14,19 @@ import torch
 
 from swarm.errors import TapestryError
 from swarm.vector.outer import AdamWRule, NesterovRule
-from tests.unit.vector.outer_cases import FIXTURE, ROUNDS, fixture, inputs, make_rules, run
+from tests.unit.vector.outer_cases import (
+    PINNED_BITS_FILE,
+    ROUNDS,
+    RULES,
+    compute_pinned_bits,
+    initial_base,
+    mean_update,
+    portable_values,
+    run_rounds,
+    zero_state,
+)
 
-Slow = Callable[[float, list[float], float], tuple[float, list[float]]]
+FOR_NESTEROV_AND_ADAMW = pytest.mark.parametrize("name", ["nesterov", "adamw"])
 
 
 def f32(value: float) -> float:
@@ -28,121 +38,152 @@ def f32(value: float) -> float:
     return float(np.float32(value))
 
 
-def slow_nesterov(base: float, state: list[float], g: float) -> tuple[float, list[float]]:
-    """One element, one round of `make_rules()["nesterov"]`, rounded after every operation."""
+def reference_nesterov(base: float, gradient: float, m: float) -> list[float]:
+    """Return one element's new base and momentum under `RULES["nesterov"]`, rounding after every operation."""
     lr = f32(0.7)
     momentum = f32(0.9)
-    m = f32(f32(momentum * state[0]) + g)
-    return f32(base - f32(lr * f32(f32(momentum * m) + g))), [m]
+    m = f32(f32(momentum * m) + gradient)
+    direction = f32(f32(momentum * m) + gradient)
+    return [f32(base - f32(lr * direction)), m]
 
 
-def slow_adamw(base: float, state: list[float], g: float) -> tuple[float, list[float]]:
-    """One element, round 3 of `make_rules()["adamw"]`, rounded after every operation."""
+def reference_adamw(base: float, gradient: float, m: float, v: float) -> list[float]:
+    """Return one element's new base and moments in round 3 of `RULES["adamw"]`, rounding after every operation."""
     lr = 1e-2
     beta1 = 0.9
     beta2 = 0.95
-    m = f32(f32(f32(beta1) * state[0]) + f32(f32(1 - beta1) * g))
-    v = f32(f32(f32(beta2) * state[1]) + f32(f32(f32(1 - beta2) * g) * g))
-    denominator = f32(f32(f32(v**0.5) / f32((1 - beta2 * beta2 * beta2) ** 0.5)) + f32(1e-8))
-    step = f32(f32(lr / (1 - beta1 * beta1 * beta1)) * f32(m / denominator))
-    return f32(f32(base * f32(1 - lr * 0.1)) - step), [m, v]
+    m = f32(f32(f32(beta1) * m) + f32(f32(1 - beta1) * gradient))
+    v = f32(f32(f32(beta2) * v) + f32(f32(f32(1 - beta2) * gradient) * gradient))
+
+    m_correction = 1 - beta1 * beta1 * beta1
+    v_correction = 1 - beta2 * beta2 * beta2
+    corrected_root = f32(f32(v**0.5) / f32(v_correction**0.5))
+    denominator = f32(corrected_root + f32(1e-8))
+    step = f32(f32(lr / m_correction) * f32(m / denominator))
+    decayed_base = f32(base * f32(1 - lr * 0.1))
+    return [f32(decayed_base - step), m, v]
 
 
-@pytest.mark.parametrize(("name", "slow"), [("nesterov", slow_nesterov), ("adamw", slow_adamw)])
-def test_every_operation_is_rounded_on_its_own(name: str, slow: Slow) -> None:
-    rule = make_rules()[name]
-    base = inputs(400, 1)
-    mean = inputs(400, 2)
-    state = tuple(np.abs(inputs(400, 3 + i)) for i in range(rule.vectors))
-    expected = [slow(float(base[i]), [float(vector[i]) for vector in state], float(mean[i])) for i in range(base.size)]
+def to_bytes(vectors: list[np.ndarray]) -> list[bytes]:
+    return [vector.tobytes() for vector in vectors]
+
+
+@pytest.mark.parametrize(("name", "reference"), [("nesterov", reference_nesterov), ("adamw", reference_adamw)])
+def test_every_operation_is_rounded_on_its_own(name: str, reference: Callable[..., list[float]]) -> None:
+    rule = RULES[name]
+    base = portable_values(400, seed=1)
+    mean = portable_values(400, seed=2)
+    state = tuple(np.abs(portable_values(400, seed=3 + index)) for index in range(rule.vectors))
+    inputs_by_element = np.column_stack([base, mean, *state]).tolist()
+
     rule.step(base, state, mean, 3)
-    assert base.tolist() == [new_base for new_base, _ in expected]
-    for i, vector in enumerate(state):
-        assert vector.tolist() == [new_state[i] for _, new_state in expected]
+
+    outputs_by_element = np.column_stack([base, *state]).tolist()
+    assert outputs_by_element == [reference(*inputs) for inputs in inputs_by_element]
 
 
 def test_a_fused_multiply_add_would_show() -> None:
-    """The oracle's data tell one rounding from two, or the test above would prove nothing."""
+    """The test above would prove nothing, unless its data tell one rounding from two."""
     momentum = f32(0.9)
-    pairs = list(zip(inputs(400, 3).tolist(), inputs(400, 2).tolist(), strict=True))
-    once = [float(np.float32(float(Fraction(momentum) * Fraction(m) + Fraction(g)))) for m, g in pairs]
-    twice = [f32(f32(momentum * m) + g) for m, g in pairs]
-    assert sum(a != b for a, b in zip(once, twice, strict=True)) > 3
+    differences = 0
+
+    for m, gradient in zip(portable_values(400, seed=3).tolist(), portable_values(400, seed=2).tolist(), strict=True):
+        rounded_once = f32(float(Fraction(momentum) * Fraction(m) + Fraction(gradient)))
+        rounded_twice = f32(f32(momentum * m) + gradient)
+        if rounded_once != rounded_twice:
+            differences += 1
+
+    assert differences > 3
 
 
-@pytest.mark.parametrize("name", ["nesterov", "adamw"])
+@FOR_NESTEROV_AND_ADAMW
 def test_matches_torch(name: str) -> None:
     elements = 5000
-    parameter = torch.nn.Parameter(torch.from_numpy(inputs(elements, 1).copy()))
-    optimizer: torch.optim.Optimizer
+    parameter = torch.nn.Parameter(torch.from_numpy(initial_base(elements)))
     if name == "nesterov":
         optimizer = torch.optim.SGD([parameter], lr=0.7, momentum=0.9, nesterov=True)
     else:
         optimizer = torch.optim.AdamW([parameter], lr=1e-2, betas=(0.9, 0.95), eps=1e-8, weight_decay=0.1)
     for round_number in range(1, ROUNDS + 1):
-        parameter.grad = torch.from_numpy(inputs(elements, 1 + round_number))
+        parameter.grad = torch.from_numpy(mean_update(elements, round_number))
         optimizer.step()
-    base = run(make_rules()[name], elements, elements)[0]
+
+    base, *_ = run_rounds(RULES[name], elements)
+
     np.testing.assert_allclose(base, parameter.detach().numpy(), rtol=2e-6, atol=2e-6)
 
 
-@pytest.mark.parametrize("name", ["nesterov", "adamw"])
+@FOR_NESTEROV_AND_ADAMW
 @pytest.mark.parametrize("chunk_elements", [1, 3, 7, 16, 31, 64, 255])
 def test_bits_do_not_depend_on_the_chunk_size(name: str, chunk_elements: int) -> None:
-    whole = run(make_rules()[name], 517, 517)
-    cut = run(make_rules()[name], 517, chunk_elements)
-    assert [vector.tobytes() for vector in cut] == [vector.tobytes() for vector in whole]
+    at_once = run_rounds(RULES[name], elements=517)
+    in_chunks = run_rounds(RULES[name], elements=517, chunk_elements=chunk_elements)
+
+    assert to_bytes(in_chunks) == to_bytes(at_once)
 
 
-@pytest.mark.parametrize("name", ["nesterov", "adamw"])
-def test_bits_do_not_depend_on_the_chunk_size_across_tiles(name: str) -> None:
-    whole = run(make_rules()[name], 100_003, 100_003)
-    cut = run(make_rules()[name], 100_003, 40_009)
-    assert [vector.tobytes() for vector in cut] == [vector.tobytes() for vector in whole]
+@FOR_NESTEROV_AND_ADAMW
+def test_bits_do_not_depend_on_the_chunk_size_of_vectors_that_are_processed_in_tiles(name: str) -> None:
+    at_once = run_rounds(RULES[name], elements=100_003)
+    in_chunks = run_rounds(RULES[name], elements=100_003, chunk_elements=40_009)
+
+    assert to_bytes(in_chunks) == to_bytes(at_once)
 
 
-@pytest.mark.parametrize("name", ["nesterov", "adamw"])
-def test_bits_do_not_depend_on_alignment(name: str) -> None:
-    expected = run(make_rules()[name], 203, 203)
-    rule = make_rules()[name]
-    for offset in range(17):
-        memory = np.zeros((2 + rule.vectors, 256), np.float32)
-        # every vector at another distance from a cache line
-        base, mean, *state = (row[(offset + 5 * i) % 17 :][:203] for i, row in enumerate(memory))
-        base[:] = inputs(203, 1)
-        for round_number in range(1, ROUNDS + 1):
-            mean[:] = inputs(203, 1 + round_number)
-            rule.step(base, tuple(state), mean, round_number)
-        assert [vector.tobytes() for vector in (base, *state)] == [vector.tobytes() for vector in expected]
+@FOR_NESTEROV_AND_ADAMW
+@pytest.mark.parametrize("offset", range(17))
+def test_bits_do_not_depend_on_alignment(name: str, offset: int) -> None:
+    rule = RULES[name]
+    elements = 203
+    # Each vector begins at another distance from a cache line.
+    vectors = []
+    for index, row in enumerate(np.zeros((2 + rule.vectors, 256), np.float32)):
+        start = (offset + 5 * index) % 17
+        vectors.append(row[start : start + elements])
+    base, mean, *state = vectors
+
+    base[:] = initial_base(elements)
+    for round_number in range(1, ROUNDS + 1):
+        mean[:] = mean_update(elements, round_number)
+        rule.step(base, tuple(state), mean, round_number)
+
+    assert to_bytes([base, *state]) == to_bytes(run_rounds(rule, elements))
 
 
 def test_this_cpu_computes_the_committed_bits() -> None:
-    assert fixture() == json.loads(FIXTURE.read_text())
+    assert compute_pinned_bits() == json.loads(PINNED_BITS_FILE.read_text())
 
 
-def test_the_mean_is_only_read() -> None:
-    for rule in make_rules().values():
-        mean = inputs(40, 1)
-        mean.flags.writeable = False
-        rule.step(inputs(40, 2), tuple(np.zeros(40, np.float32) for _ in range(rule.vectors)), mean, 1)
+@pytest.mark.parametrize("name", RULES)
+def test_the_mean_is_only_read(name: str) -> None:
+    mean = portable_values(40, seed=1)
+    mean.flags.writeable = False
+
+    RULES[name].step(portable_values(40, seed=2), zero_state(RULES[name], 40), mean, 1)
+
+    assert mean.tobytes() == portable_values(40, seed=1).tobytes()
 
 
-def test_numpy_error_settings_do_not_decide_the_step() -> None:
-    for rule in make_rules().values():
-        state = tuple(np.zeros(2, np.float32) for _ in range(rule.vectors))
-        with np.errstate(all="raise"):
-            rule.step(np.ones(2, np.float32), state, np.array([1e30, 1e-42], np.float32), 1)
+@pytest.mark.parametrize("name", RULES)
+def test_numpy_error_settings_do_not_make_the_step_raise(name: str) -> None:
+    overflows_and_underflows = np.array([1e30, 1e-42], np.float32)
+
+    with np.errstate(all="raise"):
+        RULES[name].step(np.ones(2, np.float32), zero_state(RULES[name], 2), overflows_and_underflows, 1)
 
 
-def test_flushed_subnormals_are_refused() -> None:
+def test_a_cpu_that_flushes_subnormals_to_zero_is_refused() -> None:
+    rule = RULES["nesterov"]
     base = np.ones(4, np.float32)
     if not torch.set_flush_denormal(True):
         pytest.skip("this CPU cannot flush subnormals")
+
     try:
         with pytest.raises(TapestryError, match="subnormal"):
-            NesterovRule(lr=0.7, momentum=0.9).step(base, (np.zeros(4, np.float32),), base.copy(), 1)
+            rule.step(base, zero_state(rule, 4), base.copy(), 1)
     finally:
         torch.set_flush_denormal(False)
+
     assert base.tolist() == [1, 1, 1, 1]
 
 
@@ -165,18 +206,22 @@ def test_nonsense_constants_are_refused() -> None:
         AdamWRule(lr=0.5, beta1=0.9, beta2=0.9, eps=1e-8, weight_decay=2.0)
 
 
-if __name__ == "__main__":
-    FIXTURE.write_text(json.dumps(fixture(), indent=1) + "\n")
-
-
 @pytest.mark.parametrize(("peers", "rate"), [(1, 1.0), (4.5, 1.4), (8, 1.8), (1000, 1.8)])
-def test_the_rate_rises_with_the_peers_in_the_mean(peers: float, rate: float) -> None:
+def test_the_rate_rises_linearly_from_one_to_its_full_value(peers: float, rate: float) -> None:
+    rule = NesterovRule(lr=1.8, momentum=0.0, full_lr_peers=8)
     base = np.zeros(3, np.float32)
-    NesterovRule(lr=1.8, momentum=0.0, full_lr_peers=8).step(base, (), np.ones(3, np.float32), 1, peers=peers)
+
+    rule.step(base, (), np.ones(3, np.float32), 1, peers=peers)
+
     assert base.tolist() == [-f32(rate)] * 3
 
 
 @pytest.mark.parametrize("full_lr_peers", [0, 1])
 def test_rate_ignores_the_peer_count_if_one_peer_gets_the_full_rate(full_lr_peers: int) -> None:
     rule = NesterovRule(lr=0.7, momentum=0.9, full_lr_peers=full_lr_peers)
+
     assert {rule.rate(peers) for peers in (0.999, 1.0, 50.0)} == {0.7}
+
+
+if __name__ == "__main__":
+    PINNED_BITS_FILE.write_text(json.dumps(compute_pinned_bits(), indent=1) + "\n")

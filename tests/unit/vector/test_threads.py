@@ -1,4 +1,4 @@
-"""Work on chunks in real threads."""
+"""Work on large chunks runs in worker threads, so that it does not block the event loop."""
 
 import asyncio
 import threading
@@ -10,88 +10,110 @@ from swarm.vector import threads
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid
 
-LARGE = threads.THREADED_FROM_BYTES
-BATCHES = Grid(2**30, 2**23)
+LARGE_BYTES = threads.THREADED_FROM_BYTES
+LARGE_GRID = Grid(elements=2**30, chunk_elements=2**23)
+"""Its chunks are so large that they go to threads. No vector of this size is allocated."""
+ALL_CHUNKS = range(LARGE_GRID.chunks)
 
 
-class Held:
-    """Work that ends only when the test lets it."""
+class BlockedWork:
+    """Work that ends only when the test lets it, and then asks for a call on the event loop."""
 
     def __init__(self) -> None:
-        self.began = threading.Event()
+        self.has_begun = threading.Event()
         self.may_end = threading.Event()
-        self.said = list[str]()
+        self.log: list[str] = []
 
     def __call__(self, *_: object) -> None:
-        self.began.set()
-        assert self.may_end.wait(30)
-        self.said.append("ended")
-        threads.on_loop(self.said.append, "on the loop")
+        self.has_begun.set()
+        assert self.may_end.wait(timeout=30)
+        self.log.append("ended")
+        threads.on_loop(self.log.append, "on the loop")
 
 
 def test_only_large_work_takes_a_thread_and_its_calls_return_to_the_loop() -> None:
-    called_in = list[int]()
-    loop = threading.get_ident()
+    loop_thread = threading.get_ident()
+    callback_threads: list[int] = []
 
-    def work() -> int:
-        threads.on_loop(lambda: called_in.append(threading.get_ident()))
+    def report_thread() -> int:
+        threads.on_loop(lambda: callback_threads.append(threading.get_ident()))
         return threading.get_ident()
 
-    assert asyncio.run(threads.compute(LARGE - 1, work)) == loop != asyncio.run(threads.compute(LARGE, work))
-    assert called_in == [loop, loop]
+    assert asyncio.run(threads.compute(LARGE_BYTES - 1, report_thread)) == loop_thread
+    assert asyncio.run(threads.compute(LARGE_BYTES, report_thread)) != loop_thread
+    assert callback_threads == [loop_thread, loop_thread]
 
 
-@pytest.mark.parametrize("is_pass", [False, True])
-def test_cancelled_caller_waits_for_its_threads(is_pass: bool) -> None:
-    async def main() -> None:
-        task = asyncio.create_task(
-            threads.map_chunks(BATCHES, held, range(128)) if is_pass else threads.in_thread(held)
-        )
-        await asyncio.to_thread(held.began.wait)
+@pytest.mark.parametrize("caller", ["in_thread", "map_chunks"])
+def test_cancelled_caller_waits_for_its_threads(caller: str) -> None:
+    work = BlockedWork()
+
+    async def start_and_cancel() -> None:
+        if caller == "in_thread":
+            task = asyncio.create_task(threads.in_thread(work))
+        else:
+            task = asyncio.create_task(threads.map_chunks(LARGE_GRID, work, ALL_CHUNKS))
+        await asyncio.to_thread(work.has_begun.wait)
+
         for _ in range(3):
             task.cancel()
-            assert not (await asyncio.wait([task], timeout=0.01))[0]
-        held.may_end.set()
+            await asyncio.wait([task], timeout=0.01)
+            assert not task.done()
+
+        work.may_end.set()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert held.said == ["ended"] * (threads._CORES if is_pass else 1)
+        # The work that had begun has ended, but no further chunk was started, and no call on the loop was made.
+        running_threads = 1 if caller == "in_thread" else threads._CORES
+        assert work.log == ["ended"] * running_threads
 
-    held = Held()
-    asyncio.run(main())
+    asyncio.run(start_and_cancel())
 
 
-def test_map_chunks_keeps_the_order_and_propagates_errors() -> None:
-    assert asyncio.run(threads.map_chunks(BATCHES, str, range(128))) == [*map(str, range(128))]
+def test_map_chunks_keeps_the_order() -> None:
+    results = asyncio.run(threads.map_chunks(LARGE_GRID, str, ALL_CHUNKS))
+
+    assert results == [str(chunk) for chunk in ALL_CHUNKS]
+
+
+def test_map_chunks_propagates_errors() -> None:
     with pytest.raises(ZeroDivisionError):
-        asyncio.run(threads.map_chunks(BATCHES, lambda chunk: 1 / (chunk - 5), range(128)))
+        asyncio.run(threads.map_chunks(LARGE_GRID, lambda chunk: 1 / (chunk - 5), ALL_CHUNKS))
 
 
 def test_closing_a_job_group_waits_for_running_jobs_and_starts_no_more() -> None:
-    async def main() -> None:
-        jobs = threads.JobGroup(LARGE)
-        held = Held()
-        late = Held()
-        task = asyncio.create_task(jobs.run(held))
-        await asyncio.to_thread(held.began.wait)
-        threading.Timer(0.02, held.may_end.set).start()
-        jobs.close()
-        assert held.said == ["ended"]
-        with pytest.raises(asyncio.CancelledError):
-            await jobs.run(late)
-        await task
-        assert not late.began.is_set()
+    running_work = BlockedWork()
+    late_work = BlockedWork()
 
-    asyncio.run(main())
+    async def close_while_running() -> None:
+        jobs = threads.JobGroup(LARGE_BYTES)
+        task = asyncio.create_task(jobs.run(running_work))
+        await asyncio.to_thread(running_work.has_begun.wait)
+        threading.Timer(0.02, running_work.may_end.set).start()
+
+        jobs.close()
+
+        assert running_work.log == ["ended"]
+        with pytest.raises(asyncio.CancelledError):
+            await jobs.run(late_work)
+        await task
+        assert not late_work.has_begun.is_set()
+
+    asyncio.run(close_while_running())
 
 
 @pytest.mark.parametrize("name", ["int8", "int4", "int3", "int2", "bfloat16", "float32"])
 def test_threads_that_share_a_codec_get_the_same_bits(name: str) -> None:
     codec = make_codec(name, 128)
-    chunks_Cn = np.random.default_rng(0).standard_normal((12, 2**17), np.float32)
+    elements = 2**17
+    chunks = np.random.default_rng(0).standard_normal((12, elements), np.float32)
 
-    def work(chunk: int) -> bytes:
-        data = codec.encode(chunks_Cn[chunk], lost_n := threads.scratch(2**17))
-        codec.accumulate(data, lost_n.size, 3.0, lost_n)
-        return bytes(data) + lost_n.tobytes()
+    def encode_and_accumulate(index: int) -> bytes:
+        scratch = threads.scratch(elements)
+        data = codec.encode(chunks[index], lost_N=scratch)
+        codec.accumulate(data, elements, 3.0, scratch)
+        return bytes(data) + scratch.tobytes()
 
-    assert asyncio.run(threads.map_chunks(BATCHES, work, range(12))) == [*map(work, range(12))]
+    in_threads = asyncio.run(threads.map_chunks(LARGE_GRID, encode_and_accumulate, range(len(chunks))))
+
+    assert in_threads == [encode_and_accumulate(index) for index in range(len(chunks))]

@@ -1,4 +1,8 @@
-"""Capped weights: worked examples, the tight cases, and refused inputs."""
+"""The weights with which a round averages updates: worked examples, tight cases and refused inputs.
+
+`capped_weights(claims, members, cap)` takes the weight that each peer *claims* and the member to which it belongs. It
+returns integer weights, under which no member has more than the share `cap`.
+"""
 
 from fractions import Fraction
 
@@ -19,9 +23,12 @@ def test_a_heavy_member_gets_exactly_the_cap() -> None:
 
 
 def test_lowering_one_member_can_push_the_next_above_the_cap() -> None:
-    """a is lowered first; only then does b exceed 2/5 of what is left."""
-    assert capped_weights([100, 8, 1, 2], ["a", "b", "c", "d"], Fraction(2, 5)) == (6, 6, 1, 2)
-    assert capped_members([100, 8, 1, 2], ["a", "b", "c", "d"], Fraction(2, 5)) == ("a", "b")
+    """Only when a has been lowered does b exceed 2/5 of what is left."""
+    claims = [100, 8, 1, 2]
+    members = ["a", "b", "c", "d"]
+
+    assert capped_weights(claims, members, Fraction(2, 5)) == (6, 6, 1, 2)
+    assert capped_members(claims, members, Fraction(2, 5)) == ("a", "b")
 
 
 def test_member_exactly_at_the_cap_is_not_lowered() -> None:
@@ -38,17 +45,19 @@ def test_members_times_cap_of_one_makes_all_members_equal() -> None:
 
 def test_a_cheater_does_not_flatten_the_others() -> None:
     weights = capped_weights([2**80 + 1, 3000, 1000, 7001], ["x", "a", "b", "c"], HALF)
-    assert weights == (11_001, 3000, 1000, 7001)
+
+    assert weights == (3000 + 1000 + 7001, 3000, 1000, 7001)
 
 
 def test_rounding_stays_below_the_cap_and_close_to_the_exact_level() -> None:
+    # These primes have no common factor, so they must be rounded to fit under `MAX_WEIGHT`. Only d exceeds the cap.
     claims = [999_983, 611_953, 104_729, 1_299_709, 15_485_863]
-    members = ["a", "a", "b", "c", "d"]
-    weights = capped_weights(claims, members, HALF)
-    # d is capped at what the others claim together
-    assert sum(weights) >= 2 * weights[4]
-    assert weights[4] == MAX_WEIGHT or sum(weights) - 2 * weights[4] < 4
-    assert abs(weights[0] / weights[3] - claims[0] / claims[3]) < 1e-4
+
+    *others, capped = capped_weights(claims, ["a", "a", "b", "c", "d"], HALF)
+
+    assert capped <= sum(others)
+    assert capped == MAX_WEIGHT or sum(others) - capped < 4
+    assert abs(others[0] / others[3] - claims[0] / claims[3]) < 1e-4
 
 
 def test_claims_below_one_count_as_one() -> None:
