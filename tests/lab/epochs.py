@@ -75,7 +75,7 @@ async def count_reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
     records = list[Claims]()
     reads_T = np.zeros(shards * _SHARD_TOKENS, int)
     corpus = replace(town.run.charter.data.corpora[0], tokens=len(reads_T))
-    server = await town.add(1, source)
+    server = await town.add_source(1, source)
     head = 0, b""
     node = NodeView(lambda: [corpus], lambda: head, lambda number: records[number - 1], lambda: [server])
     supplies = dict[int, ShardSupply]()

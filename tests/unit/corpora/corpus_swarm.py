@@ -107,7 +107,7 @@ class CorpusSwarm:
         transport = self.network.transport(identity.peer_id)
         return AuditedTransport(transport, ledger, gate.protocol_permit, self.run.charter.needs)
 
-    async def add(self, number: int, *folders: CorpusFolder, answer: Answer | None = None) -> PeerId:
+    async def add_source(self, number: int, *folders: CorpusFolder, answer: Answer | None = None) -> PeerId:
         """Add a source peer that serves these folders."""
         identity = peer_identity(number)
         gate = self.gate()

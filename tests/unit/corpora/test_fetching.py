@@ -58,7 +58,7 @@ def read_file(folder: CorpusFolder, file_number: int = SHARD_FILE) -> bytes:
 
 @in_virtual_time
 async def test_a_corpus_travels_from_one_peer_to_the_next(swarm: CorpusSwarm, corpus: CorpusFolder) -> None:
-    source = await swarm.add(1, corpus)
+    source = await swarm.add_source(1, corpus)
     copy = await begin_copy(swarm, source, corpus)
     for number in range(len(corpus.files)):
         assert not copy.has(number)
@@ -67,7 +67,7 @@ async def test_a_corpus_travels_from_one_peer_to_the_next(swarm: CorpusSwarm, co
         assert read_file(copy, number) == read_file(corpus, number)
 
     # The copy can be served in turn.
-    second_source = await swarm.add(2, copy)
+    second_source = await swarm.add_source(2, copy)
     second_copy = await begin_copy(swarm, second_source, corpus, name="second copy")
     assert await make_fetch(swarm, second_copy).run([second_source])
     assert read_file(second_copy) == read_file(corpus)
@@ -119,8 +119,8 @@ async def stay_silent(stream: AuditedStream, permit: Permit) -> None:
 async def test_other_sources_take_over_after_a_damaged_piece_or_a_silent_source(
     swarm: CorpusSwarm, corpus: CorpusFolder, misbehave: Misbehaviour, cause: str
 ) -> None:
-    bad = await swarm.add(1, corpus, answer=send_digests_and_then(misbehave, swarm, corpus))
-    good = await swarm.add(2, corpus)
+    bad = await swarm.add_source(1, corpus, answer=send_digests_and_then(misbehave, swarm, corpus))
+    good = await swarm.add_source(2, corpus)
     copy = await begin_copy(swarm, good, corpus)
     banned: set[PeerId] = set()
 
@@ -142,7 +142,7 @@ async def test_the_contents_of_another_corpus_are_refused(
         await stream.send(wire.CorpusIs(other_corpus.encoded), swarm.permit(corpus.digest, stream.remote))
         return True
 
-    liar = await swarm.add(1, corpus, answer=send_other_contents)
+    liar = await swarm.add_source(1, corpus, answer=send_other_contents)
 
     assert await fetch_contents(swarm.caller(), [liar], corpus.digest, tmp_path / "copy", swarm.report) is None
     assert "it sent the contents of another corpus" in swarm.reports[liar]
@@ -154,7 +154,7 @@ async def test_corpus_that_the_charter_does_not_name_is_not_served(
     swarm: CorpusSwarm, corpus: CorpusFolder, tmp_path: Path
 ) -> None:
     unnamed = make_random_corpus(tmp_path / "another", 10, seed=2)
-    source = await swarm.add(1, corpus, unnamed)
+    source = await swarm.add_source(1, corpus, unnamed)
 
     assert await fetch_contents(swarm.caller(), [source], unnamed.digest, tmp_path / "copy", swarm.report) is None
     assert "this run's charter names no such corpus" in swarm.reports[source]
@@ -163,7 +163,7 @@ async def test_corpus_that_the_charter_does_not_name_is_not_served(
 
 @in_virtual_time
 async def test_a_file_that_was_changed_since_packing_is_not_served(swarm: CorpusSwarm, corpus: CorpusFolder) -> None:
-    source = await swarm.add(1, corpus)
+    source = await swarm.add_source(1, corpus)
     fetch = make_fetch(swarm, await begin_copy(swarm, source, corpus))
 
     (corpus.path / corpus.files[SHARD_FILE].name).write_bytes(bytes(SHARD_BYTES))
@@ -175,7 +175,7 @@ async def test_a_file_that_was_changed_since_packing_is_not_served(swarm: Corpus
 
 @in_virtual_time
 async def test_restart_resumes_from_the_valid_pieces(swarm: CorpusSwarm, corpus: CorpusFolder) -> None:
-    source = await swarm.add(1, corpus)
+    source = await swarm.add_source(1, corpus)
     copy = await begin_copy(swarm, source, corpus)
     copy.put(SHARD_FILE, 0, corpus.read(SHARD_FILE, 0))
     copy.put(SHARD_FILE, 1, bytes(PIECE_BYTES))  # this piece is wrong
@@ -205,8 +205,8 @@ async def test_a_file_is_whole_only_when_the_disk_has_its_last_piece(
 
     corpus = make_random_corpus(tmp_path / "source", 100)
     swarm = CorpusSwarm(corpus)
-    source = await swarm.add(1, corpus)
-    empty_source = await swarm.add(2, answer=report_missing_after_half_a_second)
+    source = await swarm.add_source(1, corpus)
+    empty_source = await swarm.add_source(2, answer=report_missing_after_half_a_second)
     copy = await begin_copy(swarm, source, corpus)
 
     async def take_a_second_to_write(work: Callable[..., object], *args: object) -> object:
@@ -224,7 +224,7 @@ async def test_a_file_is_whole_only_when_the_disk_has_its_last_piece(
 async def test_a_full_disk_ends_the_fetch_with_its_cause(
     swarm: CorpusSwarm, corpus: CorpusFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    source = await swarm.add(1, corpus)
+    source = await swarm.add_source(1, corpus)
     copy = await begin_copy(swarm, source, corpus)
     monkeypatch.setattr("swarm.corpora.folder.os.pwrite", fail_with_full_disk)
 

@@ -93,7 +93,9 @@ async def test_several_sources_together_complete_a_partial_download(tmp_path: Pa
     right_pieces = (download.original / LARGE_FILE).read_bytes()[PIECE_BYTES : 3 * PIECE_BYTES]
     (download.folder.path / f"{LARGE_FILE}.part").write_bytes(bytes(PIECE_BYTES) + right_pieces)
 
-    await download.complete([await download.swarm.add(1, lacks_large), await download.swarm.add(2, lacks_small)])
+    await download.complete(
+        [await download.swarm.add_source(1, lacks_large), await download.swarm.add_source(2, lacks_small)]
+    )
 
     reads = [call.args for call in lacks_small.read.call_args_list]
     assert sorted(piece for file, piece in reads if lacks_small.files[file].name == LARGE_FILE) == [0, 3]
@@ -108,13 +110,13 @@ async def test_lying_source_is_reported_and_the_peer_waits_for_another(tmp_path:
     lying.read = lambda number, index: b"other"
     damaged = download.copy_weights("damaged")
     flip_first_bit(damaged.path / LARGE_FILE)
-    liar = await download.swarm.add(1, lying)
-    sources = [liar, await download.swarm.add(2, damaged)]
+    liar = await download.swarm.add_source(1, lying)
+    sources = [liar, await download.swarm.add_source(2, damaged)]
 
     downloading = asyncio.create_task(download.complete(sources))
     await asyncio.sleep(80)
     assert not mailbox.has_frozen(download.state / "trainer")
-    sources.append(await download.swarm.add(3, download.copy_weights("honest")))
+    sources.append(await download.swarm.add_source(3, download.copy_weights("honest")))
     await downloading
 
     about_liar, about_waiting = download.warnings
@@ -139,7 +141,7 @@ async def test_source_that_hashes_a_large_file_for_minutes_reads_it_once(
 
     monkeypatch.setattr(giving.CorpusServer, "_hash_file", hash_slowly)
 
-    await download.complete([await download.swarm.add(1, download.copy_weights("slow"))])
+    await download.complete([await download.swarm.add_source(1, download.copy_weights("slow"))])
 
     assert hashed_files == [0, 1, 2, 3]
     assert not download.warnings
@@ -149,7 +151,7 @@ async def test_source_that_hashes_a_large_file_for_minutes_reads_it_once(
 async def test_a_resumed_file_is_not_read_into_memory(tmp_path: Path) -> None:
     download = Download(tmp_path, large_file_bytes=32 * PIECE_BYTES)
     shutil.copyfile(download.original / LARGE_FILE, download.folder.path / f"{LARGE_FILE}.part")
-    source = await download.swarm.add(1, download.copy_weights("source"))
+    source = await download.swarm.add_source(1, download.copy_weights("source"))
 
     tracemalloc.start()
     try:
@@ -190,7 +192,7 @@ def test_lack_of_disk_space_is_reported_before_any_download(tmp_path: Path, monk
 async def test_source_rehashes_a_file_once_after_each_change(tmp_path: Path) -> None:
     download = Download(tmp_path, large_file_bytes=100)
     served = download.copy_weights("source")
-    sources = [await download.swarm.add(1, served)]
+    sources = [await download.swarm.add_source(1, served)]
 
     def toggle_damage(*, at_s: int) -> None:
         flip_first_bit(served.path / LARGE_FILE)

@@ -52,8 +52,8 @@ async def test_model_files_are_transferred_and_damaged_ones_are_fetched_again(
     swarm: CorpusSwarm, founders_files: CorpusFolder, tmp_path: Path
 ) -> None:
     state = tmp_path / "state"
-    empty_peer = await swarm.add(1)
-    founder = await swarm.add(2, founders_files)
+    empty_peer = await swarm.add_source(1)
+    founder = await swarm.add_source(2, founders_files)
     caller = swarm.caller()
 
     assert await model_files.fetch(caller, [empty_peer], swarm.run.charter, state, swarm.report) is None
@@ -76,7 +76,7 @@ async def test_model_files_are_transferred_and_damaged_ones_are_fetched_again(
 async def test_only_untrained_weights_may_exceed_the_size_limit(
     swarm: CorpusSwarm, founders_files: CorpusFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    founder = await swarm.add(2, founders_files)
+    founder = await swarm.add_source(2, founders_files)
     caller = swarm.caller()
     model = swarm.run.charter.model
 

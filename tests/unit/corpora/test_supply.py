@@ -77,7 +77,7 @@ class TrainingPeer:
         )
 
     async def start_source(self) -> None:
-        self.sources.append(await self.swarm.add(1, self.corpus))
+        self.sources.append(await self.swarm.add_source(1, self.corpus))
 
     async def fetch_one_shard(self) -> bool:
         """Make one step of the supply, and return whether it wants to make the next without a pause."""

@@ -50,7 +50,7 @@ class Upload:
             await self.hosted.take(stream, request)
             return True
 
-        self._host = await self.swarm.add(1, answer=take_upload)
+        self._host = await self.swarm.add_source(1, answer=take_upload)
         self._caller = self.swarm.caller()
 
     async def send(self, amendment: bytes) -> list[int]:
@@ -88,7 +88,7 @@ async def test_a_host_names_a_file_that_nobody_has_and_copies_all_others(tmp_pat
     server = CorpusServer(swarm.gate(), unlimited_upload(), swarm.log_lines.append)
     hosted = HostedCorpora(tmp_path / "hosted", server, lambda: swarm.run.rules, swarm.log_lines.append)
     caller = swarm.caller()
-    sources = [await swarm.add(1, corpus)]
+    sources = [await swarm.add_source(1, corpus)]
     lost_number = corpus.shard_file_numbers(0)[0]
     lost_path = corpus.path / corpus.files[lost_number].name
     backup = lost_path.rename(tmp_path / "backup")
