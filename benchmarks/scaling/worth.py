@@ -109,8 +109,9 @@ async def search_worth(
 ) -> Worth:
     """Return the replicas with which a baseline reaches the loss `bits_per_byte`. `loss_of` trains such a baseline.
 
-    Beginning at `first`, it halves or doubles the replicas until two neighbours enclose the loss, and interpolates in
-    their logarithm. Nothing is extrapolated, so outside the range from `least` to `most` the result is only a bound.
+    Beginning at `first_replicas`, it halves or doubles the replicas until two neighbours enclose the loss, and
+    interpolates in their logarithm. Nothing is extrapolated, so outside the range from `min_replicas` to `max_replicas`
+    the result is only a bound.
     """
     replicas = first_replicas
     loss = await loss_of(first_replicas)

@@ -119,7 +119,7 @@ async def leave_run(visit: Visit) -> Outcome:
     key = visit.key.peer_id
     rules = steering.rules
     name = next(member.name for member in rules.charter.members if member.key == key)
-    if len(rules.member_keys) == 1:  # `rules.voters` are the members' keys, and not the peers that vote on rounds
+    if len(rules.member_keys) == 1:  # these are the members' keys, and not the peers that vote on rounds
         raise StateError("you are the only member: `tapestry run finish` ends the run")
 
     voter_set = steering.end.voter_set

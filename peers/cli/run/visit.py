@@ -72,7 +72,7 @@ class Visit:
     """A command's connection to the run, and its key."""
 
     entrance: "Entrance"
-    """The connection. Its `seeds` are the nodes that the invite names, and `known` has the peers that are online."""
+    """The connection. Its `seeds` are the invite's nodes, and `announcements` has the online peers."""
     key: Identity
     """The key of `--identity`."""
     invite: str

@@ -65,7 +65,7 @@ class _Candidate(NamedTuple):
 def find_round_zero_loader(
     loaded: LoadedModel, run: Run, location: str | None, fetcher: BaseFetcher
 ) -> Callable[[], None] | Unavailable:
-    """Return a function that turns `opened.model` into the model of round 0, if that can be found.
+    """Return a function that turns `loaded.model` into the model of round 0, if that can be found.
 
     Args:
         location: the value of `--initial-weights`. Without one, the usual sources are tried.

@@ -105,7 +105,7 @@ def make_scorer(
     settings: "PromptSettings | None",
     fetcher: BaseFetcher,
 ) -> Callable[[str], Scores]:
-    """Return a function that scores whatever weights `opened` has at the time. Its argument labels the progress."""
+    """Return a function that scores whatever weights `loaded` has at the time. Its argument labels the progress."""
     tokenizer = tokenizer_of(loaded) if tasks else None
     if settings is not None and settings.chat and not getattr(tokenizer, "chat_template", None):
         raise UsageError("the model has no chat template: leave --chat out")
@@ -136,7 +136,7 @@ def make_scorer(
 def score_with_round_zero(
     loaded: LoadedModel, score_model: Callable[[str], Scores], initial_weights: str | None, fetcher: BaseFetcher
 ) -> tuple[Scores, Scores | None]:
-    """Score the model, and then round 0 if it can be found. That leaves the weights of round 0 in `opened`.
+    """Score the model, and then round 0 if it can be found. That leaves the weights of round 0 in `loaded`.
 
     If the model is round 0 itself, both results are the same object.
     """
