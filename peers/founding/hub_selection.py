@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -22,10 +22,6 @@ from swarm.sovereignty.files.data_folder import (
 )
 from swarm.sovereignty.files.formats import FileKind, format_of
 from swarm.sovereignty.files.patterns import Patterns
-
-if TYPE_CHECKING:
-    pass
-
 
 _SPLIT_NAME = re.compile(r"(?<![a-z])(train|training|test|testing|validation|valid|val|dev|eval)(?![a-z])")
 _TRAIN_SPLITS = {"train", "training"}

@@ -8,7 +8,6 @@ that the patterns of its data sets match.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from peers.data.accounting import Accounting
 from peers.data.formats.remarks import Remarks
@@ -32,9 +31,6 @@ from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, Policy, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass

@@ -7,7 +7,6 @@ only its answers are scored. L is the number of tokens in a window.
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -19,9 +18,6 @@ from peers.models.chat_scoring import answer_bytes
 from peers.models.reading import Reading
 from peers.tools.export.text_file import TextFile
 from swarm.errors import DataError
-
-if TYPE_CHECKING:
-    pass
 
 _CHARACTERS_PER_TOKEN = 64
 """More than real text has on average. It limits how much of a huge document is tokenized."""

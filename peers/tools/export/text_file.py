@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 from peers.data.formats.missing_text import FieldError
 from peers.data.formats.remarks import Remarks
@@ -12,9 +12,6 @@ from peers.data.gather import DataFile, documents_in
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.policy import Quoting
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass(frozen=True)
