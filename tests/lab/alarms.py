@@ -1,6 +1,7 @@
-"""Records real held-out curves for the test of the loss's alarms: a tiny transformer, healthy and damaged.
+"""Records real held-out loss curves, with which the tests check the alarms on a run's loss: `make lab NAME=alarms`.
 
-One process trains at a constant rate. In "nights", the batch is five times as large for a third of each day.
+One process trains a tiny transformer at a constant rate, first healthily and then with each of `FAULTS`. In the curve
+"nights", the batch is five times as large for a third of each day, as when more PCs train at night.
 """
 
 import argparse
@@ -28,6 +29,7 @@ TRAINED_BL = TEXT_BL[32:]
 
 
 def train(weights_N: torch.Tensor, optimizer: torch.optim.Optimizer, kind: str, scores: int) -> list[float]:
+    """Train in place with the fault or pattern `kind`, and return the held-out loss after every `STEPS` steps."""
     losses = []
     optimizer.param_groups[0]["lr"] = RATE * (10 if kind == "tenfold rate" else 1)
     for score in range(scores):
@@ -56,7 +58,8 @@ def main() -> None:
     out = parser.parse_args().out
     machine = fingerprint()
     torch.set_num_threads(1)
-    before = train(*(state := start()), "steady", DAMAGED_FROM)
+    state = start()
+    before = train(*state, "steady", DAMAGED_FROM)
     after = {kind: train(*deepcopy(state), kind, SCORES - DAMAGED_FROM) for kind in ("steady", *FAULTS)}
     curves = {"before": before, "after": after, "nights": train(*start(), "nights", SCORES)}
     write_summary(out, machine, "python -m tests.lab.alarms", curves)

@@ -1,4 +1,4 @@
-"""`python -m tests.lab.epochs`: the text that a swarm leaves unread when it has trained on one epoch's tokens.
+"""Measures how much text a swarm leaves unread when it has trained on one epoch's tokens: `make lab NAME=epochs`.
 
 Supplies, downloads and the trainers' samplers are the real ones. Rounds are imitated, and shards are scaled down: a
 gaming GPU reads one in 64 rounds, as in the public run. Every token is its own place in the corpus.
@@ -44,9 +44,9 @@ def _at_night(number: int) -> dict[int, int]:
 
 
 def _replaced(number: int) -> dict[int, int]:
-    return {
-        pc: _speed(pc) for pc in (participant + 8 * ((number + 12 * participant) // 96) for participant in range(8))
-    }
+    """Eight PCs, each replaced by a new one every 96 rounds (eight hours), at staggered times."""
+    pcs = [slot + 8 * ((number + 12 * slot) // 96) for slot in range(8)]
+    return {pc: _speed(pc) for pc in pcs}
 
 
 SWARMS: dict[str, tuple[int, Swarm]] = {
@@ -71,25 +71,25 @@ def _corpus(folder: Path, shards: int) -> CorpusFolder:
 async def count_reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
     """How often each token was read, as [shards, tokens]. A PC that comes back starts its trainer anew."""
     source = _corpus(folder / "source", shards)
-    town = CorpusSwarm(source)
+    corpus_swarm = CorpusSwarm(source)
     records = list[Claims]()
     reads_T = np.zeros(shards * _SHARD_TOKENS, int)
-    corpus = replace(town.run.charter.data.corpora[0], tokens=len(reads_T))
-    server = await town.add_source(1, source)
+    corpus = replace(corpus_swarm.run.charter.data.corpora[0], tokens=len(reads_T))
+    server = await corpus_swarm.add_source(1, source)
     head = 0, b""
     node = NodeView(lambda: [corpus], lambda: head, lambda number: records[number - 1], lambda: [server])
     supplies = dict[int, ShardSupply]()
     trainers = {}
     for number in count(1):
-        on = swarm(number)
-        trainers = {pc: trainer for pc, trainer in trainers.items() if pc in on}
-        for pc, sequences in on.items():
+        running_pcs = swarm(number)
+        trainers = {pc: trainer for pc, trainer in trainers.items() if pc in running_pcs}
+        for pc, sequences in running_pcs.items():
             scratch = folder / f"{pc}-trainer"
             if pc not in supplies:
                 supplies[pc] = ShardSupply(
-                    run_id=town.run.id,
-                    caller=town.caller(peer_identity(40 + pc)),
-                    server=CorpusServer(town.gate(), unlimited_upload(), town.log_lines.append),
+                    run_id=corpus_swarm.run.id,
+                    caller=corpus_swarm.caller(peer_identity(40 + pc)),
+                    server=CorpusServer(corpus_swarm.gate(), unlimited_upload(), corpus_swarm.log_lines.append),
                     node=node,
                     folder=folder / f"{pc}-corpora",
                     scratch=scratch,
@@ -109,7 +109,7 @@ async def count_reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
             break
         # A round's record comes while the next round is trained.
         head = number - 1, records[-1].digest if records else b""
-        claims = {peer_identity(40 + pc).peer_id: sequences * _LENGTH for pc, sequences in on.items()}
+        claims = {peer_identity(40 + pc).peer_id: sequences * _LENGTH for pc, sequences in running_pcs.items()}
         records.append(Claims(claims, number.to_bytes(4), head[1]))
     return reads_T.reshape(shards, -1)
 
@@ -124,5 +124,5 @@ def main() -> None:
 
 if __name__ == "__main__":
     # Virtual time does not wait for threads.
-    with patch.object(asyncio, "to_thread", lambda work, *given: asyncio.sleep(0, work(*given))):
+    with patch.object(asyncio, "to_thread", lambda work, *arguments: asyncio.sleep(0, work(*arguments))):
         main()

@@ -42,7 +42,7 @@ LLAMA_1B = {
 _LOOK_EVERY_S = 0.02
 
 
-def _measured(name: str, folder: Path, *arguments: str) -> dict[str, Any]:
+def _measure_command(name: str, folder: Path, *arguments: str) -> dict[str, Any]:
     """The peak of a command's anonymous and shared memory. Pages of files do not count: the kernel can drop them."""
     before = sum(getrusage(RUSAGE_CHILDREN)[:2])
     peak_kib = 0
@@ -55,12 +55,14 @@ def _measured(name: str, folder: Path, *arguments: str) -> dict[str, Any]:
             time.sleep(_LOOK_EVERY_S)
     if child.returncode:
         sys.exit(f"{name} has failed")
-    row = {"command": name, "peak_bytes": 1024 * peak_kib, "cpu_s": round(sum(getrusage(RUSAGE_CHILDREN)[:2]) - before)}
+    cpu_s = round(sum(getrusage(RUSAGE_CHILDREN)[:2]) - before)
+    row = {"command": name, "peak_bytes": 1024 * peak_kib, "cpu_s": cpu_s}
     print(row, flush=True)
     return row
 
 
 def _as_checkpoint(run: Path, folder: Path) -> None:
+    """Turn a freshly founded run into a model folder that can be adopted, and delete the run."""
     base_N = read_initial_weights(run / "charter.state0.safetensors")
     assert base_N is not None
     write_tiny_checkpoint("llama", folder)  # for its tokenizer
@@ -71,11 +73,11 @@ def _as_checkpoint(run: Path, folder: Path) -> None:
 def _as_state(run: Path, state: Path) -> None:
     """The state folder of the run's first peer."""
     charter = files.read(run / "charter.toml").charter
-    state0 = run / "charter.state0.safetensors"
-    base_N = read_initial_weights(state0)
+    weights_file = run / "charter.state0.safetensors"
+    base_N = read_initial_weights(weights_file)
     assert base_N is not None
     asyncio.run(DiskStore(state).save_snapshot(0, (base_N, *initial_outer_state(Run(charter)))))
-    model_files.unpack(state0, charter.model.files_digest, state)
+    model_files.unpack(weights_file, charter.model.files_digest, state)
     shutil.copy(run / "charter.toml", state)
     Identity.generate().save(state / "identity.key")
     shutil.rmtree(run)
@@ -83,16 +85,18 @@ def _as_state(run: Path, state: Path) -> None:
 
 def measure(folder: Path, config: dict[str, Any]) -> dict[str, Any]:
     (folder / "config.json").write_text(json.dumps(config))
-    rows = [_measured("found --config", folder, "found", "fresh", "--name", "x", "--config", "config.json")]
+    rows = [_measure_command("found --config", folder, "found", "fresh", "--name", "x", "--config", "config.json")]
     parameters = files.read(folder / "fresh/charter.toml").charter.model.parameters
     _as_checkpoint(folder / "fresh", folder / "checkpoint")
-    rows.append(_measured("found --adopt", folder, "found", "adopted", "--name", "x", "--adopt", "checkpoint"))
+    rows.append(_measure_command("found --adopt", folder, "found", "adopted", "--name", "x", "--adopt", "checkpoint"))
     shutil.rmtree(folder / "checkpoint")
     _as_state(folder / "adopted", folder / "state")
-    rows.append(_measured("export", folder, "export", "state", "--out", "hf"))
-    rows.append(_measured("lineage sign", folder, "lineage", "sign", "hf", "--state", "state"))
+    rows.append(_measure_command("export", folder, "export", "state", "--out", "hf"))
+    rows.append(_measure_command("lineage sign", folder, "lineage", "sign", "hf", "--state", "state"))
     shutil.rmtree(folder / "hf")
-    rows.append(_measured("export --format gguf", folder, "export", "state", "--out", "gguf", "--format", "gguf"))
+    rows.append(
+        _measure_command("export --format gguf", folder, "export", "state", "--out", "gguf", "--format", "gguf")
+    )
     largest = config["vocab_size"] * config["hidden_size"]
     return {"parameters": parameters, "largest_tensor_elements": largest, "rows": rows}
 
@@ -103,9 +107,9 @@ def main() -> None:
     options = parser.parse_args()
     machine = fingerprint()
     with tempfile.TemporaryDirectory() as scratch:
-        found = measure(Path(scratch), LLAMA_1B)
+        figures = measure(Path(scratch), LLAMA_1B)
     options.out.parent.mkdir(parents=True, exist_ok=True)
-    write_summary(options.out, machine, "make lab NAME=founding", found)
+    write_summary(options.out, machine, "make lab NAME=founding", figures)
 
 
 if __name__ == "__main__":

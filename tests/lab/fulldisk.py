@@ -1,17 +1,17 @@
-"""A disk that is really full, under a real peer in the middle of its rounds: `python -m tests.lab.fulldisk`.
+"""Checks that real peers survive a disk that fills up in the middle of their rounds: `make lab NAME=fulldisk`.
 
-Three peers and a bootstrap node on loopback. The state folder of one of them lies on a small file system of its own (a
-tmpfs in a mount namespace), which is filled and emptied again:
+Three peers and a bootstrap node run on loopback. The state folder of one of them is on a small file system of its own
+(a tmpfs in a mount namespace), which is filled and emptied again:
 
-    no room for a checkpoint    the peer says which one stays, and goes on committing rounds
-    no room for anything        the peer ends with one line that says so; the others go on
-    room again                  the same command goes on, at the last round it had committed or later, as the same peer
+    no space for a checkpoint   the peer reports which one stays, and keeps committing rounds
+    no space for anything       the peer ends with one line that explains why; the others continue
+    space again                 the same command resumes, at its last committed round or later, as the same peer
 
 Then the same happens to two auxiliary peers of a run of `found`: its bootstrap node as the only voter, and a
-`join --no-trainer`. Each gives up older checkpoints, rests on a disk without any room, and goes on by itself.
+`join --no-trainer`. Each gives up older checkpoints, pauses while the disk is full, and resumes by itself.
 
-At last a trainer and an auxiliary peer keep their vectors in files, and start on a disk with room for half an outer
-step. The trainer ends with one line, and the auxiliary peer rests. With room again, both go on.
+At last a trainer and an auxiliary peer keep their vectors in files, and start on a disk with space for half an outer
+step. The trainer ends with one line, and the auxiliary peer pauses. With space again, both continue.
 
 No round has two state digests. Needs root, or unprivileged user namespaces.
 """
@@ -50,7 +50,7 @@ _NO_CHUNKS = "cannot write the model's chunks"
 
 
 class Ballast:
-    """A file that takes the room away."""
+    """A file that takes up a disk's free space."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / "ballast"
@@ -59,7 +59,10 @@ class Ballast:
     def leave(self, free_bytes: int) -> None:
         """Grows until `free_bytes` are left, whatever other processes write meanwhile."""
         with self._path.open("ab", buffering=0) as file:
-            while (more := self._free_bytes() - free_bytes) > 0:
+            while True:
+                more = self._free_bytes() - free_bytes
+                if more <= 0:
+                    return
                 try:
                     file.write(bytes(min(more, 2**20)))
                 except OSError:
@@ -69,12 +72,12 @@ class Ballast:
         self._path.unlink()
 
     def _free_bytes(self) -> int:
-        found = os.statvfs(self._folder)
-        return found.f_bavail * found.f_frsize
+        statistics = os.statvfs(self._folder)
+        return statistics.f_bavail * statistics.f_frsize
 
 
 def play(folder: Path, notify: Callable[[str], None]) -> None:
-    """Plays one disk that fills up. Raises AssertionError if a check fails."""
+    """Fill and empty the disk of a training peer. Raises AssertionError if a check fails."""
     credentials = Credentials(folder / "papers", model=WIDE_MODEL, chunk_elements=CHUNK_ELEMENTS)
     bootstrap = Bootstrap(credentials, folder / "bootstrap")
     fleet = Fleet(credentials, bootstrap, folder / "crew")
@@ -103,16 +106,16 @@ def _fill(fleet: Fleet, ballast: Ballast, notify: Callable[[str], None]) -> None
     ballast.leave(0)
     wait_for("the end of a peer whose disk is full", lambda: not small.is_running)
     code = small.end()
-    said = small.stderr.strip().splitlines()
-    assert code == 1, (code, said)
-    assert said[-1].startswith("tapestry: cannot "), (code, said)
-    assert "No space left on device" in said[-1], said
-    assert not any("Traceback" in line for line in said), said
+    error_lines = small.stderr.strip().splitlines()
+    assert code == 1, (code, error_lines)
+    assert error_lines[-1].startswith("tapestry: cannot "), (code, error_lines)
+    assert "No space left on device" in error_lines[-1], error_lines
+    assert not any("Traceback" in line for line in error_lines), error_lines
     last = max(event.round for event in small.events_of(events.RoundCommitted))
-    front = max(fleet[name].round for name in OTHERS)
+    newest_round = max(fleet[name].round for name in OTHERS)
     for name in OTHERS:
-        fleet[name].wait_for_round(front + ROUNDS_ON)
-    notify(f"no room for anything: it ends after round {last} with {said[-1]!r}, the others go on")
+        fleet[name].wait_for_round(newest_round + ROUNDS_ON)
+    notify(f"no room for anything: it ends after round {last} with {error_lines[-1]!r}, the others go on")
 
     ballast.drop()
     on_disk = max(int(path.name) for path in (small.state / "records").iterdir() if path.name.isdecimal())
@@ -129,7 +132,7 @@ def _fill(fleet: Fleet, ballast: Ballast, notify: Callable[[str], None]) -> None
 
 
 def play_auxiliary(folder: Path, notify: Callable[[str], None]) -> None:
-    """Raises AssertionError if a check fails."""
+    """Fill and empty the disks of two auxiliary peers. Raises AssertionError if a check fails."""
     with ExitStack() as stack:
         for name in ("server", "helper"):
             stack.enter_context(_mounted(folder / name))
@@ -140,7 +143,7 @@ def play_auxiliary(folder: Path, notify: Callable[[str], None]) -> None:
         helper = run.join("helper", "--no-trainer")
         _fill_auxiliary(helper, ada, notify)
         Ballast(helper.state).leave(0)
-        wait_for("a second rest", lambda: helper.stdout.count("the disk is full") == 2)
+        wait_for("a second pause", lambda: helper.stdout.count("the disk is full") == 2)
         assert helper.end(signal.SIGINT) == 0, helper.stderr
         _check_one_state_a_round([server, helper, ada])
 
@@ -148,70 +151,71 @@ def play_auxiliary(folder: Path, notify: Callable[[str], None]) -> None:
 def _fill_auxiliary(peer: Peer, trainer: Peer, notify: Callable[[str], None]) -> None:
     ballast = Ballast(peer.state)
 
-    def said(words: str) -> str:
-        wait_for(repr(words), lambda: words in peer.stdout + peer.stderr)
-        return next(line for line in (peer.stdout + peer.stderr).splitlines() if words in line)
+    def wait_for_line(text: str) -> str:
+        wait_for(repr(text), lambda: text in peer.stdout + peer.stderr)
+        return next(line for line in (peer.stdout + peer.stderr).splitlines() if text in line)
 
-    notify(said("older checkpoints"))
+    notify(wait_for_line("older checkpoints"))
     wait_for("older checkpoints", lambda: len(snapshot_rounds(peer.state)) > KEPT_SNAPSHOTS + 1)
     ballast.leave(2 * 2**20)
-    notify(said("the disk is nearly full"))
+    notify(wait_for_line("the disk is nearly full"))
     peer.wait_for_round(peer.round + ROUNDS_ON)
     ballast.leave(0)
     wait_for("a full disk", lambda: ballast.leave(0) or "the disk is full" in peer.stdout + peer.stderr)
-    notify(said("the disk is full"))
-    stood = trainer.round
+    notify(wait_for_line("the disk is full"))
+    round_before = trainer.round
     ballast.drop()
-    notify(said("room again"))
-    peer.wait_for_round(stood + ROUNDS_ON)
-    trainer.wait_for(events.RoundCommitted, lambda event: event.round > stood + 1 and peer.id in event.peers)
+    notify(wait_for_line("room again"))
+    peer.wait_for_round(round_before + ROUNDS_ON)
+    trainer.wait_for(events.RoundCommitted, lambda event: event.round > round_before + 1 and peer.id in event.peers)
     assert peer.is_running, peer.stderr
     assert "Traceback" not in peer.stderr, peer.stderr
-    notify(f"the same process has its seat again, in round {peer.round}")
+    notify(f"the same process is in the roster again, in round {peer.round}")
 
 
 def play_on_files(folder: Path, notify: Callable[[str], None]) -> None:
-    """Raises AssertionError if a check fails."""
+    """Start peers that keep their vectors in files on nearly full disks. Raises AssertionError if a check fails."""
     with ExitStack() as stack:
         for name in ("helper", "bo"):
             stack.enter_context(_mounted(folder / name))
         (folder / "wide.json").write_text(json.dumps(WIDE_MODEL | {"max_position_embeddings": 256}))
         run = FoundedRun(folder, stack, "--config", folder / "wide.json", "--round-seconds", 1)
         founded = Run(files.read(folder / "run" / "charter.toml").charter)
-        room_bytes = int(founded.state_bytes * (1 + 0.5 / founded.fragments.count))
+        free_bytes = int(founded.state_bytes * (1 + 0.5 / founded.fragments.count))
         peers = [run.bootstrap(), run.train("ada")]
 
-        def on_too_little_room(start: Callable[[], Peer]) -> Peer:
-            peers.append(first := start())
+        def restart_on_nearly_full_disk(start: Callable[[], Peer]) -> Peer:
+            first = start()
+            peers.append(first)
             first.wait_for(events.RoundCommitted)
             assert first.end(signal.SIGINT) == 0, first.stderr
-            Ballast(first.state).leave(room_bytes)
+            Ballast(first.state).leave(free_bytes)
             return start()
 
-        def goes_on(peer: Peer) -> None:
-            stood = peers[0].round
-            peer.wait_for(events.RoundCommitted, lambda event: event.round > stood and peer.id in event.peers)
-            notify(f"room again: {peer.state.name} has its seat in round {peer.round}")
+        def check_it_resumes(peer: Peer) -> None:
+            round_before = peers[0].round
+            peer.wait_for(events.RoundCommitted, lambda event: event.round > round_before and peer.id in event.peers)
+            notify(f"room again: {peer.state.name} is in the roster of round {peer.round}")
             assert peer.end(signal.SIGINT) == 0, peer.stderr
             assert "Traceback" not in peer.stderr, peer.stderr
 
-        bo = on_too_little_room(lambda: run.train("bo", *VECTORS_IN_FILES))
+        bo = restart_on_nearly_full_disk(lambda: run.train("bo", *VECTORS_IN_FILES))
         assert bo.end() == 1, bo.stderr
         assert _NO_CHUNKS in bo.stderr.splitlines()[-1], bo.stderr
         notify(f"on files: the trainer ends with {bo.stderr.splitlines()[-1]!r}")
         Ballast(bo.state).drop()
-        goes_on(run.train("bo", *VECTORS_IN_FILES))
+        check_it_resumes(run.train("bo", *VECTORS_IN_FILES))
 
-        helper = on_too_little_room(
+        helper = restart_on_nearly_full_disk(
             lambda: run.join("helper", "--no-trainer", "--checkpoint-disk", 0, *VECTORS_IN_FILES)
         )
-        wait_for("a rest", lambda: "This peer pauses" in helper.stdout or not helper.is_running)
+        wait_for("a pause", lambda: "This peer pauses" in helper.stdout or not helper.is_running)
         assert _NO_CHUNKS in helper.stdout, helper.stdout + helper.stderr
         peers[0].wait_for_round(peers[0].round + ROUNDS_ON)
         assert "room again" not in helper.stdout, helper.stdout
-        notify("on files: the auxiliary peer rests, though its files have gone with its node")
+        notify("on files: the auxiliary peer stays paused, though its files have gone with its node")
         Ballast(helper.state).drop()
-        goes_on(helper)
+        check_it_resumes(helper)
         _check_one_state_a_round(peers)
 
 
@@ -220,7 +224,7 @@ def _check_one_state_a_round(peers: list[Peer]) -> None:
     for peer in peers:
         for event in peer.events_of(events.RoundCommitted):
             digests.setdefault(event.round, set()).add(event.state_digest)
-    split = sorted(number for number, found in digests.items() if len(found) > 1)
+    split = sorted(number for number, round_digests in digests.items() if len(round_digests) > 1)
     assert not split, f"rounds with two states: {split}"
 
 

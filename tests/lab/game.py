@@ -1,4 +1,6 @@
-"""A game takes half of a peer's simulated card, and later only its time. The peer gives way and returns, both times.
+"""Measures how fast a peer gives its graphics card to a game, and returns afterwards: `make lab NAME=game`.
+
+The card is simulated. The game first wants half of its memory, and later only its time.
 
 The game takes whatever is free until it has enough. A stand-in for NVML reports the simulated card's state.
 The trainer's session gets its normal share of the processors back, because it would starve beside other suites.
@@ -39,6 +41,8 @@ LIMIT_S = 600.0
 
 
 class Game:
+    """A game that wants `wanted_bytes` of the card's memory and `percent` of its time."""
+
     def __init__(self) -> None:
         self.wanted_bytes = self.held_bytes = self.percent = self.trainer_bytes = 0
 
@@ -75,7 +79,7 @@ def measure(folder: Path) -> dict[str, Any]:
     with ExitStack() as stack:
         bootstrap = Bootstrap(credentials, folder / "bootstrap")
         stack.callback(bootstrap.kill)
-        words = (
+        argv = (
             *credentials.of("ada").options(),
             "--join",
             bootstrap.start(),
@@ -84,12 +88,13 @@ def measure(folder: Path) -> dict[str, Any]:
             "--machine",
             "shared",
         )
-        words += ("--anyway", "--memory-mode", "float32")  # a real card's driver alone takes more than this card has
-        peer = Peer(folder / "ada", *words, environment=environment)
-        (thread := threading.Thread(target=game.run, args=(machine, nvml, peer))).start()
+        argv += ("--anyway", "--memory-mode", "float32")  # a real card's driver alone takes more than this card has
+        peer = Peer(folder / "ada", *argv, environment=environment)
+        thread = threading.Thread(target=game.run, args=(machine, nvml, peer))
+        thread.start()
         stack.callback(thread.join)
         stack.callback(peer.kill)
-        _counts_after_s(peer)
+        _time_until_counted(peer)
         nice = os.getpriority(os.PRIO_PROCESS, peer.child("peers.training.trainer"))
         memory = _play(peer, game, CARD.memory_bytes // 2, 0)
         busy = _play(peer, game, 0, 60)
@@ -111,27 +116,30 @@ def measure(folder: Path) -> dict[str, Any]:
 
 
 def _play(peer: Peer, game: Game, wanted_bytes: int, percent: int) -> dict[str, float]:
-    time.sleep(PLAYS_S)  # the peer must not rest without a game
-    found = {"trainer_share": round(game.trainer_bytes / CARD.memory_bytes, 2)}
-    game.wanted_bytes, game.percent = wanted_bytes, percent
-    found["served_s"] = _until_s(peer, lambda: game.held_bytes == wanted_bytes and not game.trainer_bytes)
-    print_progress(str(found))
+    time.sleep(PLAYS_S)  # the peer must not pause without a game
+    figures = {"trainer_share": round(game.trainer_bytes / CARD.memory_bytes, 2)}
+    game.wanted_bytes = wanted_bytes
+    game.percent = percent
+    figures["served_s"] = _time_until(peer, lambda: game.held_bytes == wanted_bytes and not game.trainer_bytes)
+    print_progress(str(figures))
     time.sleep(PLAYS_S)
     game.wanted_bytes = game.percent = 0
-    return found | {"counts_again_s": _counts_after_s(peer)}
+    return figures | {"counts_again_s": _time_until_counted(peer)}
 
 
-def _counts_after_s(peer: Peer) -> float:
+def _time_until_counted(peer: Peer) -> float:
+    """Wait until one more of the peer's updates counts, and return the seconds that this took."""
+
     def rounds() -> int:
-        return sum(peer.id in each.contributors for each in peer.events_of(events.RoundCommitted))
+        return sum(peer.id in event.contributors for event in peer.events_of(events.RoundCommitted))
 
     before = rounds()
-    return _until_s(peer, lambda: rounds() > before)
+    return _time_until(peer, lambda: rounds() > before)
 
 
-def _until_s(peer: Peer, is_so: Callable[[], bool]) -> float:
+def _time_until(peer: Peer, condition: Callable[[], bool]) -> float:
     began_s = time.monotonic()
-    wait_for("the peer", lambda: is_so() or not peer.is_running, LIMIT_S)
+    wait_for("the peer", lambda: condition() or not peer.is_running, LIMIT_S)
     assert peer.is_running, peer.stderr
     return round(time.monotonic() - began_s, 1)
 

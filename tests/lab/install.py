@@ -146,7 +146,7 @@ def run_consortium(installation: Installation) -> dict[str, Any]:
     return {
         "seconds": round(time.monotonic() - began_s),
         "rounds": exported["round"],
-        "forks": sum(len(found) > 1 for found in digests.values()),
+        "forks": sum(len(round_digests) > 1 for round_digests in digests.values()),
         "all_sums_are_masked": all(event.crossed == "masked" for event in commits),
         "export_is_committed": digests[exported["round"]] == {exported["state_digest"]},
         "sandbox": peers[0].events_of(events.TrainerReady)[0].isolation,

@@ -1,9 +1,9 @@
-"""The checks of owners' means, on real pseudo-gradients: `python -m tests.lab.lengths`.
+"""Checks the limits on the length of owners' means with real updates: `make lab NAME=lengths`.
 
-Two tiny transformers learn fortunes from scratch, through the story of `tests/simulated/update_lengths.py`: one with pythia's
-vocabulary, and one with bytes. Peers read German or Russian, and the one with rare tokens Chinese. Fails if an honest
-run loses an attempt or a mean, or if a negated, noisy or halved mean would pass. Needs `apt-get`, the Hugging Face hub
-and 4 GB of memory.
+Two tiny transformers learn fortunes from scratch, in the scenario of `tests/simulated/update_lengths.py`: one with
+pythia's vocabulary, and one with bytes. Peers read German or Russian, and the one with rare tokens Chinese. Fails if an
+honest run loses an attempt or a mean, or if a negated, noisy or halved mean would pass. Needs `apt-get`, the Hugging
+Face hub and 4 GB of memory.
 
 Shape letters: N elements of the model, T tokens.
 """
@@ -32,7 +32,7 @@ from tests.summary import write_summary
 
 _SIZES = {"intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}
 _MODELS = ({"hidden_size": 16}, 16_384), ({"hidden_size": 128, "vocab_size": 256}, 4096)
-"""With the elements of their chunks."""
+"""Two models, each as its changes to pythia's config and the number of elements in its chunks."""
 _WARMUP_STEPS = 500
 _CROWD = 50
 _TEXTS = 2000
@@ -82,7 +82,7 @@ def measure(learner: Transformer, chunk_elements: int) -> dict[str, Any]:
         fleet = Fleet(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH_OUTER)
         return await EventfulRun(fleet, _CROWD, lambda phase: print(phase, flush=True)).play()
 
-    with memoised(), spoilt_copies() as found:
+    with memoised(), spoilt_copies() as verdicts_by_fault:
         phases = run_virtual(play())
     return {
         "parameters": learner.base_N.size,
@@ -91,7 +91,7 @@ def measure(learner: Transformer, chunk_elements: int) -> dict[str, Any]:
         "phases": phases,
         "faults": {
             name: {"means": len(rows), "refused": sum(row[1] for row in rows), "range": [min(rows)[0], max(rows)[0]]}
-            for name, rows in found.items()
+            for name, rows in verdicts_by_fault.items()
         },
     }
 
@@ -100,17 +100,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cache", type=Path, default=Path(tempfile.gettempdir(), "languages"), help="keeps the text")
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    given = parser.parse_args()
-    given.cache.mkdir(parents=True, exist_ok=True)
-    # the code may change meanwhile
+    options = parser.parse_args()
+    options.cache.mkdir(parents=True, exist_ok=True)
     machine = fingerprint()
-    _ = current_commit()
-    models = [measure(Transformer(given.cache.resolve(), sizes), elements) for sizes, elements in _MODELS]
-    write_summary(given.out, machine, "python -m tests.lab.lengths", {"models": models})
+    current_commit()  # remembers the commit now, because the code may change during the run
+    models = [measure(Transformer(options.cache.resolve(), sizes), elements) for sizes, elements in _MODELS]
+    write_summary(options.out, machine, "python -m tests.lab.lengths", {"models": models})
     print(to_json({"faults": [model["faults"] for model in models]}))
     faults = [model["faults"][name] for model in models for name in _MUST_FAIL]
     is_hindered = any(phase.refused or phase.failed_attempts for model in models for phase in model["phases"])
-    return int(is_hindered or any(each["refused"] < each["means"] for each in faults))
+    return int(is_hindered or any(fault["refused"] < fault["means"] for fault in faults))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Measures one lane between two real processes, a PC and a server, on a distant link that loses packets.
+"""Measures the speed of a lane (a direct TCP connection) on a distant link that loses packets: `make lab NAME=lossy`.
 
-Routes make CUBIC the default of both. A locked route refuses BBR with the error that an ordinary user gets from a stock
-kernel. Each figure is of a new connection, from its first byte to its last. Needs what `tapestry bench wan` needs.
-The rows "trial" have what `join` makes of the link.
+The two ends are real processes, a PC and a server. Routes make CUBIC the default of both. A locked route refuses BBR
+with the error that an ordinary user gets from a stock kernel. Each figure is for a new connection, from its first byte
+to its last. The rows "trial" hold the rate that `tapestry join` estimates. Needs what `tapestry bench wan` needs.
 """
 
 import argparse
@@ -42,7 +42,7 @@ SEND_S = 20.0
 ROUTES = {"allowed": "congctl cubic", "refused": "congctl lock cubic"}
 
 
-async def give(stream: Stream) -> None:
+async def send_frames(stream: Stream) -> None:
     frame = os.urandom(FRAME_BYTES)
     until_s = time.monotonic() + SEND_S
     while time.monotonic() < until_s:
@@ -50,7 +50,8 @@ async def give(stream: Stream) -> None:
     await stream.send(b"end")
 
 
-async def take(stream: Stream) -> float:
+async def receive_frames(stream: Stream) -> float:
+    """Receive frames until the short last one, and return the rate in Mbit/s."""
     began_s = time.monotonic()
     frames = 0
     while len(await stream.receive(FRAME_BYTES)) == FRAME_BYTES:
@@ -61,43 +62,47 @@ async def take(stream: Stream) -> float:
 async def answer(stream: Stream) -> None:
     with suppress(StreamLostError):
         if await stream.receive(4) == b"up":
-            await stream.send(str(await take(stream)).encode())
+            await stream.send(str(await receive_frames(stream)).encode())
         else:
-            await give(stream)
+            await send_frames(stream)
         await stream.receive(0)
 
 
-async def answer_trial(door: AuditedTransport, stream: Stream) -> None:
+async def answer_trial(transport: AuditedTransport, stream: Stream) -> None:
     with suppress(StreamLostError, TimeoutError):
         for _ in ("hello", "request"):
             await stream.receive(FRAME_BYTES)
-        await LinkTrials().serve(door.audit(stream))
+        await LinkTrials().serve(transport.audit(stream))
 
 
-async def end(way: str, address: str = "") -> None:
-    """The server, which prints its address; or with that address the PC, which prints the rate."""
+async def run_endpoint(direction: str, address: str = "") -> None:
+    """Run the server, which prints its address. Or, given that address, run the PC, which prints the rate."""
     with fresh_identity() as key:
         async with open_network(key, [] if address else [tcp_address(str(host_outer(0)), 0)]) as network:
-            door = request_only_transport(network.transport, Ledger(None, time.time))
+            transport = request_only_transport(network.transport, Ledger(None, time.time))
             if not address:
-                await network.transport.serve(partial(answer_trial, door) if way == "trial" else answer)
+                await network.transport.serve(partial(answer_trial, transport) if direction == "trial" else answer)
                 print((await network.transport.addresses())[0], flush=True)
                 await asyncio.to_thread(sys.stdin.read)
                 return
             await network.transport.connect([Multiaddr(address)])
-            if way == "trial":
-                (await door.open(server := peer_of(Multiaddr(address)))).close()  # tells the server's release
-                carried = await preflight._measure_link(Caller(door), [server])
+            if direction == "trial":
+                server = peer_of(Multiaddr(address))
+                (await transport.open(server)).close()  # the handshake reveals the server's release
+                carried = await preflight._measure_link(Caller(transport), [server])
                 print(min(carried.up_bps, carried.down_bps) / 1e6, flush=True)
                 return
             with closing(await network.transport.open_bulk(peer_of(Multiaddr(address)))) as stream:
-                await stream.send(way.encode())
-                if way == "up":
-                    await give(stream)
-                print(float(bytes(await stream.receive(32))) if way == "up" else await take(stream), flush=True)
+                await stream.send(direction.encode())
+                if direction == "up":
+                    await send_frames(stream)
+                print(
+                    float(bytes(await stream.receive(32))) if direction == "up" else await receive_frames(stream),
+                    flush=True,
+                )
 
 
-def mbit_s(bbr: str, loss: float, way: str, seed: int) -> float:
+def mbit_s(bbr: str, loss: float, direction: str, seed: int) -> float:
     from benchmarks.wan import lab  # it loads torch, which the two ends do not need
 
     hosts = Host(rate_bps=10**9), Host(rate_bps=LINK_BPS)
@@ -106,11 +111,13 @@ def mbit_s(bbr: str, loss: float, way: str, seed: int) -> float:
         printed = ""
         for host in range(len(hosts)):
             route = f"ip route replace default via {host_network(host)[1]} {ROUTES[bbr]}"
-            words = ["sh", "-c", f'{route} && exec "$@"', "sh", sys.executable, "-m", "tests.lab.lossy"]
+            argv = ["sh", "-c", f'{route} && exec "$@"', "sh", sys.executable, "-m", "tests.lab.lossy"]
             start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-            inside = namespace.start_inside(network.namespace_of(host), partial(start, [*words, "--end", way, printed]))
+            inside = namespace.start_inside(
+                network.namespace_of(host), partial(start, [*argv, "--end", direction, printed])
+            )
             printed = stack.enter_context(inside.result()).stdout.readline().strip()
-    print_progress(f"BBR {bbr}, loss {loss:.0%}, {way}: {float(printed):.1f} Mbit/s")
+    print_progress(f"BBR {bbr}, loss {loss:.0%}, {direction}: {float(printed):.1f} Mbit/s")
     return float(printed)
 
 
@@ -121,14 +128,14 @@ def main() -> None:
     parser.add_argument("--end", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.end:
-        uvloop.run(end(*options.end))
+        uvloop.run(run_endpoint(*options.end))
         return
     become_root_of_a_user_namespace()
     machine = fingerprint()
     seeds = range(options.seeds)
     rows = [
-        {"bbr": bbr, "loss": loss, "way": way, "mbit_s": [mbit_s(bbr, loss, way, seed) for seed in seeds]}
-        for loss, way in ((LOSS, "up"), (LOSS, "down"), (LOSS, "trial"))
+        {"bbr": bbr, "loss": loss, "way": direction, "mbit_s": [mbit_s(bbr, loss, direction, seed) for seed in seeds]}
+        for loss, direction in ((LOSS, "up"), (LOSS, "down"), (LOSS, "trial"))
         for bbr in ROUTES
     ]
     command = f"python -m tests.lab.lossy --seeds {options.seeds}"

@@ -61,17 +61,19 @@ def _write_zeros(layers: int, folder: Path) -> Model:
     """A checkpoint in one sparse file."""
     config = json.dumps(LLAMA_8B | {"num_hidden_layers": layers})
     model = Model(config_json=config, parameters=0, schema_digest="", state_digest="", dtype="bfloat16")
-    made = build_hollow_model(model)
+    hollow_model = build_hollow_model(model)
     header = dict[str, object]()
     end = 0
-    for name, each in made.state_dict().items():
-        header[name] = {"dtype": "BF16", "shape": each.shape, "data_offsets": [end, end := end + 2 * each.numel()]}
+    for name, parameter in hollow_model.state_dict().items():
+        start = end
+        end += 2 * parameter.numel()
+        header[name] = {"dtype": "BF16", "shape": parameter.shape, "data_offsets": [start, end]}
     text = json.dumps(header).encode()
     with (folder / "model.safetensors").open("wb") as file:
         file.truncate(file.write(struct.pack("<Q", len(text)) + text) + end)
-    adapter = Adapter(rank=LORA.rank, alpha=LORA.alpha, targets=targets_in(made), frozen_parameters=end // 2)
-    add_adapter(made, adapter)
-    shapes = schema(vector_parameters(made).items())
+    adapter = Adapter(rank=LORA.rank, alpha=LORA.alpha, targets=targets_in(hollow_model), frozen_parameters=end // 2)
+    add_adapter(hollow_model, adapter)
+    shapes = schema(vector_parameters(hollow_model).items())
     return replace(model, adapter=adapter, parameters=elements(shapes), schema_digest=schema_digest(shapes))
 
 
@@ -89,18 +91,18 @@ def _peak(layers: int) -> dict[str, Any]:
 
 
 def _rows(files: list[Path], template: ChatTemplate, count: int) -> list[torch.Tensor]:
-    """So many conversations from all files, each as a batch [1, L+1]."""
-    found: list[Any] = []
+    """Return `count` conversations from all files, each as a batch [1, L+1]."""
+    all_conversations: list[Any] = []
     for path in files:
         with path.open("rb") as file:
-            found += conversations(file, path.name)
-    random.Random(0).shuffle(found)
-    encoded = [each for one in found[: 2 * count] if (each := template.encode(one, LONGEST, ConversationTally()))][
-        :count
+            all_conversations += conversations(file, path.name)
+    random.Random(0).shuffle(all_conversations)
+    candidates = [
+        template.encode(conversation, LONGEST, ConversationTally()) for conversation in all_conversations[: 2 * count]
     ]
-    return [
-        torch.from_numpy(sequence_of([mask_prompts(one.ids, one.is_target)], len(one.ids) - 1))[None] for one in encoded
-    ]
+    encoded = [candidate for candidate in candidates if candidate][:count]
+    sequences = [sequence_of([mask_prompts(chat.ids, chat.is_target)], len(chat.ids) - 1) for chat in encoded]
+    return [torch.from_numpy(sequence)[None] for sequence in sequences]
 
 
 @torch.no_grad()
@@ -112,16 +114,16 @@ def _loss(model: Any, rows: list[torch.Tensor]) -> float:
 
 def _rounding(scratch: Path, text: Path) -> dict[str, Any]:
     frozen = resolve(MODEL).folder
-    found = adopt(frozen, Nesterov(momentum=0.0), Reduce(), LORA)
+    adopted = adopt(frozen, Nesterov(momentum=0.0), Reduce(), LORA)
     template = ChatTemplate(frozen)
-    model = make_model_table(found)
-    trained = found.adapted
-    base_N = found.state.base.copy()
+    model = make_model_table(adopted)
+    trained = adopted.adapted
+    base_N = adopted.state.base.copy()
     rows = _rows(sorted(text.glob("*/*.jsonl")), template, BATCH * STEPS[-1])
-    held = _rows(sorted(text.glob("held-out/*/*.jsonl")), template, HELD_OUT)
+    held_out = _rows(sorted(text.glob("held-out/*/*.jsonl")), template, HELD_OUT)
     optimizer = torch.optim.AdamW(vector_parameters(trained).values(), lr=peak_learning_rate(model), weight_decay=0)
     loss = single_sequence_loss(trained)
-    before = _loss(trained, held)
+    before = _loss(trained, held_out)
     points = list[dict[str, Any]]()
     for step in range(1, STEPS[-1] + 1):
         for row in rows[(step - 1) * BATCH : step * BATCH]:
@@ -131,9 +133,9 @@ def _rounding(scratch: Path, text: Path) -> dict[str, Any]:
         if step in STEPS:
             gather(vector_parameters(trained), base_N)
             save_merged(model, base_N, frozen, None, scratch / str(step), "bfloat16")
-            merged = _loss(load_frozen(scratch / str(step)), held)
-            points.append({"steps": step, "adapter": _loss(trained, held), "merged": merged})
-    targets = sum(int(count_targets(row)) for row in held)
+            merged = _loss(load_frozen(scratch / str(step)), held_out)
+            points.append({"steps": step, "adapter": _loss(trained, held_out), "merged": merged})
+    targets = sum(int(count_targets(row)) for row in held_out)
     return {"model": MODEL, "rank": LORA.rank, "batch": BATCH, "targets": targets, "frozen": before, "points": points}
 
 

@@ -1,4 +1,4 @@
-"""One public peer and two behind two different NATs train together, in the lab's namespaces: `make nat`.
+"""Checks that a public peer and two peers behind different NATs train together: `make lab NAME=nat`.
 
 Every host is a namespace of its own. The two routers masquerade, and drop connections from outside. Prints the peers'
 own reports, and the bytes that were relayed.
@@ -35,10 +35,10 @@ TOPOLOGY = Topology(
 
 
 class NatFleet:
-    """The running crew."""
+    """A running bootstrap node and its three peers, each in the network namespace of its host."""
 
-    def __init__(self, built: Lab, credentials: Credentials, folder: Path) -> None:
-        self._lab = built
+    def __init__(self, network: Lab, credentials: Credentials, folder: Path) -> None:
+        self._lab = network
         self._credentials = credentials
         self._folder = folder
         node = Identity.load(credentials.bootstrap_key).peer_id
@@ -57,14 +57,12 @@ class NatFleet:
     def start(self, host: int, *more: str) -> Peer:
         """Starts the peer of a host."""
         name = NAMES[host]
-        words = [*self._credentials.of(name).options(), "--join", self._join, "--listen", LISTEN, *more]
-        self.peers[host] = Peer(self._folder / name, *words, command=self._inside(host))
+        argv = [*self._credentials.of(name).options(), "--join", self._join, "--listen", LISTEN, *more]
+        self.peers[host] = Peer(self._folder / name, *argv, command=self._inside(host))
         return self.peers[host]
 
     def watch(self, peers: int) -> RunningCommand:
-        """Starts an observer on the bootstrap node's host. It ends with the view in which so many peers tell their
-        figures.
-        """
+        """Start an observer on the bootstrap node's host. It ends once this many peers have reported their figures."""
         credentials = observer_credentials(self._credentials, self._folder / "observer")
         command = (*self._inside(BOOTSTRAP)[:-1], watching.__name__)
         return RunningCommand(self._join, credentials.identity, credentials.passport, peers, command=command)
@@ -84,8 +82,8 @@ class NatFleet:
 @contextlib.contextmanager
 def start_nat_fleet(folder: Path, *more: str) -> Generator[NatFleet]:
     """Peers with `more` options, until the block ends. Raises BenchError where no network can be built."""
-    with lab.start_lab(TOPOLOGY) as built:
-        fleet = NatFleet(built, Credentials(folder / "papers"), folder)
+    with lab.start_lab(TOPOLOGY) as network:
+        fleet = NatFleet(network, Credentials(folder / "papers"), folder)
         try:
             fleet.start_all(*more)
             yield fleet

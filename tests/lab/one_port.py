@@ -1,4 +1,4 @@
-"""A run of `tapestry found` on a server with one open port, in the lab's namespaces: the second half of `make nat`.
+"""Checks that a run works when its server has only one open port: the second half of `make lab NAME=nat`.
 
 Volunteers come from behind NAT, through a router that forwards on request, from the server itself, and over IPv6.
 """
@@ -54,9 +54,14 @@ class World:
         other = self.lab.namespace_of(IPV6_ONLY)
         run_in(server, "nft", _FIREWALL)
         run_in(server, "sh", "-c", f"ip link add six type veth peer name six netns {other}")
-        for number, each in enumerate((server, other), 1):
+        for number, host_namespace in enumerate((server, other), 1):
             enable = "echo 0 > /proc/sys/net/ipv6/conf/six/disable_ipv6"
-            run_in(each, "sh", "-ec", f"{enable}; ip address add fd77::{number}/64 dev six nodad; ip link set six up")
+            run_in(
+                host_namespace,
+                "sh",
+                "-ec",
+                f"{enable}; ip address add fd77::{number}/64 dev six nodad; ip link set six up",
+            )
         run_in(other, "ip", "address", "flush", "dev", "eth0")
         (folder / "model.json").write_text(json.dumps(_MODEL))
         options = ("--name", "x", "--config", folder / "model.json", "--open", "--round-seconds", 4)
@@ -77,18 +82,18 @@ class World:
         after = self.server.round
         peers[0].wait_for(events.RoundCommitted, lambda event: event.round > after and ids <= {*event.contributors})
 
-    def _start(self, host: int, name: str, command: str, *words: object) -> Peer:
+    def _start(self, host: int, name: str, command: str, *argv: object) -> Peer:
         program = (sys.executable, "-m", inside.__name__, str(self.lab.namespace_of(host)), *COMMAND)
-        self.peers.append(Peer(self._folder / name, *words, command=program, subcommand=command))
+        self.peers.append(Peer(self._folder / name, *argv, command=program, subcommand=command))
         self._stack.callback(self.peers[-1].kill)
         return self.peers[-1]
 
 
-def run_in(where: Path, *words: str) -> None:
-    subprocess.run([sys.executable, "-m", inside.__name__, where, *words], check=True)
+def run_in(where: Path, *argv: str) -> None:
+    subprocess.run([sys.executable, "-m", inside.__name__, where, *argv], check=True)
 
 
-def reach(peer: Peer) -> events.Reachable:
+def reachability(peer: Peer) -> events.Reachable:
     return peer.events_of(events.Reachable)[-1]
 
 
@@ -104,8 +109,8 @@ def behind_nat(world: World, ada: Peer) -> None:
     bo = world.join(BO, "bo")
     world.count_together(ada, bo)
     for peer in (ada, bo):
-        assert (reach(peer).how, reach(peer).relays) == ("behind NAT", (world.server.id,))
-        assert f"open TCP port {reach(peer).port}" in " ".join(peer.stdout.split())
+        assert (reachability(peer).how, reachability(peer).relays) == ("behind NAT", (world.server.id,))
+        assert f"open TCP port {reachability(peer).port}" in " ".join(peer.stdout.split())
         assert_lanes_to(world.server, peer)
     wait_for("relayed bytes", lambda: any(e.by_kind.get("relayed") for e in world.server.events_of(events.BytesOut)))
     world.server.wait_for(events.Reachable, lambda event: event.how == "direct")
@@ -114,17 +119,19 @@ def behind_nat(world: World, ada: Peer) -> None:
     reports = len(ada.events_of(events.Traffic))
     wait_for("the next report of traffic", lambda: len(ada.events_of(events.Traffic)) > reports)
     card = namespace.read_inside(world.lab.namespace_of(ADA), "dev").partition("eth0:")[2].split()
-    told = ada.events_of(events.Traffic)[-1]
+    reported = ada.events_of(events.Traffic)[-1]
     counted = int(card[0]) + int(card[8])
     print(*(line for line in ada.stdout.splitlines() if "24 hours" in line))
-    print(f"measured {told.bytes_per_day / 24e6:,.0f} MB an hour; {told.bytes:,} bytes of the card's {counted:,}")
-    assert 0.7 * counted < told.bytes < 1.1 * counted, "only headers and the trial of the link are missing"
+    print(
+        f"measured {reported.bytes_per_day / 24e6:,.0f} MB an hour; {reported.bytes:,} bytes of the card's {counted:,}"
+    )
+    assert 0.7 * counted < reported.bytes < 1.1 * counted, "only headers and the trial of the link are missing"
     leave(bo)
 
 
 def forwarded(world: World, ada: Peer) -> None:
     nat = world.lab.nat_of(BO)
-    port = reach(world.peers[-1]).port
+    port = reachability(world.peers[-1]).port
 
     def forward() -> None:
         rules = (
@@ -140,7 +147,7 @@ def forwarded(world: World, ada: Peer) -> None:
         for name, answer in (("NAT-PMP", None), ("UPnP", b"")):
             router.nat_pmp_answer = answer
             bo = world.join(BO, "bo", "--forward-port")
-            assert (reach(bo).how, reach(bo).port) == ("direct", port), bo.stdout
+            assert (reachability(bo).how, reachability(bo).port) == ("direct", port), bo.stdout
             assert name in bo.stdout, bo.stdout
             bo.wait_for(events.BytesOut, lambda event: event.by_kind.get("result", 0) > 0)
             world.count_together(ada, bo)
@@ -155,7 +162,7 @@ def on_the_server(world: World, ada: Peer) -> None:
     cy.wait_for(events.Reachable, lambda event: event.how == "behind NAT")
     assert "direct" not in [event.how for event in cy.events_of(events.Reachable)]
     world.count_together(ada, cy)
-    run_in(world.lab.namespace_of(SERVER), "nft", f"add rule inet wall in tcp dport {reach(cy).port} accept")
+    run_in(world.lab.namespace_of(SERVER), "nft", f"add rule inet wall in tcp dport {reachability(cy).port} accept")
     cy.wait_for(events.Reachable, lambda event: event.how == "direct")
     world.count_together(ada, cy)
     print("a peer on the server learns from one behind NAT that its port is closed, and later that it is open")
@@ -165,7 +172,7 @@ def on_the_server(world: World, ada: Peer) -> None:
 def over_ipv6(world: World) -> None:
     dee = world.join(IPV6_ONLY, "dee")
     world.count_together(dee)
-    assert (reach(dee).how, reach(dee).host) == ("direct", "fd77::2")
+    assert (reachability(dee).how, reachability(dee).host) == ("direct", "fd77::2")
     assert_lanes_to(world.server, dee)
     print("a peer without IPv4 counts, by the same invite and port")
 
@@ -179,7 +186,7 @@ def play(folder: Path) -> None:
         leave(ada)
         over_ipv6(world)
         digests = digests_by_round(*world.peers)
-        assert all(len(found) == 1 for found in digests.values())
+        assert all(len(round_digests) == 1 for round_digests in digests.values())
         print(f"one Shared Base in each of {len(digests)} rounds")
 
 

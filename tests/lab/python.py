@@ -1,7 +1,8 @@
-"""`make lab NAME=python`: `make setup` in a fresh clone on another Python; then real peers, an export and tests there.
+"""Checks that Tapestry installs and trains on another version of Python: `make lab NAME=python`.
 
-The Python is conda-forge's, fetched with micromamba. One trainer runs on this program's own Python, so the run also
-shows that both compute the same Shared Base. Exit code 1 if a bar is missed.
+It runs `make setup` in a fresh clone, and then real peers, an export and tests there. The Python is conda-forge's,
+fetched with micromamba. One trainer runs on this program's own Python, so the run also shows that both compute the same
+Shared Base. Exit code 1 if a bar is missed.
 """
 
 import argparse
@@ -62,16 +63,16 @@ def install(version: str, folder: Path) -> Path:
 def train(tapestry: Path, folder: Path) -> dict[str, Any]:
     """A founder, a bootstrap node and a volunteer with the new installation, and a volunteer with this one."""
 
-    def typed(*words: object) -> dict[str, Any]:
-        print_progress(f"$ tapestry {words[0]}")
-        return json.loads(subprocess.check_output([tapestry, *map(str, words), "--json"]))
+    def run_tapestry(*argv: object) -> dict[str, Any]:
+        print_progress(f"$ tapestry {argv[0]}")
+        return json.loads(subprocess.check_output([tapestry, *map(str, argv), "--json"]))
 
-    def start(name: str, by: str, *words: object, command: tuple[str, ...] = (str(tapestry),)) -> Peer:
-        peer = Peer(folder / name, *words, "--listen", LOOPBACK, subcommand=by, command=command)
+    def start(name: str, by: str, *argv: object, command: tuple[str, ...] = (str(tapestry),)) -> Peer:
+        peer = Peer(folder / name, *argv, "--listen", LOOPBACK, subcommand=by, command=command)
         stack.callback(peer.kill)
         return peer
 
-    def together() -> list[events.RoundCommitted]:
+    def rounds_of_both() -> list[events.RoundCommitted]:
         assert new.is_running, (new.stderr, own.stderr)
         assert own.is_running, (new.stderr, own.stderr)
         return [event for event in server.events_of(events.RoundCommitted) if len(event.contributors) == 2]
@@ -79,7 +80,7 @@ def train(tapestry: Path, folder: Path) -> dict[str, Any]:
     folder.mkdir()
     (folder / "model.json").write_text(json.dumps(TINY_MODEL))
     small = ("--batch-size", 2, "--sequence-length", 32)
-    typed("found", folder / "run", "--name", "python", "--config", folder / "model.json", "--open", *small)
+    run_tapestry("found", folder / "run", "--name", "python", "--config", folder / "model.json", "--open", *small)
     with ExitStack() as stack:
         server = start("server", "bootstrap", "--charter", folder / "run/charter.toml", "--json")
         invite = wait_for_bootstrap(server)["invite"]
@@ -87,16 +88,16 @@ def train(tapestry: Path, folder: Path) -> dict[str, Any]:
         own = start(
             "own", "join", invite, "--device", "cpu", "--data", write_labelled_text(folder / "b", "bo"), command=COMMAND
         )
-        wait_for("rounds of both trainers", lambda: len(together()) >= ROUNDS, limit_s=1800)
-        rounds = len(together())
+        wait_for("rounds of both trainers", lambda: len(rounds_of_both()) >= ROUNDS, limit_s=1800)
+        rounds = len(rounds_of_both())
         codes = [peer.end(signal.SIGINT) for peer in (new, own)]
-        exported = typed("export", invite, "--out", folder / "model")
+        exported = run_tapestry("export", invite, "--out", folder / "model")
         codes.append(server.end(signal.SIGINT))
     digests = digests_by_round(server, new, own)
     updates = new.events_of(events.UpdateReady)
     return {
         "rounds_of_both": rounds,
-        "forks": sum(len(found) > 1 for found in digests.values()),
+        "forks": sum(len(round_digests) > 1 for round_digests in digests.values()),
         "sandbox": new.events_of(events.TrainerReady)[0].isolation,
         "first_loss": round(updates[0].loss, 3),
         "last_loss": round(updates[-1].loss, 3),

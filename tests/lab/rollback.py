@@ -1,4 +1,6 @@
-"""The public run of `bench home` goes back to a state that only its server has: `python -m tests.lab.rollback`.
+"""Measures how long the public run takes to recover from a rollback: `make lab NAME=rollback`.
+
+The simulated run of `tapestry bench home` goes back to a state that only its server has.
 
 All PCs are on, and download the state at once over shared links, in virtual time. Prints the minutes from the rollback
 to its record, and until the first PC, half of them and all of them count again. Fails if one does not within the limit.
@@ -22,8 +24,12 @@ from swarm.chain.position import stored_digest
 from swarm.charter import restart as restarts
 from swarm.clock import monotonic_s
 
-AT_S, LIMIT_S, PAST = 100 * MINUTE_S, 60 * MINUTE_S, 2
-"""Most PCs come after round `PAST`, and the server loses power at the end of the limit."""
+AT_S = 100 * MINUTE_S
+"""The time of the rollback."""
+LIMIT_S = 60 * MINUTE_S
+"""The time that the PCs have to count again. The simulated server loses power after it."""
+TARGET_ROUND = 2
+"""The round to go back to. Most PCs join after it, so they do not have its state."""
 
 
 def main() -> None:
@@ -39,12 +45,12 @@ def main() -> None:
         async def roll_back() -> None:
             await asyncio.sleep(AT_S)
             ctx = machines[0]._engine.ctx
-            record = stored_digest(ctx.replica.store.load_record, PAST).hex()
+            record = stored_digest(ctx.replica.store.load_record, TARGET_ROUND).hex()
             charter = ctx.run.genesis.charter
             restart = restarts.new_restart(
-                charter, term=1, round_number=PAST, record=record, voting_peers=[("", ctx.me)], witnesses=()
+                charter, term=1, round_number=TARGET_ROUND, record=record, voting_peers=[("", ctx.me)], witnesses=()
             )
-            unsigned = restarts.SignedRestart(restart=replace(restart, undoes=ctx.head.round - PAST))
+            unsigned = restarts.SignedRestart(restart=replace(restart, undoes=ctx.head.round - TARGET_ROUND))
             ctx.replica.receive_restarts((restarts.encode(restarts.sign_restart(unsigned, charter, charters.FOUNDER)),))
 
         await asyncio.gather(live(machines, log, end_s, notify), roll_back())
@@ -69,9 +75,9 @@ def main() -> None:
         )
     minutes = [round(seconds / MINUTE_S, 1) for seconds in sorted(again_s.values())]
     assert minutes, "no PC counts again"
-    found = {"peers": len(counted_before), "back": len(minutes), "record_min": round(commits_s[0] / MINUTE_S, 1)}
-    found |= {"first_min": minutes[0], "half_min": minutes[len(minutes) // 2], "all_min": minutes[-1]}
-    print(to_json({"command": "python -m tests.lab.rollback", "machine": fingerprint(), **found}))
+    figures = {"peers": len(counted_before), "back": len(minutes), "record_min": round(commits_s[0] / MINUTE_S, 1)}
+    figures |= {"first_min": minutes[0], "half_min": minutes[len(minutes) // 2], "all_min": minutes[-1]}
+    print(to_json({"command": "python -m tests.lab.rollback", "machine": fingerprint(), **figures}))
     sys.exit(len(minutes) < len(counted_before))
 
 

@@ -68,10 +68,10 @@ Play = Callable[[int], float | None]
 class NativeLoops(Worker):
     """Does one peer's share of a round, and sends its frames to itself. Its result is no mean."""
 
-    async def prepare(self, participant: WorkerContext) -> None:
-        chunks = participant.plan.elements // CHUNK
-        self._rank = participant.rank
-        self._update_CN = participant.vector.numpy()[: chunks * CHUNK].reshape(chunks, CHUNK)
+    async def prepare(self, context: WorkerContext) -> None:
+        chunks = context.plan.elements // CHUNK
+        self._rank = context.rank
+        self._update_CN = context.vector.numpy()[: chunks * CHUNK].reshape(chunks, CHUNK)
         self._codec = make_codec("int8", Reduce().block_elements)
         self._rule = NesterovRule(lr=1.0, momentum=0.0)
         size = self._codec.encoded_bytes(CHUNK)
@@ -144,7 +144,7 @@ def engine(name: str, chunk_elements: int = CHUNK) -> Generator[Play]:
             workers.ask("fill", index)
             figures: list[RoundFigures] = workers.ask("go", index)
             is_complete = name == NATIVE or workers.check_round(index, figures)
-            return max(one.form_s + one.data_s + one.commit_s for one in figures) if is_complete else None
+            return max(worker.form_s + worker.data_s + worker.commit_s for worker in figures) if is_complete else None
 
         yield play
         workers.ask("close")
@@ -180,7 +180,8 @@ def seconds_by_turns(rounds: int) -> dict[str, list[float]]:
         for index in range(1, WARM_UP_ROUNDS + rounds + 1):
             print_progress(f"round {index} of {WARM_UP_ROUNDS + rounds}")
             for name, play in engines.items():
-                if (took_s := play(index)) is not None and index > WARM_UP_ROUNDS:
+                took_s = play(index)
+                if took_s is not None and index > WARM_UP_ROUNDS:
                     seconds.setdefault(name, []).append(took_s)
     return seconds
 
@@ -192,8 +193,8 @@ def main() -> None:
     options = parser.parse_args()
     machine = fingerprint()
     seconds = seconds_by_turns(options.rounds)
-    medians = {name: median(each) for name, each in seconds.items()}
-    ratios = {name: medians["hivemind"] / each for name, each in medians.items()}
+    medians = {name: median(times_s) for name, times_s in seconds.items()}
+    ratios = {name: medians["hivemind"] / median_s for name, median_s in medians.items()}
     figures = {"seconds": seconds, "median_s": medians, "times_hivemind": ratios}
     write_summary(options.out, machine, f"python -m tests.lab.round_floor --rounds {options.rounds}", figures)
     print(to_json(figures))

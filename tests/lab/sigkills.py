@@ -1,4 +1,4 @@
-"""SIGKILL at random instants, real processes: `python -m tests.lab.sigkills --count 100`.
+"""Checks that real peers never disagree when they are killed at random instants: `make lab NAME=sigkills`.
 
 Four peers and a bootstrap node that votes, each a tree of real processes on loopback, train a very small model. Again
 and again a random process of a random tree is killed, and the same command is started again. The next kill waits only
@@ -43,9 +43,9 @@ BOOTSTRAP_SHARE = 0.08
 MAX_AWAY = 2
 """Peers that may be on their way back when the next one dies: rounds may then stop until one of them is there."""
 LONGEST_PAUSE_S = 4.0
-CLOSED_DOOR = "is it running, and is the address the one it printed?"
+BOOTSTRAP_UNREACHABLE = "is it running, and is the address the one it printed?"
 STUCK_S = 240.0
-"""Without a round for so long, the swarm counts as hung."""
+"""The swarm counts as hung after this long without a round."""
 
 
 class DivergedError(AssertionError):
@@ -53,14 +53,14 @@ class DivergedError(AssertionError):
 
 
 class Watch:
-    """Everything that the peers have said and written so far; each look reads only new lines."""
+    """Everything that the peers have reported and stored so far. Each look reads only new lines."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._read_bytes: Counter[str] = Counter()
         self._read_records: dict[str, int] = {}
         self.digests: dict[int, tuple[str, str]] = {}
-        """By round: the state digest, and the peer that said it first."""
+        """By round: the state digest, and the peer that reported it first."""
         self.values: dict[int, tuple[bytes, str]] = {}
         """By round: the digest of the committed value, and the peer on whose disk it was first."""
         self.kinds: Counter[str] = Counter()
@@ -78,11 +78,11 @@ class Watch:
                 self.kinds[type(event).__name__] += 1
                 match event:
                     case events.RoundCommitted():
-                        self._say(event.round, event.state_digest, name)
+                        self._check_digest(event.round, event.state_digest, name)
                         self.back[name] = (event.round, time.monotonic())
                         self.attempts.append(event.attempt)
                     case events.StateReady(round=number) if number > 0:
-                        self._say(number, event.digest, name)
+                        self._check_digest(number, event.digest, name)
                     case events.FrameRefused(reason=reason):
                         self.refusals[re.sub(r"[0-9]+", "#", reason)] += 1
                     case _:
@@ -90,10 +90,10 @@ class Watch:
             self._look_at_records(name)
 
     @property
-    def front(self) -> int:
+    def newest_round(self) -> int:
         return max(self.digests, default=0)
 
-    def _say(self, number: int, digest: str, name: str) -> None:
+    def _check_digest(self, number: int, digest: str, name: str) -> None:
         known, who = self.digests.setdefault(number, (digest, name))
         if known != digest:
             raise DivergedError(f"round {number}: {who} has state {known[:16]}, {name} has {digest[:16]}")
@@ -123,7 +123,7 @@ class Watch:
             self._read_records[name] = number
 
 
-class Shooting:
+class Killer:
     """The kills of one run."""
 
     def __init__(self, fleet: Fleet, watch: Watch, seed: int) -> None:
@@ -135,29 +135,29 @@ class Shooting:
         self.hits: Counter[str] = Counter()
         self.recoveries_s: list[float] = []
         """Seconds from a peer's death to its next committed round."""
-        self.closed_doors = 0
+        self.failed_starts = 0
         """Starts that failed because the bootstrap node was down at that instant."""
         self.daemons_started_again = 0
         """Peers that lived on: their daemon was killed before it was up."""
         self.progress_s = time.monotonic()
-        self._front = 0
+        self._newest_round = 0
 
-    def shoot(self, count: int) -> None:
+    def kill_repeatedly(self, count: int) -> None:
         for done in range(1, count + 1):
             self._pause()
             self._kill_one()
             if done % 10 == 0 or done == count:
-                stand = f"round {self._watch.front}, {len(self._died_s)} on their way back"
-                print(f"{done} kills, {stand}: {dict(self.hits)}", flush=True)
+                progress = f"round {self._watch.newest_round}, {len(self._died_s)} on their way back"
+                print(f"{done} kills, {progress}: {dict(self.hits)}", flush=True)
 
     def look(self) -> None:
         """Reads what is new and starts ended peers again. A peer may end by itself only if it could not join."""
         self._watch.look()
         now_s = time.monotonic()
-        if self._watch.front > self._front:
-            self._front = self._watch.front
+        if self._watch.newest_round > self._newest_round:
+            self._newest_round = self._watch.newest_round
             self.progress_s = now_s
-        assert now_s - self.progress_s < STUCK_S, f"no round within {STUCK_S:.0f} s after round {self._front}"
+        assert now_s - self.progress_s < STUCK_S, f"no round within {STUCK_S:.0f} s after round {self._newest_round}"
         for name, died_s in list(self._died_s.items()):
             _, seen_s = self._watch.back.get(name, (0, 0.0))
             if seen_s > died_s:
@@ -168,8 +168,8 @@ class Shooting:
             if peer.is_running:
                 continue
             # The address it was given to join is the bootstrap node's, which may have been killed meanwhile.
-            assert CLOSED_DOOR in peer.stderr, f"{name} ended by itself: {peer.stderr[-500:]}"
-            self.closed_doors += 1
+            assert BOOTSTRAP_UNREACHABLE in peer.stderr, f"{name} ended by itself: {peer.stderr[-500:]}"
+            self.failed_starts += 1
             self._fleet.start(name)
 
     def _pause(self) -> None:
@@ -189,8 +189,8 @@ class Shooting:
         part = self._random.choice(PARTS)
         peer = self._fleet[name]
         tree = [peer.pid, *descendants(peer.pid)]
-        word = "stand_in.py" if name in self._fleet.stand_ins and "trainer" in part else part
-        victim = next((pid for pid in tree[1:] if word in command_line(pid)), peer.pid)
+        marker = "stand_in.py" if name in self._fleet.stand_ins and "trainer" in part else part
+        victim = next((pid for pid in tree[1:] if marker in command_line(pid)), peer.pid)
         self.hits[part if victim != peer.pid else "supervisor"] += 1
         self._died_s[name] = time.monotonic()
         _kill(victim)
@@ -222,25 +222,25 @@ def run(count: int, seed: int, folder: Path, stand_ins: Sequence[str] = ()) -> d
     try:
         for name in NAMES:
             fleet.start(name)
-        shooting = Shooting(fleet, watch, seed)
-        _until_all_are_in_one_round(shooting, watch, fleet)
-        shooting.shoot(count)
-        last = _until_all_are_in_one_round(shooting, watch, fleet)
+        killer = Killer(fleet, watch, seed)
+        _until_all_are_in_one_round(killer, watch, fleet)
+        killer.kill_repeatedly(count)
+        last = _until_all_are_in_one_round(killer, watch, fleet)
         committed = sum(kind == "RoundCommitted" for kind in watch.kinds.elements())
         return {
-            "kills": sum(shooting.hits.values()),
-            "hits": dict(shooting.hits),
-            "closed_doors": shooting.closed_doors,
-            "daemons_started_again": shooting.daemons_started_again,
-            "rounds": watch.front,
+            "kills": sum(killer.hits.values()),
+            "hits": dict(killer.hits),
+            "closed_doors": killer.failed_starts,
+            "daemons_started_again": killer.daemons_started_again,
+            "rounds": watch.newest_round,
             "records": len(watch.values),
             "commits_seen": committed,
             "in_a_later_attempt": sum(attempt > 1 for attempt in watch.attempts),
             "in_doubt": watch.kinds["RoundInDoubt"],
             "caught_up": watch.kinds["CaughtUp"],
             "refused": dict(watch.refusals),
-            "median_return_s": round(statistics.median(shooting.recoveries_s), 1),
-            "longest_return_s": round(max(shooting.recoveries_s), 1),
+            "median_return_s": round(statistics.median(killer.recoveries_s), 1),
+            "longest_return_s": round(max(killer.recoveries_s), 1),
             "final_round": last,
             "seconds": round(time.monotonic() - began_s),
         }
@@ -249,12 +249,12 @@ def run(count: int, seed: int, folder: Path, stand_ins: Sequence[str] = ()) -> d
         bootstrap.kill()
 
 
-def _until_all_are_in_one_round(shooting: Shooting, watch: Watch, fleet: Fleet) -> int:
+def _until_all_are_in_one_round(killer: Killer, watch: Watch, fleet: Fleet) -> int:
     """Waits for a round that every peer commits from now on, and returns it; its one digest is checked on the way."""
-    since = watch.front
+    since = watch.newest_round
     ids = {fleet.credentials.peers[name].peer_id for name in NAMES}
     while True:
-        shooting.look()
+        killer.look()
         committed = [{event.round for event in _later(fleet[name], since, ids)} for name in NAMES]
         together = set.intersection(*committed)
         if together:
@@ -263,8 +263,8 @@ def _until_all_are_in_one_round(shooting: Shooting, watch: Watch, fleet: Fleet) 
 
 
 def _later(peer: Peer, since: int, ids: Set[PeerId]) -> list[events.RoundCommitted]:
-    found = peer.events_of(events.RoundCommitted)
-    return [event for event in found if event.round > since and ids <= set(event.contributors)]
+    committed = peer.events_of(events.RoundCommitted)
+    return [event for event in committed if event.round > since and ids <= set(event.contributors)]
 
 
 def main() -> int:
@@ -272,17 +272,17 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=100, help="how many kills")
     parser.add_argument("--seed", type=int, default=0, help="who is killed, and after which pauses")
     parser.add_argument("--summary", type=Path, help="write what was found to this file, as JSON")
-    given = parser.parse_args()
+    options = parser.parse_args()
     machine = fingerprint()
-    command = f"python -m tests.lab.sigkills --count {given.count} --seed {given.seed}"
+    command = f"python -m tests.lab.sigkills --count {options.count} --seed {options.seed}"
     with tempfile.TemporaryDirectory(prefix="sigkills-") as folder:
         try:
-            figures = run(given.count, given.seed, Path(folder))
+            figures = run(options.count, options.seed, Path(folder))
         except (AssertionError, ProtocolError) as error:
             print(f"failed: {error}\nthe same victims and pauses: {command}", flush=True)
-            write_summary(given.summary, machine, command, {"failed": str(error)})
+            write_summary(options.summary, machine, command, {"failed": str(error)})
             return 1
-    write_summary(given.summary, machine, command, {"failed": None, **figures})
+    write_summary(options.summary, machine, command, {"failed": None, **figures})
     for name, figure in figures.items():
         print(f"{name:>20}  {figure}")
     return 0

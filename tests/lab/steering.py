@@ -1,4 +1,4 @@
-"""`python -m tests.lab.steering`: a founder bans an owner, undoes a ruinous learning rate, and finishes the run.
+"""Checks that a founder can ban an owner, undo a ruinous learning rate and finish the run: `make lab NAME=steering`.
 
 A server and three volunteers with built-in trainers learn German from scratch. The founder types only the lines that
 the screens show. One volunteer's means are negated, and later the founder raises the rate far too much.
@@ -44,7 +44,7 @@ RATES = (0.039, 0.38)
 """`run set` refuses to raise a rate more than tenfold at once."""
 
 
-class Story:
+class SteeredRun:
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
         self.fault = RealOwnerFault(Path("fault").absolute())
@@ -53,31 +53,32 @@ class Story:
         self.honest = [self.start(name, "join", self.invite) for name in ("first", "second")]
         self.faulty = self.start("faulty", "join", self.invite, environment=self.fault.environment)
 
-    def start(self, name: str, command: str, *words: object, environment: Mapping[str, str] | None = None) -> Peer:
-        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, subcommand=command, environment=environment)
+    def start(self, name: str, command: str, *argv: object, environment: Mapping[str, str] | None = None) -> Peer:
+        peer = Peer(Path(name).absolute(), *argv, "--listen", LOOPBACK, subcommand=command, environment=environment)
         self._stack.callback(lambda: Path(f"screen-{name}.txt").write_text(peer.stdout + peer.stderr))
         self._stack.callback(peer.kill)
         return peer
 
     def await_line(self, command: str) -> list[str]:
-        """The words of a command that the server's and the honest volunteers' screens all recommend."""
+        """Wait until the server's and the honest volunteers' screens recommend one command, and return its argv."""
         pattern = re.compile(rf"tapestry (run {command} INVITE --identity KEY (?:--before )?\w+)")
         screens = (self.server, *self.honest)
 
         def lines() -> set[str]:
-            return {found[1] if (found := pattern.search(said(peer))) else "" for peer in screens}
+            matches = [pattern.search(screen_of(peer)) for peer in screens]
+            return {match[1] if match else "" for match in matches}
 
         wait_for(f"the line for {command}", lambda: "" not in lines(), LIMIT_S)
         (line,) = lines()
         return shlex.split(line.replace("INVITE", self.invite).replace("KEY", KEY))
 
     def unseen_loss(self, name: str) -> float:
-        """Of the newest model, exported by the invite."""
+        """Export the newest model by the invite, and return its loss on unseen text."""
         run_tapestry("export", self.invite, "--out", name)
         return score(name)
 
 
-def said(peer: Peer) -> str:
+def screen_of(peer: Peer) -> str:
     return " ".join((peer.stdout + peer.stderr).split())
 
 
@@ -85,38 +86,38 @@ def score(model: str) -> float:
     return round(run_tapestry("eval", model, "--text", "unseen-german", "--max-tokens", 8192)["loss"], 3)
 
 
-def play(story: Story) -> dict[str, Any]:
-    first = story.honest[0]
-    staying = (story.server, *story.honest)
-    for peer in (*story.honest, story.faulty):
+def play(run: SteeredRun) -> dict[str, Any]:
+    first = run.honest[0]
+    staying = (run.server, *run.honest)
+    for peer in (*run.honest, run.faulty):
         wait_for("a counted update", lambda peer=peer: bool(peer.events_of(events.FirstCounted)), LIMIT_S)
     wait_for("a sound model", lambda: first.events_of(events.HeldOutLoss)[-1].loss < SOUND_LOSS, LIMIT_S)
     false_alarms = sum(
         len(peer.events_of(kind)) for peer in staying for kind in (events.LossJumped, events.OwnerRefused)
     )
 
-    story.fault.set(-1)
-    banned = run_tapestry(*story.await_line("ban"))["banned"]
-    faulty_exit = story.faulty.end(limit_s=LIMIT_S)
+    run.fault.set(-1)
+    banned = run_tapestry(*run.await_line("ban"))["banned"]
+    faulty_exit = run.faulty.end(limit_s=LIMIT_S)
 
-    rises = [run_tapestry("run", "set", story.invite, "--identity", KEY, "--inner-lr", rate) for rate in RATES]
-    going_back = story.await_line("rollback")
-    (jump,) = story.server.events_of(events.LossJumped)
-    watched = " ".join(run_as_process("watch", story.invite, "--once").stdout.split())
-    run_tapestry("page", story.invite, "--out", "site", "--state", "page")
-    unseen = {"damaged": story.unseen_loss("damaged")}
+    rises = [run_tapestry("run", "set", run.invite, "--identity", KEY, "--inner-lr", rate) for rate in RATES]
+    going_back = run.await_line("rollback")
+    (jump,) = run.server.events_of(events.LossJumped)
+    watched = " ".join(run_as_process("watch", run.invite, "--once").stdout.split())
+    run_tapestry("page", run.invite, "--out", "site", "--state", "page")
+    unseen = {"damaged": run.unseen_loss("damaged")}
 
     back = run_tapestry(*going_back)
     for peer in staying:
         peer.wait_for(events.LossRecovered)
-    run_tapestry("export", story.server.state, "--round", back["round"], "--out", "restored")
+    run_tapestry("export", run.server.state, "--round", back["round"], "--out", "restored")
     unseen["restored"] = score("restored")
 
-    last = run_tapestry("run", "finish", story.invite, "--identity", KEY, "--rounds", 12)["last_round"]
+    last = run_tapestry("run", "finish", run.invite, "--identity", KEY, "--rounds", 12)["last_round"]
     exits = [peer.end(limit_s=LIMIT_S) for peer in staying]
-    again = story.start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
-    story.invite = wait_for_bootstrap(again)["invite"]
-    unseen["final"] = story.unseen_loss("final")
+    again = run.start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
+    run.invite = wait_for_bootstrap(again)["invite"]
+    unseen["final"] = run.unseen_loss("final")
     folders = (Path("final"), *(peer.state / "final-model" for peer in staying))
     line = f"--before {jump.good_round + 1}"
     return {
@@ -128,12 +129,12 @@ def play(story: Story) -> dict[str, Any]:
         "bars": {
             "the sound run raises no alarm and refuses no mean": not false_alarms,
             "watch and the public page show the alarm": line in watched and line in Path("site/index.html").read_text(),
-            "the screens name the faulty peer, and the ban ends it": (banned, faulty_exit) == ([story.faulty.id], 1),
+            "the screens name the faulty peer, and the ban ends it": (banned, faulty_exit) == ([run.faulty.id], 1),
             "the rollback undoes the damage": unseen["restored"] < unseen["damaged"] - 0.25,
             "the rollback takes the rate back": back["inner_lr"] < RATES[-1],
             "the run learns on after the rollback": unseen["final"] < unseen["restored"],
             "the finish ends every peer": exits == [0] * len(staying),
-            "all exports are one model": len({(each / "model.safetensors").read_bytes() for each in folders}) == 1,
+            "all exports are one model": len({(folder / "model.safetensors").read_bytes() for folder in folders}) == 1,
         },
     }
 
@@ -150,10 +151,10 @@ def main() -> int:
         run_tapestry(
             "corpus", "pack", "german", "--out", "packed", "--vocabulary", 1024, "--licence", LICENCES["german"]
         )
-        found = run_tapestry(
+        founded = run_tapestry(
             "found", "run", "--name", "German", "--corpus", "packed", "--open", "--config", "model.json"
         )
-        result |= {"parameters": found["parameters"], **play(Story(stack))}
+        result |= {"parameters": founded["parameters"], **play(SteeredRun(stack))}
     return report_bars(options.out, result)
 
 

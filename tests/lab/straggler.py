@@ -1,4 +1,4 @@
-"""Simulates the cost of one slow link to the other PCs of a 1 B run: `python -m tests.lab.straggler`.
+"""Simulates what one slow link costs the other PCs of a 1 B run: `make lab NAME=straggler`.
 
 A server and eight PCs train. After an hour the link of one PC falls to a low rate, and stays there. Each row has the
 next two hours, and fails if rounds pause for long, or if the other PCs count less than without the fault.
@@ -70,8 +70,10 @@ def main() -> None:
         rows.append({"slow_pc": name, **measure(SLOW_PCS[name], *rates)})
         print(rows[-1], file=sys.stderr)
     print(to_json({"command": "python -m tests.lab.straggler", "machine": fingerprint(), "rows": rows}))
-    least = MIN_SHARE * rows[0]["others_tokens_per_s"]
-    sys.exit(any(row["others_tokens_per_s"] < least or row["longest_pause_s"] > LONGEST_PAUSE_S for row in rows))
+    min_tokens_per_s = MIN_SHARE * rows[0]["others_tokens_per_s"]
+    sys.exit(
+        any(row["others_tokens_per_s"] < min_tokens_per_s or row["longest_pause_s"] > LONGEST_PAUSE_S for row in rows)
+    )
 
 
 if __name__ == "__main__":

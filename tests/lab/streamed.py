@@ -1,4 +1,7 @@
-"""A whole peer trains a model whose weights, in bfloat16, are four times the memory of its simulated card."""
+"""Checks that a peer trains a model far larger than its graphics card, by streaming it: `make lab NAME=streamed`.
+
+The card is simulated. The model's weights, in bfloat16, are four times its memory.
+"""
 
 import argparse
 import signal
@@ -62,8 +65,8 @@ def _train(credentials: Credentials, folder: Path, rounds: int, environment: dic
         bootstrap = Bootstrap(credentials, folder / "bootstrap")
         stack.callback(bootstrap.kill)
         # `--anyway`, since a real card's driver alone takes more than this card has.
-        words = (*credentials.of("ada").options(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--anyway")
-        peer = Peer(folder / "ada", *words, environment=environment)
+        argv = (*credentials.of("ada").options(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--anyway")
+        peer = Peer(folder / "ada", *argv, environment=environment)
         stack.callback(peer.kill)
         for count in range(1, rounds + 1):
             peer.wait_for(events.RoundCommitted, lambda _, count=count: len(_counted(peer)) >= count)
@@ -73,11 +76,11 @@ def _train(credentials: Credentials, folder: Path, rounds: int, environment: dic
 
 
 def _losses(peer: Peer) -> list[float]:
-    return [round(each.loss, 3) for each in peer.events_of(events.UpdateReady) if each.tokens]
+    return [round(event.loss, 3) for event in peer.events_of(events.UpdateReady) if event.tokens]
 
 
 def _counted(peer: Peer) -> list[events.RoundCommitted]:
-    return [each for each in peer.events_of(events.RoundCommitted) if peer.id in each.contributors]
+    return [event for event in peer.events_of(events.RoundCommitted) if peer.id in event.contributors]
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-"""`python -m tests.lab.thousand`: `tapestry bench home` with 1,000 PCs, judged by three bars.
+"""Simulates the public run with 1,000 PCs, and judges it by three targets: `make lab NAME=thousand`.
 
 Ten rounds in a row hold all PCs and are on time, 90 % of the tokens count, and the leader sends at most 20 MB of
 coordination a round. The exit status is 1 if a bar is missed, or after a fork or an error.
@@ -30,10 +30,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.thousand", description=__doc__)
     parser.add_argument("--days", type=float, default=0.039, help="0.06 adds power cuts, and the loss of a server")
     parser.add_argument("--out", type=Path, help="write the result to this file")
-    given = parser.parse_args()
-    document = simulate_public_run(1000, given.days)
-    if given.out is not None:
-        given.out.write_text(to_json(document) + "\n", encoding="utf-8")
+    options = parser.parse_args()
+    document = simulate_public_run(1000, options.days)
+    if options.out is not None:
+        options.out.write_text(to_json(document) + "\n", encoding="utf-8")
     print(report.title(document))
     bars = [bar for bar in document.bars if bar.name in BARS]
     for bar in bars:

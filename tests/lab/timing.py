@@ -56,7 +56,7 @@ def pilot(tmp_path: Path) -> Iterator[Fleet]:
 def round_s(peer: Peer) -> float:
     """Median seconds from one commit to the next."""
     stamped = map(events.decode_line, (peer.state / "events.jsonl").read_bytes().splitlines())
-    commits = [each.at for each in stamped if isinstance(each.event, events.RoundCommitted)]
+    commits = [entry.at for entry in stamped if isinstance(entry.event, events.RoundCommitted)]
     return median(later - earlier for earlier, later in pairwise(commits))
 
 
@@ -100,14 +100,14 @@ def test_a_killed_peer_is_gone_soon_and_counts_again_within_two_rounds(pilot: Fl
 
 def test_links_reach_their_rate_and_their_delay() -> None:
     hosts = (Host(rate_bps=20 * MBIT), Host(rate_bps=20 * MBIT), Host(rate_bps=5 * MBIT))
-    with lab.start_lab(Topology(hosts=hosts, round_trip_s=ROUND_TRIP_S)) as built:
-        assert probe.round_trip_s(built, 0, 1) < ROUND_TRIP_S + 0.03
-        one = probe.transfer(built, [(0, 1), (0, 2)], seconds=2.0)
-    source, fast, slow = one.traffic.hosts
-    assert used_capacity_share(source.out_bytes, hosts[0].rate_bps, one) > 0.5
-    assert used_capacity_share(slow.in_bytes, hosts[2].rate_bps, one) > 0.5
+    with lab.start_lab(Topology(hosts=hosts, round_trip_s=ROUND_TRIP_S)) as network:
+        assert probe.round_trip_s(network, 0, 1) < ROUND_TRIP_S + 0.03
+        transfer = probe.transfer(network, [(0, 1), (0, 2)], seconds=2.0)
+    source, fast, slow = transfer.traffic.hosts
+    assert used_capacity_share(source.out_bytes, hosts[0].rate_bps, transfer) > 0.5
+    assert used_capacity_share(slow.in_bytes, hosts[2].rate_bps, transfer) > 0.5
     assert fast.in_bytes > slow.in_bytes
-    assert one.traffic.core_drops == 0
+    assert transfer.traffic.core_drops == 0
 
 
 def test_a_border_reaches_its_rate_and_hosts_behind_it_are_near() -> None:
@@ -116,16 +116,16 @@ def test_a_border_reaches_its_rate_and_hosts_behind_it_are_near() -> None:
         borders=tuple(Border(region=region, rate_bps=10 * MBIT) for region in ("DE", "JP")),
         round_trip_s=ROUND_TRIP_S,
     )
-    with lab.start_lab(topology) as built:
-        assert probe.round_trip_s(built, 0, 1) < ROUND_TRIP_S / 2
-        abroad = probe.transfer(built, [(0, 2), (1, 3)], seconds=2.0)
+    with lab.start_lab(topology) as network:
+        assert probe.round_trip_s(network, 0, 1) < ROUND_TRIP_S / 2
+        abroad = probe.transfer(network, [(0, 2), (1, 3)], seconds=2.0)
         assert used_capacity_share(abroad.traffic.borders[0].out_bytes, 10 * MBIT, abroad) > 0.5
-        home = probe.transfer(built, [(0, 1)], seconds=1.0)
+        home = probe.transfer(network, [(0, 1)], seconds=1.0)
         assert used_capacity_share(home.traffic.hosts[1].in_bytes, 40 * MBIT, home) > 0.5
 
 
 def test_every_step_beside_a_round_is_counted() -> None:
-    played = ScaledRun(parameters=600_000, step_s=0.05, inner_steps=10, link_bps=10 * MBIT, round_trip_s=0.004)
-    found = measure("tiny", played, phases=2, notify=print, count=2)
-    assert found.steps_per_round > 0.9 * played.inner_steps
-    assert found.counted_share == 1
+    scaled_run = ScaledRun(parameters=600_000, step_s=0.05, inner_steps=10, link_bps=10 * MBIT, round_trip_s=0.004)
+    figures = measure("tiny", scaled_run, phases=2, notify=print, count=2)
+    assert figures.steps_per_round > 0.9 * scaled_run.inner_steps
+    assert figures.counted_share == 1

@@ -1,6 +1,9 @@
-"""Counts an 8 B llama's adapter with torch's memory tracker, and measures two smaller ones: `make lab NAME=frozen`.
+"""Measures the memory that training a LoRA adapter takes, and compares it with Tapestry's prediction.
 
-Exits with 1 if the 8 B llama in NF4 needs more than the bars, or if a prediction is too far off.
+An 8 B llama is counted on fake tensors with torch's memory tracker, and two smaller models really run on the CPU.
+Exits with 1 if the 8 B llama in NF4 needs more memory than the targets allow, or if a prediction is too far off.
+
+Run it with `make lab NAME=frozen`.
 """
 
 import argparse
@@ -19,8 +22,8 @@ from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, MEASURED, MEMORY_BAR_B
 from tests.lab.sizes.rows import LENGTH, TOLERANCE
 from tests.summary import write_summary
 
-PROMISED = 0.15
-"""Largest error of a memory prediction."""
+MAX_PREDICTION_ERROR = 0.15
+"""The largest allowed error of a memory prediction, as a share of the measured peak."""
 
 
 def main() -> int:
@@ -32,13 +35,13 @@ def main() -> int:
     figures: dict[str, list[dict[str, Any]]] = {"tracked": [], "founder": [], "trainer": []}
     is_right = True
 
-    def note(kind: str, like: str, **found: object) -> None:
-        print(kind, like, found, flush=True)
-        figures[kind].append({"like": like, **found})
+    def add_row(kind: str, like: str, **values: object) -> None:
+        print(kind, like, values, flush=True)
+        figures[kind].append({"like": like, **values})
 
     for case in TRACKED:
         peak = tracker.peak_bytes(case)
-        note("tracked", case.row.like, form=case.form, precision=case.precision, tracked_bytes=peak)
+        add_row("tracked", case.row.like, form=case.form, precision=case.precision, tracked_bytes=peak)
         is_right &= abs(case.tensor_bytes / peak - 1) <= TOLERANCE
         if case.form == "nf4":
             is_right &= peak + DRIVER_BYTES <= GPU_BAR_BYTES and case.needs().memory_bytes <= MEMORY_BAR_BYTES
@@ -46,11 +49,13 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as folder:
             # Float32 files are the hardest to load. They also make the 16-bit weights the process's own memory.
             real.write_checkpoint(row, checkpoint := Path(folder, "model"), torch.float32)
-            note("founder", row.like, peak=real.measure_founder(checkpoint))
+            add_row("founder", row.like, peak=real.measure_founder(checkpoint))
             for case in (Case(row, "nf4", precision), Case(row, "bf16", precision)):
                 loading, step = real.measure_trainer(checkpoint, case)
-                note("trainer", row.like, form=case.form, precision=precision, loading=loading, step=step)
-                is_right &= abs(case.needs(on_accelerator=False).trainer_bytes / step.own_bytes - 1) <= PROMISED
+                add_row("trainer", row.like, form=case.form, precision=precision, loading=loading, step=step)
+                is_right &= (
+                    abs(case.needs(on_accelerator=False).trainer_bytes / step.own_bytes - 1) <= MAX_PREDICTION_ERROR
+                )
     write_summary(out, machine, "make lab NAME=frozen", {"rank": RANK, "sequence_length": LENGTH, **figures})
     return int(not is_right)
 

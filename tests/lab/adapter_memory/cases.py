@@ -37,7 +37,7 @@ class Case:
 
     @property
     def holding(self) -> AdapterLayout:
-        """The way that needs least."""
+        """The layout of the frozen weights that needs the least memory."""
         return AdapterLayout(self.form, self.precision, uses_checkpointing=True)
 
     def needs(self, *, on_accelerator: bool = True) -> Needs:
@@ -54,4 +54,4 @@ TRACKED = (Case(LARGE, "nf4"), Case(LARGE, "nf4", "fp32"), Case(LARGE, "bf16"))
 MEASURED = (SMALL, MIDDLE)
 _QWEN = changed(LARGE, like="Qwen3-14B", vocabulary_size=151936, width=5120, inner_width=17408, layers=40, heads=40)
 HELD = (MIDDLE, ROWS[2], LARGE, _QWEN, changed(_QWEN, like="Qwen3-32B", inner_width=25600, layers=64, heads=64))
-"""The models of the table of cards."""
+"""The models in the manual's table of which graphics card fits which adapter."""

@@ -44,22 +44,29 @@ def write_checkpoint(row: Row, folder: Path, dtype: torch.dtype) -> None:
     config_json = row.charter.model.config_json
     random_N = (0.02 * torch.randn(_RANDOM_WEIGHTS, generator=torch.Generator().manual_seed(0))).to(dtype)
     tensors = {
-        name: random_N.repeat(-(-each.numel() // _RANDOM_WEIGHTS))[: each.numel()].view(each.shape)
-        if each.ndim > 1
-        else torch.ones(each.shape, dtype=dtype)
-        for name, each in model_for(config_json, is_sharded=True).named_parameters()
+        name: _fill_like(parameter, random_N)
+        for name, parameter in model_for(config_json, is_sharded=True).named_parameters()
     }
     folder.mkdir()
     save_file(tensors, folder / "model.safetensors", {"format": "pt"})
     (folder / "config.json").write_text(config_json)
-    words = Tokenizer(models.WordLevel({"<unk>": 0, "<s>": 1, "</s>": 2}, "<unk>"))
-    PreTrainedTokenizerFast(tokenizer_object=words, bos_token="<s>", eos_token="</s>").save_pretrained(folder)
+    tokenizer = Tokenizer(models.WordLevel({"<unk>": 0, "<s>": 1, "</s>": 2}, "<unk>"))
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer, bos_token="<s>", eos_token="</s>").save_pretrained(folder)
+
+
+def _fill_like(parameter: torch.Tensor, random_N: torch.Tensor) -> torch.Tensor:
+    """Return a tensor of the parameter's shape: ones for a vector, and repetitions of `random_N` for a matrix."""
+    if parameter.ndim <= 1:
+        return torch.ones(parameter.shape, dtype=random_N.dtype)
+    repetitions = -(-parameter.numel() // _RANDOM_WEIGHTS)  # rounded up
+    return random_N.repeat(repetitions)[: parameter.numel()].view(parameter.shape)
 
 
 def measure_founder(checkpoint: Path) -> Peak:
+    """Return the peak memory of `tapestry found --lora` on this checkpoint."""
     run = checkpoint.with_name(f"{checkpoint.name}-run")
-    words = ("found", run, "--name", "x", "--open", "--adopt", checkpoint, "--lora", RANK)
-    return _watch([Path(sys.executable).with_name("tapestry"), *words], checkpoint / _LOADED)[1]
+    argv = ("found", run, "--name", "x", "--open", "--adopt", checkpoint, "--lora", RANK)
+    return _watch([Path(sys.executable).with_name("tapestry"), *argv], checkpoint / _LOADED)[1]
 
 
 def measure_trainer(checkpoint: Path, case: Case) -> tuple[Peak, Peak]:
@@ -70,7 +77,8 @@ def measure_trainer(checkpoint: Path, case: Case) -> tuple[Peak, Peak]:
     )
 
 
-def _watch(command: list[object], mark: Path) -> tuple[Peak, Peak]:
+def _watch(command: list[object], marker: Path) -> tuple[Peak, Peak]:
+    """Run a command, and return its peak memory before the file `marker` appears, and over its whole life."""
     before = Peak()
     whole = Peak()
     with subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL) as child:
@@ -80,11 +88,9 @@ def _watch(command: list[object], mark: Path) -> tuple[Peak, Peak]:
                 anonymous, shared, file = (
                     1024 * int(status[f"Rss{of}"].split()[0]) for of in ("Anon", "Shmem", "File")
                 )
-                for peak in (whole,) if mark.exists() else (before, whole):
-                    peak.own_bytes, peak.file_bytes = (
-                        max(peak.own_bytes, anonymous + shared),
-                        max(peak.file_bytes, file),
-                    )
+                for peak in (whole,) if marker.exists() else (before, whole):
+                    peak.own_bytes = max(peak.own_bytes, anonymous + shared)
+                    peak.file_bytes = max(peak.file_bytes, file)
             time.sleep(_EVERY_S)
     assert child.returncode == 0, command
     return before, whole

@@ -16,13 +16,16 @@ from tests.lab.sizes.tracker import fake_weights, tracked_bytes
 
 
 def peak_bytes(case: Case) -> int:
-    """One device's peak in a step that needs least, and in the scoring of held-out text after it."""
+    """Return one device's peak over the most frugal training step, and the scoring of held-out text after it."""
     charter = case.charter
     card = Device("cpu", "a card that is just large enough", case.needs().accelerator_bytes, ("bf16",))
     model: Any = model_for(charter.model.config_json, is_sharded=True)
     frozen.freeze(model)
     add_adapter(model, charter.model.adapter)
-    assert sum(each.numel() for each in model.parameters() if each.requires_grad) == charter.model.parameters
+    assert (
+        sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+        == charter.model.parameters
+    )
     with (
         FakeTensorMode(allow_non_fake_inputs=True),
         patch.object(frozen, "MOVE_PIECE_ELEMENTS", 2**40),  # thousands of pieces would only take time
@@ -32,5 +35,5 @@ def peak_bytes(case: Case) -> int:
         options = StepOptions(boundary=0, frozen=FrozenWeights(model, case.holding, card))
         step = InnerStep(model, charter.training, card, options)
         assert step.accumulator.setting == (1, True)
-        assert any(each.dtype == torch.uint8 for each in model.parameters()) == (case.form == "nf4")
+        assert any(parameter.dtype == torch.uint8 for parameter in model.parameters()) == (case.form == "nf4")
         return tracked_bytes(step)

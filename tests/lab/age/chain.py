@@ -1,4 +1,4 @@
-"""Signs a long chain of records in the shape of the public run: its charter, 50 seats, and its chunks a round.
+"""Signs a long chain of commit records in the shape of the public run: its charter, 50 peers and its chunk count.
 
 The model behind it is small. Rosters, votes and hashes are real, and every peer accepts them. The digests of results
 are made up, and so are those of all states but the ones that peers start from.
@@ -29,11 +29,12 @@ from swarm.round.local_peer import VOLUNTEER_S
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 
-PEERS, ALWAYS_ON = 50, 3
+PEERS = 50
+ALWAYS_ON = 3
 """Peer 0 is the server, and peers 1 and 2 are dialable PCs. These three vote."""
 _CHUNK_ELEMENTS = 256
 _ROUND_S = 1.0
-"""Instead of 300 s, of which a peer's wait for its first round would be any part."""
+"""The public run has 300 s. A newcomer waits for the next round, which would hide the time that is measured."""
 
 
 class OldRun:
@@ -60,7 +61,7 @@ class OldRun:
         until_s = passports.RUN_END
         signed = [passports.issue(charters.FOUNDER, charter, server.peer_id, code, until_s, now_s)]
         signed += [passports.volunteer(key, charter, code, now_s + VOLUNTEER_S, now_s) for key in volunteers]
-        self.passports = [passports.encode(each) for each in signed]
+        self.passports = [passports.encode(passport) for passport in signed]
 
     def write_charter(self, path: Path) -> None:
         files.write(path, sign_charter(SignedCharter(charter=self.run.charter), charters.FOUNDER))
@@ -68,48 +69,52 @@ class OldRun:
     def records(self, stops: Collection[int], *, keeps_joins: bool) -> Iterator[bytes]:
         """The records from round 1 on. After each round in `stops`, the state is `vectors`.
 
-        With `keeps_joins` all seats have signed joins, as in the runs of several members.
+        With `keeps_joins` all participants have signed joins, as in the runs of several members.
         """
         run = self.run
-        mark = ChainPosition.genesis(self.run)
+        position = ChainPosition.genesis(self.run)
         keys = {key.peer_id: key for key in self.keys}
-        first = {key.peer_id: self._join(number) for number, key in enumerate(self.keys)}
-        joined = [(sealed, read_join(sealed, run)[1]) for sealed in (wire.seal(keys[p], j) for p, j in first.items())]
+        first_joins = {key.peer_id: self._join(number) for number, key in enumerate(self.keys)}
+        signed_joins = [wire.seal(keys[peer], join) for peer, join in first_joins.items()]
+        joined = [(sealed, read_join(sealed, run)[1]) for sealed in signed_joins]
         participants = tuple(
             sorted((participant for _, participant in joined), key=lambda participant: participant.peer)
         )
         for number in range(1, max(stops) + 1):
-            ballot = mark.voter_set.ballot(run.id, number, 1)
+            ballot = position.voter_set.ballot(run.id, number, 1)
             listed = wire.Roster(run.id, number, ballot, tuple(sealed for sealed, _ in joined))
             if not keeps_joins:
-                listed = build_roster(run, mark.voter_set, number, ballot, joined)
+                listed = build_roster(run, position.voter_set, number, ballot, joined)
             joins = tuple(
-                wire.seal(keys[peer], replace(first[peer], round=number, ballot=ballot, base_digest=mark.state_digest))
+                wire.seal(
+                    keys[peer],
+                    replace(first_joins[peer], round=number, ballot=ballot, base_digest=position.state_digest),
+                )
                 for peer in (sealed.author for sealed in listed.joins)
             )
             roster = Roster(number, ballot, participants, (0,) * PEERS)
             chunks = run.of_round(number).grid.chunks
-            everyone = roster.bitmap(place for place, participant in enumerate(participants) if participant.contributes)
+            everyone = roster.bitmap(index for index, participant in enumerate(participants) if participant.contributes)
             made_up = blake3.blake3(number.to_bytes(8)).digest(32 * (chunks + 1))
             value = Value(
                 run_id=run.id,
                 epoch=0,
                 round=number,
-                previous=mark.digest,
-                base_digest=mark.state_digest,
+                previous=position.digest,
+                base_digest=position.state_digest,
                 roster=wire.seal(keys[ballot.leader], replace(listed, joins=joins)),
                 weights=(),
                 chunk_digests=tuple(made_up[at : at + 32] for at in range(0, 32 * chunks, 32)),
                 contributors=(everyone,) * chunks,
                 state_digest=self._state if number in stops else made_up[-32:],
-                service=service_after(mark.voter_set.service, roster, [everyone]),
+                service=service_after(position.voter_set.service, roster, [everyone]),
             )
             encoded = pack_value(value)
             vote = wire.Vote(run.id, number, ballot, value_digest(encoded))
-            voters: list[Identity] = [keys[peer] for peer in sorted(mark.voter_set.voters)]
+            voters: list[Identity] = [keys[peer] for peer in sorted(position.voter_set.voters)]
             yield wire.encode(Record(encoded, tuple(wire.seal(key, vote) for key in voters)))
-            after = VoterSet.after(run, roster, mark.voter_set, value.service)
-            mark = ChainPosition(number, vote.value_digest, after, value.state_digest, mark.rules)
+            after = VoterSet.after(run, roster, position.voter_set, value.service)
+            position = ChainPosition(number, vote.value_digest, after, value.state_digest, position.rules)
 
     def _join(self, number: int) -> wire.Join:
         return wire.Join(

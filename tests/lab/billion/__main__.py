@@ -1,4 +1,4 @@
-"""A billion parameters on small machines, through the README's commands: `make lab NAME=billion`.
+"""Measures time and memory for a billion parameters on small machines: `make lab NAME=billion`.
 
     corpus pack, found      a llama with AdamW and a tiny batch; `found` chooses codec, fragments and outer step
     bootstrap               an auxiliary peer with --memory-gb 2
@@ -57,11 +57,11 @@ R = TypeVar("R", bound=RunningCommand)
 
 
 def config_of(parameters: float) -> dict[str, object]:
-    """A llama with at least so many parameters. At a billion it has TinyLlama's width and vocabulary."""
+    """Return the config of a llama with at least this many parameters. At a billion it is as wide as TinyLlama."""
     width = 2048 if parameters >= 5e8 else 256
     inner = 11 * width // 4
-    of_keys = width // 8
-    layer = 2 * width * (width + of_keys) + 3 * width * inner
+    key_width = width // 8
+    layer = 2 * width * (width + key_width) + 3 * width * inner
     return {
         "model_type": "llama",
         "vocab_size": _VOCABULARY,
@@ -69,17 +69,17 @@ def config_of(parameters: float) -> dict[str, object]:
         "intermediate_size": inner,
         "num_hidden_layers": max(1, math.ceil((parameters - 2 * _VOCABULARY * width) / layer)),
         "num_attention_heads": width // 32,
-        "num_key_value_heads": of_keys // 32,
+        "num_key_value_heads": key_width // 32,
         "max_position_embeddings": 2048,
         "tie_word_embeddings": False,
     }
 
 
-def _text_in(folder: Path) -> Path:
+def _write_text(folder: Path) -> Path:
     """A labelled folder with enough different words for the whole vocabulary."""
     letters = random.Random(0)
-    words = ["".join(letters.choices(string.ascii_lowercase, k=6)) for _ in range(_VOCABULARY)]
-    (write_labelled_text(folder, "") / "text.txt").write_text(" ".join(letters.choices(words, k=4 * _VOCABULARY)))
+    lexicon = ["".join(letters.choices(string.ascii_lowercase, k=6)) for _ in range(_VOCABULARY)]
+    (write_labelled_text(folder, "") / "text.txt").write_text(" ".join(letters.choices(lexicon, k=4 * _VOCABULARY)))
     return folder
 
 
@@ -98,65 +98,65 @@ class Lab:
     def found(self, parameters: float, round_s: float) -> Charter:
         folder = self._folder
         (folder / "model.json").write_text(json.dumps(config_of(parameters)))
-        text = _text_in(folder / "text")
-        self._to_the_end(
+        text = _write_text(folder / "text")
+        self._run_to_end(
             RunningCommand("corpus", "pack", text, "--out", folder / "packed", "--vocabulary", _VOCABULARY)
         )
         with self._timed("found"):
-            words = ("--name", "billion", "--open", "--corpus", folder / "packed", "--config", folder / "model.json")
+            argv = ("--name", "billion", "--open", "--corpus", folder / "packed", "--config", folder / "model.json")
             recipe = ("--inner-optimizer", "adamw", "--batch-size", 1, "--sequence-length", 32, "--tokens", "1M")
-            founding = RunningCommand("found", folder / "run", *words, *recipe, "--round-seconds", round_s)
-            self._to_the_end(self._watched("found", founding))
+            founding = RunningCommand("found", folder / "run", *argv, *recipe, "--round-seconds", round_s)
+            self._run_to_end(self._watch("found", founding))
         return files.read(self._charter).charter
 
     def serve(self) -> tuple[Peer, str]:
-        """The auxiliary peer, and its invite."""
+        """Start the auxiliary peer, and return it with its invite."""
         with self._timed("the server starts"):
-            server = self._peer("bootstrap", "--charter", self._charter, "--json")
+            server = self._start_peer("bootstrap", "--charter", self._charter, "--json")
             self._wait(lambda: "\n" in server.stdout)
         entrance = json.loads(server.stdout)
         assert entrance["auxiliary"], server.stderr
         return server, entrance["invite"]
 
     def train(self, invite: str) -> Peer:
-        """The training peer, which has left."""
+        """Let a peer train for `ROUNDS` rounds and leave, and return it."""
         with self._timed("the state is downloaded"):
-            peer = self._peer("join", invite, "--yes", "--device", "cpu")
+            peer = self._start_peer("join", invite, "--yes", "--device", "cpu")
             self._wait(lambda: bool(peer.events_of(events.StateReady)))
         for number in range(1, ROUNDS + 1):
             with self._timed(f"round {number}"):
-                self._wait(lambda number=number: len(_trained(peer)) >= number)
+                self._wait(lambda number=number: len(_rounds_trained_by(peer)) >= number)
         with self._timed("the peer leaves"):
             self._peers.remove(peer)
             peer.process.send_signal(signal.SIGINT)
-            self._to_the_end(peer)
+            self._run_to_end(peer)
         print_progress(peer.stdout + peer.stderr)
-        for path in peer.state.rglob("*"):  # the export needs their room
+        for path in peer.state.rglob("*"):  # the export needs the disk space of the large files
             if path.is_file() and path.stat().st_size > _LARGE_BYTES:
                 print_progress(f"it has left {path.relative_to(peer.state)}, {path.stat().st_size / 1e9:.2f} GB")
                 path.unlink()
         return peer
 
     def export(self, invite: str) -> tuple[dict[str, Any], int, float]:
-        """The document of `export`; and the model's parameters and loss in transformers."""
+        """Return the JSON document of `export`, and the model's parameter count and loss in transformers."""
         out = self._folder / "model"
         with self._timed("export"):
-            told = self._to_the_end(self._watched("export", RunningCommand("export", invite, "--out", out, "--json")))
-        parameters, loss = self._to_the_end(RunningCommand("-c", _LOADS, out, command=(sys.executable,))).split()
-        return json.loads(told), int(parameters), float(loss)
+            output = self._run_to_end(self._watch("export", RunningCommand("export", invite, "--out", out, "--json")))
+        parameters, loss = self._run_to_end(RunningCommand("-c", _LOADS, out, command=(sys.executable,))).split()
+        return json.loads(output), int(parameters), float(loss)
 
-    def _peer(self, command: str, *words: object) -> Peer:
+    def _start_peer(self, command: str, *argv: object) -> Peer:
         more = ("--listen", LOOPBACK, "--memory-gb", BARS_GB[command])
-        self._peers.append(self._watched(command, Peer(self._folder / command, *words, *more, subcommand=command)))
+        self._peers.append(self._watch(command, Peer(self._folder / command, *argv, *more, subcommand=command)))
         return self._peers[-1]
 
-    def _watched(self, name: str, running: R) -> R:
+    def _watch(self, name: str, running: R) -> R:
         self._stack.callback(running.kill)
         self.watches[name] = Watch(running.pid, self._stage)
         self._stack.callback(self.watches[name].end)
         return running
 
-    def _to_the_end(self, running: RunningCommand) -> str:
+    def _run_to_end(self, running: RunningCommand) -> str:
         self._wait(lambda: not running.is_running)
         assert running.end() == 0, running.stdout[-3000:] + running.stderr[-3000:]
         return running.stdout
@@ -183,11 +183,11 @@ class Lab:
         print_progress(f"{stage}: {self.seconds[stage]:.0f} s; peaks so far: {peaks}")
 
 
-def _trained(peer: Peer) -> list[events.RoundCommitted]:
+def _rounds_trained_by(peer: Peer) -> list[events.RoundCommitted]:
     return [event for event in peer.events_of(events.RoundCommitted) if peer.id in event.trained]
 
 
-def _predicted(charter: Charter, command: str) -> dict[str, object]:
+def _predict_needs(charter: Charter, command: str) -> dict[str, object]:
     needs = needs_of(charter, TrainerSetup(has_trainer=command == "join", memory_bytes=BARS_GB[command] * 10**9))
     return {"bar_bytes": BARS_GB[command] * 10**9, "predicted_bytes": needs.memory_bytes, "placement": needs.placement}
 
@@ -201,14 +201,14 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
         trainer = lab.train(invite)
         exported, loaded, loss = lab.export(invite)
         digests = digests_by_round(server, trainer)
-    assert all(len(each) == 1 for each in digests.values()), digests
+    assert all(len(round_digests) == 1 for round_digests in digests.values()), digests
     assert exported["round"] >= ROUNDS, (exported, digests)
     assert exported["state_digest"] in digests[max(digests)], (exported, digests)
     assert loaded == charter.model.parameters >= parameters, (loaded, loss)
     assert math.isfinite(loss), (loaded, loss)
     commands = {name: msgspec.to_builtins(watch.used) for name, watch in lab.watches.items()}
     for name in BARS_GB:
-        commands[name] |= _predicted(charter, name)
+        commands[name] |= _predict_needs(charter, name)
     return {
         "parameters": loaded,
         "codec": charter.reduce.codec,
@@ -216,7 +216,7 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
         "outer": charter.outer,
         "round_seconds": round_s,
         "rung": trainer.events_of(events.TrainerSetUp)[-1].rung,
-        "rounds_trained": len(_trained(trainer)),
+        "rounds_trained": len(_rounds_trained_by(trainer)),
         "commands": commands,
         "seconds": lab.seconds,
     }
@@ -228,15 +228,16 @@ def main() -> None:
     parser.add_argument("--round-seconds", type=float, default=20.0)
     parser.add_argument("--folder", type=Path, help="where 40 bytes a parameter have room; not in memory")
     parser.add_argument("--out", type=Path, help="the result file")
-    typed = parser.parse_args()
+    options = parser.parse_args()
     current_commit()  # the code may change meanwhile
     head = {"command": "python -m tests.lab.billion", "machine": fingerprint()}
-    with tempfile.TemporaryDirectory(dir=typed.folder, prefix="tapestry-billion-") as name:
-        document = head | measure(Path(name), typed.parameters, typed.round_seconds)
-    print(text := to_json(document))
-    if typed.out is not None:
-        typed.out.parent.mkdir(parents=True, exist_ok=True)
-        typed.out.write_text(text + "\n")
+    with tempfile.TemporaryDirectory(dir=options.folder, prefix="tapestry-billion-") as name:
+        document = head | measure(Path(name), options.parameters, options.round_seconds)
+    text = to_json(document)
+    print(text)
+    if options.out is not None:
+        options.out.parent.mkdir(parents=True, exist_ok=True)
+        options.out.write_text(text + "\n")
     sys.exit(any(document["commands"][name]["peak_bytes"] > gb * 1e9 for name, gb in BARS_GB.items()))
 
 

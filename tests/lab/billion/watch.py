@@ -60,8 +60,8 @@ class Watch:
         used.peak_by_stage[stage] = max(used.peak_by_stage.get(stage, 0), total)
         used.shared_bytes = max(used.shared_bytes, shared)
         for pid, size in anonymous.items():
-            words = command_line(pid)
-            name = next((name for part, name in _PARTS.items() if part in words), "command")
+            argv = command_line(pid)
+            name = next((name for part, name in _PARTS.items() if part in argv), "command")
             used.anonymous_by_process[name] = max(used.anonymous_by_process.get(name, 0), size)
         # Both counters of a process include those of its children that have ended.
         used.written_bytes = max(used.written_bytes, sum(int(_fields(pid, "io")["write_bytes"]) for pid in pids))
@@ -80,13 +80,13 @@ def _bytes(status: dict[str, str], name: str) -> int:
 
 def _memfds(pid: int) -> dict[int, int]:
     """The bytes in each memfd that a process has open, by inode."""
-    found: dict[int, int] = {}
+    sizes: dict[int, int] = {}
     for path in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):
             if os.readlink(path).startswith("/memfd:"):
                 status = path.stat()
-                found[status.st_ino] = _BLOCK_BYTES * status.st_blocks
-    return found
+                sizes[status.st_ino] = _BLOCK_BYTES * status.st_blocks
+    return sizes
 
 
 def _cpu_s(pid: int) -> float:

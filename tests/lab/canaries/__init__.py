@@ -1,1 +1,1 @@
-"""Planted secrets, looked for in all that leaves a real swarm and in the model: `make canaries`."""
+"""Plants secrets in a real swarm's text, and looks for them in all that leaves it: `make lab NAME=canaries`."""

@@ -1,4 +1,4 @@
-"""A model that has learnt canaries by heart: the extraction gate's negative control."""
+"""Makes a model learn canaries by heart, as the negative control of the extraction test."""
 
 from collections.abc import Sequence
 from pathlib import Path

@@ -38,7 +38,7 @@ class Finding:
 def encodings(secret: str) -> Mapping[str, bytes]:
     """The secret's bytes in each encoding, by its name."""
     plain = secret.encode()
-    found = {
+    encoded = {
         "raw": plain,
         "UTF-16 LE": secret.encode("utf-16-le"),
         "UTF-16 BE": secret.encode("utf-16-be"),
@@ -46,13 +46,13 @@ def encodings(secret: str) -> Mapping[str, bytes]:
         "HEX": plain.hex().upper().encode(),
     }
     for size, letter in ((16, "h"), (32, "i"), (64, "q")):
-        found[f"int{size} LE"] = struct.pack(f"<{len(plain)}{letter}", *plain)
-        found[f"int{size} BE"] = struct.pack(f">{len(plain)}{letter}", *plain)
+        encoded[f"int{size} LE"] = struct.pack(f"<{len(plain)}{letter}", *plain)
+        encoded[f"int{size} BE"] = struct.pack(f">{len(plain)}{letter}", *plain)
     for shift in range(3):
         core = _base64_core(plain, shift)
-        found[f"base64 +{shift}"] = core
-        found[f"base64url +{shift}"] = core.translate(bytes.maketrans(b"+/", b"-_"))
-    return found
+        encoded[f"base64 +{shift}"] = core
+        encoded[f"base64url +{shift}"] = core.translate(bytes.maketrans(b"+/", b"-_"))
+    return encoded
 
 
 def search(data: bytes, secrets: Sequence[str]) -> list[Finding]:
@@ -78,7 +78,12 @@ def _containers(data: bytes) -> Iterator[tuple[str, int, bytes]]:
     for match in _STREAMS.finditer(data):
         magic = match[0]
         at = match.start()
-        name = "zstd" if magic == _ZSTD else "gzip" if magic.startswith(b"\x1f") else "zlib"
+        if magic == _ZSTD:
+            name = "zstd"
+        elif magic.startswith(b"\x1f"):
+            name = "gzip"
+        else:
+            name = "zlib"
         plain = _unzstd(data[at:]) if name == "zstd" else _inflate(data, at)
         if plain:
             yield name, at, plain

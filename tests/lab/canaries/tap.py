@@ -26,7 +26,7 @@ def _install(state: str) -> None:
     write = Pipe.write
     write_soon = Pipe.write_soon
     seal = Connection._seal
-    notify = asyncio.StreamWriter.write
+    stream_write = asyncio.StreamWriter.write
     leak = os.environ.get("TAPESTRY_TEST_LEAK", "").encode()
 
     async def tapped_write(self: Any, *parts: Any) -> None:
@@ -41,12 +41,14 @@ def _install(state: str) -> None:
         tap.write(frame)
         return seal(self, frame, *flag)
 
-    def tapped_say(self: Any, data: Any) -> None:
+    def tapped_stream_write(self: Any, data: Any) -> None:
         tap.write(data)
-        notify(self, data)
+        stream_write(self, data)
 
-    Pipe.write, Pipe.write_soon = tapped_write, tapped_write_soon
-    Connection._seal, asyncio.StreamWriter.write = tapped_seal, tapped_say
+    Pipe.write = tapped_write
+    Pipe.write_soon = tapped_write_soon
+    Connection._seal = tapped_seal
+    asyncio.StreamWriter.write = tapped_stream_write
     if leak:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as clear:
             clear.sendto(leak, (os.environ["TAPESTRY_TEST_LEAK_TO"], 9))

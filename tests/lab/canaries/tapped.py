@@ -33,22 +33,22 @@ _DECOYS = 700
 
 
 class TappedFleet:
-    """The crew, started."""
+    """A running bootstrap node and a packet listener on each host, and the tapped peers that `start` adds."""
 
-    def __init__(self, built: Lab, folder: Path, canaries: tuple[Canary, ...]) -> None:
+    def __init__(self, network: Lab, folder: Path, canaries: tuple[Canary, ...]) -> None:
         self.folder = folder
-        self._lab = built
+        self._lab = network
         self._credentials = Credentials(
             folder / "papers",
             model={**TINY_MODEL, "hidden_size": 64, "max_position_embeddings": 128},
             training=TRAINING,
         )
-        self._site = folder / "site-packages"  # a folder of that name is open to a node behind its walls
+        self._site = folder / "site-packages"  # the node's sandbox lets it read a folder of that name
         self._site.mkdir()
         shutil.copy(tap.__file__, self._site / "sitecustomize.py")
         for number, name in enumerate(NAMES):
             data = self._credentials.of(name).data
-            self._plant(data / "text.txt", [each.text for each in canaries[number :: len(NAMES)]])
+            self._plant(data / "text.txt", [canary.text for canary in canaries[number :: len(NAMES)]])
             if name == _WITH_ROWS:
                 _as_rows(data)
         self.listeners = [self._listen(host) for host in range(len(TOPOLOGY.hosts))]
@@ -76,8 +76,8 @@ class TappedFleet:
         if leak:
             variables += [f"TAPESTRY_TEST_LEAK={leak}", f"TAPESTRY_TEST_LEAK_TO={host_network(host)[1]}"]
         command = self._command(host, "env", *variables, sys.executable, "-m", "peers")
-        words = [*self._credentials.of(name).options(), "--join", self._join, "--listen", _LISTEN]
-        self.peers[name] = Peer(self.folder / name, *words, command=command)
+        argv = [*self._credentials.of(name).options(), "--join", self._join, "--listen", _LISTEN]
+        self.peers[name] = Peer(self.folder / name, *argv, command=command)
         return self.peers[name]
 
     def wire(self, host: int) -> Path:
@@ -95,8 +95,8 @@ class TappedFleet:
                 running.process.kill()
                 running.process.wait()
 
-    def _command(self, host: int, *words: str) -> tuple[str, ...]:
-        return (sys.executable, "-m", inside.__name__, str(self._lab.namespace_of(host)), *words)
+    def _command(self, host: int, *argv: str) -> tuple[str, ...]:
+        return (sys.executable, "-m", inside.__name__, str(self._lab.namespace_of(host)), *argv)
 
     def _listen(self, host: int) -> RunningCommand:
         listener = RunningCommand(
@@ -107,12 +107,12 @@ class TappedFleet:
 
     def _plant(self, text: Path, lines: list[str]) -> None:
         """Each canary once, spread over the text, among other sentences of the same form."""
-        words = text.read_text().split(" ")
+        pieces = text.read_text().split(" ")
         for decoy in new_canaries(_DECOYS):
-            words.insert(random.randrange(len(words)), decoy.text)
+            pieces.insert(random.randrange(len(pieces)), decoy.text)
         for number, line in enumerate(lines, 1):
-            words.insert(number * len(words) // (len(lines) + 1), line)
-        text.write_text(" ".join(words))
+            pieces.insert(number * len(pieces) // (len(lines) + 1), line)
+        text.write_text(" ".join(pieces))
 
 
 def _as_rows(data: Path) -> None:
@@ -127,9 +127,9 @@ def _as_rows(data: Path) -> None:
 
 @contextlib.contextmanager
 def start_tapped_fleet(folder: Path, canaries: tuple[Canary, ...]) -> Generator[TappedFleet]:
-    """The crew with its bootstrap node; gone when the block ends. Raises BenchError where no network can be built."""
-    with lab.start_lab(TOPOLOGY) as built:
-        fleet = TappedFleet(built, folder, canaries)
+    """Yield the fleet, and kill it when the block ends. Raises BenchError where no network can be built."""
+    with lab.start_lab(TOPOLOGY) as network:
+        fleet = TappedFleet(network, folder, canaries)
         try:
             yield fleet
         finally:
@@ -139,8 +139,8 @@ def start_tapped_fleet(folder: Path, canaries: tuple[Canary, ...]) -> Generator[
 def export_all(state: Path, out: Path) -> None:
     """The ledger as every tier may see it. Raises AssertionError when `tapestry` refuses."""
     for tier in ("public", "consortium", "private"):
-        words = ["--out", out / f"{state.name}-{tier}.json", "--artefacts", out / f"{state.name}-{tier}-data.json"]
-        done = run_as_process("audit", "export", state, "--tier", tier, *words)
+        argv = ["--out", out / f"{state.name}-{tier}.json", "--artefacts", out / f"{state.name}-{tier}-data.json"]
+        done = run_as_process("audit", "export", state, "--tier", tier, *argv)
         assert done.returncode == 0, done.stderr
 
 

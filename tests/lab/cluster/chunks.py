@@ -1,6 +1,7 @@
-"""Real nodes with guards and ledger make rounds of 56,051 small chunks, and no event loop may stall for a second.
+"""Checks that no node's event loop stalls for a second in rounds of very many chunks: `make lab NAME=nodes`.
 
-That is one of four fragments of a 235 B model with chunks of a million elements.
+Real nodes, with guards and ledger, make rounds of 56,051 small chunks. That is the number of chunks in one of four
+fragments of a 235 B model, at a million elements each.
 """
 
 import argparse
@@ -24,7 +25,7 @@ STALL_BAR_S = 1.0
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, help="the result file")
-    typed = parser.parse_args()
+    options = parser.parse_args()
     machine = fingerprint()
     rounds = list[dict[str, float]]()
     current_commit()  # the code may change meanwhile
@@ -34,14 +35,14 @@ def main() -> None:
         for index in range(1, ROUNDS + 1):
             workers.ask("fill", index)
             figures = workers.ask("go", index)
-            assert all(one.group_size == PEERS for one in figures), figures
-            seconds = max(one.form_s + one.data_s + one.commit_s for one in figures)
-            rounds.append({"seconds": seconds, "stall_s": max(one.stall_s for one in figures)})
+            assert all(worker.group_size == PEERS for worker in figures), figures
+            seconds = max(worker.form_s + worker.data_s + worker.commit_s for worker in figures)
+            rounds.append({"seconds": seconds, "stall_s": max(worker.stall_s for worker in figures)})
             print_progress(f"round {index}: {rounds[-1]}")
     figures = {"chunks": CHUNKS, "peers": PEERS, **shape, "rounds": rounds}
-    write_summary(typed.out, machine, "python -m tests.lab.cluster.chunks", figures)
+    write_summary(options.out, machine, "python -m tests.lab.cluster.chunks", figures)
     print(to_json(figures))
-    sys.exit(any(one["stall_s"] >= STALL_BAR_S for one in rounds))
+    sys.exit(any(row["stall_s"] >= STALL_BAR_S for row in rounds))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
-"""The consortium's reference run with real processes: three clusters and one machine, under secure sums. Needs root.
+"""Runs the consortium's reference run with real processes: three clusters and one machine, under secure sums.
 
-`quality` compares it with four built-in trainers. In `requeue` one member's job comes late, dies and returns with
-another mesh in torchtitan, and the members steer the run. `fragments` has a guarded mean of contiguous fragments
-instead. Each cluster has two hosts: network namespaces that reach only each other.
+Run it with `make lab NAME=cluster`, as root. It has three parts. `quality` compares the loss with that of four built-in
+trainers. In `requeue` one member's job comes late, dies and returns with another mesh in torchtitan, and the members
+steer the run. `fragments` has a guarded mean of contiguous fragments instead of secure sums. Each cluster has two
+hosts: network namespaces that reach only each other.
 """
 
 import argparse
@@ -63,49 +64,53 @@ uses = ["shared-base"]
 
 
 class Run(ExitStack):
-    """In a new folder below that of the texts."""
+    """One run and its processes, which end with this context. It works in a new folder below that of the texts."""
 
-    def begin(self, name: str, gateways: Collection[str], *words: object) -> None:
+    def begin(self, name: str, gateways: Collection[str], *argv: object) -> None:
+        """Found the run and start all members. Those in `gateways` join as a cluster's gateway, without a trainer."""
         Path(name).mkdir()
         self.enter_context(chdir(name))
         members = (f"--member={member}={country}" for member, country in COUNTRIES.items())
         small = "--config=../model.json", "--sequence-length=64", "--batch-size=8"
-        self.parameters = run_json("found", "run", "--name=fortunes", *members, *small, *words)["parameters"]
+        self.parameters = run_json("found", "run", "--name=fortunes", *members, *small, *argv)["parameters"]
         self._server = self._start("server", "bootstrap", "--charter=run/charter.toml", "--json")
         self.peers = {}
         for member, invitation in wait_for_bootstrap(self._server)["invitations"].items():
             data = (
                 f"--data=../{member}-policy --cluster={member}-folder" if member in gateways else f"--data=../{member}"
             )
-            end = [f"--max-rounds={ROUNDS}"] * (f"--rounds={ROUNDS}" in words)
+            end = [f"--max-rounds={ROUNDS}"] if f"--rounds={ROUNDS}" in argv else []
             self.peers[member] = self._start(member, "join", invitation, "--yes", *data.split(), *end)
 
-    def agree(self, command: str, *words: object) -> dict[str, Any]:
+    def agree(self, command: str, *argv: object) -> dict[str, Any]:
+        """Propose `tapestry run COMMAND` as the first member, and let the others sign until it is in force."""
         first, *others = (f"{member}-member.key" for member in COUNTRIES)
         invite = (self._server.stdout + self._server.stderr).partition("the run's invite: ")[2].split()[0]
-        said = run_json("run", command, invite, "--identity", first, *words)
-        while said.get("missing_signatures"):
-            said = run_json(*(others.pop() if word == "KEY" else word for word in shlex.split(said["next"])[1:]))
-        return said
+        document = run_json("run", command, invite, "--identity", first, *argv)
+        while document.get("missing_signatures"):
+            document = run_json(
+                *(others.pop() if word == "KEY" else word for word in shlex.split(document["next"])[1:])
+            )
+        return document
 
     def await_end(self) -> None:
         for peer in self.peers.values():
             assert peer.end(limit_s=LIMIT_S) == 0, peer.stderr
             run_json("audit", "verify", peer.state)
 
-    def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, subcommand=command)
+    def _start(self, name: str, command: str, *argv: object) -> Peer:
+        peer = Peer(Path(name).absolute(), *argv, "--listen", LOOPBACK, subcommand=command)
         self.callback(lambda: Path(f"screen-{name}.txt").write_text(peer.stdout + peer.stderr))
         self.callback(peer.kill)
         return peer
 
 
 @contextmanager
-def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator[list[RunningCommand]]:
+def start_job(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator[list[RunningCommand]]:
     """`torchrun` on two hosts. All their processes are killed on exit."""
 
-    def ip(words: str) -> str:
-        return subprocess.run(["ip", *words.split()], check=True, capture_output=True, text=True).stdout
+    def ip(arguments: str) -> str:
+        return subprocess.run(["ip", *arguments.split()], check=True, capture_output=True, text=True).stdout
 
     def kill(launcher: RunningCommand) -> None:
         for pid in descendants(launcher.pid) if launcher.is_running else ():
@@ -122,8 +127,8 @@ def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator
             stack.callback(ip, f"netns delete {host}")
         ip(f"-n {hosts[0]} link add cable type veth peer name cable netns {hosts[1]}")
         for number, host in enumerate(hosts):
-            for words in (f"address add 10.0.0.{number + 1}/24 dev cable", "link set cable up", "link set lo up"):
-                ip(f"-n {host} {words}")
+            for arguments in (f"address add 10.0.0.{number + 1}/24 dev cable", "link set cable up", "link set lo up"):
+                ip(f"-n {host} {arguments}")
             assert len(ip(f"-n {host} route").splitlines()) == 1
             command = "ip", "netns", "exec", host, sys.executable, "-m", "torch.distributed.run"
             ranks = f"--nnodes=2 --node-rank={number} --nproc-per-node={fsdp * tp // 2} --master-addr=10.0.0.1"
@@ -142,9 +147,12 @@ def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator
 
 
 def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
+    """Train for `ROUNDS` rounds, with a cluster for each of `gateways`, and return the figures."""
     with Run() as run:
         run.begin(name, gateways, "--secure", f"--rounds={ROUNDS}", "--inner-steps=16")
-        launchers = [each for member in gateways for each in run.enter_context(job_of(member, *MESHES[member]))]
+        launchers = [
+            launcher for member in gateways for launcher in run.enter_context(start_job(member, *MESHES[member]))
+        ]
         first = run.peers["berlin"]
         traffic = {}
         for number in range(1, ROUNDS):
@@ -156,13 +164,15 @@ def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
                 own_bytes = 8 * run.parameters * len(first.events_of(events.UpdateReady))
                 traffic[number] = counters.read_chars + counters.write_chars - own_bytes
         run.await_end()
-        assert not any(each.end() for each in launchers)
+        assert not any(launcher.end() for launcher in launchers)
         run_json("export", first.state, "--out=model")
         digests = digests_by_round(*run.peers.values())
         return {
             "parameters": run.parameters,
-            "rounds_with_one_digest": sum(len(each) == 1 for number, each in digests.items() if number),
-            "updates_by_round": [len(each.trained) for each in first.events_of(events.RoundCommitted)],
+            "rounds_with_one_digest": sum(
+                len(round_digests) == 1 for number, round_digests in digests.items() if number
+            ),
+            "updates_by_round": [len(event.trained) for event in first.events_of(events.RoundCommitted)],
             "isolation": [peer.events_of(events.TrainerReady)[0].isolation for peer in run.peers.values()],
             "unseen_loss": run_json("eval", "model", "--text=../unseen", "--max-tokens=65536")["loss"],
             # All else that the gateway's process reads and writes, with heartbeats and held-out scores.
@@ -187,13 +197,14 @@ def requeue() -> dict[str, Any]:
         run.begin("requeue", ["berlin"], "--secure")
         gateway = run.peers["berlin"]
         other = run.peers["rome"]
-        seated = []
+        membership = []
         waits = []
 
         def next_round(*, is_counted: bool) -> Any:
             before = other.round
             return other.wait_for(
-                events.RoundCommitted, lambda each: each.round > before and (gateway.id in each.trained) == is_counted
+                events.RoundCommitted,
+                lambda event: event.round > before and (gateway.id in event.trained) == is_counted,
             )
 
         def jobs() -> set[Path]:
@@ -207,13 +218,15 @@ def requeue() -> dict[str, Any]:
             for _ in range(4):
                 next_round(is_counted=False)
             earlier = jobs()
-            launchers = job.enter_context(job_of("berlin", *mesh))
+            launchers = job.enter_context(start_job("berlin", *mesh))
             wait_for("the job", lambda earlier=earlier: bool(jobs() - earlier))
             came = other.round
             waits.append(next_round(is_counted=True).round - came)
             committed = other.events_of(events.RoundCommitted)
-            seated += [
-                (gateway.id in each.peers, each.voters) for each in committed if died < each.round <= came + waits[-1]
+            membership += [
+                (gateway.id in event.peers, event.voters)
+                for event in committed
+                if died < event.round <= came + waits[-1]
             ]
             print_progress(f"a job with the mesh {mesh} counts after {waits[-1]} rounds")
         run.agree("set", "--inner-lr=0.001")
@@ -226,12 +239,13 @@ def requeue() -> dict[str, Any]:
         models = {(peer.state / "final-model/model.safetensors").read_bytes() for peer in run.peers.values()}
         after = gateway.events_of(events.RoundCommitted)[switched:]
         bars = {
-            "without a job the gateway keeps seat and vote": set(seated) == {(True, len(COUNTRIES))},
+            "without a job the gateway keeps seat and vote": set(membership) == {(True, len(COUNTRIES))},
             "a job with another mesh counts within two rounds": max(waits) <= 2,
-            "it counts after a rollback": any(gateway.id in each.trained for each in after),
-            "a finish ends the job, with one model": len(models) == 1 and not any(each.end() for each in launchers),
+            "it counts after a rollback": any(gateway.id in event.trained for event in after),
+            "a finish ends the job, with one model": len(models) == 1
+            and not any(launcher.end() for launcher in launchers),
         }
-    return {"seat_and_voters_without_a_job": seated, "rounds_until_counted": waits, "bars": bars}
+    return {"seat_and_voters_without_a_job": membership, "rounds_until_counted": waits, "bars": bars}
 
 
 def fragments() -> dict[str, Any]:
@@ -240,18 +254,18 @@ def fragments() -> dict[str, Any]:
         gateways = "berlin", "paris"
         run.begin("fragments", gateways, f"--region=all={','.join(COUNTRIES.values())}", "--round-seconds=4")
         for member in gateways:
-            run.enter_context(job_of(member, *MESHES[member]))
+            run.enter_context(start_job(member, *MESHES[member]))
         first = run.peers["berlin"]
 
-        def of_all() -> int:
-            return sum(len(each.trained) == len(COUNTRIES) for each in first.events_of(events.RoundCommitted))
+        def count_full_rounds() -> int:
+            return sum(len(event.trained) == len(COUNTRIES) for event in first.events_of(events.RoundCommitted))
 
-        wait_for("rounds of all members", lambda: of_all() >= ROUNDS, LIMIT_S)
+        wait_for("rounds of all members", lambda: count_full_rounds() >= ROUNDS, LIMIT_S)
         run.agree("finish", "--now")
         run.await_end()
         charter = files.read(first.state / "charter.toml").charter
         archive = Archive(chain.Run(charter), DiskStore(first.state))
-        given = 0
+        offered = 0
         counted = 0
         for event in first.events_of(events.RoundCommitted):
             decided = archive.committed(event.round)
@@ -261,31 +275,36 @@ def fragments() -> dict[str, Any]:
                 if participant.contributes and participant.tokens
             }
             for bitmap in decided.value.contributors:
-                given += len(trained)
+                offered += len(trained)
                 counted += len(trained.intersection(decided.roster.contributors(bitmap)))
         training = charter.training
-        losses = [each.loss for each in first.events_of(events.HeldOutLoss)]
+        losses = [event.loss for event in first.events_of(events.HeldOutLoss)]
         assert charter.aggregation.guarded
         assert training.fragment_layout == "contiguous"
         assert training.fragments > 1
         bars = {
             "every round has one digest": all(
-                len(each) == 1 for each in digests_by_round(*run.peers.values()).values()
+                len(round_digests) == 1 for round_digests in digests_by_round(*run.peers.values()).values()
             ),
-            "guards leave out no chunk of an update": counted == given,
+            "guards leave out no chunk of an update": counted == offered,
             "the job's held-out loss falls": losses[-1] < losses[0],
         }
-        found = {"fragments": training.fragments, "rounds_with_four_updates": of_all(), "held_out_losses": losses}
-    return found | {"chunks_given": given, "chunks_counted": counted, "bars": bars}
+        figures = {
+            "fragments": training.fragments,
+            "rounds_with_four_updates": count_full_rounds(),
+            "held_out_losses": losses,
+        }
+    return figures | {"chunks_given": offered, "chunks_counted": counted, "bars": bars}
 
 
 def write_inputs() -> None:
     wider = {"hidden_size": 96, "intermediate_size": 256, "num_hidden_layers": 2}
     Path("model.json").write_text(json.dumps(TINY_MODEL | wider))
-    (debian := Path("debian").absolute()).mkdir()
+    debian = Path("debian").absolute()
+    debian.mkdir()
     documents = fetch_fortunes(debian, print_progress)["german"]
-    for number, name in enumerate(names := (*COUNTRIES, "unseen")):
-        Path(name).mkdir()
+    names = (*COUNTRIES, "unseen")
+    for number, name in enumerate(names):
         Path(name, "text.txt").write_text("\n".join(documents[number :: len(names)]), "utf-8")
     for member, country in COUNTRIES.items():
         Path(f"{member}-policy").mkdir()
@@ -295,7 +314,8 @@ def write_inputs() -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=(parts := {"quality": quality, "requeue": requeue, "fragments": fragments}))
+    parts = {"quality": quality, "requeue": requeue, "fragments": fragments}
+    parser.add_argument("part", choices=parts)
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the runs and the screens")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()

@@ -1,4 +1,6 @@
-"""Kills a job of two ranks at random moments, and starts it again with another mesh. The gateway's node is scripted.
+"""Checks that killing a cluster's job never tears an update or counts a step twice: `make lab NAME=cluster`.
+
+A job of two ranks is killed at random moments, and started again with another mesh. The gateway's node is scripted.
 
 Step number s of all starts lowers column s of the weights by one. So an update shows which steps it holds: a torn one
 has rows that differ, and a step that counts twice adds up to two.
@@ -58,8 +60,10 @@ def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> 
     number = steps.value
     with job.Gateway(folder, job.Engine(model, torch.optim.SGD(model.parameters()))) as gateway, torch.no_grad():
         while gateway.next_step():
-            (change := torch.zeros(ROWS, COLUMNS))[:, number] = 1
-            steps.value = number = number + 1
+            change = torch.zeros(ROWS, COLUMNS)
+            change[:, number] = 1
+            number += 1
+            steps.value = number
             model["w"].sub_(sharded(change))
             time.sleep(0.03)
             gateway.count_step(1, None)
@@ -79,12 +83,13 @@ def measure(folder: Path, kills: int) -> dict[str, Any]:
 
     def schedule() -> None:
         for start in range(kills + 1):
-            fatal.value, first = 0, steps.value
+            fatal.value = 0
+            first = steps.value
             ranks = [
                 context.Process(target=rank_of_job, args=(folder, n, start, steps, fatal), daemon=True) for n in (0, 1)
             ]
-            for each in ranks:
-                each.start()
+            for process in ranks:
+                process.start()
             while not counted_RC[:, first].any():
                 time.sleep(0.02)
             if start == kills:
@@ -92,10 +97,10 @@ def measure(folder: Path, kills: int) -> dict[str, Any]:
             time.sleep(draws.random())
             fatal.value = draws.randrange(len(MOMENTS))
             if fatal.value:
-                assert wait([each.sentinel for each in ranks], TIMEOUT_S)
-            for each in draws.sample(ranks, 2):
-                each.kill()
-                each.join()
+                assert wait([process.sentinel for process in ranks], TIMEOUT_S)
+            for process in draws.sample(ranks, 2):
+                process.kill()
+                process.join()
             moments[MOMENTS[fatal.value]] += 1
             print_progress(f"kill {start + 1} of {kills}: {MOMENTS[fatal.value]}")
         is_over.set()
@@ -109,15 +114,15 @@ def measure(folder: Path, kills: int) -> dict[str, Any]:
             torn += not ((rows == rows[0]).all() and set(rows[0]) == {0, 1})
             counted_RC += update_N.reshape(ROWS, COLUMNS)
             site.base_N -= 3 * update_N  # as if other peers had gone further
-    for each in multiprocessing.active_children():
-        each.kill()
+    for process in multiprocessing.active_children():
+        process.kill()
     return {
         "kills": dict(moments),
         "updates": site.round,
         "torn_updates": torn,
         "steps_made": steps.value,
         "steps_in_updates": int(counted_RC.any(0).sum()),
-        "steps_claimed": sum(each.tokens for each in site.received if isinstance(each, UpdateMade)),
+        "steps_claimed": sum(message.tokens for message in site.received if isinstance(message, UpdateMade)),
         "steps_counted_twice": int((counted_RC > 1).any(0).sum()),
     }
 
@@ -135,7 +140,8 @@ def main() -> int:
     }
     with tempfile.TemporaryDirectory() as scratch:
         result |= measure(Path(scratch), options.kills)
-    print(text := to_json(result))
+    text = to_json(result)
+    print(text)
     if options.out:
         options.out.write_text(text + "\n")
     is_miscounted = result["steps_counted_twice"] or result["steps_claimed"] != result["steps_in_updates"]

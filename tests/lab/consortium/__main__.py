@@ -1,6 +1,7 @@
-"""`python -m tests.lab.consortium`: the tutorial's run on three imitated machines, beside plain peft.
+"""Compares the consortium tutorial's shared adapter with plain peft, on pooled text and on each member's own.
 
-Each finished part is kept in `--folder`, and the same command goes on from there. Exit code 1 if a bar is missed.
+The tutorial's run trains on three imitated machines. Each finished part is kept in `--folder`, so the same command
+resumes after an interruption. Run it with `make lab NAME=consortium`. Exit code 1 if a bar is missed.
 """
 
 import argparse
@@ -32,14 +33,14 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
     os.chdir(folder / tutorial.folder)
     charter = files.read(Path("berlin/charter.toml")).charter
     texts = fetch_conversations()
-    held_out = {name: each.held_out[:scored] for name, each in texts.items()}
+    held_out = {name: member_texts.held_out[:scored] for name, member_texts in texts.items()}
     for member in MEMBERS:  # so that `tapestry eval` scores the same answers
         write_rows(Path("text/held-out", member.name), member, held_out[member.name])
     tokens = {name: peer["tokens"] for name, peer in run["peers"].items()}
     batch = charter.training.batch_size
-    pooled = [pair for each in texts.values() for pair in each.train]
+    pooled = [pair for member_texts in texts.values() for pair in member_texts.train]
     rivals = {f"pooled x {times}": (pooled, sum(tokens.values()), times * batch) for times in pooled_batches}
-    rivals |= {f"{name} alone": (each.train, tokens[name], batch) for name, each in texts.items()}
+    rivals |= {f"{name} alone": (member_texts.train, tokens[name], batch) for name, member_texts in texts.items()}
     with ProcessPoolExecutor(_CORES, multiprocessing.get_context("spawn")) as pool:
 
         def begin(name: str, *work: Any) -> Any:
@@ -47,7 +48,7 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
 
         used = begin("commands", shared.use, tutorial)
         parts = {
-            name: begin(name, plain.tune_and_score, model, charter, *each, held_out) for name, each in rivals.items()
+            name: begin(name, plain.tune_and_score, model, charter, *rival, held_out) for name, rival in rivals.items()
         }
         parts["open model"] = begin("open model", plain.score_saved_model, model, held_out)
         commands = used.result()
@@ -59,7 +60,9 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
         "origin": charter.model.origin,
         "recipe": {"adapter": charter.model.adapter, "training": training, "decay": charter.lr_decay}
         | {"outer": charter.outer, "aggregation": charter.aggregation},
-        "conversations": {name: {"train": len(each.train), "scored": scored} for name, each in texts.items()},
+        "conversations": {
+            name: {"train": len(member_texts.train), "scored": scored} for name, member_texts in texts.items()
+        },
         "plain_dtype": str(plain.DTYPE),
         "run": run,
         "commands": commands,
@@ -69,9 +72,10 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
 
 
 def _falls(models: dict[str, Any]) -> dict[str, float]:
-    loss = {name: each["loss"]["all"] for name, each in models.items()}
+    """Return how far pooled training lowers the loss, and which share of that fall the shared adapter reaches."""
+    loss = {name: scores["loss"]["all"] for name, scores in models.items()}
     first = loss["open model"]
-    pooled = min(each for name, each in loss.items() if name.startswith("pooled"))
+    pooled = min(model_loss for name, model_loss in loss.items() if name.startswith("pooled"))
     return {"pooled_fall": 1 - pooled / first, "share_of_pooled_fall": (first - loss["shared"]) / (first - pooled)}
 
 
@@ -122,15 +126,15 @@ def main() -> int:
     model = str(Path(options.model).absolute()) if Path(options.model).is_dir() else options.model
     folder = options.folder.absolute()
     out = options.out and options.out.absolute()
-    words = ["--model", options.model, "--scored", str(options.scored)]
-    words += ["--rounds", str(options.rounds)] if options.rounds else []
+    argv = ["--model", options.model, "--scored", str(options.scored)]
+    argv += ["--rounds", str(options.rounds)] if options.rounds else []
     folder.mkdir(parents=True, exist_ok=True)
     noted = folder / "options.txt"
-    if noted.exists() and noted.read_text() != shlex.join(words):
+    if noted.exists() and noted.read_text() != shlex.join(argv):
         parser.error(f"{folder} has parts with other options: delete it, or give another --folder")
-    noted.write_text(shlex.join(words))
-    words += ["--pooled-batches", *map(str, options.pooled_batches)]
-    result = {"command": shlex.join(["python", "-m", "tests.lab.consortium", *words]), "machine": fingerprint()}
+    noted.write_text(shlex.join(argv))
+    argv += ["--pooled-batches", *map(str, options.pooled_batches)]
+    result = {"command": shlex.join(["python", "-m", "tests.lab.consortium", *argv]), "machine": fingerprint()}
     result |= measure(folder, model, options.rounds, options.scored, options.pooled_batches)
     met = bars(result)
     text = to_json(result | {"bars": met})

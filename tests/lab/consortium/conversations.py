@@ -18,7 +18,7 @@ from pathlib import Path
 from peers.demo.text.debian import unpack
 
 _ONE_PAGE_IN = 8
-"""So many pages share one that is held out."""
+"""One in this many pages is held out."""
 _ANSWER_CHARACTERS = range(25, 181)
 _TERM_CHARACTERS = range(2, 41)
 _ENTRY = re.compile(r"^\.TP.*\n([^.\n].*)\n((?:[^.\n].*\n)+)(?=\.(?:TP|PP|IP|SH|SS|RE)\b)", re.MULTILINE)
@@ -97,16 +97,16 @@ def fetch_conversations(members: tuple[Member, ...] = MEMBERS) -> dict[str, Text
     with tempfile.TemporaryDirectory() as folder:
         unpack(tuple(f"manpages-{member.language}" for member in members), Path(folder), lambda _: None)
         pairs = {member.name: list(_pairs(Path(folder, "unpacked/usr/share/man"), member)) for member in members}
-    everything = [pair for found in pairs.values() for pair in found]
+    everything = [pair for member_pairs in pairs.values() for pair in member_pairs]
     # Pages copy from each other, as `dir` does from `ls`. An entry that is a copy in one language is out in all.
     trained = {_gist(pair) for pair in everything if not _is_held_out(pair)}
     copies = {(pair.page, pair.term) for pair in everything if _gist(pair) in trained}
     return {
         name: Texts(
-            _distinct([pair for pair in found if not _is_held_out(pair)]),
-            _distinct([pair for pair in found if _is_held_out(pair) and (pair.page, pair.term) not in copies]),
+            _distinct([pair for pair in member_pairs if not _is_held_out(pair)]),
+            _distinct([pair for pair in member_pairs if _is_held_out(pair) and (pair.page, pair.term) not in copies]),
         )
-        for name, found in pairs.items()
+        for name, member_pairs in pairs.items()
     }
 
 
@@ -130,13 +130,13 @@ def _pairs(manuals: Path, member: Member) -> Iterator[Pair]:
             continue
         page = path.name.rsplit(".", 2)[0]
         for entry in _ENTRY.finditer(gzip.decompress(path.read_bytes()).decode()):
-            term = _plain(entry[1])
-            answer = _shortened(_plain(entry[2]))
+            term = _strip_roff(entry[1])
+            answer = _shorten(_strip_roff(entry[2]))
             if len(term) in _TERM_CHARACTERS and len(answer) in _ANSWER_CHARACTERS and "\\" not in term + answer:
                 yield Pair(page, term, member.question.format(term=term, page=page), answer)
 
 
-def _plain(roff: str) -> str:
+def _strip_roff(roff: str) -> str:
     """Rare escapes stay, and their backslash keeps the entry out."""
     text = _FONTS_AND_HINTS.sub("", roff)
     for escape, sign in _SIGNS.items():
@@ -144,9 +144,9 @@ def _plain(roff: str) -> str:
     return " ".join(text.split())
 
 
-def _shortened(paragraph: str) -> str:
+def _shorten(paragraph: str) -> str:
     """As many whole sentences as an answer holds."""
-    ends = [found.end() for found in re.finditer(r"\w{3}\W?\.(?= [A-ZÀ-Ý])|$", paragraph)]
+    ends = [match.end() for match in re.finditer(r"\w{3}\W?\.(?= [A-ZÀ-Ý])|$", paragraph)]
     return paragraph[: max((end for end in ends if end < _ANSWER_CHARACTERS.stop), default=0)]
 
 
@@ -160,5 +160,5 @@ def _policy(member: Member, use: str) -> str:
 
 
 if __name__ == "__main__":
-    for name, written in write_conversations(Path(sys.argv[1])).items():
-        print(f"{name}: {len(written.train):,} conversations to train on, {len(written.held_out):,} held out")
+    for name, member_texts in write_conversations(Path(sys.argv[1])).items():
+        print(f"{name}: {len(member_texts.train):,} conversations to train on, {len(member_texts.held_out):,} held out")

@@ -21,7 +21,7 @@ REAL_ROUND_S = 1800.0
 
 
 class Person(Terminal):
-    """Agrees to everything, and takes the default of other questions."""
+    """A user at a terminal, who agrees to everything and takes the default of other questions."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,7 +40,8 @@ class Person(Terminal):
     def _answer(self) -> None:
         answered = 0
         while not self._is_done.wait(0.2):
-            if (text := self.text).endswith("]: ") and len(text) > answered:
+            text = self.text
+            if text.endswith("]: ") and len(text) > answered:
                 answered = len(text)
                 self.type("y\n" if text.lower().endswith("[y/n]: ") else "\n")
 
@@ -52,12 +53,12 @@ class Terminals:
         self._stack = stack
         self.people = dict[str, Person]()
 
-    def start(self, name: str, command: str, words: Sequence[str]) -> Peer:
+    def start(self, name: str, command: str, argv: Sequence[str]) -> Peer:
         fd = None
         if command == "join":
             self.people[name] = self._stack.enter_context(closing(Person()))
             fd = self.people[name].fd
-        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, subcommand=command, terminal_fd=fd)
+        peer = Peer(Path(name).absolute(), *argv, "--listen", LOOPBACK, subcommand=command, terminal_fd=fd)
         self._stack.callback(peer.kill)
         return peer
 
@@ -66,11 +67,11 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
     start = terminals.start
     people = terminals.people
 
-    def run(words: list[str], *more: str) -> dict[str, Any]:
-        return run_json(*(invite if word == "INVITE" else word for word in words), *more)
+    def run(argv: list[str], *more: str) -> dict[str, Any]:
+        return run_json(*(invite if word == "INVITE" else word for word in argv), *more)
 
     first, second, third, invites, joins, *signs, leaves = tutorial.fourth_member
-    peers = [tutorial.join(start, words) for words in (first, second, third)]
+    peers = [tutorial.join(start, argv) for argv in (first, second, third)]
     invite = people["berlin"].finds(r"the run's invite.*: (\w+)\s")
     tutorial.invitations["rome"] = run(invites)["invitation"]
     rome = tutorial.join(start, joins)
@@ -79,7 +80,7 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
     (proposal,) = {
         people[peer.state.name].finds(rf"proposal (\w+): .*rome with key fingerprint {key}") for peer in peers
     }
-    assert [run(words, "--proposal", proposal)["in_force"] for words in signs] == [False, False, True]
+    assert [run(argv, "--proposal", proposal)["in_force"] for argv in signs] == [False, False, True]
     counted = peers[0].wait_for(events.RoundCommitted, lambda event: len(event.trained) == 4, round_s)
     assert rome.id in counted.trained
     assert counted.crossed == "masked"
@@ -100,19 +101,21 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
 
 def continue_with_fourth_member(homes: Path, tutorial: Tutorial) -> dict[str, Any]:
     """Adds the member to a copy of the run that has ended in `homes`. This thread leaves its network namespace."""
-    shutil.rmtree(folder := Path("fourth"), ignore_errors=True)
+    folder = Path("fourth")
+    shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree("text", folder / "text")
     for home in homes.iterdir():
         shutil.copytree(home, folder, dirs_exist_ok=True)
     entrance = json.loads((homes / "bootstrap/screen.txt").read_text().splitlines()[0])
-    tutorial.invitations, address = entrance["invitations"], entrance["join"].partition("/p2p/")[0]
+    tutorial.invitations = entrance["invitations"]
+    address = entrance["join"].partition("/p2p/")[0]
     namespace.enter_new()
     setup = f"link set lo up\naddress add {address.split('/')[2]} dev lo\n"  # the invitations name this address
     subprocess.run(("ip", "-batch", "-"), input=setup, text=True, check=True)
     with chdir(folder), ExitStack() as stack:
         (listed,) = Path().glob("*/invitations.json")
-        words = ("--charter", listed.with_name("charter.toml"), "--listen", address)
-        node = Peer(Path("state").absolute(), *words, subcommand="bootstrap")
+        argv = ("--charter", listed.with_name("charter.toml"), "--listen", address)
+        node = Peer(Path("state").absolute(), *argv, subcommand="bootstrap")
         stack.callback(node.kill)
         wait_for("the bootstrap node", lambda: bool(node.stdout) or not node.is_running)
         assert node.is_running, node.stderr

@@ -37,40 +37,38 @@ class Institutions:
         self._stack = stack
         self._network = Network(HOMES.absolute(), stack, TOPOLOGY, walled=[CAMPUS])
 
-    def start(self, name: str, command: str, words: Sequence[str]) -> Peer:
+    def start(self, name: str, command: str, argv: Sequence[str]) -> Peer:
         home = (HOMES / name).absolute()
         home.mkdir()
-        peer = self._bootstrap(home, words) if command == "bootstrap" else self._join(home, words)
+        peer = self._bootstrap(home, argv) if command == "bootstrap" else self._join(home, argv)
         self._stack.callback(lambda: (home / "screen.txt").write_text(peer.stdout + peer.stderr))
         self._stack.callback(peer.kill)
         return peer
 
-    def _bootstrap(self, home: Path, words: Sequence[str]) -> Peer:
-        folder = Path(value_of("--charter", words)).parent
+    def _bootstrap(self, home: Path, argv: Sequence[str]) -> Peer:
+        folder = Path(value_of("--charter", argv)).parent
         shutil.copytree(folder, home / folder, ignore=shutil.ignore_patterns("*.corpora.json"))
-        return Peer(
-            home / "state", *words, *ON_443, subcommand="bootstrap", command=(*self._at(SERVER, home), *COMMAND)
-        )
+        return Peer(home / "state", *argv, *ON_443, subcommand="bootstrap", command=(*self._at(SERVER, home), *COMMAND))
 
-    def _join(self, home: Path, words: Sequence[str]) -> Peer:
-        shutil.copytree(value_of("--data", words), home / value_of("--data", words))
-        words = [*words, "--yes"]
-        state = home / value_of("--state", words)
+    def _join(self, home: Path, argv: Sequence[str]) -> Peer:
+        shutil.copytree(value_of("--data", argv), home / value_of("--data", argv))
+        argv = [*argv, "--yes"]
+        state = home / value_of("--state", argv)
         match IMITATIONS[home.name]:
             case "container":
                 subprocess.run((*self._network.on(OPEN), "sh", "-c", _LOW_PORTS), check=True)
                 inside = (*self._at(OPEN, home), *table.imitation_prefix("docker", home), *COMMAND)
                 on_cpu = ("--device", "cpu")  # the imitation has the files of a GPU
-                return SlurmJob(state, "join", *words, *ON_443, *on_cpu, command=inside)
+                return SlurmJob(state, "join", *argv, *ON_443, *on_cpu, command=inside)
             case "Slurm":
                 named = (f"PATH={PATH}", "SLURM_JOB_ID=1", f"HF_HUB_CACHE={HF_HUB_CACHE}")
                 return SlurmJob(
-                    state, *words, *self._adopt, command=(*self._at(_CLUSTER, home), *named, str(PEER_SBATCH))
+                    state, *argv, *self._adopt, command=(*self._at(_CLUSTER, home), *named, str(PEER_SBATCH))
                 )
             case _:
                 inside = (*self._at(CAMPUS, home), WITH_LOGIN, *COMMAND)
-                return SlurmJob(state, "join", *words, "--frozen", "nf4", command=inside)
+                return SlurmJob(state, "join", *argv, "--frozen", "nf4", command=inside)
 
     def _at(self, host: int, home: Path) -> tuple[str, ...]:
-        """Variables may follow these words."""
+        """Return the command prefix that runs a program on a host, in a home folder. More variables may follow it."""
         return self._network.on(host, f"--chdir={home}", f"HOME={home}", f"HF_HUB_CACHE={home / 'hub'}")

@@ -35,7 +35,7 @@ def score_saved_model(name: str, held_out: Mapping[str, Sequence[Pair]]) -> dict
 def tune_and_score(
     name: str, charter: Charter, pairs: Sequence[Pair], tokens: int, batch: int, held_out: Mapping[str, Sequence[Pair]]
 ) -> dict[str, Any]:
-    """Trains the charter's adapter on so many tokens, in steps of `batch` sequences, and scores it."""
+    """Train the charter's adapter on this many tokens, in steps of `batch` sequences, and score it."""
     training = charter.training
     recipe = charter.training.recipe
     adapter = charter.model.adapter
@@ -43,7 +43,7 @@ def tune_and_score(
     torch.manual_seed(0)
     config = LoraConfig(r=adapter.rank, lora_alpha=adapter.alpha, target_modules=list(adapter.targets))
     model = get_peft_model(model, config).train()
-    factors = [each for each in model.parameters() if each.requires_grad]
+    factors = [parameter for parameter in model.parameters() if parameter.requires_grad]
     betas = (recipe.beta1, recipe.beta2)
     optimizer = torch.optim.AdamW(factors, betas=betas, weight_decay=training.inner_weight_decay)
     sequences = _sequences([_example(tokenizer, pair) for pair in pairs], training.sequence_length + 1)
@@ -73,12 +73,12 @@ def _example(tokenizer: Any, pair: Pair) -> Example:
     return prompt + answer, [_IGNORED] * len(prompt) + answer
 
 
-def _sequences(examples: Sequence[Example], room: int) -> Iterator[list[Example]]:
+def _sequences(examples: Sequence[Example], capacity: int) -> Iterator[list[Example]]:
     """Whole conversations that fit a sequence together, epoch after epoch."""
-    fitting = [each for each in examples if len(each[0]) <= room]
+    fitting = [example for example in examples if len(example[0]) <= capacity]
     shuffler = random.Random(0)
     shuffler.shuffle(fitting)
-    order, ends = fill_sequences(np.array([len(ids) for ids, _ in fitting]), room)
+    order, ends = fill_sequences(np.array([len(ids) for ids, _ in fitting]), capacity)
     sequences = [[fitting[number] for number in numbers] for numbers in np.split(order, ends[:-1])]
     while True:
         yield from shuffler.sample(sequences, len(sequences))
@@ -93,8 +93,8 @@ def _batch(sequences: Sequence[Sequence[Example]]) -> dict[str, Tensor]:
         padded = [*sequence, ([0] * free, [_IGNORED] * free)]
         rows["input_ids"].append([token for ids, _ in padded for token in ids])
         rows["labels"].append([label for _, labels in padded for label in labels])
-        rows["position_ids"].append([place for ids, _ in padded for place in range(len(ids))])
-    return {name: torch.tensor(each) for name, each in rows.items()}
+        rows["position_ids"].append([position for ids, _ in padded for position in range(len(ids))])
+    return {name: torch.tensor(column) for name, column in rows.items()}
 
 
 @torch.no_grad()
@@ -102,9 +102,9 @@ def _scores(model: Any, tokenizer: Any, held_out: Mapping[str, Sequence[Pair]]) 
     nats = dict.fromkeys(held_out, 0.0)
     counts = dict.fromkeys(held_out, 0)
     for member, pairs in held_out.items():
-        examples = sorted((_example(tokenizer, pair) for pair in pairs), key=lambda each: len(each[0]))
+        examples = sorted((_example(tokenizer, pair) for pair in pairs), key=lambda example: len(example[0]))
         for first in range(0, len(examples), _SCORED_AT_ONCE):
-            batch = _batch([[each] for each in examples[first : first + _SCORED_AT_ONCE]])
+            batch = _batch([[example] for example in examples[first : first + _SCORED_AT_ONCE]])
             count = int((batch["labels"] != _IGNORED).sum())
             nats[member] += model(input_ids=batch["input_ids"], labels=batch["labels"]).loss.item() * count
             counts[member] += count

@@ -24,7 +24,7 @@ def train(tutorial: Tutorial, model: str) -> dict[str, Any]:
     commits = [event for peer in peers.values() for event in peer.events_of(events.RoundCommitted)]
     return {
         "rounds": max(digests),
-        "forks": sum(len(found) > 1 for found in digests.values()),
+        "forks": sum(len(round_digests) > 1 for round_digests in digests.values()),
         "sums_crossed_borders": sorted({event.crossed for event in commits}),
         "peers": {name: {"imitation": IMITATIONS[name]} | _facts(peer, peers) for name, peer in peers.items()},
     }
@@ -33,27 +33,27 @@ def train(tutorial: Tutorial, model: str) -> dict[str, Any]:
 def use(tutorial: Tutorial) -> dict[str, Any]:
     """The tutorial's last lines, and those of their fields that name no path."""
     shutil.rmtree("model", ignore_errors=True)
-    said = tutorial.use()
+    documents = tutorial.use()
     fields = {"export": ("round", "state_digest"), "eval": ("loss", "round0", "tokens"), "sample": ("prompt", "text")}
-    return {command: {name: said[command][name] for name in names} for command, names in fields.items()}
+    return {command: {name: documents[command][name] for name in names} for command, names in fields.items()}
 
 
 def _facts(peer: Peer, peers: dict[str, Peer]) -> dict[str, Any]:
-    others = [each for each in peers.values() if each is not peer]
+    others = [other for other in peers.values() if other is not peer]
     counted = {
-        event.round for each in others for event in each.events_of(events.RoundCommitted) if peer.id in event.trained
+        event.round for other in others for event in other.events_of(events.RoundCommitted) if peer.id in event.trained
     }
-    made = {event.round: event.tokens for event in peer.events_of(events.UpdateReady)}
-    witnesses = [f"--notary={each.state}" for each in others]
-    sent = (entry for each in others for entry in each.ledger() if entry["peer"] == peer.id)
+    tokens_by_round = {event.round: event.tokens for event in peer.events_of(events.UpdateReady)}
+    notaries = [f"--notary={other.state}" for other in others]
+    sent = (entry for other in others for entry in other.ledger() if entry["peer"] == peer.id)
     return {
         "region": peer.events_of(events.NodeStarted)[-1].region,
         "reachable": peer.events_of(events.Reachable)[-1].how,
         "sandbox": peer.events_of(events.TrainerReady)[-1].isolation,
         "trainer": peer.events_of(events.TrainerSetUp)[0].reason,
         "file_bytes_from_peers": sum(entry["bytes"] for entry in sent if entry["kind"] == "model-files"),
-        "tokens": sum(tokens for number, tokens in made.items() if number in counted),
+        "tokens": sum(tokens for number, tokens in tokens_by_round.items() if number in counted),
         "late_updates": len(peer.events_of(events.UpdateLate)),
         "state_digest": verify_base(peer.state, None).position.state_digest.hex(),
-        "ledger_verifies": run_in_process("audit", "verify", peer.state, *witnesses).returncode == 0,
+        "ledger_verifies": run_in_process("audit", "verify", peer.state, *notaries).returncode == 0,
     }

@@ -19,7 +19,7 @@ PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 _LIMIT_S = 7200.0
 
 Start = Callable[[str, str, Sequence[str]], Peer]
-"""Starts a command with its words, on the machine of a member or of the `bootstrap` node."""
+"""Starts a command with its arguments, on the machine of a member or of the `bootstrap` node."""
 
 
 class Tutorial:
@@ -51,35 +51,37 @@ class Tutorial:
         _type(self._before)
 
     def train(self, start: Start) -> dict[str, Peer]:
-        """Returns the members' peers once they have ended. The bootstrap node goes on."""
+        """Return the members' peers once they have ended. The bootstrap node keeps running."""
         entrance, *joins = (shlex.split(line)[1:] for line in self._training)
         node = start("bootstrap", entrance[0], [*entrance[1:], "--json"])
         self.invitations = wait_for_bootstrap(node)["invitations"]
-        peers = {value_of("--state", words): self.join(start, words) for words in joins}
-        shown = 0
+        peers = {value_of("--state", argv): self.join(start, argv) for argv in joins}
+        reported_round = 0
 
         def have_ended() -> bool:
-            nonlocal shown
+            nonlocal reported_round
             for name, peer in peers.items():
                 assert not peer.process.poll(), f"{name}: {peer.stdout}{peer.stderr}"
-            if (newest := max(peer.round for peer in peers.values())) > shown:
-                print(f"round {(shown := newest)}", file=sys.stderr, flush=True)
+            newest = max(peer.round for peer in peers.values())
+            if newest > reported_round:
+                reported_round = newest
+                print(f"round {newest}", file=sys.stderr, flush=True)
             return all(peer.process.returncode == 0 for peer in peers.values())
 
         wait_for("the peers' end", have_ended, _LIMIT_S)
         return peers
 
-    def join(self, start: Start, words: Sequence[str]) -> Peer:
-        name = value_of("--state", words)
-        return start(name, words[0], [self.invitations[name] if word == "INVITATION" else word for word in words[1:]])
+    def join(self, start: Start, argv: Sequence[str]) -> Peer:
+        name = value_of("--state", argv)
+        return start(name, argv[0], [self.invitations[name] if word == "INVITATION" else word for word in argv[1:]])
 
     def use(self) -> dict[str, Any]:
-        """From the export on. Returns the commands' documents by their names."""
+        """Run the page's commands from the export to the audit, and return their JSON documents by command name."""
         return _type(self._after)
 
 
-def value_of(option: str, words: Sequence[str]) -> str:
-    return words[words.index(option) + 1]
+def value_of(option: str, argv: Sequence[str]) -> str:
+    return argv[argv.index(option) + 1]
 
 
 def _type(lines: Sequence[str]) -> dict[str, Any]:
@@ -87,11 +89,11 @@ def _type(lines: Sequence[str]) -> dict[str, Any]:
     documents: dict[str, Any] = {}
     for line in lines:
         print("$", line, file=sys.stderr, flush=True)
-        program, *words = shlex.split(line)
+        program, *argv = shlex.split(line)
         if program == "cd":
-            os.chdir(*words)
+            os.chdir(*argv)
         elif program == "tapestry":
-            documents[words[0]] = run_json(*_bash(line.replace("tapestry", r"printf '%s\n'", 1)).splitlines())
+            documents[argv[0]] = run_json(*_bash(line.replace("tapestry", r"printf '%s\n'", 1)).splitlines())
         else:
             _bash(line)
     return documents

@@ -1,6 +1,7 @@
-"""`python -m tests.lab.continued`: packs, founds, trains and exports; then holds the export against its bars.
+"""Measures what continuing an open model on German text does to its German and its English: `make lab NAME=continued`.
 
-Only batch and context differ from the defaults, for the sake of a CPU. Exit code 1 if a bar is missed.
+It packs the text, founds a run, trains with two real peers and exports, all by the README's commands. Only batch and
+context differ from the defaults, for the sake of a CPU. Exit code 1 if a bar is missed.
 """
 
 import argparse
@@ -34,7 +35,7 @@ def play(model: str, tokens: int, scored: list[str] | None, scored_tokens: int, 
     for name, licence in LICENCES.items():
         run_tapestry("corpus", "pack", name, "--out", f"packed-{name}", "--tokenizer", model, "--licence", licence)
     corpora = ("--corpus", "packed-german", *(("--replay", "packed-english") if replays else ()))
-    found = run_tapestry("found", "run", "--name", "Deutsch", "--adopt", model, *corpora, "--open", *SMALL)
+    founded = run_tapestry("found", "run", "--name", "Deutsch", "--adopt", model, *corpora, "--open", *SMALL)
     began_s = time.monotonic()
     environment = os.environ | {"PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(Path("states").absolute())}
     alone = ("unshare", "--net", *(("--map-root-user",) if os.geteuid() else ()))
@@ -45,7 +46,7 @@ def play(model: str, tokens: int, scored: list[str] | None, scored_tokens: int, 
     before = evaluate_model(model, unseen, scored_tokens)
     after = evaluate_model("model", unseen, scored_tokens)
     (gguf,) = Path("gguf").absolute().glob("*.gguf")
-    return {key: found[key] for key in ("origin", "recipe", "warnings")} | {
+    return {key: founded[key] for key in ("origin", "recipe", "warnings")} | {
         "run": run,
         "before": before,
         "after": after,
@@ -91,11 +92,11 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
-    words = f"--model {options.model} --tokens {options.tokens}{' --no-replay' * options.no_replay}"
-    words += f" --scored {' '.join(options.scored)}" if options.scored else ""
-    words += f" --scored-tokens {options.scored_tokens}" if options.scored_tokens != TOKENS else ""
+    argv = f"--model {options.model} --tokens {options.tokens}{' --no-replay' * options.no_replay}"
+    argv += f" --scored {' '.join(options.scored)}" if options.scored else ""
+    argv += f" --scored-tokens {options.scored_tokens}" if options.scored_tokens != TOKENS else ""
     result = {
-        "command": f"python -m tests.lab.continued {words}",
+        "command": f"python -m tests.lab.continued {argv}",
         "machine": fingerprint(),
     }
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):

@@ -23,14 +23,14 @@ _SIOCSIFFLAGS = 0x8914
 _IFF_UP = 1
 
 
-def run_tapestry(*words: object) -> dict[str, Any]:
-    """The document of a command that must succeed."""
-    print("$ tapestry", *words, file=sys.stderr, flush=True)
-    return run_json(*words)
+def run_tapestry(*argv: object) -> dict[str, Any]:
+    """Print and run a `tapestry` command that must succeed, and return its JSON document."""
+    print("$ tapestry", *argv, file=sys.stderr, flush=True)
+    return run_json(*argv)
 
 
 def train(tokens: int) -> dict[str, Any]:
-    # The export needs these. Trainers would go on for as long as it imported them.
+    # The export needs these modules. If it imported them itself, the trainers would keep training meanwhile.
     for name in ("peers.models.weights", "transformers.modeling_utils"):
         importlib.import_module(name)
     with ExitStack() as stack:
@@ -72,9 +72,13 @@ def _await_tokens(peers: list[Peer], tokens: int) -> None:
         wait_for(f"round {last + 1}", has_moved, LIMIT_S)
         last = max(peer.round for peer in peers)
         # Each fragment holds only the steps up to its last round.
-        made = sum(_tokens(peer, last - back) for peer in peers for back in range(fragments)) // fragments
-        print(f"round {last}: {made:,} of {tokens:,} tokens", file=sys.stderr, flush=True)
-        if made >= tokens and last >= fragments and all(peer.events_of(events.FirstCounted) for peer in peers):
+        trained_tokens = sum(_tokens(peer, last - back) for peer in peers for back in range(fragments)) // fragments
+        print(f"round {last}: {trained_tokens:,} of {tokens:,} tokens", file=sys.stderr, flush=True)
+        if (
+            trained_tokens >= tokens
+            and last >= fragments
+            and all(peer.events_of(events.FirstCounted) for peer in peers)
+        ):
             return
 
 

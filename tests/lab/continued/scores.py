@@ -21,7 +21,7 @@ QUESTIONS = {
 
 @torch.no_grad()
 def evaluate_model(name: str, unseen: Mapping[str, Sequence[str]], tokens: int = TOKENS) -> dict[str, Any]:
-    """The loss on so many tokens of each kind of documents, and a chat model's answers."""
+    """Return the loss on this many tokens of each kind of document, and a chat model's answers to `QUESTIONS`."""
     logging.disable_progress_bar()
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     tokenizer = AutoTokenizer.from_pretrained(name)

@@ -47,23 +47,24 @@ def cases() -> Iterator[Case]:
         )
 
 
-def checked(case: Case) -> dict[str, Any]:
+def count_case(case: Case) -> dict[str, Any]:
     print(case, file=sys.stderr)
     counts = count(case)
     kernels = counts.first + counts.later + counts.optimizer
     fields = {"rung" if name == "memory_mode" else name: value for name, value in asdict(case).items()}
     return fields | {
         "kernels": len(kernels),
-        "operations": sum(each.operations for each in kernels),
-        "bytes": sum(each.moved_bytes for each in kernels),
+        "operations": sum(kernel.operations for kernel in kernels),
+        "bytes": sum(kernel.moved_bytes for kernel in kernels),
         "waits": counts.waits,
     }
 
 
 def speeds(run: str, card: cards.Card) -> Iterator[dict[str, Any]]:
-    """Without the streamed mode, which does the work of a checkpointed, uncompiled lean mode and copies besides."""
+    """Yield the predicted speeds. Streamed mode is left out: it works like uncompiled lean mode, and copies besides."""
     for memory_mode in ("float32", "lean"):
-        if case := find_fitting_case(run, card, memory_mode):
+        case = find_fitting_case(run, card, memory_mode)
+        if case:
             row = predict_speed(case, card) | {
                 "is_chosen": memory_mode == choose_memory_mode(cards.RUNS[run], trainer_setup_for(card))
             }
@@ -73,9 +74,9 @@ def speeds(run: str, card: cards.Card) -> Iterator[dict[str, Any]]:
 
 def measure(folder: Path) -> dict[str, Any]:
     result: dict[str, Any] = {"command": "make lab NAME=cuda", "machine": fingerprint(), "basis": "predicted"}
-    result["steps"] = [checked(each) for each in cases()]
+    result["steps"] = [count_case(case) for case in cases()]
     result["kernels_built"] = driverless.build(folder)
-    result["cards"] = [each._asdict() for each in cards.CARDS]
+    result["cards"] = [card._asdict() for card in cards.CARDS]
     result["speeds"] = [row for run, card in product(cards.RUNS, cards.CARDS) for row in speeds(run, card)]
     result["micro_batches"] = [
         predict_speed(Case(setting=(rows, False), is_compiled=True), cards.RTX_4090) for rows in (1, 2, 4)

@@ -60,7 +60,8 @@ def install() -> None:
     _replace_launches()
 
 
-def _answer(owner: Any, **answers: Any) -> None:
+def _stub(owner: Any, **answers: Any) -> None:
+    """Replace functions of `owner` by ones that ignore their arguments and return these values."""
     for name, answer in answers.items():
         setattr(owner, name, lambda *_, answer=answer, **__: answer)
 
@@ -78,16 +79,16 @@ def _allow_backward() -> None:
 
 def _replace_driver() -> None:
     for owner in (torch.cuda, CudaInterface, CudaInterface.Worker):
-        _answer(owner, get_device_properties=_RTX_3060, current_device=0, set_device=None, is_bf16_supported=True)
-    _answer(CudaInterface, is_available=True, get_compute_capability=86)
-    _answer(torch.cuda, _lazy_init=None, get_rng_state=None, set_rng_state=None, get_device_capability=(8, 6))
-    _answer(torch.cuda, set_per_process_memory_fraction=None, is_current_stream_capturing=False)
-    _answer(torch.cuda, current_stream=Mock(), stream=nullcontext(), _DeviceGuard=nullcontext())
-    _answer(torch.cuda.amp.common, amp_definitely_not_available=False)
-    _answer(torch.accelerator, synchronize=None)
-    _answer(torch._C, _cuda_getCurrentRawStream=0)
-    _answer(triton_helpers, set_driver_to_gpu=None)  # generated modules call it when they are loaded
-    _answer(attention, has_varlen=True)  # its trial needs values
+        _stub(owner, get_device_properties=_RTX_3060, current_device=0, set_device=None, is_bf16_supported=True)
+    _stub(CudaInterface, is_available=True, get_compute_capability=86)
+    _stub(torch.cuda, _lazy_init=None, get_rng_state=None, set_rng_state=None, get_device_capability=(8, 6))
+    _stub(torch.cuda, set_per_process_memory_fraction=None, is_current_stream_capturing=False)
+    _stub(torch.cuda, current_stream=Mock(), stream=nullcontext(), _DeviceGuard=nullcontext())
+    _stub(torch.cuda.amp.common, amp_definitely_not_available=False)
+    _stub(torch.accelerator, synchronize=None)
+    _stub(torch._C, _cuda_getCurrentRawStream=0)
+    _stub(triton_helpers, set_driver_to_gpu=None)  # generated modules call it when they are loaded
+    _stub(attention, has_varlen=True)  # its trial needs values
     torch.cuda.Stream = Mock
     torch.Tensor.pin_memory = lambda self: self
     device._held_and_total = lambda card: (0, card.memory_bytes)
@@ -107,14 +108,15 @@ def _replace_launches() -> None:
     config.fx_graph_cache = torch._functorch.config.enable_autograd_cache = False
     config.compile_threads = 1
     guards = torch._C._dynamo.guards
-    guards._empty_strided_cuda, guards._reinterpret_tensor = allocator("cuda"), view
+    guards._empty_strided_cuda = allocator("cuda")
+    guards._reinterpret_tensor = view
     guards._empty_strided_cpu = guards._empty_strided_cpu_pinned = allocator("cpu")
     guards.copy_if_misaligned = output_code.align_inputs_from_check_idxs = lambda first, *_, **__: first
-    async_compile.AsyncCompile.triton = _counted
+    async_compile.AsyncCompile.triton = _make_counting_kernel
     async_compile.AsyncCompile.cpp_pybinding = Mock(side_effect=AssertionError("a GPU's step needs a C++ kernel"))
 
 
-def _counted(_: Any, name: str, source: str, device_str: str = "cuda") -> Any:
+def _make_counting_kernel(_: Any, name: str, source: str, device_str: str = "cuda") -> Any:
     SOURCES[source] = name
     parameters = re.search(rf"def {name}\((.*?)\)", source)[1].split(", ")
 
@@ -132,15 +134,20 @@ def build(folder: Path) -> dict[str, int]:
     def undecorated(**named: Any) -> Any:
         return lambda kernel: (kernel, named["triton_meta"])
 
-    built = dict.fromkeys(TARGETS, 0)
+    counts = dict.fromkeys(TARGETS, 0)
     for number, (source, name) in enumerate(SOURCES.items()):
-        (path := folder / f"kernel{number}.py").write_text(source)
+        path = folder / f"kernel{number}.py"
+        path.write_text(source)
         decorators = dict.fromkeys(("pointwise", "reduction", "persistent_reduction"), undecorated)
         with patch.multiple(triton_heuristics, **decorators):
             kernel, meta = runpy.run_path(str(path))[name]
-        blocks = {each: {"XBLOCK": 2, "NUM_STAGES": 1}.get(each, 256) for each in kernel.arg_names if each.isupper()}
+        blocks = {
+            argument: {"XBLOCK": 2, "NUM_STAGES": 1}.get(argument, 256)
+            for argument in kernel.arg_names
+            if argument.isupper()
+        }
         for title, target in TARGETS.items():
-            made = triton.compile(ASTSource(kernel, meta["signature"], meta["constants"] | blocks), target=target)
-            assert made.asm["cubin" if target.backend == "cuda" else "hsaco"]
-            built[title] += 1
-    return built
+            compiled = triton.compile(ASTSource(kernel, meta["signature"], meta["constants"] | blocks), target=target)
+            assert compiled.asm["cubin" if target.backend == "cuda" else "hsaco"]
+            counts[title] += 1
+    return counts

@@ -50,7 +50,9 @@ class Meter(TorchDispatchMode):
         return True
 
     def reset(self) -> None:
-        self.kernels, self.waits, self.peak_bytes = [], Counter(), self.live_bytes
+        self.kernels = []
+        self.waits = Counter()
+        self.peak_bytes = self.live_bytes
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -63,16 +65,18 @@ class Meter(TorchDispatchMode):
         if name == "_local_scalar_dense":
             if args[0].is_cuda:
                 self._wait()
-            return True if args[0].dtype == torch.bool else 1.0 if args[0].is_floating_point() else 1
+            if args[0].dtype == torch.bool:
+                return True
+            return 1.0 if args[0].is_floating_point() else 1
         if name in _COMPOSITE:
             with self:
                 if (output := func.decompose(*args, **kwargs)) is not NotImplemented:
                     return output
         output = func(*args, **kwargs)
-        read = _on_card((args, [each for key, each in kwargs.items() if key != "out"]))
+        read = _on_card((args, [value for key, value in kwargs.items() if key != "out"]))
         written = _on_card(output)
-        for each in written:
-            self._track(each.untyped_storage())
+        for tensor in written:
+            self._track(tensor.untyped_storage())
         if func.is_view or name in _NO_KERNEL or not (read or written):
             return output
         is_blocking = not (kwargs.get("non_blocking") or (name == "copy_" and any(args[2:])))
@@ -83,7 +87,7 @@ class Meter(TorchDispatchMode):
         return output
 
     def _wait(self) -> None:
-        frame = [each for each in traceback.extract_stack() if "/peers/" in each.filename][-1]
+        frame = [caller for caller in traceback.extract_stack() if "/peers/" in caller.filename][-1]
         self.waits[f"{Path(frame.filename).stem}.{frame.name}"] += 1
 
     def _track(self, storage: Any) -> None:
@@ -99,7 +103,7 @@ class Meter(TorchDispatchMode):
 
 
 def _on_card(tree: Any) -> list[Tensor]:
-    return [each for each in tree_leaves(tree) if isinstance(each, Tensor) and each.is_cuda]
+    return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, Tensor) and leaf.is_cuda]
 
 
 def _operations(func: Any, name: str, args: Any, kwargs: Any, output: Any) -> tuple[str, float]:

@@ -16,14 +16,14 @@ from tests.lab.cuda.cards import CACHE_SPEEDUP, RUNS, Card, operations_per_token
 from tests.lab.cuda.steps import Case, Counts, count, step_of
 
 _LAYERS = 2
-"""Of the shallower model."""
+"""The number of layers in the shallower of the two models."""
 _SEARCHES_COMPILED = hasattr(inner_step, "compile_by_layer")
 """The baseline compiles only the micro-batch that fits without compiling."""
 _count = cache(count)
 
 
 def _at_full_depth(case: Case, figures: Callable[[Counts], dict[str, float]]) -> dict[str, float]:
-    low, high = (figures(_count(replace(case, layers=each))) for each in (_LAYERS, _LAYERS + 1))
+    low, high = (figures(_count(replace(case, layers=layers))) for layers in (_LAYERS, _LAYERS + 1))
     further = shape_of(RUNS[case.run].model).layers - _LAYERS
     return {name: low[name] + further * (high[name] - low[name]) for name in low}
 
@@ -57,15 +57,15 @@ def _chosen_loss(case: Case) -> Any:
 def find_fitting_case(run: str, card: Card, memory_mode: MemoryMode) -> Case | None:
     """Follows the trainer's search for a micro-batch; None if nothing fits."""
     headroom_bytes = spare_memory.headroom_bytes(RUNS[run], replace(trainer_setup_for(card), memory_mode=memory_mode))
-    room_bytes = card.memory_bytes - DRIVER_BYTES - headroom_bytes
+    free_bytes = card.memory_bytes - DRIVER_BYTES - headroom_bytes
     with step_of(Case(run=run, memory_mode=memory_mode, layers=1)) as step:
-        most = step.accumulator.micro_batch
+        max_micro_batch = step.accumulator.micro_batch
     for is_checkpointed in (False, True):
-        for halvings in range(most.bit_length()):
-            case = Case(run=run, memory_mode=memory_mode, setting=(most >> halvings, is_checkpointed))
+        for halvings in range(max_micro_batch.bit_length()):
+            case = Case(run=run, memory_mode=memory_mode, setting=(max_micro_batch >> halvings, is_checkpointed))
             compiled = _on_card(replace(case, is_compiled=True), card)
-            if peak_bytes(compiled if _SEARCHES_COMPILED else case) <= room_bytes:
-                return compiled if peak_bytes(compiled) <= room_bytes else case
+            if peak_bytes(compiled if _SEARCHES_COMPILED else case) <= free_bytes:
+                return compiled if peak_bytes(compiled) <= free_bytes else case
     return None
 
 

@@ -99,11 +99,14 @@ def count(case: Case) -> Counts:
         step.make_states()
         if case.is_compiled:
             _compile(step)
-        accumulator.autocast, step.updater.step = marking(accumulator.autocast), marking(step.updater.step)
+        accumulator.autocast = marking(accumulator.autocast)
+        step.updater.step = marking(step.updater.step)
         METER.reset()
         with torch.compiler.set_stance("fail_on_recompile"):
             step(torch.from_numpy(tokens_BL))
-            (second, _), (end, peak_bytes), kernels = marks[1], marks[-1], METER.kernels
+            second, _ = marks[1]  # where the second micro-batch begins
+            end, peak_bytes = marks[-1]  # where the optimizer begins
+            kernels = METER.kernels
             parts = kernels[:second], kernels[second:end], kernels[end:]
             counts = Counts(*parts, dict(METER.waits), peak_bytes - others_bytes)
             assert HeldOutText(tokens_BL[:1], step).loss_of(step.model) is not None
@@ -118,8 +121,8 @@ def _compile(step: InnerStep) -> None:
     variants = len(_debug_get_cache_entry_list(layer))
 
     def plain_pass(_: Any) -> None:
-        for each in step.model.parameters():
-            each.grad = torch.empty_like(each) if each.requires_grad else None
+        for parameter in step.model.parameters():
+            parameter.grad = torch.empty_like(parameter) if parameter.requires_grad else None
 
     with (
         patch.object(step.accumulator, "backward", plain_pass),

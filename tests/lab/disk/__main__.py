@@ -1,5 +1,6 @@
-"""`python -m tests.lab.disk`: a day's growth, writes and traffic of real peers, beside `join` and `bench home`.
+"""Measures a day's disk growth, writes and traffic of real peers: `make lab NAME=disk`.
 
+The figures are compared with what `tapestry join` states, and with the simulation of `tapestry bench home`.
 The run is the public one at a 235th of its size, so that its saves come after a few dozen rounds.
 Exit code 1 if a bar is missed.
 """
@@ -28,18 +29,19 @@ ROUNDS = 31
 """About the pause between two saves of the inner optimizer, and two checkpoints."""
 _SIZE = r"([\d.,]+) ([kMGT])B"
 _DAY = re.compile(f"grows by about {_SIZE} and takes {_SIZE} of writes, and its traffic is {_SIZE}")
-_ROOM = re.compile(f"and {_SIZE} of disk")
+_DISK_SPACE = re.compile(f"and {_SIZE} of disk")
 
 
 def sizes_in(pattern: re.Pattern[str], peer: Peer) -> list[int]:
     """The numbers of bytes in a sentence on a peer's screen."""
-    found = pattern.search(" ".join(peer.stdout.split()))
-    assert found is not None, peer.stdout
-    pairs = zip(found.groups()[::2], found.groups()[1::2], strict=True)
+    match = pattern.search(" ".join(peer.stdout.split()))
+    assert match is not None, peer.stdout
+    pairs = zip(match.groups()[::2], match.groups()[1::2], strict=True)
     return [round(float(number.replace(",", "")) * 1000 ** " kMGT".index(unit)) for number, unit in pairs]
 
 
-def a_day(before: Reading, after: Reading) -> DailyCosts:
+def daily_costs(before: Reading, after: Reading) -> DailyCosts:
+    """Extrapolate the difference between two readings to a whole day."""
     times = DAY_S / (after.at_s - before.at_s)
     return DailyCosts(
         growth_bytes=round(times * sum(after.sizes[name] - before.sizes[name] for name in KEPT)),
@@ -48,16 +50,16 @@ def a_day(before: Reading, after: Reading) -> DailyCosts:
     )
 
 
-def gather(swarm: Swarm) -> None:
+def start_pcs(swarm: Swarm) -> None:
     """Starts all PCs. The two measured ones start last, so that `join` sees the whole run."""
     for host in range(OWNER, OTHER):
         swarm.join(host)
-    swarm.await_seated()
+    swarm.wait_for_all_in_roster()
     swarm.join(OTHER)
-    swarm.await_seated()
+    swarm.wait_for_all_in_roster()
     swarm.stop(OWNER)
     swarm.join(OWNER).wait_for(events.BytesOut, lambda event: event.by_kind.get("result", 0) > 0)
-    swarm.await_seated()
+    swarm.wait_for_all_in_roster()
     wait_for("the inner optimizer's first save", (swarm.peers[OTHER].state / "trainer" / STATE_FILE).exists)
     swarm.await_round(swarm.server.round + 1)
 
@@ -67,25 +69,25 @@ def measure(swarm: Swarm) -> dict[str, dict[str, Any]]:
     before = {host: swarm.read(host) for host in hosts.values()}
     swarm.await_round(swarm.server.round + ROUNDS)
     after = {host: swarm.read(host) for host in hosts.values()}
-    found: dict[str, dict[str, Any]] = {}
+    figures: dict[str, dict[str, Any]] = {}
     for kind, host in hosts.items():
         peer = swarm.peers[host]
         grown = after[host].sizes - before[host].sizes
         growth, written, traffic = sizes_in(_DAY, peer)
         swarm.stop(host)
         stopped_at = peer.events_of(events.NodeStopped)[-1].round
-        found[kind] = {
+        figures[kind] = {
             "has_built_in_trainer": host == OTHER,
             "mean_round_s": round((after[host].at_s - before[host].at_s) / ROUNDS, 2),
-            "measured": a_day(before[host], after[host]),
+            "measured": daily_costs(before[host], after[host]),
             "stated": DailyCosts(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic),
             "grown_bytes": dict(sorted(grown.items())),
             "bounded_bytes": sum(size for name, size in after[host].sizes.items() if name not in KEPT),
-            "stated_bounded_bytes": sizes_in(_ROOM, peer)[0],
+            "stated_bounded_bytes": sizes_in(_DISK_SPACE, peer)[0],
             "saves_at_its_stop": (peer.state / "residual").exists() and snapshot_rounds(peer.state)[0] == stopped_at,
             "ledger_verifies": run_in_process("audit", "verify", peer.state).returncode == 0,
         }
-    return found
+    return figures
 
 
 def compare(charter_path: Path, kinds: dict[str, dict[str, Any]]) -> None:
@@ -93,26 +95,26 @@ def compare(charter_path: Path, kinds: dict[str, dict[str, Any]]) -> None:
     charter = files.read(charter_path).charter
     seconds = 60 + (2 * ROUNDS + 2) * charter.training.round_seconds
     usual = steady.simulate_typical_costs(charter, pcs=DIALABLE + BEHIND_NAT, dialable=DIALABLE, seconds=seconds)
-    for kind, found in kinds.items():
-        found["simulated"] = getattr(usual, kind).simulated
-        found["stated_over_measured"] = steady.cost_ratios(found["stated"], found["measured"])
-        found["simulated_over_measured"] = steady.cost_ratios(found["simulated"], found["measured"])
-        if not found["has_built_in_trainer"]:
-            del found["simulated_over_measured"]["written_bytes"]
+    for kind, figures in kinds.items():
+        figures["simulated"] = getattr(usual, kind).simulated
+        figures["stated_over_measured"] = steady.cost_ratios(figures["stated"], figures["measured"])
+        figures["simulated_over_measured"] = steady.cost_ratios(figures["simulated"], figures["measured"])
+        if not figures["has_built_in_trainer"]:
+            del figures["simulated_over_measured"]["written_bytes"]
 
 
 def bars(kinds: dict[str, dict[str, Any]]) -> dict[str, bool]:
     def are_near(name: str) -> bool:
-        return all(abs(ratio - 1) <= steady.TOLERANCE for found in kinds.values() for ratio in found[name].values())
+        return all(abs(ratio - 1) <= steady.TOLERANCE for figures in kinds.values() for ratio in figures[name].values())
 
     return {
         "join's statement is within 20 %": are_near("stated_over_measured"),
         "the model of bench home is within 20 %": are_near("simulated_over_measured"),
         "all other files stay within join's room": all(
-            found["bounded_bytes"] <= found["stated_bounded_bytes"] for found in kinds.values()
+            figures["bounded_bytes"] <= figures["stated_bounded_bytes"] for figures in kinds.values()
         ),
-        "a clean stop saves checkpoint and residual": all(found["saves_at_its_stop"] for found in kinds.values()),
-        "the ledgers verify": all(found["ledger_verifies"] for found in kinds.values()),
+        "a clean stop saves checkpoint and residual": all(figures["saves_at_its_stop"] for figures in kinds.values()),
+        "the ledgers verify": all(figures["ledger_verifies"] for figures in kinds.values()),
     }
 
 
@@ -127,7 +129,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch:
         with ExitStack() as stack:
             swarm = Swarm(Path(scratch), stack)
-            gather(swarm)
+            start_pcs(swarm)
             kinds = measure(swarm)
         compare(swarm.charter, kinds)
         charter = files.read(swarm.charter).charter

@@ -56,26 +56,26 @@ class Swarm:
         self._stack = stack
         self._data = write_labelled_text(folder / "data", "ada")
         (folder / "model.json").write_text(json.dumps(_MODEL))
-        found = run_json(
+        founded = run_json(
             "found", folder / "run", "--name", "disk", "--config", folder / "model.json", "--open", *_RULES
         )
-        self.charter = Path(found["charter"])
+        self.charter = Path(founded["charter"])
         self.peers: dict[int, Peer] = {}
-        self.server = self._start(0, *shlex.split(found["next"])[1:], "--json")
+        self.server = self._start(0, *shlex.split(founded["next"])[1:], "--json")
         self._invite = wait_for_bootstrap(self.server)["invite"]
 
     def join(self, host: int) -> Peer:
         trainer = ("--device", "cpu", "--threads", 1) if host == OTHER else STAND_IN_TRAINER
         return self._start(host, "join", self._invite, "--verbose", "--data", self._data, *trainer)
 
-    def await_seated(self) -> None:
-        seated = {peer.wait_for(events.NodeStarted).peer for peer in self.peers.values()}
+    def wait_for_all_in_roster(self) -> None:
+        peer_ids = {peer.wait_for(events.NodeStarted).peer for peer in self.peers.values()}
         after = self.server.round
-        self.server.wait_for(events.RoundCommitted, lambda event: event.round > after and seated <= {*event.peers})
+        self.server.wait_for(events.RoundCommitted, lambda event: event.round > after and peer_ids <= {*event.peers})
 
     def await_round(self, number: int) -> None:
-        for each in range(self.server.round + 1, number + 1):
-            self.server.wait_for_round(each)
+        for round_number in range(self.server.round + 1, number + 1):
+            self.server.wait_for_round(round_number)
 
     def stop(self, host: int) -> None:
         assert self.peers[host].end(signal.SIGTERM) == 0, self.peers[host].stderr
@@ -90,9 +90,9 @@ class Swarm:
         written_bytes = sum(map(_written_bytes, (peer.pid, *descendants(peer.pid))))
         return Reading(time.monotonic(), sizes, written_bytes, int(card[0]) + int(card[8]))
 
-    def _start(self, host: int, command: str, *words: Any) -> Peer:
+    def _start(self, host: int, command: str, *argv: Any) -> Peer:
         program = (sys.executable, "-m", inside.__name__, str(self._lab.namespace_of(host)), *COMMAND)
-        peer = self.peers[host] = Peer(self._folder / f"host-{host}", *words, command=program, subcommand=command)
+        peer = self.peers[host] = Peer(self._folder / f"host-{host}", *argv, command=program, subcommand=command)
         self._stack.callback(peer.kill)
         return peer
 

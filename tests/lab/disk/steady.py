@@ -24,5 +24,5 @@ def simulate_typical_costs(charter: Charter, *, pcs: int, dialable: int, seconds
     return played.typical_costs
 
 
-def cost_ratios(predicted: DailyCosts, found: DailyCosts) -> dict[str, float]:
-    return {name: round(getattr(predicted, name) / getattr(found, name), 3) for name in DailyCosts.__struct_fields__}
+def cost_ratios(predicted: DailyCosts, measured: DailyCosts) -> dict[str, float]:
+    return {name: round(getattr(predicted, name) / getattr(measured, name), 3) for name in DailyCosts.__struct_fields__}

@@ -1,1 +1,1 @@
-"""Formats, training loops and metrics services from outside: `make ecosystem` uses real peers."""
+"""Checks of formats, training loops and metrics services from outside, with real peers: `make lab NAME=ecosystem`."""

@@ -1,4 +1,4 @@
-"""Runs the checks that take minutes: `python -m tests.lab.ecosystem`.
+"""Checks that Tapestry works with other tools, in pytest modules that take minutes: `make lab NAME=ecosystem`.
 
 examples.py     a Hugging Face Trainer and an Accelerate loop as the trainers of two real peers
 adoption.py     an open-weights folder, JSON lines and Parquet, from `charter new` to a Shared Base that is better

@@ -21,7 +21,7 @@ from tests.unit.peers.models.checkpoints import random_sentences, write_llama_ch
 ROUNDS = 3
 
 
-def test_two_peers_go_on_from_a_checkpoint(tmp_path: Path) -> None:
+def test_two_peers_continue_from_a_checkpoint(tmp_path: Path) -> None:
     checkpoint = write_llama_checkpoint(tmp_path / "checkpoint")
     training = ["--inner-steps", 8, "--batch-size", 4, "--sequence-length", 24, "--inner-lr", 0.01]
     pair = Pair(tmp_path, "--adopt", checkpoint, *training, "--outer-lr", 1.0, "--outer-momentum", 0.0)
@@ -41,23 +41,23 @@ def test_two_peers_go_on_from_a_checkpoint(tmp_path: Path) -> None:
     assert first.keys() == second.keys()
     assert all(first[key].equal(second[key]) for key in first)
 
-    words = read_tokenizer(exports[0])
+    tokenizer = read_tokenizer(exports[0])
     held_out = "\n".join(random_sentences(random.Random(3), 40)).encode()
 
     def score(folder: Path) -> float:
         model = AutoModelForCausalLM.from_pretrained(folder)
-        return bits_per_byte_of_tokens(model, words, boundary_of(model.config), held_out, 24)
+        return bits_per_byte_of_tokens(model, tokenizer, boundary_of(model.config), held_out, 24)
 
     assert score(exports[0]) < 0.8 * score(checkpoint)
-    assert AutoTokenizer.from_pretrained(exports[0])("the river")["input_ids"] == words.encode("the river")
+    assert AutoTokenizer.from_pretrained(exports[0])("the river")["input_ids"] == tokenizer.encode("the river")
 
-    is_left_with(pair, peers["ada"].state, checkpoint)
+    check_exit_keeps_tokenizer(pair, peers["ada"].state, checkpoint)
 
-    shown = said("charter", "show", pair.charter)["charter"]["model"]
-    assert len(shown["checkpoint_digest"]) == len(shown["tokenizer_digest"]) == 64
+    model_table = run_for_json("charter", "show", pair.charter)["charter"]["model"]
+    assert len(model_table["checkpoint_digest"]) == len(model_table["tokenizer_digest"]) == 64
 
 
-def is_left_with(pair: Pair, state: Path, checkpoint: Path) -> None:
+def check_exit_keeps_tokenizer(pair: Pair, state: Path, checkpoint: Path) -> None:
     """Checks that a peer leaves with the tokenizer that it was given, and that a build begins on its bundle."""
     bundle = pair.folder / "ada.tar"
     back = pair.folder / "back"
@@ -66,14 +66,14 @@ def is_left_with(pair: Pair, state: Path, checkpoint: Path) -> None:
     (pair.folder / "notes").mkdir()
     (pair.folder / "notes" / "notes.txt").write_text("the river holds the stone")
     pair.label("notes")
-    left = said("exit", state, "--out", bundle, "--identity", pair.folder / "ada.key")
-    said("exit", "restore", bundle, "--run-id", left["run_id"], "--out", back)
-    said("build", "new", pair.folder / "build", "--base", back / "state", "--data", pair.folder / "notes")
+    left = run_for_json("exit", state, "--out", bundle, "--identity", pair.folder / "ada.key")
+    run_for_json("exit", "restore", bundle, "--run-id", left["run_id"], "--out", back)
+    run_for_json("build", "new", pair.folder / "build", "--base", back / "state", "--data", pair.folder / "notes")
     assert tokenizer_digest_of(pair.folder / "build" / "base") == digest
 
 
-def said(*words: object) -> dict[str, Any]:
+def run_for_json(*argv: object) -> dict[str, Any]:
     """The JSON document of a command that has succeeded."""
-    done = run_as_process(*words, "--json")
+    done = run_as_process(*argv, "--json")
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)

@@ -22,23 +22,23 @@ def test_a_hugging_face_trainer_and_an_accelerate_loop_train_together(tmp_path: 
     config.write_text(json.dumps(TINY_MODEL))
     pair = Pair(tmp_path, "--config", config, "--inner-steps", STEPS)
     scripts = dict(zip(NAMES, ("hf_trainer.py", "accelerate_loop.py"), strict=True))
-    words = {}
+    options_by_peer = {}
     for name, script in scripts.items():
         letters = random.Random(name)
         (tmp_path / name / "text.txt").write_text("".join(letters.choices("abc ", k=2000)))
         pair.label(name)
         command = f"python {EXAMPLES / script} --config {config} --text {tmp_path / name}"
-        words[name] = ["--trainer", f"{command} --window {WINDOW} --batch {BATCH}"]
-    peers = pair.run(ROUNDS, words)
+        options_by_peer[name] = ["--trainer", f"{command} --window {WINDOW} --batch {BATCH}"]
+    peers = pair.run(ROUNDS, options_by_peer)
 
     bases = {}
     for name, peer in peers.items():
         assert peer.round == ROUNDS
         committed = peer.events_of(events.RoundCommitted)
         assert [len(event.contributors) for event in committed] == [2] * ROUNDS
-        made = peer.events_of(events.UpdateReady)
-        assert {event.tokens for event in made} == {STEPS * BATCH * WINDOW}
-        assert all(event.loss for event in made)
+        updates = peer.events_of(events.UpdateReady)
+        assert {event.tokens for event in updates} == {STEPS * BATCH * WINDOW}
+        assert all(event.loss for event in updates)
         assert f"Shared Base of round {ROUNDS}" in (peer.state / "trainer" / "output.log").read_text()
         bases[name] = load_file(peer.state / "shared-base" / "model.safetensors")
     first, second = bases.values()

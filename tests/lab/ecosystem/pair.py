@@ -23,29 +23,38 @@ uses = ["shared-base"]
 
 
 class Pair:
-    """The run; `peers` starts both and returns them."""
+    """A run of two peers, named in `NAMES`. `run` starts both and returns them once they have ended."""
 
-    def __init__(self, folder: Path, *charter_words: object) -> None:
-        """Makes the documents; `charter_words` name the model and its training."""
+    def __init__(self, folder: Path, *charter_options: object) -> None:
+        """Write the keys and the signed charter. `charter_options` name the model and its training."""
         self.folder = folder
         for name in ("founder", *NAMES):
             Identity.generate().save(folder / f"{name}.key")
         self.charter = folder / "run.toml"
-        words: list[object] = [*charter_words, "--open", "--name", "pair", "--region", "eu=DE", "--min-contributors", 1]
-        words += ["--founder", Identity.load(folder / "founder.key").peer_id]
+        argv: list[object] = [
+            *charter_options,
+            "--open",
+            "--name",
+            "pair",
+            "--region",
+            "eu=DE",
+            "--min-contributors",
+            1,
+        ]
+        argv += ["--founder", Identity.load(folder / "founder.key").peer_id]
         for name in NAMES:
-            words += ["--genesis", Identity.load(folder / f"{name}.key").peer_id]
+            argv += ["--genesis", Identity.load(folder / f"{name}.key").peer_id]
             (folder / name).mkdir()
-        made = run_as_process("charter", "new", self.charter, *words)
-        assert made.returncode == 0, made.stderr
+        result = run_as_process("charter", "new", self.charter, *argv)
+        assert result.returncode == 0, result.stderr
         assert run_as_process("charter", "sign", self.charter, "--identity", folder / "founder.key").returncode == 0
 
     def label(self, name: str, *, top: str = "", more: str = "") -> None:
         """Writes a peer's policy, with more lines at its top or in its data set."""
         (self.folder / name / "policy.toml").write_text(_POLICY.format(top=top, more=more))
 
-    def run(self, rounds: int, words: dict[str, Sequence[object]]) -> dict[str, Peer]:
-        """Runs both peers to the end, each with its own words. Fails if a peer fails."""
+    def run(self, rounds: int, options_by_peer: dict[str, Sequence[object]]) -> dict[str, Peer]:
+        """Run both peers to the end, each with its own options. Fails if a peer fails."""
         bootstrap = RunningCommand(
             *("bootstrap", "--charter", self.charter, "--state", self.folder / "bootstrap", "--listen", LOOPBACK)
         )
@@ -55,7 +64,15 @@ class Pair:
             peers = {
                 name: Peer(
                     *(self.folder / f"{name}-state", "--join", join, "--identity", self.folder / f"{name}.key"),
-                    *("--data", self.folder / name, "--listen", LOOPBACK, "--max-rounds", rounds, *words[name]),
+                    *(
+                        "--data",
+                        self.folder / name,
+                        "--listen",
+                        LOOPBACK,
+                        "--max-rounds",
+                        rounds,
+                        *options_by_peer[name],
+                    ),
                 )
                 for name in NAMES
             }

@@ -48,16 +48,16 @@ class StandIn:
 
     def at(self, path: str) -> list[Received]:
         """Requests whose path has this end."""
-        return [each for each in self.received if each.path.endswith(path)]
+        return [request for request in self.received if request.path.endswith(path)]
 
     def history(self) -> list[dict]:
         """The lines that a W&B run has."""
-        streams = (each.json["files"].get("wandb-history.jsonl") for each in self.at("/file_stream"))
+        streams = (request.json["files"].get("wandb-history.jsonl") for request in self.at("/file_stream"))
         return [json.loads(line) for stream in streams if stream is not None for line in stream["content"]]
 
     def logs(self) -> list[dict]:
         """The entries that a Trackio project has."""
-        return [entry for each in self.at("/api/bulk_log") for entry in each.json["kwargs"]["logs"]]
+        return [entry for request in self.at("/api/bulk_log") for entry in request.json["kwargs"]["logs"]]
 
     def __enter__(self) -> Self:
         self._thread.start()

@@ -1,1 +1,1 @@
-"""The bytes that network interfaces count, beside the ledgers: `make egress`."""
+"""Compares the bytes that network interfaces count with those in the ledgers: `make lab NAME=egress`."""

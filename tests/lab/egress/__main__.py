@@ -1,4 +1,6 @@
-"""Compares the counts of interfaces and ledgers: `make egress` (about two minutes; Linux, root or a user namespace).
+"""Checks that a peer's ledger accounts for the bytes that its network interface sends: `make lab NAME=egress`.
+
+It takes about two minutes, and needs Linux with root or user namespaces.
 
 Three real peers and a bootstrap node train in the lab, without loss and without relaying. Segmentation offload is off,
 so that every packet on the wire is counted with its own headers. Idle traffic is measured first, while the trainers
@@ -71,19 +73,19 @@ class Row:
 def main() -> None:
     become_root_of_a_user_namespace()
     rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 6
-    with tempfile.TemporaryDirectory() as name, lab.start_lab(_TOPOLOGY) as built:
+    with tempfile.TemporaryDirectory() as name, lab.start_lab(_TOPOLOGY) as network:
         running: list[RunningCommand] = []
         try:
             for host in range(len(_TOPOLOGY.hosts)):
-                _count_every_packet(built, host)
-            peers = _start(built, Path(name), running)
-            rows = _measure(built, peers, rounds)
+                _count_every_packet(network, host)
+            peers = _start(network, Path(name), running)
+            rows = _measure(network, peers, rounds)
         finally:
-            for one in running:
-                if one.is_running:
-                    one.process.kill()
-                    one.process.wait()
-        drops = built.counters().core_drops
+            for process in running:
+                if process.is_running:
+                    process.process.kill()
+                    process.process.wait()
+        drops = network.counters().core_drops
     print(f"{rounds} rounds, bytes sent; {drops} packets lost in the lab")
     print(f"{'host':<6} {'interface':>14} {'ledger':>14} {'idle/s':>8} {'difference':>11} {'of payload':>11}")
     for row in rows:
@@ -96,19 +98,19 @@ def main() -> None:
     )
 
 
-def _measure(built: Lab, peers: dict[str, Peer], rounds: int) -> list[Row]:
+def _measure(network: Lab, peers: dict[str, Peer], rounds: int) -> list[Row]:
     for peer in peers.values():
-        peer.wait_for(events.RoundCommitted)  # lanes stand, and everybody has met everybody
+        peer.wait_for(events.RoundCommitted)  # by now all peers have met, and opened their lanes
     _signal_trainers(peers, signal.SIGSTOP)
-    idle_from = _when_quiet(built, peers)
+    idle_from = _when_quiet(network, peers)
     time.sleep(_IDLE_S)  # as long as the measurement
-    begin = _read(built, peers)
+    begin = _read(network, peers)
     _signal_trainers(peers, signal.SIGCONT)
     first = max(peer.round for peer in peers.values())
     for peer in peers.values():
         peer.wait_for(events.RoundCommitted, lambda event: event.round >= first + rounds)
     _signal_trainers(peers, signal.SIGSTOP)
-    end = _when_quiet(built, peers)
+    end = _when_quiet(network, peers)
     return [_row(name, idle_from, begin, end) for name in peers]
 
 
@@ -122,27 +124,27 @@ def _row(name: str, idle_from: Reading, begin: Reading, end: Reading) -> Row:
     return Row(name, interface, ledger, idle_per_s, busy / ledger - 1, busy / payload - 1)
 
 
-def _start(built: Lab, folder: Path, running: list[RunningCommand]) -> dict[str, Peer]:
+def _start(network: Lab, folder: Path, running: list[RunningCommand]) -> dict[str, Peer]:
     credentials = Credentials(folder / "papers", model=_MODEL, training=_TRAINING, chunk_elements=262_144)
     bootstrap = RunningCommand(
         *("bootstrap", "--json", "--charter", credentials.charter_path, "--identity", credentials.bootstrap_key),
         *("--state", folder / "bootstrap", "--listen", _LISTEN),
-        command=_inside(built, 0, sys.executable, "-m", "peers"),
+        command=_inside(network, 0, sys.executable, "-m", "peers"),
     )
     running.append(bootstrap)
     wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
     join = f"/ip4/{host_outer(0)}/tcp/{_PORT}/p2p/{Identity.load(credentials.bootstrap_key).peer_id}"
     peers: dict[str, Peer] = {}
     for host, name in enumerate(_NAMES, 1):
-        words = [*credentials.of(name).options(), "--join", join, "--listen", _LISTEN]
-        command = _inside(built, host, sys.executable, "-m", "peers")
-        peers[name] = Peer(folder / name, *words, command=command)
+        argv = [*credentials.of(name).options(), "--join", join, "--listen", _LISTEN]
+        command = _inside(network, host, sys.executable, "-m", "peers")
+        peers[name] = Peer(folder / name, *argv, command=command)
         running.append(peers[name])
     return peers
 
 
-def _read(built: Lab, peers: dict[str, Peer]) -> Reading:
-    counted = built.counters().hosts
+def _read(network: Lab, peers: dict[str, Peer]) -> Reading:
+    counted = network.counters().hosts
     sent = {name: _sent(peer) for name, peer in peers.items()}
     return Reading(
         at_s=time.monotonic(),
@@ -155,17 +157,18 @@ def _read(built: Lab, peers: dict[str, Peer]) -> Reading:
 def _sent(peer: Peer) -> list[int]:
     """Lengths of the frames on record, from the whole lines of a ledger that is being written."""
     lines = (peer.state / "ledger.jsonl").read_bytes().split(b"\n")[:-1]
-    return [size for line in lines if (size := json.loads(line)["bytes"])]
+    sizes = [json.loads(line)["bytes"] for line in lines]
+    return [size for size in sizes if size]
 
 
-def _when_quiet(built: Lab, peers: dict[str, Peer]) -> Reading:
+def _when_quiet(network: Lab, peers: dict[str, Peer]) -> Reading:
     """The first reading after two seconds in which no host sent much."""
-    seen = [_read(built, peers)]
+    seen = [_read(network, peers)]
 
     def is_quiet() -> bool:
         if time.monotonic() - seen[-1].at_s < 1.0:
             return False
-        seen.append(_read(built, peers))
+        seen.append(_read(network, peers))
         pairs = [(seen[-1 - back], seen[-2 - back]) for back in range(min(2, len(seen) - 1))]
         return len(pairs) == 2 and all(
             now.interface[name] - then.interface[name] < _QUIET_BYTES_PER_S * (now.at_s - then.at_s)
@@ -185,13 +188,13 @@ def _signal_trainers(peers: dict[str, Peer], number: signal.Signals) -> None:
                     os.kill(pid, number)
 
 
-def _count_every_packet(built: Lab, host: int) -> None:
-    command = _inside(built, host, "ip", "link", "set", "dev", "eth0", "gso_max_segs", "1")
+def _count_every_packet(network: Lab, host: int) -> None:
+    command = _inside(network, host, "ip", "link", "set", "dev", "eth0", "gso_max_segs", "1")
     subprocess.run(command, check=True, capture_output=True)
 
 
-def _inside(built: Lab, host: int, *words: str) -> tuple[str, ...]:
-    return (sys.executable, "-m", inside.__name__, str(built.namespace_of(host)), *words)
+def _inside(network: Lab, host: int, *argv: str) -> tuple[str, ...]:
+    return (sys.executable, "-m", inside.__name__, str(network.namespace_of(host)), *argv)
 
 
 if __name__ == "__main__":

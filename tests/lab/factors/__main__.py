@@ -1,6 +1,7 @@
-"""Three members with three languages adapt pythia-14m. Each row differs in how their adapters become one.
+"""Compares ways to merge the members' LoRA adapters by the held-out loss that they reach: `make lab NAME=factors`.
 
-All rows of a seed begin with the same adapter, and make the same number of steps a member.
+Three members with three languages adapt pythia-14m. Each row of the result differs in how their adapters become one.
+All rows of a seed begin with the same adapter, and each member makes the same number of steps.
 """
 
 import argparse
@@ -55,7 +56,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=2)
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    given = parser.parse_args()
+    options = parser.parse_args()
     machine = fingerprint()
     folder = resolve(MODEL).folder
     tokenizer = AutoTokenizer.from_pretrained(folder)
@@ -75,19 +76,19 @@ def main() -> None:
     for name, is_pooled, planned in rows(rate):
         losses = []
         errors = []
-        for seed in range(given.seeds):
+        for seed in range(options.seeds):
             model = adapted_model(folder, Lora(RANK, seed=seed))
-            pooled = [each for text in texts for each in text[: min(map(len, texts))]]  # equal shares, as in the swarm
+            pooled = [pair for text in texts for pair in text[: min(map(len, texts))]]  # equal shares, as in the swarm
             errors.append(train(model, [pooled] if is_pooled else texts, planned, seed))
             losses.append(score(model, held_out))
             print_progress(
                 f"{name}, seed {seed}: {before:.3f} to {losses[-1]:.3f}, error of the factors {errors[-1]:.1%}"
             )
         results.append({"name": name, "is_pooled": is_pooled, "losses": losses, "errors": errors})
-    if given.out:
+    if options.out:
         sizes = {"model": MODEL, "rank": RANK, "steps": STEPS, "batch": BATCH, "rate": rate, "held_out": len(held_out)}
         document = {"machine": machine, "command": "python -m tests.lab.factors", **sizes, "before": before}
-        given.out.write_text(to_json(document | {"results": results}) + "\n")
+        options.out.write_text(to_json(document | {"results": results}) + "\n")
 
 
 if __name__ == "__main__":

@@ -20,12 +20,12 @@ class Factors(NamedTuple):
 
 def mean_of_factors(members: list[Factors]) -> Factors:
     """The result of an all-reduce of the flat vector (FedIT, arXiv 2305.05644)."""
-    return Factors(*(torch.stack(each).mean(0) for each in zip(*members, strict=True)))
+    return Factors(*(torch.stack(same_factors).mean(0) for same_factors in zip(*members, strict=True)))
 
 
 def mean_of_products(members: list[Factors]) -> Tensor:
     """[O, I], of up to M times the rank."""
-    return torch.stack([each.product_OI for each in members]).mean(0)
+    return torch.stack([member.product_OI for member in members]).mean(0)
 
 
 def nearest_to_products(members: list[Factors]) -> Factors:

@@ -23,7 +23,7 @@ from swarm.charter.model import Adapter
 from tests.lab.factors.merges import Factors, mean_of_factors, mean_of_products, nearest_to_products
 
 Example = tuple[list[int], int]
-"""Tokens, and the place of the answer's first."""
+"""A conversation's tokens, and the index of the first token of its answer."""
 Merge = Literal["factors", "frozen_a", "svd", "exact"]
 """`frozen_a` trains B alone (FFA-LoRA, arXiv 2403.12313). `exact` adds to the frozen weights what the mean of factors
 misses (FedEx-LoRA, arXiv 2410.09432)."""
@@ -50,11 +50,11 @@ def train(model: Any, texts: Sequence[Sequence[Example]], plan: Plan, seed: int)
 
     Returns the error of the mean of factors as a share of a round's change of the products, in the mean over rounds.
     """
-    layers = [each for each in model.modules() if hasattr(each, "lora_A")]
-    own = [Factors(each.lora_A["default"].weight, each.lora_B["default"].weight) for each in layers]
+    layers = [module for module in model.modules() if hasattr(module, "lora_A")]
+    own = [Factors(layer.lora_A["default"].weight, layer.lora_B["default"].weight) for layer in layers]
     for factors in own:
         factors.a_RI.requires_grad_(plan.merge != "frozen_a")
-    trained = [each for each in model.parameters() if each.requires_grad]
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     recipe = plan.training.recipe
     decay = plan.training.inner_weight_decay
     betas = (recipe.beta1, recipe.beta2)
@@ -117,14 +117,14 @@ def _shuffled(text: Sequence[Example], seed: int) -> Iterator[Example]:
 
 
 def _flat(adapter: list[Factors]) -> list[Tensor]:
-    return [each for factors in adapter for each in factors]
+    return [tensor for factors in adapter for tensor in factors]
 
 
 def _copy(adapter: list[Factors]) -> list[Factors]:
-    return [Factors(*(each.detach().clone() for each in factors)) for factors in adapter]
+    return [Factors(*(tensor.detach().clone() for tensor in factors)) for factors in adapter]
 
 
 @torch.no_grad()
 def _load(source: list[Factors], into: list[Factors]) -> None:
-    for target, each in zip(_flat(into), _flat(source), strict=True):
-        target.copy_(each)
+    for target, weights in zip(_flat(into), _flat(source), strict=True):
+        target.copy_(weights)

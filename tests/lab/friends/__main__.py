@@ -1,4 +1,6 @@
-"""`python -m tests.lab.friends`: three friends continue an open model on German text, by the README's commands.
+"""Checks that three friends who take turns can continue an open model on German text: `make lab NAME=friends`.
+
+They use the README's commands, a server with one open port, and PCs behind NAT.
 
 Options that this program does not know go to `tapestry found`. Exit code 1 if a bar is missed.
 """
@@ -24,20 +26,20 @@ from tests.lab.friends.machines import TOPOLOGY, Machines
 MODEL = "EleutherAI/pythia-14m"
 
 
-def measure(of_found: list[str]) -> dict[str, Any]:
+def measure(found_options: list[str]) -> dict[str, Any]:
     """Does the whole job in the current folder."""
     unseen = {"german": write_texts(Path.cwd())["german"]}
     run_tapestry("corpus", "pack", "german", "--out", "packed", "--tokenizer", MODEL, "--licence", LICENCES["german"])
-    found = run_tapestry(
-        "found", "run", "--name", "friends", "--corpus", "packed", "--open", "--adopt", MODEL, *of_found
+    founded = run_tapestry(
+        "found", "run", "--name", "friends", "--corpus", "packed", "--open", "--adopt", MODEL, *found_options
     )
-    round_s = files.read(Path(found["charter"])).charter.training.round_seconds
-    with lab.start_lab(TOPOLOGY) as built, ExitStack() as stack:
-        run = story.play(Machines(built, stack), round_s)
+    round_s = files.read(Path(founded["charter"])).charter.training.round_seconds
+    with lab.start_lab(TOPOLOGY) as network, ExitStack() as stack:
+        run = story.play(Machines(network, stack), round_s)
     losses = {
         when: evaluate_model(model, unseen)["loss"]["german"] for when, model in (("before", MODEL), ("after", "model"))
     }
-    return {"origin": found["origin"], "recipe": found["recipe"], "network": TOPOLOGY, **run, "unseen_loss": losses}
+    return {"origin": founded["origin"], "recipe": founded["recipe"], "network": TOPOLOGY, **run, "unseen_loss": losses}
 
 
 def bars(result: dict[str, Any]) -> dict[str, bool]:
@@ -57,11 +59,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run and the machines' screens")
     parser.add_argument("--out", type=Path, help="a file for the result")
-    options, of_found = parser.parse_known_args()
+    options, found_options = parser.parse_known_args()
     become_root_of_a_user_namespace()
-    result = {"command": shlex.join(["python", "-m", "tests.lab.friends", *of_found]), "machine": fingerprint()}
+    result = {"command": shlex.join(["python", "-m", "tests.lab.friends", *found_options]), "machine": fingerprint()}
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
-        result |= measure(of_found)
+        result |= measure(found_options)
     met = bars(result)
     text = to_json(result | {"bars": met})
     print(text)

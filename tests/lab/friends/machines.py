@@ -31,8 +31,8 @@ _FIREWALL = """table inet server {
 class Machines:
     """Starts commands on the machines. `stack` ends them."""
 
-    def __init__(self, built: Lab, stack: ExitStack) -> None:
-        self._lab = built
+    def __init__(self, network: Lab, stack: ExitStack) -> None:
+        self._lab = network
         self._stack = stack
         self.started: list[Peer] = []
         subprocess.run((*self._on("server"), "nft", "-f", "-"), input=_FIREWALL, text=True, check=True)
@@ -51,8 +51,8 @@ class Machines:
         assert running.end() == 0, running.stderr
         return json.loads(running.stdout)
 
-    def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(Path(name).absolute(), *words, subcommand=command, command=(*self._on(name), *COMMAND))
+    def _start(self, name: str, command: str, *argv: object) -> Peer:
+        peer = Peer(Path(name).absolute(), *argv, subcommand=command, command=(*self._on(name), *COMMAND))
         screen = Path(f"screen-{len(self.started)}-{name}.txt")
         self._stack.callback(lambda: screen.write_text(peer.stdout + peer.stderr))
         self._stack.callback(peer.kill)

@@ -26,7 +26,8 @@ def play(machines: Machines, round_s: float) -> dict[str, Any]:
         print(steps[-1], file=sys.stderr, flush=True)
 
     for name in ("ada", "bo"):
-        _await_counted(server, alone := machines.join(name))
+        alone = machines.join(name)
+        _await_counted(server, alone)
         _stop(alone)
         reached(f"{name} has trained alone, and stopped")
     time.sleep(round_s)  # a round in progress may still end
@@ -52,7 +53,7 @@ def play(machines: Machines, round_s: float) -> dict[str, Any]:
         "steps": steps,
         "rounds_with_updates": len(digests),
         "rounds_at_rest": rounds_at_rest,
-        "forks": sum(len(found) > 1 for found in digests.values()),
+        "forks": sum(len(round_digests) > 1 for round_digests in digests.values()),
         "chains_left": sum(len(peer.events_of(events.ChainSwitched)) for peer in machines.started),
         "exported_round": exported["round"],
         "export_is_newest": digests[max(digests)] == {exported["state_digest"]} and not exported["warnings"],

@@ -22,7 +22,7 @@ _MAX_TEXT = 2000
 
 
 def main() -> None:
-    typed = _arguments()
+    options = _arguments()
     document: dict[str, Any] = {
         "machine": fingerprint(),
         "tapestry": metadata.version("tapestry-swarm"),
@@ -31,16 +31,16 @@ def main() -> None:
     began_s = process_s()
     for check in CHECKS:
         left_s = TOTAL_S - (process_s() - began_s)
-        found = _run(check, typed.device, min(check.limit_s, left_s))
-        document["checks"][check.name] = found
-        document["passed"] = all(each["passed"] for each in document["checks"].values())
+        figures = _run(check, options.device, min(check.limit_s, left_s))
+        document["checks"][check.name] = figures
+        document["passed"] = all(outcome["passed"] for outcome in document["checks"].values())
         document["seconds"] = round(process_s() - began_s, 1)
-        typed.out.parent.mkdir(parents=True, exist_ok=True)
-        typed.out.write_text(to_json(document) + "\n")
-        print(f"{'ok    ' if found['passed'] else 'failed'} {check.name}: {_line(found)}", flush=True)
-        if check.is_needed and not found["passed"]:
+        options.out.parent.mkdir(parents=True, exist_ok=True)
+        options.out.write_text(to_json(document) + "\n")
+        print(f"{'ok    ' if figures['passed'] else 'failed'} {check.name}: {_line(figures)}", flush=True)
+        if check.is_needed and not figures["passed"]:
             break  # without a device there is nothing to look at
-    print(f"{typed.out} has all of it", flush=True)
+    print(f"{options.out} has all of it", flush=True)
     sys.exit(0 if document["passed"] else 1)
 
 
@@ -56,13 +56,13 @@ def _run(check: Check, device: str, limit_s: float) -> dict[str, Any]:
         return {"passed": False, "cause": f"it took longer than {limit_s:.0f} s", "seconds": round(limit_s, 1)}
     seconds = round(process_s() - began_s, 1)
     if done.returncode != 0:
-        said = done.stderr.strip().splitlines() or [f"ended with {done.returncode}"]
-        return {"passed": False, "cause": said[-1][:_MAX_TEXT], "seconds": seconds}
+        error_lines = done.stderr.strip().splitlines() or [f"ended with {done.returncode}"]
+        return {"passed": False, "cause": error_lines[-1][:_MAX_TEXT], "seconds": seconds}
     return {"passed": True, "seconds": seconds, **json.loads(done.stdout.splitlines()[-1])}
 
 
-def _line(found: dict[str, Any]) -> str:
-    return ", ".join(f"{key} {value}" for key, value in found.items() if key not in ("passed", "rungs"))
+def _line(figures: dict[str, Any]) -> str:
+    return ", ".join(f"{key} {value}" for key, value in figures.items() if key not in ("passed", "rungs"))
 
 
 def _arguments() -> argparse.Namespace:

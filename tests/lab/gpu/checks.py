@@ -1,4 +1,4 @@
-"""The checks of `make gpu`: each prints its figures as one line of JSON, and raises or says `passed: false` on a fault.
+"""The checks of `make gpu`. Each prints its figures as one line of JSON, and raises or reports `passed: false`.
 
 python -m tests.lab.gpu.checks NAME DEVICE
 """
@@ -31,7 +31,7 @@ _SLOW = ("cpu", KIND)
 _BYTES_A_PARAMETER = 22
 """Needed by a training step, with the embedding and activations. Sizes that cannot fit are left out."""
 _LOSS_GAP = 0.01
-"""How far a rung's losses may lie from float32's, as a share of them."""
+"""How far a memory mode's losses may be from float32's, as a share of them."""
 _INSIDE = """
 import json, sys, torch
 kind = sys.argv[1]
@@ -41,61 +41,61 @@ print(json.dumps({"computes_on": ones.device.type}), flush=True)
 """
 
 
-def device(found: Device) -> dict[str, Any]:
+def device(target: Device) -> dict[str, Any]:
     """The device, and whether it computes at all."""
-    ones = torch.ones(64, 64, device=found.kind)
+    ones = torch.ones(64, 64, device=target.kind)
     assert float((ones @ ones).sum()) == 64.0**3
     return {
-        "kind": found.kind,
-        "name": found.name,
-        "memory_bytes": found.memory_bytes,
+        "kind": target.kind,
+        "name": target.name,
+        "memory_bytes": target.memory_bytes,
         "driver": _driver(),
         "torch": torch.__version__,
         "built_for": torch.version.cuda or torch.version.hip or "cpu",
-        "precision": found.precision,
+        "precision": target.precision,
     }
 
 
-def sandbox(found: Device) -> dict[str, Any]:
+def sandbox(target: Device) -> dict[str, Any]:
     """Whether the device computes in the sandbox that a peer chooses for open text."""
     from peers.machine.sandbox_level import AllowedLevels, choose_level
     from peers.machine.sandboxed import run_inside
 
-    chosen = choose_level(found, 1, AllowedLevels(is_open=True), ())
-    command = (sys.executable, "-P", "-c", _INSIDE, found.kind)
-    came = run_inside(command, LIMIT_S, highest=chosen.requested_level, has_driver=chosen.has_driver)
-    assert came.code == 0, came.errors[-500:]
-    return json.loads(came.output.splitlines()[-1]) | {"isolation": came.isolation}
+    chosen = choose_level(target, 1, AllowedLevels(is_open=True), ())
+    command = (sys.executable, "-P", "-c", _INSIDE, target.kind)
+    result = run_inside(command, LIMIT_S, highest=chosen.requested_level, has_driver=chosen.has_driver)
+    assert result.code == 0, result.errors[-500:]
+    return json.loads(result.output.splitlines()[-1]) | {"isolation": result.isolation}
 
 
-def precisions(found: Device) -> dict[str, Any]:
+def precisions(target: Device) -> dict[str, Any]:
     """Speed and error of a product of matrices, in each precision that the device has units for."""
-    size = 256 if found.kind in _SLOW else 4096
+    size = 256 if target.kind in _SLOW else 4096
     a, b = (torch.randn(size, size, generator=torch.Generator().manual_seed(seed)) for seed in (0, 1))
     exact = a @ b
     results: dict[str, Any] = {}
-    for name in found.precisions:
-        x, y = (each.to(found.kind, DTYPES[name]) for each in (a, b))
+    for name in target.precisions:
+        x, y = (matrix.to(target.kind, DTYPES[name]) for matrix in (a, b))
         product = x @ y
         error = float((product.float().cpu() - exact).norm() / exact.norm())
         assert error < 0.02, (name, error)
-        seconds = _seconds(lambda x=x, y=y: x @ y, found)
+        seconds = _seconds(lambda x=x, y=y: x @ y, target)
         results[name] = {"tflops": round(2 * size**3 / seconds / 1e12, 3), "error": error}
     return {"precisions": results}
 
 
-def steps(found: Device) -> dict[str, Any]:
+def steps(target: Device) -> dict[str, Any]:
     """The built-in trainer's own step, compiled where it would be, on packed documents of a real vocabulary."""
     from benchmarks.device.measure import measure
 
-    training = _training(found)
+    training = _training(target)
     results: list[dict[str, Any]] = []
-    for millions in _sizes(found):
-        model = _model(millions, found, training.sequence_length)
-        best = measure(model, found, found.precision, training, compiles=found.kind != "cpu")
+    for millions in _sizes(target):
+        model = _model(millions, target, training.sequence_length)
+        best = measure(model, target, target.precision, training, compiles=target.kind != "cpu")
         assert best.micro_batch > 0, f"no step of {millions} M parameters fits"
         assert best.tokens_per_s > 0, f"no step of {millions} M parameters fits"
-        parameters = sum(each.numel() for each in model.parameters())
+        parameters = sum(parameter.numel() for parameter in model.parameters())
         results.append(
             {"parameters": parameters, "sequence_length": training.sequence_length} | msgspec.to_builtins(best)
         )
@@ -104,7 +104,7 @@ def steps(found: Device) -> dict[str, Any]:
     return {"steps": results}
 
 
-def memory(found: Device) -> dict[str, Any]:
+def memory(target: Device) -> dict[str, Any]:
     """The peak of the step that needs least, and of scoring after it, beside the prediction. A CPU counts no peak."""
     from benchmarks.device.stepping import BOUNDARY, random_documents, reset_peak
     from peers.machine.needs import needs_of
@@ -113,65 +113,65 @@ def memory(found: Device) -> dict[str, Any]:
     from peers.training.step import InnerStep, StepOptions
     from tests.lab.sizes.rows import ROWS, TOLERANCE
 
-    training = _training(found)
-    model = _model(_sizes(found)[-1], found, training.sequence_length)
-    parameters = sum(each.numel() for each in model.parameters())
+    training = _training(target)
+    model = _model(_sizes(target)[-1], target, training.sequence_length)
+    parameters = sum(parameter.numel() for parameter in model.parameters())
     charter = ROWS[0].charter
     described = replace(charter.model, parameters=parameters, config_json=json.dumps(model.config.to_dict()))
     needs = needs_of(replace(charter, model=described, training=training), TrainerSetup(on_accelerator=True))
     predicted = needs.accelerator_bytes - DRIVER_BYTES
     # The trainer chooses its loss by the card, and the prediction is for a card that is just large enough.
-    card = dataclasses.replace(found, memory_bytes=min(found.memory_bytes, predicted))
+    card = dataclasses.replace(target, memory_bytes=min(target.memory_bytes, predicted))
     step = InnerStep(model, training, card, StepOptions(boundary=BOUNDARY))
     step.accumulator.setting = (1, True)
     tokens_BL = random_documents(model, 2, training.sequence_length)
-    reset_peak(found)
+    reset_peak(target)
     assert step(tokens_BL).isfinite()
     assert HeldOutText(tokens_BL.numpy(), step).loss_of(model) is not None
-    peak = peak_bytes(found)
+    peak = peak_bytes(target)
     assert peak is None or peak < (1 + TOLERANCE) * predicted, f"{peak:,} bytes, and {predicted:,} were predicted"
     return {"parameters": parameters, "peak_bytes": peak, "predicted_bytes": predicted}
 
 
-def link(found: Device) -> dict[str, Any]:
+def link(target: Device) -> dict[str, Any]:
     """The speed of copies between host and device, with and without pinned memory."""
     from benchmarks.device.stepping import measure_link
 
-    return msgspec.to_builtins(measure_link(found))
+    return msgspec.to_builtins(measure_link(target))
 
 
-def rungs(found: Device) -> dict[str, Any]:
-    """Every rung with AdamW and with Muon, on the same weights and tokens. The last job gets no pinned memory."""
+def rungs(target: Device) -> dict[str, Any]:
+    """Run every memory mode with AdamW and Muon, on the same weights and tokens. The last job has no pinned memory."""
     from benchmarks.device.measure import with_each_optimizer
     from benchmarks.device.memory_modes import Job, add_loss_gaps, measure_in_subprocess
     from tests.lab.sizes.rows import TOLERANCE
 
-    training = _training(found)
-    config_json = json.dumps(_config(_sizes(found)[0], training.sequence_length))
+    training = _training(target)
+    config_json = json.dumps(_config(_sizes(target)[0], training.sequence_length))
     jobs = [
-        Job(kind=found.kind, config_json=config_json, training=each, memory_mode=memory_mode)
-        for each in with_each_optimizer(training)
+        Job(kind=target.kind, config_json=config_json, training=variant, memory_mode=memory_mode)
+        for variant in with_each_optimizer(training)
         for memory_mode in get_args(MemoryMode)
     ]
     jobs.append(replace(jobs[2], refuses_pinning=True))
     results = add_loss_gaps([measure_in_subprocess(job, lambda line: None) for job in jobs])
     faults: list[str] = []
-    for job, each in zip(jobs, results, strict=True):
-        name = f"{each.memory_mode} with {each.optimizer}"
-        if each.cause:
-            faults.append(f"{name}: {each.cause}")
+    for job, facts in zip(jobs, results, strict=True):
+        name = f"{facts.memory_mode} with {facts.optimizer}"
+        if facts.cause:
+            faults.append(f"{name}: {facts.cause}")
             continue
-        if not (each.losses[-1] < each.losses[0] and (each.loss_gap or 0.0) < _LOSS_GAP):
+        if not (facts.losses[-1] < facts.losses[0] and (facts.loss_gap or 0.0) < _LOSS_GAP):
             faults.append(f"{name}: its losses do not fall like float32's")
-        # The float32 mode spends a larger card's memory on whole logits: `memory` checks that rung.
-        if each.memory_mode != "float32" and (each.least_bytes or 0) > (1 + TOLERANCE) * each.predicted_bytes:
+        # The float32 mode spends a larger card's memory on whole logits, so `memory` checks that mode.
+        if facts.memory_mode != "float32" and (facts.least_bytes or 0) > (1 + TOLERANCE) * facts.predicted_bytes:
             faults.append(f"{name}: its smallest step takes more of the device than predicted")
-        if job.refuses_pinning and found.kind != "cpu" and not each.pinning_refusal:
+        if job.refuses_pinning and target.kind != "cpu" and not facts.pinning_refusal:
             faults.append(f"{name}: it does not say that pinned memory was refused")
     return {"rungs": msgspec.to_builtins(results)} | ({"passed": False, "cause": "; ".join(faults)} if faults else {})
 
 
-def adapter(found: Device) -> dict[str, Any]:
+def adapter(target: Device) -> dict[str, Any]:
     """An adapter's step on frozen weights in bf16 and in NF4: its loss, and its peak beside the prediction."""
     from benchmarks.device.stepping import BOUNDARY, random_documents, reset_peak
     from peers.models.lora.frozen import map_adapted
@@ -181,20 +181,21 @@ def adapter(found: Device) -> dict[str, Any]:
     from tests.lab.adapter_memory.real import write_checkpoint
     from tests.lab.sizes.rows import LENGTH, TOLERANCE
 
-    is_slow = found.kind in _SLOW
+    is_slow = target.kind in _SLOW
     row, length = (dataclasses.replace(SMALL, layers=1, vocabulary_size=512), 32) if is_slow else (SMALL, LENGTH)
     results: dict[str, Any] = {"parameters": row.parameters}
     with tempfile.TemporaryDirectory() as folder:
-        write_checkpoint(row, checkpoint := Path(folder, "model"), torch.bfloat16)
+        checkpoint = Path(folder, "model")
+        write_checkpoint(row, checkpoint, torch.bfloat16)
         for form in ("bf16", "nf4"):
-            case = Case(row, form, "bf16" if "bf16" in found.precisions else "fp32", length)
+            case = Case(row, form, "bf16" if "bf16" in target.precisions else "fp32", length)
             model = map_adapted(checkpoint, case.charter.model.adapter)
-            options = StepOptions(boundary=BOUNDARY, frozen=FrozenWeights(model, case.holding, found))
-            reset_peak(found)
-            step = InnerStep(model, case.charter.training, found, options)
+            options = StepOptions(boundary=BOUNDARY, frozen=FrozenWeights(model, case.holding, target))
+            reset_peak(target)
+            step = InnerStep(model, case.charter.training, target, options)
             step.accumulator.setting = (1, True)
             loss = float(step(random_documents(model, 2, length)))
-            peak = peak_bytes(found)
+            peak = peak_bytes(target)
             results[form] = {"loss": loss, "peak_bytes": peak, "predicted_bytes": case.tensor_bytes}
             assert step.updater.pop_step_outcomes() == [True], results
             assert is_slow or peak is None or peak < (1 + TOLERANCE) * case.tensor_bytes, results
@@ -204,55 +205,55 @@ def adapter(found: Device) -> dict[str, Any]:
     return results
 
 
-def hand_over(found: Device) -> dict[str, Any]:
+def hand_over(target: Device) -> dict[str, Any]:
     """Gives an update to the node, and takes a base back."""
     import numpy as np
 
     from swarm.diloco.inner_steps import InnerSteps
     from swarm.vector.flatten import elements, gather, named_parameters, schema, tensor_spans
 
-    model = _model(_sizes(found)[0], found, 64)
+    model = _model(_sizes(target)[0], target, 64)
     named = named_parameters(model)
     base_N, update_N = (np.zeros(elements(schema(named.items())), np.float32) for _ in range(2))
     gather(named, base_N)
     steps = InnerSteps(tensor_spans(named), base_N)
     steps.begin(base_N)
-    given_s = _seconds(lambda: steps.take_update(0, update_N, keeps_training=False), found)
+    update_s = _seconds(lambda: steps.take_update(0, update_N, keeps_training=False), target)
     assert not update_N.any(), "weights came back changed"
-    taken_s = _seconds(lambda: steps.begin(base_N), found)
+    base_s = _seconds(lambda: steps.begin(base_N), target)
     return {
         "parameters": base_N.size,
-        "update_s": round(given_s, 4),
-        "base_s": round(taken_s, 4),
-        "update_gb_s": round(base_N.nbytes / given_s / 1e9, 2),
-        "base_gb_s": round(base_N.nbytes / taken_s / 1e9, 2),
+        "update_s": round(update_s, 4),
+        "base_s": round(base_s, 4),
+        "update_gb_s": round(base_N.nbytes / update_s / 1e9, 2),
+        "base_gb_s": round(base_N.nbytes / base_s / 1e9, 2),
     }
 
 
-def out_of_memory(found: Device) -> dict[str, Any]:
+def out_of_memory(target: Device) -> dict[str, Any]:
     """A batch that does not fit is cut until it does, and the step is made."""
     from benchmarks.device.stepping import BOUNDARY, random_documents
     from peers.training.step import InnerStep, StepOptions
 
-    model = _model(_sizes(found)[0], found, 64)
-    most = 8
+    model = _model(_sizes(target)[0], target, 64)
+    batch_size = 8
     tried: list[int] = []
 
     def take_too_much(_: object, inputs: tuple[torch.Tensor, ...]) -> None:
         tried.append(len(inputs[0]))
         if tried[-1] > 2:  # asks the device's own allocator for more than there is
-            torch.empty(4 * found.memory_bytes, dtype=torch.uint8, device=found.kind)
+            torch.empty(4 * target.memory_bytes, dtype=torch.uint8, device=target.kind)
 
-    training = replace(_training(found), batch_size=most, sequence_length=32)
-    step = InnerStep(model, training, found, StepOptions(boundary=BOUNDARY))
+    training = replace(_training(target), batch_size=batch_size, sequence_length=32)
+    step = InnerStep(model, training, target, StepOptions(boundary=BOUNDARY))
     model.get_input_embeddings().register_forward_pre_hook(take_too_much)
-    step(random_documents(model, most, training.sequence_length))
+    step(random_documents(model, batch_size, training.sequence_length))
     micro_batch = step.accumulator.micro_batch
-    assert (micro_batch, max(tried), step.updater.pop_step_outcomes()) == (2, most, [True]), (micro_batch, tried)
-    return {"asked_for": most, "micro_batch": micro_batch}
+    assert (micro_batch, max(tried), step.updater.pop_step_outcomes()) == (2, batch_size, [True]), (micro_batch, tried)
+    return {"asked_for": batch_size, "micro_batch": micro_batch}
 
 
-def rounds(found: Device) -> dict[str, Any]:
+def rounds(target: Device) -> dict[str, Any]:
     """Two peers with the built-in trainer share all devices. With several, one has replicas and one FSDP."""
     from swarm import events
     from tests.lab.gpu.large_run import LargeRun
@@ -261,11 +262,11 @@ def rounds(found: Device) -> dict[str, Any]:
     names = ("ada", "bo")
     last = 3
     with tempfile.TemporaryDirectory() as folder:
-        count = 1 if found.kind == "cpu" else torch.accelerator.device_count()
-        run = LargeRun(Path(folder), names, millions=_sizes(found)[0], more=("--batch-size", str(2 * count)))
+        count = 1 if target.kind == "cpu" else torch.accelerator.device_count()
+        run = LargeRun(Path(folder), names, millions=_sizes(target)[0], more=("--batch-size", str(2 * count)))
         join = run.start_bootstrap()
-        words = ("--max-rounds", last, "--device", "cpu" if found.kind == "cpu" else "auto", "--split")
-        peers = [run.start(name, join, *words, split) for name, split in zip(names, ("whole", "parts"), strict=True)]
+        argv = ("--max-rounds", last, "--device", "cpu" if target.kind == "cpu" else "auto", "--split")
+        peers = [run.start(name, join, *argv, split) for name, split in zip(names, ("whole", "parts"), strict=True)]
         try:
             for peer in peers:
                 assert peer.end(limit_s=240) == 0, peer.stderr[-1000:]
@@ -273,12 +274,12 @@ def rounds(found: Device) -> dict[str, Any]:
             for peer in peers:
                 peer.kill()
             run.end()
-        assert all(len(each) == 1 for each in digests_by_round(*peers).values())
+        assert all(len(round_digests) == 1 for round_digests in digests_by_round(*peers).values())
         devices = {event.device for peer in peers for event in peer.events_of(events.TrainerSetUp)}
-        assert devices == {found.kind}, devices
+        assert devices == {target.kind}, devices
         seconds = [event.seconds for event in peers[0].events_of(events.RoundCommitted)]
         assert len(seconds) == last
-    return {"rounds": last, "ranks": count, "round_s": [round(each, 2) for each in seconds]}
+    return {"rounds": last, "ranks": count, "round_s": [round(duration_s, 2) for duration_s in seconds]}
 
 
 @dataclass(frozen=True)
@@ -308,17 +309,17 @@ CHECKS = (
 )
 
 
-def _sizes(found: Device) -> list[int]:
-    if found.kind in _SLOW:
+def _sizes(target: Device) -> list[int]:
+    if target.kind in _SLOW:
         return list(ON_CPU)
-    return [size for size in ON_ACCELERATOR if _BYTES_A_PARAMETER * size * 1e6 < found.memory_bytes]
+    return [size for size in ON_ACCELERATOR if _BYTES_A_PARAMETER * size * 1e6 < target.memory_bytes]
 
 
-def _training(found: Device) -> Training:
+def _training(target: Device) -> Training:
     from benchmarks.device.measure import sample_model
 
-    training = sample_model(found).training
-    return replace(training, batch_size=2, sequence_length=32) if found.kind in _SLOW else training
+    training = sample_model(target).training
+    return replace(training, batch_size=2, sequence_length=32) if target.kind in _SLOW else training
 
 
 def _config(millions: int, length: int) -> dict[str, object]:
@@ -329,21 +330,21 @@ def _config(millions: int, length: int) -> dict[str, object]:
     return config | {"num_key_value_heads": 2}  # grouped queries, which need a kernel of their own on older cards
 
 
-def _model(millions: int, found: Device, length: int) -> Any:
+def _model(millions: int, target: Device, length: int) -> Any:
     from peers.models.model import build
 
     model: Any = build(json.dumps(_config(millions, length)))
-    return model.to(found.kind).train()
+    return model.to(target.kind).train()
 
 
-def _seconds(work: Callable[[], object], found: Device) -> float:
+def _seconds(work: Callable[[], object], target: Device) -> float:
     """The median of five runs, after one that warms up."""
     taken: list[float] = []
     for _ in range(6):
-        wait_for(found)
+        wait_for(target)
         began_s = process_s()
         work()
-        wait_for(found)
+        wait_for(target)
         taken.append(process_s() - began_s)
     return sorted(taken[1:])[2]
 
@@ -360,15 +361,15 @@ def main() -> None:
     name = sys.argv[1]
     choice = sys.argv[2]
     try:
-        found = find(choice) if name == CHECKS[0].name else probe(choice)  # the first one says why none starts
+        target = find(choice) if name == CHECKS[0].name else probe(choice)  # the first one says why none starts
     except DeviceError as error:
         sys.exit(str(error))
-    if found.kind == "cpu" and choice != "cpu":
+    if target.kind == "cpu" and choice != "cpu":
         sys.exit(
             "this machine shows no accelerator: install its driver, and torch's build for it (README, Setup), or say "
             "--device cpu to try the list with tiny sizes"
         )
-    print(json.dumps(next(check for check in CHECKS if check.name == name).look(found)), flush=True)
+    print(json.dumps(next(check for check in CHECKS if check.name == name).look(target)), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The papers of a run with a large model, made by the commands that a founder types."""
+"""A run with a large model, whose charter, keys and passports come from the commands that a founder types."""
 
 import json
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ _PER_WIDTH = 12.25
 
 
 def config_of(millions: int) -> dict[str, object]:
-    """A decoder with about so many million parameters."""
+    """Return the config of a decoder with about this many million parameters."""
     width = next(
         width for width in (1024, 768, 512, 256) if millions * 1e6 >= 5 * _PER_WIDTH * width**2 or width == 256
     )
@@ -41,18 +41,18 @@ class LargeRun:
         self._bootstrap: RunningCommand | None = None
         config = folder / "model.json"
         config.write_text(json.dumps(config_of(millions)))
-        members = {name: _said("keys", "new", folder / f"{name}.member") for name in names}
-        peers = {name: _said("keys", "new", folder / f"{name}.key") for name in names}
-        _said(
+        members = {name: _run_for_output("keys", "new", folder / f"{name}.member") for name in names}
+        peers = {name: _run_for_output("keys", "new", folder / f"{name}.key") for name in names}
+        _run_for_output(
             *("charter", "new", self.charter, "--name", "large", "--config", config, "--region", "eu=DE"),
             *(word for name, key in members.items() for word in ("--member", f"{name}={key}")),
             *(word for name, key in peers.items() for word in ("--genesis", f"{name}={key}")),
             *("--founder", members[names[0]], "--inner-steps", 1, "--batch-size", 1, "--sequence-length", 32, *more),
         )
-        _said("charter", "sign", self.charter, "--identity", folder / f"{names[0]}.member")
+        _run_for_output("charter", "sign", self.charter, "--identity", folder / f"{names[0]}.member")
         for name, key in peers.items():
-            words = ("--charter", self.charter, "--identity", folder / f"{name}.member", "--peer", key)
-            _said("passport", "issue", folder / f"{name}.pass", *words, "--jurisdiction", "DE")
+            argv = ("--charter", self.charter, "--identity", folder / f"{name}.member", "--peer", key)
+            _run_for_output("passport", "issue", folder / f"{name}.pass", *argv, "--jurisdiction", "DE")
             write_labelled_text(folder / f"{name}-data", name)
 
     def start_bootstrap(self) -> str:
@@ -82,8 +82,8 @@ class LargeRun:
             self._bootstrap.kill()
 
 
-def _said(*words: object) -> str:
+def _run_for_output(*argv: object) -> str:
     """The output of a command that has succeeded."""
-    done = run_as_process(*words, limit_s=LIMIT_S)
+    done = run_as_process(*argv, limit_s=LIMIT_S)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()

@@ -1,1 +1,1 @@
-"""Guards on real updates of peers with different languages: `python -m tests.lab.languages`."""
+"""Checks the guards on real updates of peers with different languages: `make lab NAME=languages`."""

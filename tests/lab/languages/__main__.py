@@ -1,6 +1,7 @@
-"""Sends real updates through the owners' guards. Fails if they leave out an honest peer, or miss a broken one.
+"""Checks that the guards keep honest peers and leave out broken ones, on real updates: `make lab NAME=languages`.
 
-Needs `apt-get`, the Hugging Face hub and 3 GB in the cache.
+A chunk's owner uses *guards* to leave suspicious updates out of its mean. Honest peers with different languages make
+very different updates, so they are the hard case. Needs `apt-get`, the Hugging Face hub and 3 GB in the cache.
 """
 
 import argparse
@@ -20,18 +21,18 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cache", type=Path, default=Path(tempfile.gettempdir(), "languages"), help="keeps updates")
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    given = parser.parse_args()
-    given.cache.mkdir(parents=True, exist_ok=True)
+    options = parser.parse_args()
+    options.cache.mkdir(parents=True, exist_ok=True)
     machine = fingerprint()
-    found = list[Row]()
+    results = list[Row]()
     for training in TRAININGS:
-        for row in rows(training, updates(training, given.cache.resolve()), Reduce().chunk_elements):
+        for row in rows(training, updates(training, options.cache.resolve()), Reduce().chunk_elements):
             print("ok    " if row.holds else "FAILED", row, flush=True)
-            found.append(row)
-    if given.out:
-        document = {"machine": machine, "command": "python -m tests.lab.languages", "model": MODEL, "rows": found}
-        given.out.write_text(to_json(document) + "\n")
-    return 0 if all(row.holds for row in found) else 1
+            results.append(row)
+    if options.out:
+        document = {"machine": machine, "command": "python -m tests.lab.languages", "model": MODEL, "rows": results}
+        options.out.write_text(to_json(document) + "\n")
+    return 0 if all(row.holds for row in results) else 1
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Sends the updates of honest and of broken crews through the owners' guards.
+"""Sends the updates of groups of peers, all honest or with one broken peer, through the owners' guards.
 
 Owners take turns and keep their judges over all rounds. Updates carry no residuals.
 
@@ -20,19 +20,20 @@ from swarm.vector.grid import Grid, Vector, sum_of_squares
 from tests.lab.languages.updates import LANGUAGES, Training
 
 HONEST = ((0, 1, 3), (0, 1, 2, 4), (0, 1, 2, 5), (0, 1, 2), (0, 1, 2, 3, 4, 5), (0, 1, 2, 6), (0, 3, 4, 5, 6))
-"""Crews, as places in `LANGUAGES`."""
+"""Groups of honest peers, as indices into `LANGUAGES`."""
 BROKEN = ((0, 1, 2), (0, 1, 3, 4, 5, 2))
-"""Crews whose last peer gets each fault."""
+"""Groups whose last peer gets each of `FAULTS`."""
 FAULTS = ("loud", "negated", "noise", "noise from round 2")
 
 
 @dataclass
 class Row:
-    """One crew. Each list has one figure for each round."""
+    """The result for one group, codec and fault. Each list has one figure for each round."""
 
     training: Training
     codec: str
     crew: str
+    """The languages of the group's peers. Result files have this key."""
     fault: str
     chunks: int
     without_honest: list[int] = field(default_factory=list[int])
@@ -52,22 +53,22 @@ class Row:
 
 
 def rows(training: Training, x_RPN: Vector, chunk_elements: int) -> Iterator[Row]:
-    """Every crew and fault, in both codecs. A seventh peer is German too, and has AdamW among peers with Muon."""
+    """Yield a row for every group, fault and codec. A seventh peer is German too, with AdamW among peers with Muon."""
     grid = Grid(x_RPN.shape[-1], chunk_elements)
     names = (*LANGUAGES, "de-adamw")
     noise_N = np.random.default_rng(0).standard_normal(grid.elements, np.float32)
-    honest = [crew for crew in HONEST if max(crew) < x_RPN.shape[1]]
-    for codec, (crew, fault) in product(("int8", "int2"), (*product(honest, [""]), *product(BROKEN, FAULTS))):
-        row = Row(training, codec, " ".join(names[peer] for peer in crew), fault, grid.chunks)
-        judges = [Judge() for _ in crew]
+    honest = [group for group in HONEST if max(group) < x_RPN.shape[1]]
+    for codec, (group, fault) in product(("int8", "int2"), (*product(honest, [""]), *product(BROKEN, FAULTS))):
+        row = Row(training, codec, " ".join(names[peer] for peer in group), fault, grid.chunks)
+        judges = [Judge() for _ in group]
         for number, all_PN in enumerate(x_RPN, 1):
-            x_PN = [all_PN[peer] for peer in crew]
-            x_PN[-1] = _broken(x_PN[-1], fault, number, noise_N)
+            x_PN = [all_PN[peer] for peer in group]
+            x_PN[-1] = _apply_fault(x_PN[-1], fault, number, noise_N)
             _add_round(row, grid, x_PN, judges)
         yield row
 
 
-def _broken(x_N: Vector, fault: str, round_number: int, noise_N: Vector) -> Vector:
+def _apply_fault(x_N: Vector, fault: str, round_number: int, noise_N: Vector) -> Vector:
     if fault == "noise" or (fault == "noise from round 2" and round_number >= 2):
         return np.roll(noise_N, round_number) * np.float32((sum_of_squares(x_N) / x_N.size) ** 0.5)
     return x_N * np.float32({"loud": 100, "negated": -1}.get(fault, 1))

@@ -1,4 +1,6 @@
-"""Guards and limits on real updates of `found`'s smallest model and recipe, from scratch. Needs `apt-get`.
+"""Checks the guards and the limits on means with real updates of Muon: `make lab NAME=muon`. Needs `apt-get`.
+
+The model and its training settings are the smallest that `tapestry found` chooses, trained from scratch.
 
 Fails if the guards leave out an honest peer or miss a broken one, or if an update is above the limit on means.
 
@@ -51,8 +53,11 @@ def updates(training: manifest.Training, cache: Path) -> Vector:
 def _train(training: manifest.Training, cache: Path) -> Vector:
     config = json.dumps(llama_config(SHAPES[-1], SEQUENCE_LENGTH))
     with_adamw = replace(training, recipe=replace(training.recipe, optimizer="adamw"))
-    steps = [InnerStep(build(config, 0), each, cpu()) for each in (*[training] * len(LANGUAGES), with_adamw)]
-    texts = {each: torch.tensor(list("\n".join(fortunes(each, cache)[:3000]).encode())) for each in set(LANGUAGES)}
+    steps = [
+        InnerStep(build(config, 0), peer_training, cpu())
+        for peer_training in (*[training] * len(LANGUAGES), with_adamw)
+    ]
+    texts = {code: torch.tensor(list("\n".join(fortunes(code, cache)[:3000]).encode())) for code in set(LANGUAGES)}
     base_N = np.empty(steps[0].model.num_parameters(), np.float32)
     gather(named_parameters(steps[0].model), base_N)
     x_RPN = np.empty((ROUNDS, len(steps), base_N.size), np.float32)
@@ -74,7 +79,7 @@ def lengths(x_RPN: Vector, reach: float) -> dict[str, float]:
     grid = Grid(x_RPN.shape[-1], CHUNK_ELEMENTS)
 
     def of_chunks(x: Vector) -> Vector:
-        return np.stack([np.sqrt(np.mean(x[..., grid.bounds(each)] ** 2, -1)) for each in range(grid.chunks)], -1)
+        return np.stack([np.sqrt(np.mean(x[..., grid.bounds(chunk)] ** 2, -1)) for chunk in range(grid.chunks)], -1)
 
     singles = of_chunks(x_RPN)
     means = of_chunks(x_RPN[:, :-1].mean(axis=1))
@@ -89,22 +94,24 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cache", type=Path, default=Path(tempfile.gettempdir(), "languages"), help="keeps updates")
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    given = parser.parse_args()
+    options = parser.parse_args()
     machine = fingerprint()
-    given.cache.mkdir(parents=True, exist_ok=True)
+    options.cache.mkdir(parents=True, exist_ok=True)
     training = founded_charter(SHAPES[-1].parameters(256), RunOptions.link_mbit).training
     training = replace(training, batch_size=BATCH_SIZE, sequence_length=SEQUENCE_LENGTH)
-    x_RPN = updates(training, given.cache.resolve())
+    x_RPN = updates(training, options.cache.resolve())
     measured = lengths(x_RPN, training.inner_lr * INNER_STEPS)
-    found = list(rows(Training(training.inner_lr, is_tied=True), x_RPN, CHUNK_ELEMENTS))
-    for row in found:
+    results = list(rows(Training(training.inner_lr, is_tied=True), x_RPN, CHUNK_ELEMENTS))
+    for row in results:
         print("ok    " if row.holds else "FAILED", row)
     print(measured)
-    write_summary(given.out, machine, "make lab NAME=muon", {"parameters": x_RPN.shape[-1], **measured, "rows": found})
+    write_summary(
+        options.out, machine, "make lab NAME=muon", {"parameters": x_RPN.shape[-1], **measured, "rows": results}
+    )
     is_within = (
         measured["longest_update_in_reaches"] < MAX_REACHES and measured["largest_rise_of_a_mean"] < MAX_TIMES_RECENT
     )
-    return 0 if is_within and all(row.holds for row in found) else 1
+    return 0 if is_within and all(row.holds for row in results) else 1
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Real updates of a pretrained model, by six peers that train on Debian's fortunes in four languages.
 
-The base moves by the plain mean of all six. So the same updates serve every crew and codec, and are computed once.
+The base moves by the plain mean of all six. So the same updates serve every group and codec, and are computed once.
 
 Shape letters: R rounds, P peers, N elements of the vector, S inner steps, B sequences of a batch, T tokens.
 """
@@ -85,6 +85,8 @@ def fortunes(language: str, cache: Path) -> list[str]:
         subprocess.run(["apt-get", "download", package], cwd=cache, check=True)
         subprocess.run(["dpkg", "-x", next(cache.glob(f"{package}_*.deb")), cache / package], check=True)
     files = sorted(file for file in (cache / package / "usr/share/games/fortunes").rglob("*.u8") if file.exists())
-    texts = [one for file in files for one in file.read_text("utf-8", "ignore").split("\n%\n") if 100 < len(one) < 1500]
+    texts = [
+        text for file in files for text in file.read_text("utf-8", "ignore").split("\n%\n") if 100 < len(text) < 1500
+    ]
     random.Random(0).shuffle(texts)
     return texts

@@ -1,4 +1,4 @@
-"""Trains the trials for one kind of model, and writes their held-out losses."""
+"""Compares outer optimizer steps by held-out loss, for one kind of model: `make lab NAME=outer_steps`."""
 
 import argparse
 from pathlib import Path
@@ -16,9 +16,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kind", choices=("scratch", "adopted", "adapter"))
     parser.add_argument("--out", type=Path, default=Path("out/outer"), help="a folder for KIND.json")
-    given = parser.parse_args()
+    options = parser.parse_args()
     machine = fingerprint()
-    names, jobs = zip(*getattr(trials, given.kind)(), strict=True)
+    names, jobs = zip(*getattr(trials, options.kind)(), strict=True)
     jobs = [WatchedJob(**asdict(job)) for job in jobs]
     with Pool(print_progress, cache_folder()) as pool:
         results = [
@@ -35,7 +35,7 @@ def main() -> None:
             for name, job, trained in zip(names, jobs, pool.results(jobs), strict=True)
         ]
     task = jobs[0].task
-    command = f"python -m tests.lab.outer_steps {given.kind}"
+    command = f"python -m tests.lab.outer_steps {options.kind}"
     before = task.score(task.model())
     document = {
         "commit": current_commit(),
@@ -44,8 +44,8 @@ def main() -> None:
         "before": before,
         "results": results,
     }
-    given.out.mkdir(parents=True, exist_ok=True)
-    (given.out / f"{given.kind}.json").write_text(to_json(document) + "\n")
+    options.out.mkdir(parents=True, exist_ok=True)
+    (options.out / f"{options.kind}.json").write_text(to_json(document) + "\n")
 
 
 if __name__ == "__main__":

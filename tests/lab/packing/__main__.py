@@ -67,32 +67,33 @@ CASES = (
 
 def _packed(text: Path, tokenizer: Path | None) -> dict[str, Any]:
     out = text.with_name("packed")
-    given = ("--tokenizer", tokenizer) if tokenizer else ()
-    words = [*_TAPESTRY, text, "--out", out, "--licence", "CC0-1.0", "--json", *given]
+    tokenizer_option = ("--tokenizer", tokenizer) if tokenizer else ()
+    argv = [*_TAPESTRY, text, "--out", out, "--licence", "CC0-1.0", "--json", *tokenizer_option]
     began_s = time.perf_counter()
     sum_bytes = 0
-    with psutil.Popen([sys.executable, "-c", _SMALL_PARENT, *words], stdout=subprocess.PIPE, text=True) as parent:
+    with psutil.Popen([sys.executable, "-c", _SMALL_PARENT, *argv], stdout=subprocess.PIPE, text=True) as parent:
         while parent.poll() is None:
             with suppress(psutil.Error):
-                sum_bytes = max(sum_bytes, sum(each.memory_info().rss for each in parent.children(recursive=True)))
+                sum_bytes = max(sum_bytes, sum(child.memory_info().rss for child in parent.children(recursive=True)))
             with suppress(psutil.TimeoutExpired):
                 parent.wait(0.5)
-        wall_s, (document, used) = time.perf_counter() - began_s, parent.stdout.read().splitlines()
+        wall_s = time.perf_counter() - began_s
+        document, used = parent.stdout.read().splitlines()
     shutil.rmtree(out)
     peak_bytes, cpu_s = used.split()
     tokens = json.loads(document)["tokens"]
     return {"wall_s": wall_s, "cpu_s": float(cpu_s), "peak_bytes": max(sum_bytes, int(peak_bytes)), "tokens": tokens}
 
 
-def _library(text: Path, tokenizer: Path, method: str) -> dict[str, float]:
-    words = ["-m", "tests.lab.packing.baseline", tokenizer / "tokenizer.json", text / "text.jsonl", method]
-    return json.loads(subprocess.run([sys.executable, *words], stdout=subprocess.PIPE, check=True).stdout)
+def _time_library(text: Path, tokenizer: Path, method: str) -> dict[str, float]:
+    argv = ["-m", "tests.lab.packing.baseline", tokenizer / "tokenizer.json", text / "text.jsonl", method]
+    return json.loads(subprocess.run([sys.executable, *argv], stdout=subprocess.PIPE, check=True).stdout)
 
 
-def _measured(case: Case, scale: float) -> dict[str, Any]:
-    with tempfile.TemporaryDirectory() as place:
-        text = Path(place, "text")
-        tokenizer = Path(place)
+def _measure_case(case: Case, scale: float) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory() as scratch:
+        text = Path(scratch, "text")
+        tokenizer = Path(scratch)
         if case.tokenizer == QUICK:
             write_quick_tokenizer(tokenizer, has_spaces=case.has_spaces)
         elif case.tokenizer == MODEL:
@@ -102,7 +103,7 @@ def _measured(case: Case, scale: float) -> dict[str, Any]:
         for _ in range(max(1, case.turns)):
             runs["pack"].append(_packed(text, None if case.tokenizer == NEW else tokenizer))
             for method in _METHODS if case.turns else ():
-                runs.setdefault(method, []).append(_library(text, tokenizer, method))
+                runs.setdefault(method, []).append(_time_library(text, tokenizer, method))
 
     def speed(method: str, clock: str) -> float:
         return median(theirs[clock] / ours[clock] for theirs, ours in zip(runs[method], runs["pack"], strict=True))
@@ -114,7 +115,9 @@ def _measured(case: Case, scale: float) -> dict[str, Any]:
         "tokenizer": case.tokenizer,
         "peak_bytes": max(run["peak_bytes"] for run in runs["pack"]),
         "speed": {
-            each: {clock: speed(each, clock) for clock in ("wall_s", "cpu_s")} for each in runs if each != "pack"
+            method_name: {clock: speed(method_name, clock) for clock in ("wall_s", "cpu_s")}
+            for method_name in runs
+            if method_name != "pack"
         },
         "runs": runs,
         "load_1m": os.getloadavg()[0],
@@ -125,16 +128,20 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.packing", description=__doc__)
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies all sizes")
-    parser.add_argument("--first", type=int, help="measures only so many rows; the first two are those of speed")
-    given = parser.parse_args()
+    parser.add_argument("--first", type=int, help="measures only this many rows; the first two are those of speed")
+    options = parser.parse_args()
     machine = fingerprint()
     rows: list[dict[str, Any]] = []
-    for case in CASES[: given.first]:
-        rows.append(_measured(case, given.scale))
+    for case in CASES[: options.first]:
+        rows.append(_measure_case(case, options.scale))
         print(json.dumps(rows[-1]), flush=True)
-    options = f" --scale {given.scale}" * (given.scale != 1) + f" --first {given.first}" * bool(given.first)
-    command = parser.prog + options if options else "make lab NAME=packing"
-    write_summary(given.out, machine, command, {"tokenizers": metadata.version("tokenizers"), "rows": rows})
+    arguments = ""
+    if options.scale != 1:
+        arguments += f" --scale {options.scale}"
+    if options.first:
+        arguments += f" --first {options.first}"
+    command = parser.prog + arguments if arguments else "make lab NAME=packing"
+    write_summary(options.out, machine, command, {"tokenizers": metadata.version("tokenizers"), "rows": rows})
     is_slow = any(row["speed"]["encode_batch"]["wall_s"] < MIN_SPEED for row in rows if row["speed"])
     return int(is_slow or any(row["peak_bytes"] >= MAX_BYTES for row in rows))
 

@@ -1,6 +1,6 @@
 """Measures how tightly conversations fill sequences, and what packing them and their index cost.
 
-python -m tests.lab.packing.conversations --out benchmarks/results/adapters/conversations.json
+Run it with `make lab NAME=packing`, or alone with `python -m tests.lab.packing.conversations`.
 """
 
 import argparse
@@ -28,8 +28,8 @@ _SHARDS = 4
 _A_SHARD = 250_000
 
 
-def filling(shards: list[Path], length: int) -> dict[str, Any]:
-    """Of one epoch."""
+def measure_filling(shards: list[Path], length: int) -> dict[str, Any]:
+    """Return the shares of padding and of target tokens in one epoch of sequences of this length."""
     sampler = PackedSampler(shards, 1, length, seed=1)
     batches = sampler.batches()
     padding = 0
@@ -42,17 +42,17 @@ def filling(shards: list[Path], length: int) -> dict[str, Any]:
         padding += int(length + 1 - firsts[-1]) * is_padded
         conversations += len(firsts) - is_padded
         targets += int(count_targets(row_1L))
-    room = sampler.drawn * (length + 1)
+    capacity = sampler.drawn * (length + 1)
     return {
         "length": length,
-        "padding_share": padding / room,
-        "unpacked_padding_share": 1 - (room - padding) / (conversations * (length + 1)),
+        "padding_share": padding / capacity,
+        "unpacked_padding_share": 1 - (capacity - padding) / (conversations * (length + 1)),
         "target_share": targets / (sampler.drawn * length),
     }
 
 
-def index(sizes_C: NDArray[np.int64], folder: Path) -> dict[str, Any]:
-    """Of a million conversations with lengths like these."""
+def measure_index(sizes_C: NDArray[np.int64], folder: Path) -> dict[str, Any]:
+    """Return the time and memory for indexing a million conversations with lengths drawn from `sizes_C`."""
     shards = [folder / f"made-up-{number}" for number in range(_SHARDS)]
     random = np.random.default_rng(0)
     for path in shards:
@@ -84,14 +84,14 @@ def main() -> None:
         packed = pack_corpus(folder / MEMBERS[0].name, folder / "packed", "--tokenizer", model)
         cpu_s = time.process_time() - began_s
         shards = [folder / "packed/shard-0-000000"]
-        found = {
+        figures = {
             "model": MODEL,
             "packing": {"conversations": packed["conversations"], "tokens": packed["tokens"], "cpu_s": cpu_s},
-            "rows": [filling(shards, length) for length in LENGTHS],
-            "index": index(np.diff(Shard(shards[0]).ends_D, prepend=0), folder),
+            "rows": [measure_filling(shards, length) for length in LENGTHS],
+            "index": measure_index(np.diff(Shard(shards[0]).ends_D, prepend=0), folder),
         }
-    print(to_json(found))
-    write_summary(out, machine, "python -m tests.lab.packing.conversations", found)
+    print(to_json(figures))
+    write_summary(out, machine, "python -m tests.lab.packing.conversations", figures)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Packs conversations and documents at a usual size and at ten times that size.
+"""Checks that packing ten times as many conversations or documents takes ten times as long, and hardly more memory.
 
-python -m tests.lab.packing.growth --out benchmarks/results/packing-growth.json
+Run it with `make lab NAME=packing`, or alone with `python -m tests.lab.packing.growth`.
 """
 
 import argparse
@@ -56,17 +56,18 @@ def documents(folder: Path, count: int) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.packing.growth", description=__doc__)
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    given = parser.parse_args()
+    options = parser.parse_args()
     machine = fingerprint()
     tokenizer = resolve(MODEL, weights=False).folder
     runs: dict[str, list[dict[str, Any]]] = {}
     for write, usual in ((conversations, 2000), (documents, 500)):
         for count in (usual, 10 * usual):
-            with tempfile.TemporaryDirectory() as place:
-                (folder := Path(place, "text")).mkdir()
+            with tempfile.TemporaryDirectory() as scratch:
+                folder = Path(scratch, "text")
+                folder.mkdir()
                 write(folder, count)
                 runs.setdefault(write.__name__, []).append({"count": count, **_packed(folder, tokenizer)})
-    write_summary(given.out, machine, parser.prog, {"tokenizer": MODEL, "bars": BARS, "runs": runs})
+    write_summary(options.out, machine, parser.prog, {"tokenizer": MODEL, "bars": BARS, "runs": runs})
     return int(any(large[key] > bar * small[key] for small, large in runs.values() for key, bar in BARS.items()))
 
 

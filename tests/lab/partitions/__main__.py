@@ -1,14 +1,14 @@
-"""Real swarms split in two and healed: `python -m tests.lab.partitions`.
+"""Checks what real swarms do when their network is split in two and heals: `make lab NAME=partitions`.
 
 Peers and a bootstrap node, each a tree of real processes, train a very small model on two sides of a cable that is cut
-for a while and mended. Three plays, of which `--play` picks one:
+for a while and mended. There are three scenarios, of which `--play` picks one:
 
     majority    two peers in the west, three in the east. While it is cut the east commits rounds; the west commits
-                none, says so, and trains on. Mended, all five are in one round again within two rounds.
+                none, reports that, and keeps training. Mended, all five are in one round again within two rounds.
     nobody      two in the west, two in the east: nobody has more than half. Neither side commits. Both
-                say so, name the remedy, and train on. Mended, rounds go on.
-    available   a run of volunteers that goes on with the peers that are there: both sides commit. Mended, the side with
-                the lighter chain goes over to the other one and reports the loss.
+                report that, name the remedy, and keep training. Mended, rounds resume.
+    available   a run of volunteers that continues with whichever peers are there: both sides commit. Mended, the side
+                with the lighter chain switches to the other one and reports the loss.
 
 Under a majority no round ever has two state digests. How many rounds pass and how long it takes is printed; instants of
 real processes are not repeatable.
@@ -44,56 +44,60 @@ RESTART_COMMAND = "tapestry charter restart new"
 
 
 def majority(swarm: Swarm, cable: Cable) -> None:
-    """The side with a majority goes on. Raises AssertionError if a check fails."""
+    """Check that only the side with a majority commits rounds. Raises AssertionError otherwise."""
     cable.cut()
     time.sleep(IN_FLIGHT_S)
-    stood = swarm.front(*WEST)
+    round_at_cut = swarm.newest_round(*WEST)
     began_s = time.monotonic()
-    east_s = swarm.wait_for_rounds(stood + ROUNDS_CUT, *EAST)
+    east_s = swarm.wait_for_rounds(round_at_cut + ROUNDS_CUT, *EAST)
     for name in WEST:
         swarm.peers[name].wait_for(events.IslandBegan)
     cut_s = time.monotonic() - began_s
-    assert swarm.front(*WEST) <= stood, "the side without a quorum committed a round"
+    assert swarm.newest_round(*WEST) <= round_at_cut, "the side without a quorum committed a round"
     print(
         f"cut for {cut_s:.1f} s: the east side did {ROUNDS_CUT} rounds in {east_s:.1f} s, the west side none",
         flush=True,
     )
     cable.mend()
-    mended = swarm.front(*EAST)
+    mended = swarm.newest_round(*EAST)
     began_s = time.monotonic()
     swarm.wait_for_rounds(mended, *WEST)
     swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.names)
     back_s = time.monotonic() - began_s
-    behind = max(_first_after(swarm.peers[name], stood) - mended for name in WEST)
+    behind = max(_first_after(swarm.peers[name], round_at_cut) - mended for name in WEST)
     assert behind <= WITHIN_ROUNDS, f"the west side came back only in round +{behind}"
     whole = swarm.wait_for_all_counted(mended)
     compared = swarm.check_one_state_a_round()
     print(
         f"mended: {back_s:.1f} s later all five stand on one base, the west side from round +{max(behind, 0)} on; "
         f"all five counted in round +{whole - mended}; {compared} rounds, one state each; "
-        f"the west side trained on {_trained_on(swarm, *WEST)} times"
+        f"the west side trained on {_updates_while_partitioned(swarm, *WEST)} times"
     )
 
 
 def nobody(swarm: Swarm, cable: Cable) -> None:
-    """No side has a majority, and none goes on. Raises AssertionError if a check fails."""
+    """Check that no side commits a round if neither has a majority. Raises AssertionError otherwise."""
     cable.cut()
     time.sleep(IN_FLIGHT_S)
-    stood = {name: swarm.front(name) for name in swarm.names}
+    round_at_cut = {name: swarm.newest_round(name) for name in swarm.names}
     for name in swarm.names:
         swarm.peers[name].wait_for(events.IslandBegan)
         wait_for(f"advice of {name}", lambda name=name: RESTART_COMMAND in swarm.peers[name].stdout)
     time.sleep(QUIET_S)
-    assert {name: swarm.front(name) for name in swarm.names} == stood, "somebody without a majority committed a round"
-    print(f"cut: nobody has a majority, nobody has committed since round {max(stood.values())}, all say what to do")
+    assert {name: swarm.newest_round(name) for name in swarm.names} == round_at_cut, (
+        "somebody without a majority committed a round"
+    )
+    print(
+        f"cut: nobody has a majority, nobody has committed since round {max(round_at_cut.values())}, all say what to do"
+    )
     cable.mend()
     began_s = time.monotonic()
-    mended = max(stood.values())
+    mended = max(round_at_cut.values())
     swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.names)
     back_s = time.monotonic() - began_s
     whole = swarm.wait_for_all_counted(mended)
     compared = swarm.check_one_state_a_round()
-    trained = _trained_on(swarm, *swarm.names)
+    trained = _updates_while_partitioned(swarm, *swarm.names)
     print(
         f"mended: {back_s:.1f} s later all four have done {WITHIN_ROUNDS} rounds more; all counted in round "
         f"+{whole - mended}; {compared} rounds, one state each; they trained on {trained} times"
@@ -101,13 +105,15 @@ def nobody(swarm: Swarm, cable: Cable) -> None:
 
 
 def available(swarm: Swarm, cable: Cable) -> None:
-    """Both sides go on. Raises AssertionError if a check fails."""
+    """Check that both sides commit rounds, and agree again afterwards. Raises AssertionError otherwise."""
     cable.cut()
-    fork = min(swarm.front(name) for name in swarm.names)
+    fork = min(swarm.newest_round(name) for name in swarm.names)
     for side in (swarm.west, swarm.east):
         swarm.wait_for_rounds(fork + 1 + ROUNDS_APART, *side)
-    apart = swarm.front(*swarm.names)
-    print(f"cut: both sides have gone on from round {fork}, the west to {swarm.front(*WEST)}, the east to {apart}")
+    apart = swarm.newest_round(*swarm.names)
+    print(
+        f"cut: both sides have gone on from round {fork}, the west to {swarm.newest_round(*WEST)}, the east to {apart}"
+    )
     cable.mend()
     began_s = time.monotonic()
     wait_for("one side that goes over", lambda: any(_switches(peer) for peer in swarm.peers.values()))
@@ -115,18 +121,18 @@ def available(swarm: Swarm, cable: Cable) -> None:
     for name in lost:
         swarm.peers[name].wait_for(events.ChainSwitched)
     won = swarm.east if lost == swarm.west else swarm.west
-    mended = swarm.front(*won)
+    mended = swarm.newest_round(*won)
     swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.names)
     back_s = time.monotonic() - began_s
     whole = swarm.wait_for_all_counted(mended)
     assert not any(_switches(swarm.peers[name]) for name in won), "both sides went over"
-    told = [switch for name in lost for switch in _switches(swarm.peers[name])]
-    assert all(each.rounds_lost > 0 and 0 < each.weight_lost <= each.weight_won for each in told), told
+    switches = [switch for name in lost for switch in _switches(swarm.peers[name])]
+    assert all(switch.rounds_lost > 0 and 0 < switch.weight_lost <= switch.weight_won for switch in switches), switches
     last = {_state_of(peer, whole) for peer in swarm.peers.values()}
     assert len(last) == 1, f"round {whole} has several states: {last}"
     print(
         f"mended: {back_s:.1f} s later all five stand on one base; {', '.join(lost)} went over and said so: "
-        f"{told[0].rounds_lost} rounds, weight {told[0].weight_lost} against {told[0].weight_won}; "
+        f"{switches[0].rounds_lost} rounds, weight {switches[0].weight_lost} against {switches[0].weight_won}; "
         f"all five counted in round +{whole - mended}"
     )
 
@@ -141,7 +147,7 @@ def _switches(peer: Peer) -> list[events.ChainSwitched]:
     return peer.events_of(events.ChainSwitched)
 
 
-def _trained_on(swarm: Swarm, *names: str) -> int:
+def _updates_while_partitioned(swarm: Swarm, *names: str) -> int:
     return sum(event.updates for name in names for event in swarm.peers[name].events_of(events.IslandEnded))
 
 
@@ -168,7 +174,7 @@ def play(name: str, folder: Path) -> None:
         swarm = Swarm(credentials, cable, folder, WEST, east)
         try:
             swarm.wait_for_rounds(ROUNDS_BEFORE, *swarm.names)
-            number = swarm.front(*swarm.names)
+            number = swarm.newest_round(*swarm.names)
             print(f"{name}: {len(swarm.names)} peers are at round {number}; cutting the cable", flush=True)
             then(swarm, cable)
         finally:

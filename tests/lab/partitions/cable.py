@@ -50,8 +50,8 @@ class Cable(AbstractContextManager["Cable"]):
             holder.stdout.close()
 
     def command(self, name: str) -> Sequence[str]:
-        """The words that start `tapestry` on one side."""
-        return (*self._words(name), sys.executable, "-m", "peers")
+        """Return the command that starts `tapestry` on one side."""
+        return (*self._nsenter_prefix(name), sys.executable, "-m", "peers")
 
     def cut(self) -> None:
         self._in(_MIDDLE, "ip", "link", "set", "west", "down")
@@ -59,9 +59,9 @@ class Cable(AbstractContextManager["Cable"]):
     def mend(self) -> None:
         self._in(_MIDDLE, "ip", "link", "set", "west", "up")
 
-    def _words(self, name: str) -> tuple[str, ...]:
+    def _nsenter_prefix(self, name: str) -> tuple[str, ...]:
         return ("nsenter", "--target", str(self._holders[name].pid), "--net", "--")
 
-    def _in(self, name: str, *words: str) -> None:
-        done = subprocess.run([*self._words(name), *words], capture_output=True, text=True, check=False)
-        assert done.returncode == 0, f"{' '.join(words)} in {name}: {done.stderr.strip()}"
+    def _in(self, name: str, *argv: str) -> None:
+        done = subprocess.run([*self._nsenter_prefix(name), *argv], capture_output=True, text=True, check=False)
+        assert done.returncode == 0, f"{' '.join(argv)} in {name}: {done.stderr.strip()}"

@@ -1,6 +1,7 @@
-"""Real peers on two sides of a cable, and a bootstrap node on the east side: for `split.py`.
+"""Starts real peers on two sides of a cable, and a bootstrap node on the east side.
 
-Papers are of two kinds: members' peers, of which more than half must be there, and volunteers, of any number.
+There are two kinds of run: one of members, which needs more than half of its peers, and one of volunteers, which
+continues with any number.
 """
 
 import time
@@ -24,7 +25,7 @@ BACK_LIMIT_S = 180.0
 
 
 def members_credentials(folder: Path, names: Sequence[str]) -> Credentials:
-    """The integration tests' run, with these electors and no witness."""
+    """Return the credentials of the process tests' run, with these voting peers and no witness."""
     credentials = Credentials(folder, training=TRAINING)
     for name in set(names) - credentials.peers.keys():
         credentials.peers[name] = Identity.generate()
@@ -33,7 +34,7 @@ def members_credentials(folder: Path, names: Sequence[str]) -> Credentials:
 
 
 def volunteers_credentials(folder: Path, names: Sequence[str]) -> Credentials:
-    """An open run without members, which goes on with the peers that are there."""
+    """Return the credentials of an open run without members, which continues with whichever peers are there."""
     credentials = members_credentials(folder, names)
     charter = msgspec.structs.replace(
         credentials.charter,
@@ -46,7 +47,8 @@ def volunteers_credentials(folder: Path, names: Sequence[str]) -> Credentials:
 
 
 def _signed(credentials: Credentials, charter: manifest.Charter) -> Credentials:
-    credentials.charter, credentials.run_id = charter, run_id(charter)
+    credentials.charter = charter
+    credentials.run_id = run_id(charter)
     credentials.sign(charter, credentials.charter_path)
     return credentials
 
@@ -70,14 +72,14 @@ class Swarm:
         self.peers: dict[str, Peer] = {}
         for name in self.names:
             side = "west" if name in self.west else "east"
-            words = [*_words(credentials, name), "--join", join, "--listen", f"/ip4/{HOSTS[side]}/tcp/0"]
-            self.peers[name] = Peer(folder / name, *words, command=cable.command(side))
+            argv = [*_credential_options(credentials, name), "--join", join, "--listen", f"/ip4/{HOSTS[side]}/tcp/0"]
+            self.peers[name] = Peer(folder / name, *argv, command=cable.command(side))
 
     @property
     def names(self) -> tuple[str, ...]:
         return (*self.west, *self.east)
 
-    def front(self, *names: str) -> int:
+    def newest_round(self, *names: str) -> int:
         return max(self.peers[name].round for name in names)
 
     def wait_for_rounds(self, number: int, *names: str, limit_s: float = BACK_LIMIT_S) -> float:
@@ -97,9 +99,9 @@ class Swarm:
         def is_whole(event: events.RoundCommitted) -> bool:
             return event.round > after and ids <= set(event.contributors)
 
-        found = self.peers[self.east[0]].wait_for(events.RoundCommitted, is_whole)
-        assert isinstance(found, events.RoundCommitted)
-        return found.round
+        committed = self.peers[self.east[0]].wait_for(events.RoundCommitted, is_whole)
+        assert isinstance(committed, events.RoundCommitted)
+        return committed.round
 
     def check_one_state_a_round(self) -> int:
         """Raises AssertionError if two peers ever had different states of a round; how many rounds were compared."""
@@ -107,7 +109,7 @@ class Swarm:
         for peer in self.peers.values():
             for event in peer.events_of(events.RoundCommitted):
                 digests.setdefault(event.round, set()).add(event.state_digest)
-        split = {number for number, found in digests.items() if len(found) > 1}
+        split = {number for number, round_digests in digests.items() if len(round_digests) > 1}
         assert not split, f"rounds with two states: {sorted(split)}"
         return len(digests)
 
@@ -123,6 +125,6 @@ class Swarm:
         return True
 
 
-def _words(credentials: Credentials, name: str) -> list[object]:
-    of = credentials.of(name) if credentials.charter.members else credentials.volunteer(name)
-    return of.options()
+def _credential_options(credentials: Credentials, name: str) -> list[object]:
+    peer_credentials = credentials.of(name) if credentials.charter.members else credentials.volunteer(name)
+    return peer_credentials.options()

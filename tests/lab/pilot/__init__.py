@@ -1,1 +1,1 @@
-"""The pilot to its end, own models included, and its page in a browser: `make pilot` (a few minutes; Linux)."""
+"""Runs the pilot demo to its end, and checks its report in a browser: `make lab NAME=pilot` (a few minutes; Linux)."""

@@ -1,10 +1,10 @@
-"""`make pilot`: four rounds of the pilot, every region's own model, and the report in headless Chromium.
+"""Checks four rounds of the pilot, every region's own model, and the report in Chromium: `make lab NAME=pilot`.
 
     python -m tests.lab.pilot [--out DIR]
 
-The command is the one that a user types. All peers must then hold one base. Every region must have a model that the
-gate let pass in all stages. That model is better than the Shared Base in its own languages, and signed down to the
-charter. None of the kept files is in a peer's folder, and no ledger has changed since.
+The command is the one that a user types. All peers must then hold one base. Every region must have a model that passed
+the quality check in all stages. That model is better than the Shared Base in its own languages, and signed down to the
+charter. None of the private files is in a peer's folder, and no ledger has changed since.
 
 The page is checked wide and at 390 px, light and dark; --out keeps the pictures. Needs a Chromium on the PATH and
 installs none.
@@ -60,10 +60,10 @@ def main() -> int:
 
 def run(folder: Path) -> dict[str, Any]:
     """Runs the command; returns the document that it prints."""
-    words = ["demo", "--build", "--json", "--rounds", str(ROUNDS), "--out", str(folder)]
+    argv = ["demo", "--build", "--json", "--rounds", str(ROUNDS), "--out", str(folder)]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     ran = subprocess.run(
-        [sys.executable, "-m", "peers", *words],
+        [sys.executable, "-m", "peers", *argv],
         stdout=subprocess.PIPE,
         env=environment,
         timeout=LIMIT_S,
@@ -73,7 +73,7 @@ def run(folder: Path) -> dict[str, Any]:
 
 
 def check(document: dict[str, Any], folder: Path) -> None:
-    """Checks what the document says of own models, and that their files lie where it says."""
+    """Check the document's claims about the regions' own models, and that their files exist."""
     assert document["rounds_committed"] == ROUNDS
     assert len(set(document["base_digests"].values())) == 1
     own = document["sovereign"]
@@ -104,9 +104,11 @@ def check(document: dict[str, Any], folder: Path) -> None:
             assert ledger["verdict"] == "witnessed", region
         sent = sum(sum(document["bytes_sent"][peer].values()) for peer in ledgers)
         assert sum(own["left"][region]["by_place"].values()) == sum(own["left"][region]["by_kind"].values()) == sent
-    kept = {line for path in folder.glob("sovereign/*/data/private/*.txt") for line in path.read_bytes().splitlines()}
-    given = {line for path in folder.glob("data/*/*.txt") for line in path.read_bytes().splitlines()}
-    assert kept and given and not kept & given, "what is kept is in no peer's folder"
+    private_lines = {
+        line for path in folder.glob("sovereign/*/data/private/*.txt") for line in path.read_bytes().splitlines()
+    }
+    shared_lines = {line for path in folder.glob("data/*/*.txt") for line in path.read_bytes().splitlines()}
+    assert private_lines and shared_lines and not private_lines & shared_lines, "what is kept is in no peer's folder"
 
 
 def look(browser: chromium.Browser, path: Path, width: int, *, dark: bool) -> bytes:

@@ -43,57 +43,63 @@ HELD_OUT = 100
 EPSILONS = (8.0, 3.0, 1.0)
 
 
-def founded(folder: Path, given: argparse.Namespace) -> Path:
+def found_run(folder: Path, options: argparse.Namespace) -> Path:
     """Writes the charter of a run of secure sums. Returns the folder of its model."""
     model = Path(snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"], local_dir=folder / "model"))
-    words: list[object] = ["--name", "privacy", "--adopt", add_chat_template(model), "--lora", RANK]
-    words += ["--aggregation", "secure_sum", "--mask-across-regions", "--genesis", Identity.generate().peer_id]
-    words += ["--rounds", given.rounds, "--inner-steps", given.inner_steps]
-    words += ["--batch-size", given.batch_size, "--sequence-length", LENGTH]
+    argv: list[object] = ["--name", "privacy", "--adopt", add_chat_template(model), "--lora", RANK]
+    argv += ["--aggregation", "secure_sum", "--mask-across-regions", "--genesis", Identity.generate().peer_id]
+    argv += ["--rounds", options.rounds, "--inner-steps", options.inner_steps]
+    argv += ["--batch-size", options.batch_size, "--sequence-length", LENGTH]
     for member in MEMBERS:
-        words += [f"--region={member.name}={member.country}", f"--member={member.name}={Identity.generate().peer_id}"]
-    run_json("charter", "new", folder / "charter.toml", *words)
+        argv += [f"--region={member.name}={member.country}", f"--member={member.name}={Identity.generate().peer_id}"]
+    run_json("charter", "new", folder / "charter.toml", *argv)
     return model
 
 
-def records_of(model: Path, member: Member, pairs: list[Pair]) -> Examples:
+def read_examples(model: Path, member: Member, pairs: list[Pair]) -> Examples:
     with tempfile.TemporaryDirectory() as folder:
         write_rows(Path(folder), member, pairs)
-        written = [DataFile(path=os.fsencode(path)) for path in Path(folder).iterdir()]
-        return ExampleReader(sequence_length=LENGTH, tokenizer=model).read(written, "conversation")
+        data_files = [DataFile(path=os.fsencode(path)) for path in Path(folder).iterdir()]
+        return ExampleReader(sequence_length=LENGTH, tokenizer=model).read(data_files, "conversation")
 
 
-def checked(spent: Spent, rate: float) -> dict[str, float]:
+def compare_epsilons(spent: Spent, rate: float) -> dict[str, float]:
     """A receipt's epsilon, and those of dp-accounting. Its PLD analysis is tighter than any by RDP."""
     steps = SelfComposedDpEvent(PoissonSampledDpEvent(rate, GaussianDpEvent(spent.noise_multiplier)), spent.steps)
     theirs = {"rdp": RdpAccountant(), "pld": PLDAccountant(value_discretization_interval=1e-3)}
-    found = {f"dp_accounting_{name}": each.compose(steps).get_epsilon(spent.delta) for name, each in theirs.items()}
-    return {name: round(float(value), 4) for name, value in {"epsilon": spent.epsilon, **found}.items()}
+    their_epsilons = {
+        f"dp_accounting_{name}": accountant.compose(steps).get_epsilon(spent.delta)
+        for name, accountant in theirs.items()
+    }
+    return {name: round(float(value), 4) for name, value in {"epsilon": spent.epsilon, **their_epsilons}.items()}
 
 
-def measured(folder: Path, given: argparse.Namespace) -> dict[str, Any]:
+def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
     texts = fetch_conversations()
-    frozen = founded(folder, given)
+    frozen = found_run(folder, options)
     charter = files.read(folder / "charter.toml").charter
     model = load_adapted(frozen, charter.model.adapter).train()
     first_N = np.empty(charter.model.parameters, np.float32)
     gather(vector_parameters(model), first_N)
-    members = [records_of(frozen, each, texts[each.name].train[: given.most]) for each in MEMBERS]
-    held_out = [records_of(frozen, each, texts[each.name].held_out[: min(given.most, HELD_OUT)]) for each in MEMBERS]
+    members = [read_examples(frozen, member, texts[member.name].train[: options.most]) for member in MEMBERS]
+    held_out = [
+        read_examples(frozen, member, texts[member.name].held_out[: min(options.most, HELD_OUT)]) for member in MEMBERS
+    ]
     usual = charter.outer
     private = usual_outer(charter, RunOptions(epsilon=EPSILONS[0]), waits=True)
-    study = Study(charter, given.rounds, model, first_N, members)
+    study = Study(charter, options.rounds, model, first_N, members)
     rows = [{"name": "before"} | study.loss(first_N, held_out)]
-    for epsilon, outer in (None, usual), *((each, private) for each in EPSILONS), (EPSILONS[0], usual):
+    trials = [(None, usual), *((epsilon, private) for epsilon in EPSILONS), (EPSILONS[0], usual)]
+    for epsilon, outer in trials:
         print(rows[-1], flush=True)
-        study = Study(replace(charter, outer=outer), given.rounds, model, first_N, members)
+        study = Study(replace(charter, outer=outer), options.rounds, model, first_N, members)
         tuned = study.without_privacy() if epsilon is None else study.privately(study.budget(epsilon))
         name = "without privacy" if epsilon is None else f"epsilon {epsilon:g}"
         row: dict[str, Any] = {"name": name, "outer_lr": outer.lr}
         if tuned.spent:
             terms = tuned.spent[0]
             row |= {"budget": epsilon, "noise_multiplier": terms.noise_multiplier, "max_grad_norm": terms.max_grad_norm}
-            row |= {"accountant": terms.accountant, "spent": list(map(checked, tuned.spent, study.rates))}
+            row |= {"accountant": terms.accountant, "spent": list(map(compare_epsilons, tuned.spent, study.rates))}
         rows.append(row | study.loss(tuned.base_N, held_out) | {"errors_of_secure_means": tuned.errors})
     print(rows[-1])
     return {
@@ -102,11 +108,11 @@ def measured(folder: Path, given: argparse.Namespace) -> dict[str, Any]:
         "parameters": charter.model.parameters,
         "unit": "conversation",
         "delta": charter.privacy.delta,
-        "records": {member.name: len(records) for member, records in zip(MEMBERS, members, strict=True)},
+        "records": {member.name: len(examples) for member, examples in zip(MEMBERS, members, strict=True)},
         "held_out": sum(map(len, held_out)),
-        "batch_size": given.batch_size,
+        "batch_size": options.batch_size,
         "sample_rates": study.rates,
-        "rounds": given.rounds,
+        "rounds": options.rounds,
         "steps": study.steps,
         "inner_lr": charter.training.inner_lr,
         "cpu_s": round(time.process_time()),
@@ -121,15 +127,16 @@ def main() -> int:
     parser.add_argument("--inner-steps", type=int, default=6)
     parser.add_argument("--batch-size", type=int, default=24, help="conversations that a step draws")
     parser.add_argument("--most", type=int, default=sys.maxsize, help="conversations of a member")
-    given = parser.parse_args()
+    options = parser.parse_args()
     machine = fingerprint()
     current_commit()  # that of the start
     with tempfile.TemporaryDirectory() as folder:
-        result = measured(Path(folder), given)
-    write_summary(given.out, machine, "make lab NAME=privacy", result)
-    spent = [(row["budget"], each) for row in result["rows"] for each in row.get("spent", ())]
+        result = measure(Path(folder), options)
+    write_summary(options.out, machine, "make lab NAME=privacy", result)
+    spent = [(row["budget"], epsilons) for row in result["rows"] for epsilons in row.get("spent", ())]
     are_right = [
-        each["epsilon"] <= most and abs(each["epsilon"] / each["dp_accounting_rdp"] - 1) <= 0.01 for most, each in spent
+        epsilons["epsilon"] <= budget and abs(epsilons["epsilon"] / epsilons["dp_accounting_rdp"] - 1) <= 0.01
+        for budget, epsilons in spent
     ]
     return int(not all(are_right))
 

@@ -1,6 +1,6 @@
 """Three members tune one adapter with the trainer's private steps, and average by the codes of secure sums.
 
-All run in one process, on one copy of the model. The run without privacy draws records in the same way, and neither
+All run in one process, on one copy of the model. The run without privacy draws examples in the same way, and neither
 clips them nor adds noise.
 
 Shapes: P members, N elements of the adapter, T tokens of a conversation.
@@ -61,7 +61,7 @@ class Study:
 
     @property
     def rates(self) -> list[float]:
-        return [sample_rate(len(records), self.charter.training.batch_size) for records in self.members]
+        return [sample_rate(len(examples), self.charter.training.batch_size) for examples in self.members]
 
     def budget(self, epsilon: float) -> Budget:
         """With the least noise, in hundredths, that lets every member make all steps."""
@@ -69,7 +69,9 @@ class Study:
         rate = max(self.rates)
         noises = [hundredths / 100 for hundredths in range(30, 1000)]
         noise = noises[
-            bisect_left(noises, -epsilon, key=lambda each: -epsilon_of([Charge(each, rate, self.steps)], delta))
+            bisect_left(
+                noises, -epsilon, key=lambda multiplier: -epsilon_of([Charge(multiplier, rate, self.steps)], delta)
+            )
         ]
         return Budget("conversation", epsilon, delta, noise, MAX_GRAD_NORM)
 
@@ -77,8 +79,8 @@ class Study:
         per_sample = PerSample(self.model, single_sequence_loss(self.model))
         training = self.charter.training
 
-        def gradient_of(records: Examples, rate: float) -> Callable[[], None]:
-            draw = PoissonSampler(records, rate, Keystream()).draw
+        def gradient_of(examples: Examples, rate: float) -> Callable[[], None]:
+            draw = PoissonSampler(examples, rate, Keystream()).draw
             return lambda: per_sample.set_gradient(per_sample.clipped_sum(draw(), 1e30) / training.batch_size)
 
         return Tuned(*self._rounds(training, list(map(gradient_of, self.members, self.rates))), [])
@@ -87,11 +89,11 @@ class Study:
         training, _ = private_hyperparameters(self.charter.training)
         with tempfile.TemporaryDirectory() as folder:
             steps = [
-                PrivateSteps(self.model, records, training, budget, Account(Path(folder, f"{number}-{ACCOUNT}")))
-                for number, records in enumerate(self.members)
+                PrivateSteps(self.model, examples, training, budget, Account(Path(folder, f"{number}-{ACCOUNT}")))
+                for number, examples in enumerate(self.members)
             ]
-            outcome = self._rounds(training, [each.gradient for each in steps])
-        return Tuned(*outcome, [each.receipt(training.inner_steps).spent for each in steps])
+            outcome = self._rounds(training, [member_steps.gradient for member_steps in steps])
+        return Tuned(*outcome, [member_steps.receipt(training.inner_steps).spent for member_steps in steps])
 
     def loss(self, base_N: Vector, held_out: Sequence[Examples]) -> dict[str, Any]:
         """Nats for each token of the answers: of all members together, and of each."""
@@ -99,9 +101,9 @@ class Study:
         loss = single_sequence_loss(self.model)
         sums_P2 = np.zeros((len(held_out), 2))
         with torch.no_grad():
-            for records, sums_2 in zip(held_out, sums_P2, strict=True):
-                for number in range(len(records)):
-                    tokens_1T = torch.from_numpy(records.tokens(number, 0)[None])
+            for examples, sums_2 in zip(held_out, sums_P2, strict=True):
+                for number in range(len(examples)):
+                    tokens_1T = torch.from_numpy(examples.tokens(number, 0)[None])
                     sums_2 += int(count_targets(tokens_1T)) * np.array([float(loss(self.model, tokens_1T)), 1])
         nats, targets = sums_P2.sum(axis=0).tolist()
         return {"loss": round(nats / targets, 4), "by_member": (sums_P2[:, 0] / sums_P2[:, 1]).round(4).tolist()}

@@ -23,7 +23,9 @@ class SecureMeans:
 
     def mean(self, updates_PN: NDArray[np.float32]) -> Vector:
         """The next round's mean."""
-        rule, codes, (members, elements) = self._rule, self._codes, updates_PN.shape
+        rule = self._rule
+        codes = self._codes
+        members, elements = updates_PN.shape
         ranges_K = self._ranges_K
         if ranges_K is None:
             ranges_K = np.full(codes.blocks(elements), rule.kappa * rule.initial_rms, np.float32)

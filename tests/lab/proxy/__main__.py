@@ -1,4 +1,6 @@
-"""`python -m tests.lab.proxy`: two peers behind squid, a dialable one, one behind NAT, and a server on port 443.
+"""Checks that peers can take part when their only way out is an HTTP proxy: `make lab NAME=proxy`.
+
+The run has two peers behind squid, a dialable one, one behind NAT, and a server on port 443.
 
 A missed outcome ends the run with an AssertionError. The result holds the figures and the messages that were seen.
 """
@@ -19,22 +21,22 @@ from tests.lab.proxy.world import HOME, World
 def measure(folder: Path) -> dict[str, Any]:
     result: dict[str, Any] = {}
 
-    def note(name: str, found: object) -> None:
-        result[name] = found
-        print(name, found, file=sys.stderr, flush=True)
+    def note(name: str, figures: object) -> None:
+        result[name] = figures
+        print(name, figures, file=sys.stderr, flush=True)
 
     with ExitStack() as stack:
         world = World(folder, stack, hosts=HOME + 1)
         note("network", world.lab.topology)
         note("server_without_the_right", scenes.found_on_443(world))
         note("refusals", scenes.refusals(world))
-        cast = scenes.Volunteers(world)
-        note("rounds", cast.train())
-        note("visitors", cast.visit())
-        note("idle_tunnels_cut", cast.cut_idle_tunnels())
-        note("proxy_restarted", cast.restart_proxy())
-        note("server_replaced", cast.replace_server())
-        note("end", cast.end())
+        volunteers = scenes.Volunteers(world)
+        note("rounds", volunteers.train())
+        note("visitors", volunteers.visit())
+        note("idle_tunnels_cut", volunteers.cut_idle_tunnels())
+        note("proxy_restarted", volunteers.restart_proxy())
+        note("server_replaced", volunteers.replace_server())
+        note("end", volunteers.end())
     return result
 
 

@@ -46,8 +46,8 @@ _ROUNDS = 12
 
 def found_on_443(world: World) -> str:
     """The server starts as the systemd unit would, and then as an ordinary user who follows the refusal's remedy."""
-    words = ("bootstrap", "--charter", world.charter, *ON_443, "--state", world.folder / "server")
-    refusal = screen_of(world.run(world.on(SERVER, *_AS_A_USER), *words))
+    argv = ("bootstrap", "--charter", world.charter, *ON_443, "--state", world.folder / "server")
+    refusal = screen_of(world.run(world.on(SERVER, *_AS_A_USER), *argv))
     assert "sysctl net.ipv4.ip_unprivileged_port_start=443" in refusal, refusal
     world.open_server(before=_AS_THE_UNIT)
     leave(world.server)
@@ -127,7 +127,8 @@ class Volunteers:
             "voters": sorted(self._names[peer] for peer in ada.events_of(events.VotersChanged)[-1].voters),
             "median_s_from_update_to_base": {
                 peer.state.name: round(
-                    median(each.seconds for each in peer.events_of(events.RoundCommitted) if each.round in numbers), 2
+                    median(event.seconds for event in peer.events_of(events.RoundCommitted) if event.round in numbers),
+                    2,
                 )
                 for peer in self.all
             },
@@ -184,17 +185,21 @@ class Volunteers:
     def restart_proxy(self) -> dict[str, Any]:
         world = self._world
         ada = self.ada
-        told = len(ada.events_of(events.Note))
+        earlier_notes = len(ada.events_of(events.Note))
         world.squid.stop()
-        wait_for("the warning", lambda: any("is down" in note.text for note in ada.events_of(events.Note)[told:]))
+        wait_for(
+            "the warning", lambda: any("is down" in note.text for note in ada.events_of(events.Note)[earlier_notes:])
+        )
         world.counted(self.bo, self.cy, owner=self.bo, rounds=3)
         world.squid.start()
         began_s = time.monotonic()
         world.counted(*self.all, owner=self.bo, rounds=1)
-        said = [note.text for note in ada.events_of(events.Note)[told:] if "proxy" in note.text and note.is_warning]
-        assert all(text in screen_of(ada) for text in said), said
-        assert "is open again" in said[-1], said
-        return {"counted_again_after_s": round(time.monotonic() - began_s), "warnings": said}
+        warnings = [
+            note.text for note in ada.events_of(events.Note)[earlier_notes:] if "proxy" in note.text and note.is_warning
+        ]
+        assert all(text in screen_of(ada) for text in warnings), warnings
+        assert "is open again" in warnings[-1], warnings
+        return {"counted_again_after_s": round(time.monotonic() - began_s), "warnings": warnings}
 
     def replace_server(self) -> dict[str, Any]:
         """A second auxiliary peer on port 443 takes over, and lets a proxied newcomer in."""
@@ -215,7 +220,7 @@ class Volunteers:
         for peer in self.all:
             leave(peer)
         digests = digests_by_round(*self._world.peers)
-        assert all(len(found) == 1 for found in digests.values())
+        assert all(len(round_digests) == 1 for round_digests in digests.values())
         files = (file for peer in self._world.peers for file in peer.state.rglob("*") if file.is_file())
         assert not any(has_password(file.read_bytes()) for file in files)
         assert not any(has_password(screen_of(peer).encode()) for peer in self.all)

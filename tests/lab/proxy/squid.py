@@ -18,7 +18,8 @@ from peers.demo.text.debian import unpack
 from tests.processes.commands import RunningCommand, wait_for
 
 PORT = 3128
-USER, PASSWORD = "ada", "s3cret/@#word"
+USER = "ada"
+PASSWORD = "s3cret/@#word"
 LOGIN = f"{USER}:{quote(PASSWORD, safe='')}"
 _BESIDE = ("squid-common", "squid-langpack", "libecap3", "libltdl7", "libnetfilter-conntrack3", "libnfnetlink0")
 _AS_A_USER = ("unshare", "--user", "--map-user=1", "--map-group=1")

@@ -53,7 +53,7 @@ class Network:
         self.squid.start()
 
     def on(self, host: int, *before: str) -> tuple[str, ...]:
-        """The words that run a command on a host. `before` are variables, or a command that runs it."""
+        """Return the prefix that runs a command on a host. `before` are variables, or a command that runs it."""
         return (sys.executable, "-m", inside.__name__, str(self.lab.namespace_of(host)), "env", *before)
 
     def _wall_in(self, host: int) -> None:
@@ -83,19 +83,19 @@ class World(Network):
 
     def open_server(self, *more: str, before: Sequence[str] = ()) -> None:
         """Starts the bootstrap node with the line of docs/guides/networks.md. `before` is a command that runs it."""
-        words = ("--charter", self.charter, *ON_443, *more, "--json")
-        self.server = self.start(self.on(SERVER, *before), "server", "bootstrap", *words)
+        argv = ("--charter", self.charter, *ON_443, *more, "--json")
+        self.server = self.start(self.on(SERVER, *before), "server", "bootstrap", *argv)
         entrance = wait_for_bootstrap(self.server)
         self.invite: str = entrance["invite"]
         self.address: str = entrance["join"]
 
-    def invite_to(self, place: str) -> str:
+    def invite_to(self, host_address: str) -> str:
         """An invite with one other address of the server."""
-        address = f"{place}/p2p/{self.server.id}"
+        address = f"{host_address}/p2p/{self.server.id}"
         return run_json("invite", "--charter", self.charter, "--address", address)["invite"]
 
-    def start(self, on: Sequence[str], name: str, command: str, *words: object) -> Peer:
-        peer = Peer(self.folder / name, *words, command=(*on, *COMMAND), subcommand=command)
+    def start(self, on: Sequence[str], name: str, command: str, *argv: object) -> Peer:
+        peer = Peer(self.folder / name, *argv, command=(*on, *COMMAND), subcommand=command)
         screen = self.folder / f"screen-{len(self.peers)}-{name}.txt"
         self._stack.callback(lambda: screen.write_text(peer.stdout + peer.stderr))
         self._stack.callback(peer.kill)
@@ -106,9 +106,9 @@ class World(Network):
         """A volunteer whose trainer needs no torch."""
         return self.start(on, name, "join", invite, "--verbose", "--data", self.data, *STAND_IN_TRAINER)
 
-    def run(self, on: Sequence[str], *words: object) -> RunningCommand:
+    def run(self, on: Sequence[str], *argv: object) -> RunningCommand:
         """Runs a command to its end."""
-        running = RunningCommand(*words, command=(*on, *COMMAND))
+        running = RunningCommand(*argv, command=(*on, *COMMAND))
         self._stack.callback(running.kill)
         running.end()
         return running
@@ -120,15 +120,17 @@ class World(Network):
         ids = {peer.id for peer in peers}
         after = max(peer.round for peer in (self.server, owner))
 
-        def found() -> list[events.RoundCommitted]:
+        def matching_rounds() -> list[events.RoundCommitted]:
             assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]
             totals = [(event.round, event.by_kind.get("result", 0)) for event in owner.events_of(events.BytesOut)]
             owning = {number for (_, before), (number, now) in pairwise(totals) if now > before}
             rounds = (event for event in peers[0].events_of(events.RoundCommitted) if event.round > after)
             return [event for event in rounds if event.round in owning and ids <= {*event.contributors}]
 
-        wait_for(f"rounds with {', '.join(peer.state.name for peer in peers)}", lambda: len(found()) >= rounds)
-        return found()
+        wait_for(
+            f"rounds with {', '.join(peer.state.name for peer in peers)}", lambda: len(matching_rounds()) >= rounds
+        )
+        return matching_rounds()
 
 
 def sent_bytes(peer: Peer, kind: str, to: Peer) -> int:

@@ -1,4 +1,4 @@
-"""`python -m tests.lab.race`: Tapestry and hivemind's best tried settings race to a held-out loss, on two links.
+"""Races Tapestry against hivemind's best tried settings to a held-out loss, on two links: `make lab NAME=race`.
 
 Exit code 1 unless Tapestry is sooner on both. `python -m tests.lab.race.search` tries the settings.
 """
@@ -21,9 +21,9 @@ from tests.lab.race.verdict import Row
 def race(course: Course, tried: list[Row], folder: Path) -> Row:
     """All contestants of a link run at the same time, so they meet the same load."""
     best = verdict.best_settings(tried, course.link_mbit)
-    settings = {verdict.OURS: None} | {name: msgspec.convert(one, Setting) for name, one in best.items()}
-    results = heat.run([(course, one) for one in settings.values()], folder)
-    heats = {name: {"setting": best.get(name), **one} for name, one in zip(settings, results, strict=True)}
+    settings = {verdict.OURS: None} | {name: msgspec.convert(setting, Setting) for name, setting in best.items()}
+    results = heat.run([(course, setting) for setting in settings.values()], folder)
+    heats = {name: {"setting": best.get(name), **figures} for name, figures in zip(settings, results, strict=True)}
     charter = course.charter
     rules = {"training": charter.training, "outer": charter.outer, "reduce": charter.reduce}
     return {"link_mbit": course.link_mbit, "network": course.topology, "charter": rules, **verdict.judge_race(heats)}

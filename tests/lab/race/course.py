@@ -99,8 +99,8 @@ def with_scaled_rounds(small: Charter, link_mbit: int) -> Charter:
         recipe=own.recipe,
         round_seconds=round(full.training.round_seconds * STEP_S / step_seconds(full), 2),
     )
-    most = small.model.parameters // (MIN_CHUNKS_PER_FRAGMENT * training.fragments)
-    reduce = replace(full.reduce, chunk_elements=most - most % _CHUNK_MULTIPLE)
+    max_chunk_elements = small.model.parameters // (MIN_CHUNKS_PER_FRAGMENT * training.fragments)
+    reduce = replace(full.reduce, chunk_elements=max_chunk_elements - max_chunk_elements % _CHUNK_MULTIPLE)
     return replace(small, training=training, reduce=reduce, outer=full.outer)
 
 
@@ -109,12 +109,13 @@ def _found(run: Path, link_mbit: int) -> Charter:
     path = run / "charter.toml"
     config.write_text(json.dumps(_CONFIG))
     sizes = "--batch-size", BATCH, "--sequence-length", LENGTH, "--tokens", PEERS * STEPS * BATCH * LENGTH
-    found = run_tapestry("found", run, "--name", "race", "--open", "--config", config, *sizes)
+    founded = run_tapestry("found", run, "--name", "race", "--open", "--config", config, *sizes)
     charter = with_scaled_rounds(files.read(path).charter, link_mbit)
     state = initial_state(charter.model.config_json, 0, charter.outer, charter.reduce)
     charter = replace(charter, model=replace(charter.model, state_digest=state.state_digest))
     write_initial_weights(path.with_suffix(".state0.safetensors"), state.base)
-    founder, (node,) = Identity.load(Path(found["identity"])), charter.genesis.peers
+    founder = Identity.load(Path(founded["identity"]))
+    (node,) = charter.genesis.peers
     path.write_text(files.encode_toml(signing.sign_charter(signing.SignedCharter(charter=charter), founder)))
     admitted = passport.issue(founder, charter, node, "DE", passport.RUN_END, charter.run.created)
     (run / "bootstrap.passport").write_bytes(passport.encode(admitted))

@@ -37,5 +37,5 @@ class FreeDHT(hivemind.DHT):
 
     def _read(self, key: str) -> ValueWithExpiration | None:
         records = (msgspec.msgpack.decode(path.read_bytes()) for path in self._folder.glob(f"{key}-*.record"))
-        found = {sub: ValueWithExpiration(value, until) for sub, value, until in records if until > get_dht_time()}
-        return ValueWithExpiration(found, max(one.expiration_time for one in found.values())) if found else None
+        values = {sub: ValueWithExpiration(value, until) for sub, value, until in records if until > get_dht_time()}
+        return ValueWithExpiration(values, max(value.expiration_time for value in values.values())) if values else None

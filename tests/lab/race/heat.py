@@ -99,7 +99,8 @@ class _Heat:
         return BenchError(f"peer {rank} has failed:\n{(self._folder / f'peer-{rank}.log').read_text()[-3000:]}")
 
     def start(self) -> None:
-        self._counters, self._cpu_before_s = self._lab.counters(), self._cpu_s()
+        self._counters = self._lab.counters()
+        self._cpu_before_s = self._cpu_s()
         for pipe in self._pipes:
             pipe.send(None)
 
@@ -136,6 +137,7 @@ def _peer(participant: Participant, setting: Setting | None, host: Path, pipe: C
 
 
 def _first(path: Path, own: str) -> str:
+    """Write the first peer's address to `path` if `own` is given, and return it once it is there."""
     if own:
         path.with_suffix(".new").write_text(own)
         path.with_suffix(".new").replace(path)
@@ -148,7 +150,8 @@ def _end(pid: int) -> None:
     for member in {pid, *process_group.members(pid)}:
         with suppress(psutil.NoSuchProcess):
             # torch's manager of shared memory removes hivemind's files in /dev/shm, and then ends by itself.
-            if (process := psutil.Process(member)).name() != "torch_shm_manager":
+            process = psutil.Process(member)
+            if process.name() != "torch_shm_manager":
                 process.kill()
 
 

@@ -33,14 +33,16 @@ class Ours:
             participant.first(f"{listen}/p2p/{Identity.load(key).peer_id}")
         self._training = self._run.charter.training
         self._optimizer = self._run.wrap(model, inner_optimizer(model, self._training))
-        self._round, self._base_N = self._optimizer.round, self._optimizer.base_N
+        self._round = self._optimizer.round
+        self._base_N = self._optimizer.base_N
 
     def step(self, elapsed_s: float, loss: float) -> None:
         set_rate(self._optimizer, self._training)
         self._optimizer.report(tokens=self._training.batch_size * self._training.sequence_length, loss=loss)
         self._optimizer.step()
         if self._optimizer.round != self._round:  # later, the next round may write to the base
-            self._round, self._base_N = self._optimizer.round, self._optimizer.base_N
+            self._round = self._optimizer.round
+            self._base_N = self._optimizer.base_N
 
     def weights(self) -> Vector:
         return self._base_N

@@ -17,9 +17,9 @@ def draw(links: list[Row], path: Path) -> None:
         figure = Figure(figsize=(9, 3.4), layout="constrained")
         panels = figure.subplots(1, len(links), sharey=True, squeeze=False)[0]
         for axes, link in zip(panels, links, strict=True):
-            for one in link["contestants"]:
-                colour, line = _LINES[one["name"]]
-                axes.plot(*zip(*one["curve"][1:], strict=True), line, color=colour, label=one["name"])
+            for contestant in link["contestants"]:
+                colour, line = _LINES[contestant["name"]]
+                axes.plot(*zip(*contestant["curve"][1:], strict=True), line, color=colour, label=contestant["name"])
             axes.axhline(link["target_bits_per_byte"], color=MUTED, linewidth=0.8, linestyle="--", label="target")
             axes.set(title=f"four peers, {link['link_mbit']} Mbit/s up (scale model)", xlabel="seconds")
         panels[0].set(ylabel="held-out bits per byte")

@@ -25,17 +25,17 @@ AT_ONCE = 3
 def read(path: Path) -> dict[Setting, dict[str, Any]]:
     rows = json.loads(path.read_bytes())["tried"] if path.exists() else []
     tried = {msgspec.convert(row["setting"], Setting): row for row in rows}
-    return {one: row | {"setting": msgspec.to_builtins(one)} for one, row in tried.items()}
+    return {setting: row | {"setting": msgspec.to_builtins(setting)} for setting, row in tried.items()}
 
 
 def setting(text: str) -> Setting:
     try:
-        given = msgspec.json.decode(text, type=Setting)
+        parsed = msgspec.json.decode(text, type=Setting)
     except msgspec.DecodeError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
-    if given.link_mbit not in LINKS_MBIT:
+    if parsed.link_mbit not in LINKS_MBIT:
         raise argparse.ArgumentTypeError(f"link_mbit is one of {LINKS_MBIT}")
-    return given
+    return parsed
 
 
 def main() -> None:
@@ -52,12 +52,12 @@ def main() -> None:
         courses = lay_out(folder)
         for start in range(0, len(settings), AT_ONCE):
             some = settings[start : start + AT_ONCE]
-            results = heat.run([(courses[one.link_mbit], one) for one in some], folder)
+            results = heat.run([(courses[candidate.link_mbit], candidate) for candidate in some], folder)
             tried = read(options.out)
-            for one, figures in zip(some, results, strict=True):
+            for candidate, figures in zip(some, results, strict=True):
                 del figures["curve"]
-                tried[one] = {"setting": one, "commit": current_commit(), **figures}
-                print_progress(msgspec.json.encode(tried[one]).decode())
+                tried[candidate] = {"setting": candidate, "commit": current_commit(), **figures}
+                print_progress(msgspec.json.encode(tried[candidate]).decode())
             options.out.write_text(to_json({"machine": machine, "tried": list(tried.values())}) + "\n")
 
 

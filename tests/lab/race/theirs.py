@@ -53,7 +53,7 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     matchmaking_s: float = 2.0
     chunk_timeout_s: float = 10.0
     patched: bool = False
-    """Not a setting of hivemind: local steps go on during an averaging. As released, the next step waits for it."""
+    """Not a setting of hivemind: local steps continue during an averaging. As released, the next step waits for it."""
 
 
 class Theirs:
@@ -91,9 +91,9 @@ class Theirs:
             # The limit of that wait. The averager's process has its own copy, which still limits the all-reduce.
             self._optimizer.state_averager._allreduce_timeout = 0
 
-    def _inner(self, own: list[dict[str, Any]], given: list[dict[str, Any]]) -> torch.optim.Optimizer:
+    def _inner(self, own: list[dict[str, Any]], offloaded: list[dict[str, Any]]) -> torch.optim.Optimizer:
         """An offloaded optimizer steps copies of the parameters, and `inner_optimizer` wants a model around them."""
-        pairs = (zip(a["params"], b["params"], strict=True) for a, b in zip(own, given, strict=True))
+        pairs = (zip(a["params"], b["params"], strict=True) for a, b in zip(own, offloaded, strict=True))
         copies = {id(parameter): other for pair in pairs for parameter, other in pair}
         return inner_optimizer(copy.deepcopy(self._model, copies), self._training)
 
@@ -146,5 +146,6 @@ class _Groups(logging.Handler):
         self.sizes: list[int] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        if found := re.match(r"Averaged \w+ with (\d+) peers", record.getMessage()):
-            self.sizes.append(int(found[1]))
+        match = re.match(r"Averaged \w+ with (\d+) peers", record.getMessage())
+        if match:
+            self.sizes.append(int(match[1]))

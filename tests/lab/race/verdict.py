@@ -26,10 +26,10 @@ def seconds_to(target: float, curve: Sequence[Sequence[float]]) -> float | None:
 def best_settings(tried: Iterable[Row], link_mbit: int) -> dict[str, Row]:
     """The tried settings with the lowest final loss on a link, as released and patched."""
     rows = [row for row in tried if row["setting"]["link_mbit"] == link_mbit and row["bits_per_byte"] is not None]
-    found: dict[str, Row] = {}
+    settings: dict[str, Row] = {}
     for row in sorted(rows, key=lambda row: row["bits_per_byte"]):
-        found.setdefault(PATCHED if row["setting"]["patched"] else THEIRS, row["setting"])
-    return dict(sorted(found.items()))
+        settings.setdefault(PATCHED if row["setting"]["patched"] else THEIRS, row["setting"])
+    return dict(sorted(settings.items()))
 
 
 def judge_race(heats: dict[str, Row]) -> Row:

@@ -1,4 +1,6 @@
-"""Checks that each mode reaches 95 % of float32's fall in held-out loss, and that rounding never looks like an update.
+"""Checks that each memory mode reaches 95 % of float32's fall in held-out loss: `make lab NAME=rungs`.
+
+It also checks that rounding never looks like an update. The result file and `--rungs` call a memory mode a "rung".
 
 All modes get the same batches, and their passes run in bf16 as on a GPU. The compute device is the CPU, also for the
 streamed mode. The float32 Shared Base is scored. Plain bf16 weights are the control, which must miss the bar at 3e-5.
@@ -33,21 +35,21 @@ def _measure(case: Case, memory_modes: tuple[Variant, ...]) -> dict[str, Any]:
     idle = dataclasses.replace(case, training=replace(training, inner_lr=0.0, inner_steps=2))
     before = held_out_loss(case, case.start.base_N)
     rows = list[dict[str, Any]]()
-    ways: tuple[Variant, ...] = ("float32", *memory_modes, CONTROL) if is_open else ("float32", *memory_modes)
+    variants: tuple[Variant, ...] = ("float32", *memory_modes, CONTROL) if is_open else ("float32", *memory_modes)
     trained_N = case.start.base_N
     first = before
-    for way in ways:
+    for variant in variants:
         began_s = time.process_time()
-        bases = train_bases(case, way)
+        bases = train_bases(case, variant)
         loss = held_out_loss(case, bases[-1])
-        if way == "float32":
+        if variant == "float32":
             trained_N = bases[-1]
             first = held_out_loss(case, bases[0])
         reached = rows[0]["loss"] if rows else loss
-        row = {"rung": way, "loss": loss, "share": (before - loss) / (before - reached)}
+        row = {"rung": variant, "loss": loss, "share": (before - loss) / (before - reached)}
         row["share_after_first_round"] = (first - loss) / (first - reached)
         if is_open:  # open weights have 16 bits, which every memory mode holds exactly. Trained ones have 32
-            row["largest_update"] = idle_updates(idle, way, trained_N)
+            row["largest_update"] = idle_updates(idle, variant, trained_N)
         rows.append(row | {"cpu_s": round(time.process_time() - began_s, 1)})
         print(f"{case.name}: {before:.4f} before, {rows[-1]}", flush=True)
     return {
@@ -66,13 +68,13 @@ def _measure(case: Case, memory_modes: tuple[Variant, ...]) -> dict[str, Any]:
     }
 
 
-def _faults(found: dict[str, Any]) -> list[str]:
+def _faults(result: dict[str, Any]) -> list[str]:
     faults: list[str] = []
-    for row in found["rows"]:
+    for row in result["rows"]:
         if (row["share"] >= BAR) == (row["rung"] == CONTROL):
-            faults.append(f"{found['name']}: {row['rung']} reaches {row['share']:.1%} of float32's fall")
+            faults.append(f"{result['name']}: {row['rung']} reaches {row['share']:.1%} of float32's fall")
         if row["rung"] != CONTROL and any(row.get("largest_update", {}).values()):
-            faults.append(f"{found['name']}: {row['rung']} makes an update without training")
+            faults.append(f"{result['name']}: {row['rung']} makes an update without training")
     return faults
 
 
@@ -85,13 +87,14 @@ def main() -> None:
     machine = fingerprint()
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as scratch:
-        made = cases(fetch_fortunes(Path(scratch), print))
+        case_makers = cases(fetch_fortunes(Path(scratch), print))
     with quick_bfloat16():
-        found = [_measure(made[name](), tuple(options.rungs)) for name in options.cases]
+        results = [_measure(case_makers[name](), tuple(options.rungs)) for name in options.cases]
     if options.out is not None:
         options.out.parent.mkdir(parents=True, exist_ok=True)
-    write_summary(options.out, machine, "make lab NAME=rungs", {"bar": BAR, "cases": found})
-    if faults := [fault for each in found for fault in _faults(each)]:
+    write_summary(options.out, machine, "make lab NAME=rungs", {"bar": BAR, "cases": results})
+    faults = [fault for result in results for fault in _faults(result)]
+    if faults:
         sys.exit("\n".join(faults))
 
 

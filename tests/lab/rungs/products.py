@@ -27,5 +27,5 @@ def quick_bfloat16() -> Generator[None]:
 
 def _widened(product: Callable[..., Tensor], *operands: Tensor, **factors: float) -> Tensor:
     dtype = operands[0].dtype
-    wide = [each.float() if dtype == torch.bfloat16 else each for each in operands]
+    wide = [operand.float() if dtype == torch.bfloat16 else operand for operand in operands]
     return product(*wide, **factors, out=wide[0].new_empty(0)).to(dtype)

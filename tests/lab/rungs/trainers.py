@@ -29,7 +29,7 @@ _DEVICE = Device("cpu", "a CPU that computes in bf16", 2**33, ("bf16", "fp32"))
 _SCORED_TOKENS = 512
 
 
-def train_bases(case: Case, way: Variant) -> list[Vector]:
+def train_bases(case: Case, variant: Variant) -> list[Vector]:
     """The Shared Base after each round."""
     rule = outer_rule(case.outer)
     bases = list[Vector]()
@@ -40,26 +40,26 @@ def train_bases(case: Case, way: Variant) -> list[Vector]:
         rule.step(bases[-1], state_VN, update_N, round_number)
         return bases[-1]
 
-    _train(case, way, lambda node: play_rounds(node, case.start.base_N, case.rounds, outer_step))
+    _train(case, variant, lambda node: play_rounds(node, case.start.base_N, case.rounds, outer_step))
     return bases
 
 
-def idle_updates(case: Case, way: Variant, base_N: Vector) -> dict[str, float]:
+def idle_updates(case: Case, variant: Variant, base_N: Vector) -> dict[str, float]:
     """The largest element of an update after no step, and after a round's steps at a rate of zero."""
-    found: dict[str, float] = {}
+    largest: dict[str, float] = {}
 
     def play(node: FakeNode) -> None:
         node.receive()
         node.store_base(base_N)
         node.send(Base(1, seconds=0.0))
-        found["no_steps"] = float(np.abs(node.receive_update()).max())
+        largest["no_steps"] = float(np.abs(node.receive_update()).max())
         node.send(Base(2))
-        found["zero_rate"] = float(np.abs(node.receive_update()).max())
+        largest["zero_rate"] = float(np.abs(node.receive_update()).max())
         node.stop(base_N, 2)
 
     assert case.training.inner_lr == 0
-    _train(case, way, play)
-    return found
+    _train(case, variant, play)
+    return largest
 
 
 @torch.no_grad()
@@ -67,15 +67,15 @@ def held_out_loss(case: Case, base_N: Vector) -> float:
     """Nats a token, with float32 weights and passes."""
     model = model_from_base(case.start.config_json, base_N, {})
     pieces = case.held_out_BL.split(_SCORED_TOKENS // case.training.sequence_length)
-    return float(np.mean([float(_loss(model(each[:, :-1]).logits, each[:, 1:])) for each in pieces]))
+    return float(np.mean([float(_loss(model(piece_BL[:, :-1]).logits, piece_BL[:, 1:])) for piece_BL in pieces]))
 
 
 def _loss(logits_BLV: torch.Tensor, targets_BL: torch.Tensor) -> torch.Tensor:
     return torch.nn.functional.cross_entropy(logits_BLV.flatten(0, 1), targets_BL.flatten())
 
 
-def _train(case: Case, way: Variant, play: Callable[[FakeNode], object]) -> None:
-    step = _inner_step(case, way)
+def _train(case: Case, variant: Variant, play: Callable[[FakeNode], object]) -> None:
+    step = _inner_step(case, variant)
     batches = iter(case.batches_SBL)
     node = FakeNode(case.start.base_N.size)
 
@@ -98,20 +98,20 @@ def _train(case: Case, way: Variant, play: Callable[[FakeNode], object]) -> None
     assert step.accumulator.micro_batch == case.micro_batch
 
 
-def _inner_step(case: Case, way: Variant) -> InnerStep:
-    if way == CONTROL:
+def _inner_step(case: Case, variant: Variant) -> InnerStep:
+    if variant == CONTROL:
         memory_mode = "float32"
         model = build(case.start.config_json)
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16() if parameter.ndim > 1 else parameter.data
-    elif way == RESIDUAL:
+    elif variant == RESIDUAL:
         memory_mode = "float32"
         model = model_for(case.start.config_json)
     else:
-        memory_mode = way
-        model = model_for(case.start.config_json, memory_mode=way)
+        memory_mode = variant
+        model = model_for(case.start.config_json, memory_mode=variant)
     step = InnerStep(model, case.training, _DEVICE, StepOptions(memory_mode=memory_mode, precision="bf16"))
-    if way == RESIDUAL:
+    if variant == RESIDUAL:
         model.get_input_embeddings().register_forward_hook(bf16_embeddings)
     step.accumulator.setting = (case.micro_batch, step.accumulator.setting[1])
     return step

@@ -1,1 +1,1 @@
-"""The dashboard in a real browser, and the terminal view: `make screens`."""
+"""Checks the dashboard in a real browser, and the terminal view: `make lab NAME=screens`."""

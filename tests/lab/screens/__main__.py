@@ -1,7 +1,6 @@
-"""`make screens`: looks at the dashboard, the terminal view and the public page of real swarms, checks them, and takes
-the README's pictures. Needs a Chromium on the PATH and installs none.
+"""Checks the dashboard, the terminal view and the public page of real swarms, and takes the README's pictures.
 
-    python -m tests.lab.screens --out docs/pictures
+Run it with `make lab NAME=screens`. It needs a Chromium on the PATH, and installs none.
 """
 
 import argparse
@@ -23,7 +22,7 @@ from tests.unit.telemetry.sample_run import SAMPLE_PEERS, make_privacy_spent_eve
 ROUNDS = 24
 """Seen before the pictures are taken."""
 UNKNOWN = "\N{EN DASH}"
-"""Shown by the page for a figure that no peer tells."""
+"""What the page shows for a figure that no peer has reported."""
 MAX_BYTES = 200_000
 NARROW = 390
 SHOTS = (
@@ -44,10 +43,10 @@ PARTS = (
     "#votes tbody tr:first-child .tag.good",
 )
 """Each must be on the page at one time; the last is the newest round, once its record is verified."""
-TOLD = f"{checks.PEERS}.every((row) => /^[0-9]/.test(row.Refused))"
-"""All peers have told their own figures."""
+ALL_REPORTED = f"{checks.PEERS}.every((row) => /^[0-9]/.test(row.Refused))"
+"""True once all peers have reported their own figures."""
 READY = (
-    f"document.querySelector('#connection.live') && document.body.dataset.round >= {ROUNDS} && {TOLD} && "
+    f"document.querySelector('#connection.live') && document.body.dataset.round >= {ROUNDS} && {ALL_REPORTED} && "
     + " && ".join(f"document.querySelector({part!r})" for part in PARTS)
 )
 
@@ -64,18 +63,18 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as temporary, small_swarm(Path(temporary)) as (fleet, address):
         credentials = observer_credentials(fleet.credentials, Path(temporary) / "observer")
         run_id = Run(fleet.credentials.charter).id
-        shown = Dashboard(address, "--run-id", run_id, *credentials.options())
+        dashboard = Dashboard(address, "--run-id", run_id, *credentials.options())
         try:
             with chromium.Browser(executable) as browser:
                 for name, width, height, dark in SHOTS:
-                    picture = _look(browser, shown.url, width, height, dark=dark)
+                    picture = _look(browser, dashboard.url, width, height, dark=dark)
                     if name is not None:
                         _keep(picture, out / f"dashboard-{name}.png")
                 _known_figures(browser, Path(temporary) / "logs")
                 assert not browser.problems, browser.problems
-            strangers.check(executable, shown.url)
+            strangers.check(executable, dashboard.url)
         finally:
-            shown.close()
+            dashboard.close()
         drawn = asyncio.run(_terminal(address, run_id, credentials))
         # Textual names web fonts; a picture of ours loads nothing, and falls back to the reader's own.
         (out / "watch.svg").write_text(re.sub(r"@font-face \{.*?\}", "", drawn, flags=re.DOTALL))
@@ -120,20 +119,20 @@ def _keep(picture: bytes, path: Path) -> None:
 def _known_figures(browser: chromium.Browser, logs: Path) -> None:
     """Checks epsilon, isolation and refused frames with logs whose figures are known."""
     ada, bob, cyn = (peer[-6:] for peer in SAMPLE_PEERS)
-    shown = Dashboard("--events", write_logs(logs, [*make_run_events(), make_privacy_spent_event()]))
+    dashboard = Dashboard("--events", write_logs(logs, [*make_run_events(), make_privacy_spent_event()]))
     try:
-        browser.open(shown.url, *SHOTS[0][1:3])
+        browser.open(dashboard.url, *SHOTS[0][1:3])
         browser.wait_for(
             f"{checks.PEERS}.length === {len(SAMPLE_PEERS)} && {checks.TILES}['ε spent, at most'] === '0.50'"
         )
-        found = {row["Peer"]: (row["Isolation"], row["Refused"], row["ε"]) for row in browser.read(checks.PEERS)}
+        actual = {row["Peer"]: (row["Isolation"], row["Refused"], row["ε"]) for row in browser.read(checks.PEERS)}
         expected = {ada: ("confined", "0", "0.50"), bob: ("confined", "0", UNKNOWN), cyn: ("confined", "1", UNKNOWN)}
-        assert found == expected, found
+        assert actual == expected, actual
         tiles = browser.read(checks.TILES)
         assert tiles["frames refused"] == "1", tiles
         browser.open("about:blank", *SHOTS[0][1:3])  # a page complains when its server ends
     finally:
-        shown.close()
+        dashboard.close()
 
 
 async def _terminal(address: str, run_id: str, credentials: ObserverCredentials) -> str:

@@ -110,12 +110,12 @@ class Browser:
     def answers(self, origin: str, count: int) -> list[int]:
         """Status codes of `count` answers of an origin, also of those that the browser kept from the page."""
 
-        def found() -> list[int]:
+        def statuses() -> list[int]:
             return [status for asked, status in self._answered if self._asked.get(asked, "").startswith(origin)]
 
-        while len(found()) < count:
+        while len(statuses()) < count:
             self._note(self._next())
-        return found()
+        return statuses()
 
     def picture(self, *, whole: bool = False) -> bytes:
         """A PNG of the window, or of the whole page."""

@@ -46,8 +46,10 @@ def look(browser: chromium.Browser, url: str, width: int, *, dark: bool) -> None
     where = f"{url} at {width} px"
     assert browser.read("getComputedStyle(document.body).maxWidth") != "none", f"{where}: the style was refused"
     assert browser.read("document.documentElement.scrollWidth") <= width, f"{where}: too wide"
-    assert not (beyond := browser.read(BEYOND)), f"{where}: {beyond}"
-    assert not (faint := browser.read(checks.CONTRAST)), f"{where}: too little contrast: {faint}"
+    overflowing = browser.read(BEYOND)
+    assert not overflowing, f"{where}: {overflowing}"
+    faint = browser.read(checks.CONTRAST)
+    assert not faint, f"{where}: too little contrast: {faint}"
     assert (browser.read(FOREIGN), browser.read(checks.UNNAMED)) == (0, 0), where
     assert [asked for asked in browser.requests[before:] if asked != "data:,"] == [url], browser.requests[before:]
     assert not browser.problems, f"{where}: {browser.problems}"
@@ -67,17 +69,17 @@ def check_extremes(executable: str, folder: Path) -> None:
         scenes["hostile"], description="".join(HOSTILE_NAMES), contact=HOSTILE_NAMES[1] + HOSTILE_NAMES[6]
     )
     with chromium.Browser(executable) as browser:
-        for name, shown in scenes.items():
+        for name, figures in scenes.items():
             (folder / name).mkdir(parents=True, exist_ok=True)
-            for file, data in render_files(shown).items():
+            for file, data in render_files(figures).items():
                 (folder / name / file).write_bytes(data)
             for width, dark in WINDOWS:
                 look(browser, (folder / name / "index.html").as_uri(), width, dark=dark)
-                assert browser.read(NAMES) == [peer.name for peer in shown.credit[:TOP_PEERS] if peer.name]
-                assert browser.read("[document.title, document.querySelector('h1').textContent]") == [shown.name] * 2
+                assert browser.read(NAMES) == [peer.name for peer in figures.credit[:TOP_PEERS] if peer.name]
+                assert browser.read("[document.title, document.querySelector('h1').textContent]") == [figures.name] * 2
                 (folder / f"{name}-{width}-{'dark' if dark else 'light'}.png").write_bytes(browser.picture(whole=True))
             look(browser, (folder / name / "credit.html").as_uri(), PHONE, dark=False)
-            assert browser.read(NAMES) == [peer.name for peer in shown.credit if peer.name]
+            assert browser.read(NAMES) == [peer.name for peer in figures.credit if peer.name]
         _check_policy(browser, folder / "hostile")
 
 
@@ -129,7 +131,8 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run, and pictures of the extremes")
     parser.add_argument("--tokens", type=int, default=TOKENS, help="of the real run; 0 leaves it out")
     options = parser.parse_args()
-    if (executable := chromium.find()) is None:
+    executable = chromium.find()
+    if executable is None:
         print(f"screens: {chromium.MISSING}", file=sys.stderr)
         return 1
     with tempfile.TemporaryDirectory() as scratch:

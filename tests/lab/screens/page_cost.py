@@ -1,6 +1,6 @@
 """`python -m tests.lab.screens.page_cost`: the CPU seconds of the public page at the size of a large run.
 
-The records that are read are real and signed, with 1,000 seats. The sums of 26,000 earlier rounds are made up.
+The records that are read are real and signed, with 1,000 participants. The sums of 26,000 earlier rounds are made up.
 """
 
 import asyncio
@@ -37,11 +37,11 @@ def cpu_s(work: Callable[[], object]) -> float:
 
 def measure(folder: Path) -> dict[str, object]:
     store = DiskStore(folder)
-    mark = ChainPosition.genesis(RUN)
+    position = ChainPosition.genesis(RUN)
     records = list[bytes]()
     for _ in range(2 * RECORDS):  # more than `read_roster` remembers
-        records.append(RoundBuilder(PARTICIPANTS, mark).record())
-        mark = ChainPosition.after(RUN, mark.verify(RUN, records[-1]))
+        records.append(RoundBuilder(PARTICIPANTS, position).record())
+        position = ChainPosition.after(RUN, position.verify(RUN, records[-1]))
     for number, record in enumerate(records[:RECORDS], 1):
         asyncio.run(store.save_record(number, record))
     sums = Sums(RUN.id)
@@ -53,13 +53,14 @@ def measure(folder: Path) -> dict[str, object]:
     sums.points = [Point(number, number * 10**6, 3 + 9 / (number + 1)) for number in range(ROUNDS)]
     sums.copies = [sums.now.copy() for _ in range(_COPIES)]
     sums.save(folder / "sums")
-    heard = SourceStatus([wire.seal(key, wire.Name(RUN.id, "attic-tower", "DE", 1)) for key in keys])
+    source_status = SourceStatus([wire.seal(key, wire.Name(RUN.id, "attic-tower", "DE", 1)) for key in keys])
     pages = list[FigureTracker]()
 
     def refresh() -> None:
         if not pages:
             pages.append(FigureTracker(RUN, folder, folder / "sums", None, lambda: CREATED_S))
-        if (figures := asyncio.run(pages[0].refresh(heard, lambda text: None))) is not None:
+        figures = asyncio.run(pages[0].refresh(source_status, lambda text: None))
+        if figures is not None:
             Server().show(render_files(figures))
 
     start_s = cpu_s(refresh)

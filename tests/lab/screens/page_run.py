@@ -37,24 +37,24 @@ class RealRun:
         packing = ("--out", folder / "packed", "--licence", LICENCES["english"], "--vocabulary", 512)
         run_json("corpus", "pack", folder / "english", *packing)
         (folder / "model.json").write_text(json.dumps(TOY))
-        words = ("--config", folder / "model.json", "--corpus", folder / "packed", *RECIPE)
-        words += ("--description", "A toy model learns to write fortune cookies.", "--contact", "run@example.org")
-        words += ("--install-from", "https://example.org/tapestry.git")
-        self._found = run_json("found", folder / "run", "--name", "Fortunes", "--open", *words)
-        self._server = self._start("server", "bootstrap", "--charter", self._found["charter"], "--json")
+        argv = ("--config", folder / "model.json", "--corpus", folder / "packed", *RECIPE)
+        argv += ("--description", "A toy model learns to write fortune cookies.", "--contact", "run@example.org")
+        argv += ("--install-from", "https://example.org/tapestry.git")
+        self._founded = run_json("found", folder / "run", "--name", "Fortunes", "--open", *argv)
+        self._server = self._start("server", "bootstrap", "--charter", self._founded["charter"], "--json")
         self.invite: str = wait_for_bootstrap(self._server)["invite"]
         self._pages = [
-            RunningCommand("page", *words, "--state", folder / "page", "--json")
-            for words in ((self.invite, "--serve", 0), (self._server.state, "--out", folder / "site", "--follow"))
+            RunningCommand("page", *argv, "--state", folder / "page", "--json")
+            for argv in ((self.invite, "--serve", 0), (self._server.state, "--out", folder / "site", "--follow"))
         ]
         for page in self._pages:
             stack.callback(page.kill)
         self.url, _ = (wait_for_bootstrap(page)["url"] for page in self._pages)
-        self._await("no round yet", lambda shown: shown.state == "waiting")
+        self._await("no round yet", lambda figures: figures.state == "waiting")
 
     def train(self, tokens: int) -> None:
         self._peers = [self._join(number, "--name", name) for number, (name, _) in enumerate(MACHINES)]
-        self._await("the tokens", lambda shown: shown.tokens >= tokens and shown.training == len(MACHINES))
+        self._await("the tokens", lambda figures: figures.tokens >= tokens and figures.training == len(MACHINES))
 
     def steer(self) -> None:
         """One volunteer withdraws its name. The founder bans another, rolls the run back, and finishes it."""
@@ -62,15 +62,17 @@ class RealRun:
         assert leaving.end(signal.SIGINT) == 0, leaving.stderr
         again = self._join(2, "--no-trainer", "--name", "")
         again.wait_for(events.Note, lambda note: "keeps no name" in note.text)
-        self._await("the withdrawal", lambda shown: sum(bool(peer.name) for peer in shown.credit) == 2)
-        founder = (self.invite, "--identity", self._found["identity"])
+        self._await("the withdrawal", lambda figures: sum(bool(peer.name) for peer in figures.credit) == 2)
+        founder = (self.invite, "--identity", self._founded["identity"])
         run_json("run", "ban", *founder, MACHINES[1][0])
-        self._await("the ban", lambda shown: [peer.peer for peer in shown.credit if peer.is_banned] == [banned.id])
+        self._await("the ban", lambda figures: [peer.peer for peer in figures.credit if peer.is_banned] == [banned.id])
         back = run_json("run", "rollback", *founder, "--before", self._server.round - 5)
-        self._await("the rollback", lambda shown: [each.round for each in shown.rollbacks] == [back["round"]])
+        self._await(
+            "the rollback", lambda figures: [rollback.round for rollback in figures.rollbacks] == [back["round"]]
+        )
         run_json("run", "finish", *founder, "--rounds", 3)
-        self._await("the end", lambda shown: shown.state == "finished")
-        served, written = self._shown()
+        self._await("the end", lambda figures: figures.state == "finished")
+        served, written = self._read_both_pages()
         assert (served.credit, served.curve) == (written.credit, written.curve)
         assert 0.9 * served.tokens < sum(peer.tokens for peer in served.credit) <= served.tokens
 
@@ -80,16 +82,16 @@ class RealRun:
     def _join(self, number: int, *more: object) -> Peer:
         return self._start(f"peer-{number}", "join", self.invite, "--yes", "--jurisdiction", MACHINES[number][1], *more)
 
-    def _start(self, name: str, command: str, *words: object) -> Peer:
-        peer = Peer(self._folder / name, *words, "--listen", LOOPBACK, subcommand=command)
+    def _start(self, name: str, command: str, *argv: object) -> Peer:
+        peer = Peer(self._folder / name, *argv, "--listen", LOOPBACK, subcommand=command)
         self._stack.callback(peer.kill)
         return peer
 
-    def _shown(self) -> list[Figures]:
+    def _read_both_pages(self) -> list[Figures]:
         assert all(page.is_running for page in self._pages), [page.stderr for page in self._pages]
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{self.url}page.json") as answer:
             both = answer.read(), (self._folder / "site/page.json").read_bytes()
         return [msgspec.json.decode(data, type=Figures) for data in both]
 
-    def _await(self, what: str, is_so: Callable[[Figures], bool]) -> None:
-        wait_for(f"{what} on both pages", lambda: all(map(is_so, self._shown())), _LIMIT_S)
+    def _await(self, what: str, condition: Callable[[Figures], bool]) -> None:
+        wait_for(f"{what} on both pages", lambda: all(map(condition, self._read_both_pages())), _LIMIT_S)

@@ -48,9 +48,9 @@ def check(executable: str, url: str) -> None:
         rebound = f"http://{NAME}:{port}/"
         for path in ("", "view"):
             browser.open(rebound + path, 800, 600)
-            said = browser.read("document.body.textContent")
-            assert "This dashboard answers as" in said, said
-            assert f"'{NAME}:{port}'" in said, said
+            text = browser.read("document.body.textContent")
+            assert "This dashboard answers as" in text, text
+            assert f"'{NAME}:{port}'" in text, text
         same = browser.read(f"{READ}({rebound!r})")
         assert same == ["403", "refused"], f"a page of {rebound} gets {same}"
 

@@ -1,4 +1,4 @@
-"""A small real swarm to look at: three peers in two regions, a bootstrap node, and papers for an observer."""
+"""A small real swarm to look at: three peers in two regions, a bootstrap node, and an observer's credentials."""
 
 import json
 import urllib.request
@@ -34,17 +34,17 @@ class ObserverCredentials:
         return ["--identity", self.identity, "--passport", self.passport]
 
 
-def observer_credentials(given: Credentials, folder: Path) -> ObserverCredentials:
+def observer_credentials(run_credentials: Credentials, folder: Path) -> ObserverCredentials:
     """A key and an observer's passport of one of the members."""
     folder.mkdir(parents=True, exist_ok=True)
     key = Identity.generate()
-    made = ObserverCredentials(folder / "observer.key", folder / "observer.passport")
-    key.save(made.identity)
-    member = given.members["ada"]
-    expires_s = given.charter.run.expires
-    signed = passports.issue(member, given.charter, key.peer_id, "DE", expires_s, unix_s(), "observer")
-    write_document(made.passport, passports.encode(signed), PassportError)
-    return made
+    observer = ObserverCredentials(folder / "observer.key", folder / "observer.passport")
+    key.save(observer.identity)
+    member = run_credentials.members["ada"]
+    expires_s = run_credentials.charter.run.expires
+    signed = passports.issue(member, run_credentials.charter, key.peer_id, "DE", expires_s, unix_s(), "observer")
+    write_document(observer.passport, passports.encode(signed), PassportError)
+    return observer
 
 
 @contextmanager
@@ -53,9 +53,9 @@ def small_swarm(folder: Path, archive: Sequence[str] = ()) -> Iterator[tuple[Fle
 
     `archive` names the peers that keep all means from the beginning.
     """
-    made = Credentials(folder / "papers", model=MODEL, training=TRAINING)
-    bootstrap = Bootstrap(made, folder / "bootstrap")
-    fleet = Fleet(made, bootstrap, folder / "crew")
+    run_credentials = Credentials(folder / "papers", model=MODEL, training=TRAINING)
+    bootstrap = Bootstrap(run_credentials, folder / "bootstrap")
+    fleet = Fleet(run_credentials, bootstrap, folder / "crew")
     try:
         for name in archive:
             fleet.start(name, "--archive")
@@ -68,8 +68,8 @@ def small_swarm(folder: Path, archive: Sequence[str] = ()) -> Iterator[tuple[Fle
 class Dashboard:
     """`tapestry dashboard` on a free port."""
 
-    def __init__(self, *words: object, command: Sequence[str] = COMMAND) -> None:
-        self.running = RunningCommand("dashboard", "--json", "--port", 0, *words, command=command)
+    def __init__(self, *argv: object, command: Sequence[str] = COMMAND) -> None:
+        self.running = RunningCommand("dashboard", "--json", "--port", 0, *argv, command=command)
 
         def is_up() -> bool:
             assert self.running.is_running, self.running.stderr

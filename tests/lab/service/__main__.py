@@ -42,7 +42,7 @@ def provide(pc: Container, torch_wheel: Path | None) -> None:
         (pc.root / "etc/profile.d/uv.sh").write_text("export UV_OVERRIDE=/srv/torch.txt UV_PYTHON_DOWNLOADS=never\n")
 
 
-def found(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
+def found_run(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
     """Returns the run's server, which listens in the PC's network, and its page."""
     (folder / "model.json").write_text(json.dumps(TINY_MODEL))
     call(*COMMAND, "corpus", "pack", write_labelled_text(folder / "text", "ada"), "--out", folder / "packed")
@@ -51,18 +51,19 @@ def found(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
         *("--corpus", folder / "packed", "--batch-size", 2, "--sequence-length", 32, "--round-seconds", 2),
         *("--description", DESCRIPTION, "--contact", "Ada <ada@example.org>", "--install-from", f"file:///{SOURCE}"),
     )
-    words = ("--charter", folder / "run/charter.toml", "--json", "--listen", LOOPBACK)
-    server = Peer(folder / "server", *words, subcommand="bootstrap", command=("ip", "netns", "exec", pc.name, *COMMAND))
+    argv = ("--charter", folder / "run/charter.toml", "--json", "--listen", LOOPBACK)
+    server = Peer(folder / "server", *argv, subcommand="bootstrap", command=("ip", "netns", "exec", pc.name, *COMMAND))
     stack.callback(server.kill)
     wait_for_bootstrap(server)
     call(*COMMAND, "page", folder / "server", "--out", folder / "site", "--state", folder / "sums")
     return server, (folder / "site/index.html").read_text()
 
 
-def told(done: CommandResult, *, fails: bool = False) -> str:
-    text = (done.stdout + done.stderr).strip()
+def check_output(result: CommandResult, *, fails: bool = False) -> str:
+    """Print and return a command's output, after checking that it failed if and only if `fails`."""
+    text = (result.stdout + result.stderr).strip()
     print_progress(text[-2500:])
-    assert bool(done.returncode) == fails, text
+    assert bool(result.returncode) == fails, text
     return text
 
 
@@ -72,7 +73,7 @@ def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str,
     seen: dict[str, Any] = {"seconds_to_two_counted_rounds_after": seconds}
 
     def counted() -> list[events.RoundCommitted]:
-        return [each for each in server.events_of(events.RoundCommitted) if each.trained]
+        return [event for event in server.events_of(events.RoundCommitted) if event.trained]
 
     def counts_after(what: str) -> None:
         # one round may have been under way
@@ -82,13 +83,13 @@ def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str,
         seconds[what] = round(time.monotonic() - began_s)
         print_progress(f"counts {seconds[what]} s after {what}")
 
-    seen["version"] = told(pc.typed("tapestry --version"))
-    seen["has_compiler"] = not pc.typed("command -v cc gcc g++ clang").returncode
-    seen["without_systemd"] = told(pc.typed_online(line), fails=True)
-    told(pc.typed(line))
+    seen["version"] = check_output(pc.run_as_user("tapestry --version"))
+    seen["has_compiler"] = not pc.run_as_user("command -v cc gcc g++ clang").returncode
+    seen["without_systemd"] = check_output(pc.run_as_user_online(line), fails=True)
+    check_output(pc.run_as_user(line))
     counts_after("install and logout")
-    seen["status"] = told(pc.typed("tapestry status"))
-    seen["second_service"] = told(pc.typed(f"{line} --state second"), fails=True)
+    seen["status"] = check_output(pc.run_as_user("tapestry status"))
+    seen["second_service"] = check_output(pc.run_as_user(f"{line} --state second"), fails=True)
     for number in (signal.SIGKILL, signal.SIGTERM):
         processes = pc.service_processes()
         assert processes
@@ -100,32 +101,36 @@ def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str,
     pc.power_off()
     pc.boot()
     counts_after("a reboot")
-    seen["sessions_after_reboot"] = told(pc.as_root("loginctl", "list-sessions", "--no-legend")).count(USER)
+    seen["sessions_after_reboot"] = check_output(pc.as_root("loginctl", "list-sessions", "--no-legend")).count(USER)
 
     commit = "git -c user.name=a -c user.email=a@example.org commit-tree -p HEAD -m next HEAD^{tree}"
-    told(pc.typed_online(f"cd /{SOURCE} && git update-ref HEAD $({commit})"))
+    check_output(pc.run_as_user_online(f"cd /{SOURCE} && git update-ref HEAD $({commit})"))
     filler = pc.fill_disk()
     upgrade = f"{install} --upgrade-package tapestry-swarm"
     seen["full_disk"] = {
-        "upgrade": told(pc.typed_online(upgrade), fails=True),
-        "version": told(pc.typed("tapestry --version")),
-        "status": told(pc.typed("sleep 10; tapestry status")),
+        "upgrade": check_output(pc.run_as_user_online(upgrade), fails=True),
+        "version": check_output(pc.run_as_user("tapestry --version")),
+        "status": check_output(pc.run_as_user("sleep 10; tapestry status")),
     }
     filler.unlink()
     counts_after("the disk has room again")
-    seen["paused"] = told(pc.typed("tapestry pause > /dev/null; sleep 5; tapestry status"))
-    told(pc.typed_online(upgrade))
-    seen["upgraded_version"] = told(pc.typed("tapestry --version"))
-    told(pc.typed(line))
+    seen["paused"] = check_output(pc.run_as_user("tapestry pause > /dev/null; sleep 5; tapestry status"))
+    check_output(pc.run_as_user_online(upgrade))
+    seen["upgraded_version"] = check_output(pc.run_as_user("tapestry --version"))
+    check_output(pc.run_as_user(line))
     counts_after("an upgrade")
 
     (log,) = pc.home.glob(".local/state/tapestry/run-*/events.jsonl")
-    ready = (events.decode_line(each).event for each in log.read_bytes().splitlines() if b'"TrainerReady"' in each)
-    seen["sandboxes"] = sorted({each.isolation for each in ready})
-    seen["peer_ids"] = len({peer for each in counted() for peer in each.trained})
-    seen["remove"] = told(pc.typed("tapestry service remove --delete"))
+    ready = (
+        events.decode_line(log_line).event
+        for log_line in log.read_bytes().splitlines()
+        if b'"TrainerReady"' in log_line
+    )
+    seen["sandboxes"] = sorted({event.isolation for event in ready})
+    seen["peer_ids"] = len({peer for event in counted() for peer in event.trained})
+    seen["remove"] = check_output(pc.run_as_user("tapestry service remove --delete"))
     seen["processes_left"] = len(pc.service_processes())
-    seen["files_left"] = pc.typed("find .config .local/state .cache/tapestry ! -type d").stdout.split()
+    seen["files_left"] = pc.run_as_user("find .config .local/state .cache/tapestry ! -type d").stdout.split()
     return seen
 
 
@@ -158,13 +163,16 @@ def main() -> int:
         pc = Container(options.debian, Path(scratch), stack)
         provide(pc, options.torch_wheel)
         pc.boot()
-        server, page = found(pc, Path(scratch), stack)
-        install, join = result["lines"] = [html.unescape(each) for each in re.findall("<pre><code>(.*?)<", page)]
-        result["tools"] = told(pc.typed("uv --version; systemctl --version | head -1")).splitlines()
-        told(pc.typed_online(install))
+        server, page = found_run(pc, Path(scratch), stack)
+        install, join = result["lines"] = [
+            html.unescape(code_text) for code_text in re.findall("<pre><code>(.*?)<", page)
+        ]
+        result["tools"] = check_output(pc.run_as_user("uv --version; systemctl --version | head -1")).splitlines()
+        check_output(pc.run_as_user_online(install))
         result |= volunteer(pc, server, install, join)
     met = bars(result, page)
-    print(text := to_json(result | {"bars": met}))
+    text = to_json(result | {"bars": met})
+    print(text)
     if options.out:
         options.out.write_text(text + "\n")
     return 0 if all(met.values()) else 1

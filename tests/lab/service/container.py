@@ -18,8 +18,8 @@ _DISK_BYTES = 6 * 10**9
 CommandResult = subprocess.CompletedProcess[str]
 
 
-def call(*words: object, check: bool = True) -> CommandResult:
-    line = list(map(str, words))
+def call(*argv: object, check: bool = True) -> CommandResult:
+    line = list(map(str, argv))
     done = subprocess.run(line, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=1800, check=False)
     assert not (check and done.returncode), (line, done.stdout, done.stderr)
     return done
@@ -77,15 +77,15 @@ class Container:
         children = call("ps", "-o", "pid=,comm=", "--ppid", self._nspawn.pid, check=False).stdout.splitlines()
         return next((int(line.split()[0]) for line in children if line.endswith(" systemd")), 0)
 
-    def as_root(self, *words: object) -> CommandResult:
-        return call("nsenter", "--all", "-t", self._init(), *words, check=False)
+    def as_root(self, *argv: object) -> CommandResult:
+        return call("nsenter", "--all", "-t", self._init(), *argv, check=False)
 
-    def typed(self, line: str) -> CommandResult:
+    def run_as_user(self, line: str) -> CommandResult:
         """The user logs in, types a line, and logs out."""
         session = ("systemd-run", "--quiet", "--pipe", "--wait", f"--uid={USER}", "--property=PAMName=login")
         return self.as_root(*session, "bash", "-lc", f"cd; {line}")
 
-    def typed_online(self, line: str) -> CommandResult:
+    def run_as_user_online(self, line: str) -> CommandResult:
         """The same with this machine's network, and without a session of systemd."""
         user = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "--reset-env")
         shell = ("env", f"SSL_CERT_FILE={_CERTIFICATES}", "bash", "-lc", f"cd; {line}")

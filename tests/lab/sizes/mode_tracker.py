@@ -1,6 +1,6 @@
 """Counts a step on the lean and streamed modes, as `tracker.py` counts one in float32.
 
-Fake tensors all lie on one device. In streamed mode, what exists before the step is host memory: weights,
+Fake tensors are all on one device. In streamed mode, what exists before the step is host memory: weights,
 corrections, gradients and optimizer state. New tensors count for the device. Copies take no time here, so
 the count lacks a gradient on its way to the host, and the pinned buffers.
 """
@@ -43,7 +43,7 @@ class _NoModules(nullcontext[None]):
 def track_step(charter: Charter, memory_mode: MemoryMode, card_bytes: int) -> Tracked:
     """The peak of a whole step with its optimizer, one sequence at a time, and of the scoring after it."""
     model = model_for(charter.model.config_json, memory_mode=memory_mode)
-    assert sum(each.numel() for each in model.parameters()) == charter.model.parameters
+    assert sum(parameter.numel() for parameter in model.parameters()) == charter.model.parameters
     card = Device("cpu", "a card without room for a second sequence", card_bytes, ("bf16",), free_bytes=1)
     options = StepOptions(memory_mode=memory_mode, precision="bf16", boundary=0)
     tokens_BL = np.ones((_MICRO_BATCHES, charter.training.sequence_length + 1), np.int64)
@@ -56,7 +56,7 @@ def track_step(charter: Charter, memory_mode: MemoryMode, card_bytes: int) -> Tr
         step.make_states()
         step.accumulator.setting = (1, True)
         tracker: Any = MemTracker()
-        tracker.track_external(*_held(step))
+        tracker.track_external(*_persistent_tensors(step))
         tracker._mod_tracker = _NoModules()
         host_bytes = _total(tracker, "current") if memory_mode == "streamed" else 0
         with tracker:
@@ -65,10 +65,10 @@ def track_step(charter: Charter, memory_mode: MemoryMode, card_bytes: int) -> Tr
     return Tracked(_total(tracker, "peak") - host_bytes, host_bytes)
 
 
-def _held(step: InnerStep) -> list[torch.Tensor]:
-    weights = (each for weight in step.model.parameters() for each in (weight, correction_of(weight), weight.grad))
-    states = (each for state in step.inner.state.values() for each in state.values())
-    return [each for each in (*weights, *states, *step.model.buffers()) if isinstance(each, torch.Tensor)]
+def _persistent_tensors(step: InnerStep) -> list[torch.Tensor]:
+    weights = (tensor for weight in step.model.parameters() for tensor in (weight, correction_of(weight), weight.grad))
+    states = (tensor for state in step.inner.state.values() for tensor in state.values())
+    return [tensor for tensor in (*weights, *states, *step.model.buffers()) if isinstance(tensor, torch.Tensor)]
 
 
 def _total(tracker: Any, when: str) -> int:

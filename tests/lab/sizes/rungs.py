@@ -22,15 +22,16 @@ def main() -> int:
     rows: list[dict[str, object]] = []
     worst = 0.0
     for case in CASES:
-        found = track_step(case.charter, case.memory_mode, case.gpu_gb * 10**9)
+        tracked_bytes = track_step(case.charter, case.memory_mode, case.gpu_gb * 10**9)
         row: dict[str, object] = {"like": case.like, "optimizer": case.optimizer, "rung": case.memory_mode}
-        for place, counted, predicted in zip(
-            ("device", "host"), found, (case.device_bytes, case.host_bytes), strict=True
+        for location, counted, predicted in zip(
+            ("device", "host"), tracked_bytes, (case.device_bytes, case.host_bytes), strict=True
         ):
-            row[place] = {"tracked_bytes": counted, "predicted_bytes": predicted}
+            row[location] = {"tracked_bytes": counted, "predicted_bytes": predicted}
             if counted:
-                worst = max(worst, abs(error := predicted / counted - 1))
-                print(f"{case}: {counted / 1e9:.2f} GB tracked on the {place}, prediction {error:+.1%}", flush=True)
+                error = predicted / counted - 1
+                worst = max(worst, abs(error))
+                print(f"{case}: {counted / 1e9:.2f} GB tracked on the {location}, prediction {error:+.1%}", flush=True)
         rows.append(row)
     write_summary(out, machine, "make lab NAME=rung_sizes", {"sequence_length": LENGTH, "rows": rows})
     return int(worst > TOLERANCE)

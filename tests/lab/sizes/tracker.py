@@ -35,7 +35,7 @@ def peak_bytes(row: Row) -> int:
     devices = row.devices
     card = Device("cpu", "a card that is just large enough", row.needs.accelerator_bytes, ("bf16",))
     model = model_for(charter.model.config_json, is_sharded=True)
-    assert sum(each.numel() for each in model.parameters()) == charter.model.parameters
+    assert sum(parameter.numel() for parameter in model.parameters()) == charter.model.parameters
     options = StepOptions(ranks=Ranks(0, devices), is_sharded=devices > 1, precision="bf16", boundary=0)
     with _fake_group(devices), FakeTensorMode(allow_non_fake_inputs=True):
         fake_weights(model)
@@ -49,7 +49,7 @@ def tracked_bytes(step: InnerStep) -> int:
     model = step.model
     _warm_up(step)
     tokens_BL = np.ones((_MICRO_BATCHES, step.training.sequence_length + 1), np.int64)
-    states = (each for state in step.inner.state.values() for each in state.values())
+    states = (tensor for state in step.inner.state.values() for tensor in state.values())
     tracker: Any = MemTracker()
     tracker.track_external(*map(local, (*model.parameters(), *model.buffers(), *states)))
     tracker._mod_tracker.register_user_hooks = lambda *hooks: None  # statistics by module allow one pass only
@@ -62,21 +62,26 @@ def tracked_bytes(step: InnerStep) -> int:
 def _warm_up(step: InnerStep) -> None:
     """DTensor works out an operation's first result on whole fake tensors, which the tracker would count."""
     step.updater.make_states()
-    for each in step.model.parameters():
-        each.grad = torch.zeros_like(each)
+    for parameter in step.model.parameters():
+        parameter.grad = torch.zeros_like(parameter)
     step.updater.step(torch.zeros(()))
     step.model.zero_grad(set_to_none=True)
 
 
 def fake_weights(model: Any) -> None:
-    made: dict[torch.Tensor, torch.nn.Parameter] = {}
+    """Replace the model's parameters and buffers by fake tensors, and keep tied parameters tied."""
+    replacements: dict[torch.Tensor, torch.nn.Parameter] = {}
     for module in model.modules():
-        for name, each in module.named_parameters(recurse=False):
+        for name, parameter in module.named_parameters(recurse=False):
             setattr(
-                module, name, made.setdefault(each, torch.nn.Parameter(torch.empty(each.shape), each.requires_grad))
+                module,
+                name,
+                replacements.setdefault(
+                    parameter, torch.nn.Parameter(torch.empty(parameter.shape), parameter.requires_grad)
+                ),
             )
-        for name, each in module.named_buffers(recurse=False):
-            setattr(module, name, torch.empty(each.shape, dtype=each.dtype))
+        for name, buffer in module.named_buffers(recurse=False):
+            setattr(module, name, torch.empty(buffer.shape, dtype=buffer.dtype))
     model._apply = lambda move: model  # the weights are on their device, and torch cannot swap fake ones
 
 

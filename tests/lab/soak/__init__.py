@@ -1,1 +1,1 @@
-"""Real peers that join and die for minutes, watched for divergence and growth: `make soak`."""
+"""Lets real peers join and die for minutes, and watches for divergence and growth: `make lab NAME=soak`."""

@@ -1,11 +1,14 @@
-"""`python -m tests.lab.soak --minutes 10`: up to ten real peers, one of which joins or is killed every 0.5 to 2 s.
+"""Checks that a swarm under constant churn stays consistent and leaks no resources: `make lab NAME=soak`.
+
+There are up to ten real peers, one of which joins or is killed every 0.5 to 2 s. Two *elders* are never killed, so that
+their use of resources can be followed. The soak has three phases:
 
     calm       everybody up, nobody disturbed: the goodput to compare with
     churn      joins and SIGKILLs (60/40), identities that come back and fresh ones mixed; in the middle a majority dies
                between two commits
     settling   everybody gets into one round again
 
-Exit status 1 if two peers ever said two states of one round, if no round was committed for 30 s, if a peer ended by
+Exit status 1 if two peers ever reported two states of one round, if no round was committed for 30 s, if a peer ended by
 itself, or if memory, file descriptors or directory records of long-lived peers grew. The seed fixes which peer is
 struck after which pause, but not what it is doing then.
 """
@@ -32,14 +35,14 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="what happens to whom")
     parser.add_argument("--attribute", action="store_true", help="say by line what the elders' memory grew by")
     parser.add_argument("--keep", type=Path, help="a new folder for the peers' state, kept afterwards")
-    given = parser.parse_args()
-    if given.nodes < FEWEST_NODES:
+    options = parser.parse_args()
+    if options.nodes < FEWEST_NODES:
         parser.error(f"--nodes: at least {FEWEST_NODES}")
-    plan = Plan(given.nodes, given.minutes, given.calm_s, given.seed, given.attribute)
+    plan = Plan(options.nodes, options.minutes, options.calm_s, options.seed, options.attribute)
     again = f"python -m tests.lab.soak --minutes {plan.minutes:g} --nodes {plan.nodes} --calm-s {plan.calm_s:g}"
     again += f" --seed {plan.seed}"
     with tempfile.TemporaryDirectory(prefix="soak-") as scratch:
-        folder = Path(scratch) if given.keep is None else given.keep
+        folder = Path(scratch) if options.keep is None else options.keep
         folder.mkdir(exist_ok=True)
         try:
             outcome = Soak(plan, folder).run()

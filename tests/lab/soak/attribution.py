@@ -27,15 +27,15 @@ class _Mallinfo(ctypes.Structure):
 
 def trace(folder: Path) -> None:
     """Called in the process that is to be traced, before its work begins."""
-    written = 0
+    snapshot_count = 0
 
     def write(*_: object) -> None:
-        nonlocal written
-        snapshot = folder / _SNAPSHOT.format(written)
+        nonlocal snapshot_count
+        snapshot = folder / _SNAPSHOT.format(snapshot_count)
         tracemalloc.take_snapshot().dump(str(snapshot.with_suffix(".new")))
-        (folder / _MALLOC.format(written)).write_text(_malloc())
+        (folder / _MALLOC.format(snapshot_count)).write_text(_malloc())
         snapshot.with_suffix(".new").rename(snapshot)
-        written += 1
+        snapshot_count += 1
 
     tracemalloc.start(FRAMES)
     signal.signal(signal.SIGUSR1, write)
@@ -66,13 +66,15 @@ class Attribution:
             )
             skipped = (tracemalloc.Filter(False, tracemalloc.__file__),)
             grown = last.filter_traces(skipped).compare_to(first.filter_traces(skipped), "traceback")
-            total = sum(each.size_diff for each in grown)
+            total = sum(statistic.size_diff for statistic in grown)
             lines.append(
                 f"memory       {name}: Python's objects {total / _MIB:+.2f} MiB; malloc: {self._malloc(folder)}"
             )
-            for each in grown[:_SHOWN]:
-                where = " < ".join(f"{Path(f.filename).name}:{f.lineno}" for f in reversed(each.traceback))
-                lines.append(f"               {each.size_diff / 1024:+9.1f} KiB in {each.count_diff:+6d}: {where}")
+            for statistic in grown[:_SHOWN]:
+                where = " < ".join(f"{Path(f.filename).name}:{f.lineno}" for f in reversed(statistic.traceback))
+                lines.append(
+                    f"               {statistic.size_diff / 1024:+9.1f} KiB in {statistic.count_diff:+6d}: {where}"
+                )
         return lines
 
     def _malloc(self, folder: Path) -> str:
@@ -83,8 +85,8 @@ class Attribution:
 def _malloc() -> str:
     libc = ctypes.CDLL(None)
     libc.mallinfo2.restype = _Mallinfo
-    found = libc.mallinfo2()
-    used = found.uordblks / _MIB
-    free = found.fordblks / _MIB
-    mapped = found.hblkhd / _MIB
+    info = libc.mallinfo2()
+    used = info.uordblks / _MIB
+    free = info.fordblks / _MIB
+    mapped = info.hblkhd / _MIB
     return f"{used:.1f} used, {free:.1f} free, {mapped:.1f} mapped"

@@ -41,15 +41,15 @@ class Credentials:
         self.witness = bootstrap.peer_id
         outer = manifest.Nesterov(lr=0.7, momentum=0.9)
         reduce = manifest.Reduce(chunk_elements=4096, min_contributors=1, single_update_may_cross=True)
-        state0 = initial_state(json.dumps(TINY_MODEL), 0, outer, reduce)
+        initial = initial_state(json.dumps(TINY_MODEL), 0, outer, reduce)
         created = int(unix_s()) - 10
         self.charter = manifest.Charter(
             run=manifest.RunTable(name="soak", created=created, expires=created + DAY_S),
             model=manifest.Model(
                 config_json=json.dumps(TINY_MODEL),
-                parameters=state0.parameters,
-                schema_digest=state0.schema_digest,
-                state_digest=state0.state_digest,
+                parameters=initial.parameters,
+                schema_digest=initial.schema_digest,
+                state_digest=initial.state_digest,
             ),
             training=manifest.Training(mode="diloco", inner_steps=4, batch_size=1, sequence_length=32),
             outer=outer,
@@ -65,12 +65,12 @@ class Credentials:
         self.run_id = run_id(self.charter)
         self.charter_path = folder / "charter.toml"
         files.write(self.charter_path, sign_charter(SignedCharter(charter=self.charter), self.founder))
-        write_initial_weights(folder / "charter.state0.safetensors", state0.base)
+        write_initial_weights(folder / "charter.state0.safetensors", initial.base)
         for name in genesis:
             self._write(name)
 
     def admit(self, name: str) -> None:
-        """Papers for one more peer."""
+        """Create the key, passport and data of one more peer."""
         self._peers[name] = Identity.generate()
         self._write(name)
 
@@ -78,14 +78,14 @@ class Credentials:
         """The founder's signed restart from the last record in a state folder, by the commands a person types."""
         document = self._folder / "restart.json"
         voters = [word for name in voting_peers for word in ("--peer", self.id(name))]
-        words = ("--charter", self.charter_path)
-        made = [
+        argv = ("--charter", self.charter_path)
+        results = [
             run_as_process(
-                *("charter", "restart", "new", document, *words, "--state", state, *voters, "--witness", self.witness)
+                *("charter", "restart", "new", document, *argv, "--state", state, *voters, "--witness", self.witness)
             ),
-            run_as_process("charter", "restart", "sign", document, *words, "--identity", self.founder_key),
+            run_as_process("charter", "restart", "sign", document, *argv, "--identity", self.founder_key),
         ]
-        assert all(run.returncode == 0 for run in made), [run.stderr for run in made]
+        assert all(run.returncode == 0 for run in results), [run.stderr for run in results]
         return document
 
     def id(self, name: str) -> PeerId:
@@ -105,7 +105,7 @@ class Credentials:
     def passport_path(self, name: str) -> Path:
         return self._folder / f"{name}.passport"
 
-    def given(self, name: str) -> TrainerData:
+    def trainer_data(self, name: str) -> TrainerData:
         """The data that a peer's trainer is given to read."""
         choice = select_data(self._folder / f"{name}-data", None)
         return TrainerData(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=name)

@@ -1,6 +1,6 @@
 """The real processes of a soak: a bootstrap node, and peers forked from the template, killed and started again.
 
-The crew knows which peers are alive, and notices peers that ended without being killed. `watch.py` reads their events.
+The fleet knows which peers are alive, and notices peers that ended without being killed. `watch.py` reads their events.
 """
 
 import os
@@ -50,12 +50,12 @@ class Fleet:
     def open(self) -> None:
         """Starts the bootstrap node and waits for the template."""
         self._joins = [self.bootstrap.start()]
-        said = self._template.heard(READY_LIMIT_S)
-        match said:
+        messages = self._template.heard(READY_LIMIT_S)
+        match messages:
             case [Ready(threads=1)]:
                 return
             case _:
-                raise AssertionError(f"the template is not ready, or no longer one thread: {said}")
+                raise AssertionError(f"the template is not ready, or no longer one thread: {messages}")
 
     @property
     def alive(self) -> set[str]:
@@ -64,7 +64,8 @@ class Fleet:
     @property
     def dead(self) -> set[str]:
         """Peers that can come back now."""
-        self._dying = {name: left for name, pids in self._dying.items() if (left := [p for p in pids if is_alive(p)])}
+        remaining = {name: list(filter(is_alive, pids)) for name, pids in self._dying.items()}
+        self._dying = {name: pids for name, pids in remaining.items() if pids}
         return self.known - self.alive - set(self._dying)
 
     def start(self, name: str, restart: Path | None = None) -> None:
@@ -88,7 +89,7 @@ class Fleet:
             parent_pid=0,
             control_fd=-1,
             shared_fd=-1,
-            data=str(hand_over(credentials.given(name), handed)),
+            data=str(hand_over(credentials.trainer_data(name), handed)),
             packed=str(packed),
             options=TrainerSetup(seed=self._draw.getrandbits(31)),
             export=str(state / "shared-base"),
@@ -121,7 +122,7 @@ class Fleet:
                     self.pids[name] = pid
                 case Ended(pid, code):
                     for name, family in list(self.pids.items()):
-                        assert family != pid, f"{name} ended by itself with code {code}: {self.last_words(name)}"
+                        assert family != pid, f"{name} ended by itself with code {code}: {self.stderr_tail(name)}"
                     self._killed.discard(pid)
                 case Ready():
                     raise AssertionError("the template is ready a second time")
@@ -133,7 +134,7 @@ class Fleet:
         tree = [] if family is None else descendants(family)
         return next((pid for pid in tree if comm(pid) == _COMM[part]), None)
 
-    def last_words(self, name: str) -> str:
+    def stderr_tail(self, name: str) -> str:
         path = self.folder / name / STDERR
         return path.read_text(errors="replace")[-_STDERR_SHOWN:] if path.exists() else "nothing"
 

@@ -50,7 +50,7 @@ class Bound:
     noise_floor: float
     """Less than this from the first fifth to the last is noise, whatever the line says."""
     share: float
-    """Share of the first fifth's median. More than this, and more than `least`, is growth."""
+    """A share of the first fifth's median. More than this, and more than `noise_floor`, is growth."""
 
     def is_broken(self, trend: Trend) -> bool:
         """Whether both the line and the difference of its ends say that it grows."""
@@ -65,18 +65,18 @@ def usage(pid: int) -> Usage | None:
     except (FileNotFoundError, ProcessLookupError):
         return None
     fields = [line.split() for line in rollup.splitlines()[1:]]
-    held = sum(int(words[1]) for words in fields if words[0] in ("Anonymous:", "Swap:"))
-    return Usage(1024 * held, descriptors) if held else None
+    memory_kib = sum(int(columns[1]) for columns in fields if columns[0] in ("Anonymous:", "Swap:"))
+    return Usage(1024 * memory_kib, descriptors) if memory_kib else None
 
 
 def excess_over(kept: Sequence[tuple[float, float]], due: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
     """How far each value of `kept` is above the value due at that time, at least 0. Both are in order of time."""
     instants = [at for at, _ in due]
-    found: list[tuple[float, float]] = []
+    excess: list[tuple[float, float]] = []
     for at, value in kept:
-        place = bisect_right(instants, at)
-        found.append((at, max(0.0, value - (due[place - 1][1] if place else 0.0))))
-    return found
+        index = bisect_right(instants, at)
+        excess.append((at, max(0.0, value - (due[index - 1][1] if index else 0.0))))
+    return excess
 
 
 def trend(samples: Sequence[tuple[float, float]]) -> Trend | None:

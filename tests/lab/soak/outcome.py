@@ -77,17 +77,17 @@ class Outcome:
 
 def growth(samples: Samples, plan: Plan) -> Growth:
     """Lines through the samples after the warm-up, and the quantities that broke their bound."""
-    found = Growth()
+    result = Growth()
     first_s = min((at for values in samples.values() for at, _ in values), default=0.0)
     from_s = first_s + plan.calm_s + plan.warm_up_s
     for (whose, what), values in samples.items():
         line = trend([sample for sample in values if sample[0] >= from_s])
         if line is None:
             continue
-        found.trends[f"{whose}, {what}"] = line
+        result.trends[f"{whose}, {what}"] = line
         if 60 * plan.minutes >= SHORTEST_JUDGED_S and what in BOUNDS and BOUNDS[what].is_broken(line):
-            found.grown.append(f"{whose}, {what}: {line}")
-    return found
+            result.grown.append(f"{whose}, {what}: {line}")
+    return result
 
 
 def report(outcome: Outcome) -> str:

@@ -44,7 +44,7 @@ class SoakError(AssertionError):
 
 
 class Soak:
-    """A crew of real peers, their events, and the random stream that decides what happens to them."""
+    """A fleet of real peers, their events, and the random stream that decides what happens to them."""
 
     def __init__(self, plan: Plan, folder: Path) -> None:
         self._plan = plan
@@ -117,13 +117,13 @@ class Soak:
         began = time.time()
         total_s = 60 * self._plan.minutes
         warm_up_s = self._plan.warm_up_s
-        self._happen_for(warm_up_s)
+        self._churn_for(warm_up_s)
         self._mark()
-        self._happen_for(total_s / 2 - warm_up_s)
+        self._churn_for(total_s / 2 - warm_up_s)
         outage_began = time.time()
         majority_died = self._lose_majority()
         outage_ended = time.time()
-        self._happen_for(began + total_s - time.time())
+        self._churn_for(began + total_s - time.time())
         ended = time.time()
         longest_s = max(
             longest_gap_s(self._watch.commits, self._stalls, from_, to)
@@ -131,14 +131,14 @@ class Soak:
         )
         return goodput(self._watch, self._credentials.names, began, ended), longest_s, majority_died
 
-    def _happen_for(self, seconds: float) -> None:
+    def _churn_for(self, seconds: float) -> None:
         """Lets a peer join or kills one, with random pauses."""
         until_s = time.monotonic() + seconds
         self._progress = time.time()
-        said_s = time.monotonic()
+        reported_s = time.monotonic()
         while time.monotonic() < until_s:
             self._tick_for(pause_s(self._draw))
-            match decide(self._draw, self._stand()):
+            match decide(self._draw, self._swarm_state()):
                 case Join(name):
                     self._join(name)
                 case Kill(name, part):
@@ -147,10 +147,12 @@ class Soak:
                 case None:
                     pass
             if self._undisturbed_s(self._progress) > PROGRESS_S:
-                raise SoakError(f"no new round within {PROGRESS_S:.0f} s after round {self._front}: {self._stand()}")
-            if time.monotonic() - said_s > 30.0:
-                said_s = time.monotonic()
-                self._say()
+                raise SoakError(
+                    f"no new round within {PROGRESS_S:.0f} s after round {self._front}: {self._swarm_state()}"
+                )
+            if time.monotonic() - reported_s > 30.0:
+                reported_s = time.monotonic()
+                self._print_progress()
 
     def _lose_majority(self) -> str:
         """Kills a majority for good just after a commit, checks that no peer commits without it, restarts the run."""
@@ -200,20 +202,20 @@ class Soak:
         began = time.time()
         while self._undisturbed_s(began) < GATHER_S:
             self._until_round_after(self._watch.front, "a commit before a majority dies")
-            stand = self._stand()
-            if stand.voting_peers != stand.alive:
+            state = self._swarm_state()
+            if state.voting_peers != state.alive:
                 continue  # votes cast before may still commit the next round, whose roster votes after it
-            doomed = pick_majority(self._draw, stand)
+            doomed = pick_majority(self._draw, state)
             if doomed is not None:
                 return doomed
-            self._exchange(stand)
+            self._exchange(state)
         raise SoakError(
-            f"not within {GATHER_S:.0f} s: a roster of everybody whose majority is not the elders: {self._stand()}"
+            f"not within {GATHER_S:.0f} s: a roster of all whose majority is not the elders: {self._swarm_state()}"
         )
 
-    def _exchange(self, stand: SwarmState) -> None:
+    def _exchange(self, state: SwarmState) -> None:
         """Replaces a peer, so that another member takes part: with too few, elders and witness are a majority."""
-        victim = pick_replaceable_peer(stand)
+        victim = pick_replaceable_peer(state)
         if victim is not None:
             self._fleet.kill(victim)
             self._kills["to make room"] += 1
@@ -244,7 +246,7 @@ class Soak:
         self._watch.ready.discard(name)
         self._fleet.start(name, restart)
 
-    def _stand(self) -> SwarmState:
+    def _swarm_state(self) -> SwarmState:
         last = self._watch.commits[self._watch.front]
         names = self._credentials.names
         return SwarmState(
@@ -318,7 +320,7 @@ class Soak:
             self._samples.setdefault((whose, MEMORY), []).append((at, used.memory_bytes / MIB))
             self._samples.setdefault((whose, DESCRIPTORS), []).append((at, float(used.descriptors)))
 
-    def _say(self) -> None:
+    def _print_progress(self) -> None:
         kills = sum(self._kills.values())
         alive = len(self._fleet.pids)
         print(f"round {self._front}: {alive} alive, {self._joins} new, {self._returns} back, {kills} kills", flush=True)

@@ -2,8 +2,8 @@
 
 Six times in ten a peer joins, otherwise one is killed. A join into a full swarm becomes a kill, and a kill that would
 leave the last roster without a quorum becomes a join: losing a majority is one event of its own, not an accident.
-Elders are never killed: growth over time can only be seen in a process that lives on. Voices are counted as the swarm
-counts them (`swarm.chain.voter_set`): a member has one, however many peers it brings.
+Elders are never killed: growth over time can only be seen in a process that lives on. Votes are weighted as in the
+swarm (`swarm.chain.voter_set`): a member has the same weight, however many peers it brings.
 """
 
 import random
@@ -44,17 +44,17 @@ class SwarmState:
 
     @property
     def unneeded(self) -> Set[str]:
-        """Living peers, electors and others, whose death alone leaves a quorum."""
+        """The living peers, voting or not, whose death alone leaves a quorum."""
         left = self.voting_peers & self.alive & self.ready
         return {name for name in self.alive if name not in self.voting_peers or self.has_quorum(left - {name})}
 
     @property
     def is_thin(self) -> bool:
-        """Whether no elector can be spared."""
+        """Whether no voting peer can be spared."""
         return not self.unneeded & self.voting_peers & self.ready
 
     def has_quorum(self, left: Set[str]) -> bool:
-        """Whether these electors commit, with the witness that is always there."""
+        """Whether these voting peers can commit, with the witness that is always there."""
         peers = [PeerId(name) for name in self.voting_peers]
         counted = assign_vote_weights(peers, [WITNESS], {PeerId(name): member for name, member in self.members.items()})
         return counted.is_majority({*(PeerId(name) for name in left), WITNESS})
@@ -77,18 +77,18 @@ def pause_s(draw: random.Random) -> float:
     return draw.uniform(SHORTEST_PAUSE_S, LONGEST_PAUSE_S)
 
 
-def decide(draw: random.Random, stand: SwarmState) -> Join | Kill | None:
+def decide(draw: random.Random, state: SwarmState) -> Join | Kill | None:
     """The next thing to happen; None if nobody can join and nobody can be spared."""
     wants_join = draw.random() < JOIN_SHARE
     # Drawn in any case, so that later values of the stream do not depend on what is possible now.
     who = draw.random()
     how = draw.random()
     part = draw.choice(PARTS)
-    can_join = len(stand.alive) < stand.max_peers
-    victims = stand.unneeded - stand.elders
+    can_join = len(state.alive) < state.max_peers
+    victims = state.unneeded - state.elders
     if can_join and (wants_join or not victims):
-        back = _pick(stand.dead & stand.voting_peers if stand.is_thin else stand.dead, who)
-        must_return = stand.is_thin and back is not None
+        back = _pick(state.dead & state.voting_peers if state.is_thin else state.dead, who)
+        must_return = state.is_thin and back is not None
         return Join(back if must_return or how < RETURN_SHARE else None)
     if not victims:
         return None
@@ -96,31 +96,31 @@ def decide(draw: random.Random, stand: SwarmState) -> Join | Kill | None:
     assert victim is not None
     # A node that loses its daemon while both come up starts another one, and lives. So only peers that are up lose
     # parts.
-    return Kill(victim, None if how < WHOLE_SHARE or victim not in stand.ready else part)
+    return Kill(victim, None if how < WHOLE_SHARE or victim not in state.ready else part)
 
 
-def pick_majority(draw: random.Random, stand: SwarmState) -> list[str] | None:
-    """Electors whose death leaves no quorum, each of them needed for that; None if an elder would have to die."""
-    left = stand.voting_peers & stand.alive
-    if not stand.has_quorum(left):
+def pick_majority(draw: random.Random, state: SwarmState) -> list[str] | None:
+    """Return a minimal set of voting peers whose death leaves no quorum, or None if an elder would have to die."""
+    left = state.voting_peers & state.alive
+    if not state.has_quorum(left):
         return None
-    order = sorted(left - stand.elders)
+    order = sorted(left - state.elders)
     draw.shuffle(order)
     doomed: list[str] = []
-    while order and stand.has_quorum(left - set(doomed)):
+    while order and state.has_quorum(left - set(doomed)):
         doomed.append(order.pop())
-    if stand.has_quorum(left - set(doomed)):
+    if state.has_quorum(left - set(doomed)):
         return None
     for name in tuple(doomed):
-        if not stand.has_quorum(left - (set(doomed) - {name})):
+        if not state.has_quorum(left - (set(doomed) - {name})):
             doomed.remove(name)
     return doomed
 
 
-def pick_replaceable_peer(stand: SwarmState) -> str | None:
+def pick_replaceable_peer(state: SwarmState) -> str | None:
     """A peer that can be spared, is no elder, and whose member has most peers; None if no peer can be spared."""
-    sizes = Counter(stand.members[name] for name in stand.alive)
-    return max(stand.unneeded - stand.elders, key=lambda name: (sizes[stand.members[name]], name), default=None)
+    sizes = Counter(state.members[name] for name in state.alive)
+    return max(state.unneeded - state.elders, key=lambda name: (sizes[state.members[name]], name), default=None)
 
 
 def _pick(names: Set[str], share: float) -> str | None:

@@ -93,7 +93,7 @@ def main() -> None:
     control = socket.socket(fileno=int(sys.argv[1]))
     die_with_parent(int(sys.argv[2]))
     warm_up()
-    tell(control, Ready(len(os.listdir("/proc/self/task"))))
+    send_report(control, Ready(len(os.listdir("/proc/self/task"))))
     unread = b""
     while True:
         readable = select.select([control], [], [], _LOOK_EVERY_S)[0]
@@ -134,7 +134,7 @@ def fork_family(control: socket.socket, start: Start) -> None:
 
         control.close()
         run_family(start.node, start.trainer, parent, traced=start.traced)
-    tell(control, Started(start.name, pid))
+    send_report(control, Started(start.name, pid))
 
 
 def reap(control: socket.socket) -> None:
@@ -146,10 +146,10 @@ def reap(control: socket.socket) -> None:
             return
         if pid == 0:
             return
-        tell(control, Ended(pid, os.waitstatus_to_exitcode(status)))
+        send_report(control, Ended(pid, os.waitstatus_to_exitcode(status)))
 
 
-def tell(control: socket.socket, message: FromTemplate) -> None:
+def send_report(control: socket.socket, message: FromTemplate) -> None:
     control.sendall(msgspec.json.encode(message) + b"\n")
 
 

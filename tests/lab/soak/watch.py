@@ -1,4 +1,4 @@
-"""Reads everything that the peers of a soak have said so far, from their event files as they grow.
+"""Reads everything that the peers of a soak have reported so far, from their event files as they grow.
 
 Raises if two peers, or two lives of one, have different states of one round. Keeps the figures for goodput and growth,
 but does not know which peers are alive.
@@ -36,7 +36,7 @@ class Watch:
         self._folder = folder
         self._tails: dict[str, Tail] = {}
         self._digests: dict[int, tuple[str, str]] = {}
-        """By round: the state digest, and the peer that said it first."""
+        """By round: the state digest, and the peer that reported it first."""
         self.commits: dict[int, Commit] = {}
         self.tokens: dict[tuple[str, int], int] = {}
         """Tokens of a peer's update, by its name and round."""
@@ -70,9 +70,9 @@ class Watch:
             case events.StateReady():
                 self.ready.add(name)
                 if event.round > 0:
-                    self._say(event.round, event.digest, name)
+                    self._check_digest(event.round, event.digest, name)
             case events.RoundCommitted():
-                self._say(event.round, event.state_digest, name)
+                self._check_digest(event.round, event.state_digest, name)
                 self.last[name] = event.round
                 new = Commit(stamped.at, _ids(event.peers), _ids(event.contributors), event.seconds)
                 known = self.commits.setdefault(event.round, new)
@@ -89,15 +89,16 @@ class Watch:
             case _:
                 pass
 
-    def _say(self, number: int, digest: str, name: str) -> None:
+    def _check_digest(self, number: int, digest: str, name: str) -> None:
         known, who = self._digests.setdefault(number, (digest, name))
         if known != digest:
             raise DivergedError(f"round {number}: {who} has state {known[:16]}, {name} has {digest[:16]}")
 
     def _new(self, path: Path, name: str) -> list[events.Stamped]:
         lines = self._tails.setdefault(name, Tail(path)).lines()
-        # A peer killed while it wrote leaves half a line, and its next life goes on behind it.
-        return [stamped for line in lines if (stamped := _decode(line)) is not None]
+        # A peer killed while it wrote leaves half a line, and its next life appends to it.
+        decoded = [_decode(line) for line in lines]
+        return [stamped for stamped in decoded if stamped is not None]
 
 
 def _decode(line: bytes) -> events.Stamped | None:

@@ -1,4 +1,7 @@
-"""torchtitan jobs of many meshes obey a scripted gateway, and transformers judges their losses."""
+"""Checks that real torchtitan jobs of many meshes exchange weights exactly with a gateway: `make lab NAME=titan`.
+
+The gateway is scripted, and the jobs' losses are compared with those of transformers.
+"""
 
 import argparse
 import os
@@ -70,7 +73,7 @@ def _compare(gateway: ScriptedGateway, model: Any, weights: Tensors) -> dict[str
     """Differences from the losses of transformers in nats, also with the other order of RoPE's pairs."""
     expected = _losses(model, TOKENS)
     apart = torch.tensor(gateway.ask("score", tokens=TOKENS)["losses"]) - expected
-    right = {name: each for name, each in weights.items() if "q_proj" in name or "k_proj" in name}
+    right = {name: tensor for name, tensor in weights.items() if "q_proj" in name or "k_proj" in name}
     gateway.send("set", {name: w.view(-1, 2, HEAD // 2, 64).transpose(1, 2).flatten(0, 2) for name, w in right.items()})
     wrong = torch.tensor(gateway.ask("score", tokens=TOKENS)["losses"]) - expected
     gateway.send("set", right)
@@ -78,17 +81,22 @@ def _compare(gateway: ScriptedGateway, model: Any, weights: Tensors) -> dict[str
     figures |= {"loss_difference": apart.mean().abs(), "median_token_difference": apart.abs().median()}
     figures |= {"wrong_order_loss_difference": wrong.mean().abs()}
     figures |= {"wrong_order_median_token_difference": wrong.abs().median()}
-    return {name: float(f"{each:.4g}") for name, each in figures.items()}
+    return {name: float(f"{value:.4g}") for name, value in figures.items()}
 
 
 def _case(start: StartJob, folder: Path, config: dict[str, Any], ranks: int, options: str) -> dict[str, Any]:
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config))
     model.save_pretrained(folder / "model")
-    weights = {name: each.clone() for name, each in load_file(folder / "model/model.safetensors").items()}
+    weights = {name: tensor.clone() for name, tensor in load_file(folder / "model/model.safetensors").items()}
     (folder / "text.txt").write_bytes(bytes(TOKENS) * 2)  # one window to train on, and the same as held-out text
     gateway = start(ranks, folder, folder, "--validator.enable", *options.split())
-    bar = 1e-2 if "bfloat16" in options else 1e-5 if config["model_type"] == "llama" else 1e-3
+    if "bfloat16" in options:
+        bar = 1e-2
+    elif config["model_type"] == "llama":
+        bar = 1e-5
+    else:
+        bar = 1e-3
 
     gateway.assert_exact_transfers(weights)
     new = _compare(gateway, model, weights)
@@ -129,16 +137,18 @@ def _case(start: StartJob, folder: Path, config: dict[str, Any], ranks: int, opt
 
 def _restarts(start: StartJob, root: Path) -> dict[str, Any]:
     """Each job makes five steps with torchtitan's loader, saves a checkpoint after every second one, and is killed."""
-    (text := root / "text").mkdir(parents=True)
+    text = root / "text"
+    text.mkdir(parents=True)
     (text / "train.txt").write_text("".join(f"{number:0{SEQUENCE_LENGTH + 1}}\n" for number in range(1000)))
     position = []
     trained = list[str]()
     for name, (ranks, options) in RESTARTS.items():
-        AutoConfig.for_model(**LLAMA).save_pretrained((folder := root / name) / "model")
+        folder = root / name
+        AutoConfig.for_model(**LLAMA).save_pretrained(folder / "model")
         saving = "--dump_folder", root, "--checkpoint.interval", 2
         gateway = start(ranks, folder, text, "--own-loader", *saving, *options.split())
         weights = AutoModelForCausalLM.from_config(AutoConfig.for_model(**LLAMA)).state_dict()
-        gateway.ask("check", shapes={name: each.shape for name, each in weights.items()}, position=position)
+        gateway.ask("check", shapes={name: tensor.shape for name, tensor in weights.items()}, position=position)
         position = gateway.train(*[1e-3] * 5)["position"]
         trained += set((folder / "trained").read_text().split())  # the stages of a pipeline note the same ones
         assert ("Training starts at step 1\n" in (folder / "log").read_text()) == ("resumed" not in name)
@@ -154,15 +164,15 @@ def main() -> None:
     parser.add_argument("--case", action="append", choices=CASES)
     options = parser.parse_args()
     machine = fingerprint()
-    found = dict[str, Any]()
+    results = dict[str, Any]()
     os.environ |= {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1"}
     with tempfile.TemporaryDirectory() as scratch, job_launcher("tests/lab/titan/job.py", str(PYTHON)) as start:
         restarts = _restarts(start, Path(scratch, "restarts"))
         for number, name in enumerate(options.case or CASES):
-            found[name] = _case(start, Path(scratch, str(number)), *CASES[name])
-            print(name, found[name], flush=True)
+            results[name] = _case(start, Path(scratch, str(number)), *CASES[name])
+            print(name, results[name], flush=True)
     write_summary(
-        options.out, machine, "make lab NAME=titan", {"torchtitan": "0.3.0", "cases": found, "restarts": restarts}
+        options.out, machine, "make lab NAME=titan", {"torchtitan": "0.3.0", "cases": results, "restarts": restarts}
     )
 
 

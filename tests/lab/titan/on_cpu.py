@@ -25,7 +25,7 @@ def _taking_microbatches(step: Any) -> Any:
 
     def joined(self: Any, *, arg_mbs: Any, kwarg_mbs: Any, target_mbs: Any, target: None = None, **rest: Any) -> Any:
         inputs = map(torch.cat, zip(*arg_mbs or (), strict=True))
-        named = {name: torch.cat([each[name] for each in kwarg_mbs]) for name in kwarg_mbs[0]}
+        named = {name: torch.cat([micro_batch[name] for micro_batch in kwarg_mbs]) for name in kwarg_mbs[0]}
         return step(self, *inputs, target=torch.cat(target_mbs) if target_mbs else None, **named, **rest)
 
     return joined
