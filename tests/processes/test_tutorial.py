@@ -36,7 +36,9 @@ def follow_tutorial(cleanup: ExitStack, changed_options: dict[str, object], roun
     peers = tutorial.train(terminals.start).values()
 
     # Everybody was shown the same fingerprint, which is that of the run that they have joined.
-    (shown_fingerprint,) = {person.finds(r"fingerprint ([0-9a-f-]{49})") for person in terminals.people.values()}
+    (shown_fingerprint,) = {
+        person.wait_for_match(r"fingerprint ([0-9a-f-]{49})") for person in terminals.people.values()
+    }
     for peer in peers:
         assert fingerprint(peer.events_of(events.NodeStarted)[0].run_id) == shown_fingerprint
 

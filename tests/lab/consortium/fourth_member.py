@@ -28,7 +28,7 @@ class Person(Terminal):
         self._is_done = threading.Event()
         threading.Thread(target=self._answer, daemon=True).start()
 
-    def finds(self, pattern: str) -> str:
+    def wait_for_match(self, pattern: str) -> str:
         wait_for(pattern, lambda: bool(re.search(pattern, self.text)))
         return re.findall(pattern, self.text)[0]
 
@@ -72,13 +72,13 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
 
     first, second, third, invites, joins, *signs, leaves = tutorial.fourth_member
     peers = [tutorial.join(start, argv) for argv in (first, second, third)]
-    invite = people["berlin"].finds(r"the run's invite.*: (\w+)\s")
+    invite = people["berlin"].wait_for_match(r"the run's invite.*: (\w+)\s")
     tutorial.invitations["rome"] = run(invites)["invitation"]
     rome = tutorial.join(start, joins)
-    key = people["rome"].finds(r"key fingerprint.*: ([0-9a-f-]{49})")
+    key = people["rome"].wait_for_match(r"key fingerprint.*: ([0-9a-f-]{49})")
     assert 'residency = "IT"' in Path("text/rome/policy.toml").read_text()
     (proposal,) = {
-        people[peer.state.name].finds(rf"proposal (\w+): .*rome with key fingerprint {key}") for peer in peers
+        people[peer.state.name].wait_for_match(rf"proposal (\w+): .*rome with key fingerprint {key}") for peer in peers
     }
     assert [run(argv, "--proposal", proposal)["in_force"] for argv in signs] == [False, False, True]
     counted = peers[0].wait_for(events.RoundCommitted, lambda event: len(event.trained) == 4, round_s)
