@@ -52,18 +52,8 @@ def revoke(document: str, *, key: str) -> list[str]:
 
 def issue_passport() -> None:
     """Let member 1 write passport.json for `PEER`."""
-    tapestry(
-        "passport",
-        "issue",
-        "passport.json",
-        *CHARTER,
-        "--identity",
-        "member1.key",
-        "--peer",
-        PEER,
-        "--jurisdiction",
-        "DE",
-    )
+    holder = ("--peer", PEER, "--jurisdiction", "DE")
+    tapestry("passport", "issue", "passport.json", *CHARTER, "--identity", "member1.key", *holder)
 
 
 def expect_passport_refusal(*, revocation: str) -> str:

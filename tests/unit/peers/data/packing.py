@@ -97,7 +97,7 @@ def pack_corpus(source: object, out: Path, *options: object) -> dict[str, Any]:
     """Run `tapestry corpus pack`, which must succeed. Return its JSON report, with its messages under "stderr"."""
     result = invoke_pack(source, out, *options, "--json")
     assert result.exit_code == 0, result.output
-    return json.loads(result.stdout) | {"stderr": result.stderr, "said": result.stderr}
+    return json.loads(result.stdout) | {"stderr": result.stderr}
 
 
 def read_packed_tokens(corpus: Path) -> list[list[int]]:

@@ -36,28 +36,25 @@ _ADDED_TOKEN = re.compile(r"<\|\w+\|?>|<\w+\|>|<\uff5c[^\uff5c]+\uff5c>|<(?:star
 _PARAMETERS = {"type": "object", "properties": {"a": {"type": "integer", "description": "A number."}}}
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "Adds.", "parameters": _PARAMETERS}}]
 TWO_EXCHANGES = make_turns("QUESTION one", "\nANSWER one ", "QUESTION two\n", "ANSWER two")
+_WITH_REASONING_FIELD = [
+    turn | {"reasoning_content": "hm"} if turn["role"] == "assistant" else turn for turn in TWO_EXCHANGES
+]
+_WITH_THINK_TAGS = make_turns(
+    "QUESTION", "<think>\nhm\n</think>\n\nANSWER", "QUESTION", "<think>\nso\n</think>\n\nANSWER"
+)
 _QUESTION_AND_CALL = [TWO_EXCHANGES[0], {"role": "assistant", "content": "", "tool_calls": [TOOL_CALL]}]
+_TOOL_RESULT = {"role": "tool", "name": "add", "content": "QUESTION"}
 PLAIN_ROWS: list[dict[str, Any]] = [
     {"messages": TWO_EXCHANGES[:2]},
     {"messages": TWO_EXCHANGES},
     {"messages": [{"role": "system", "content": "QUESTION zero"}, *TWO_EXCHANGES]},
-    {
-        "messages": [
-            turn | {"reasoning_content": "hm"} if turn["role"] == "assistant" else turn for turn in TWO_EXCHANGES
-        ]
-    },
-    {
-        "messages": make_turns(
-            "QUESTION", "<think>\nhm\n</think>\n\nANSWER", "QUESTION", "<think>\nso\n</think>\n\nANSWER"
-        )
-    },
+    {"messages": _WITH_REASONING_FIELD},
+    {"messages": _WITH_THINK_TAGS},
 ]
+"""Conversations without tools. Every answer contains "ANSWER", and every other turn "QUESTION"."""
 TOOL_ROWS = [
     {"messages": _QUESTION_AND_CALL, "tools": TOOLS},
-    {
-        "messages": [*_QUESTION_AND_CALL, {"role": "tool", "name": "add", "content": "QUESTION"}, *TWO_EXCHANGES[1:]],
-        "tools": TOOLS,
-    },
+    {"messages": [*_QUESTION_AND_CALL, _TOOL_RESULT, *TWO_EXCHANGES[1:]], "tools": TOOLS},
 ]
 
 
